@@ -29,6 +29,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-tls", 2, &[]),
     ("synod-metrics", 2, &[]),
     ("synod-process", 2, &[]),
+    ("synod-volume-archive", 2, &[]),
     ("synod-http", 3, &[]),
     ("synod-health", 3, &[]),
     ("synod-api-etcd", 4, &[]),

@@ -11,12 +11,12 @@ use crate::tickets::{
 };
 use http::{Method, Response, StatusCode};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest};
+use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest, VolumeRequest};
 use synod_jobs::logs::parse_run;
 use synod_jobs::{Scope, Visibility, exec, now_ms};
 use synod_jobs_placement::validate_name;
@@ -25,6 +25,7 @@ use synod_kv_coordination::{
 };
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;
+use tokio::net::UnixStream;
 
 /// Maximum size of a request's JSON, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
@@ -56,11 +57,10 @@ fn parse_request(json: &str) -> Result<(ExecRequest, String, u32), String> {
 fn authorize(keyspace: &Keyspace, caller: &Caller, job: &str, run: &str) -> Result<(), Rejection> {
     let token = run.rsplit('.').next().and_then(|token| token.parse().ok()).unwrap_or(0);
     check_job_access(keyspace, caller, job, Some(token), KeyPermission::Write)?;
-    let (users, principal) = (keyspace.users(), &caller.identity);
-    let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
-    if check_access(&users, principal, all_jobs, ResourcePolicy::Abstains).is_ok() {
+    if may_change_all_jobs(keyspace, caller) {
         return Ok(());
     }
+    let (users, principal) = (keyspace.users(), &caller.identity);
     let view = Replica::from_keyspace(keyspace).view(&Scope::Job(job.into()), Visibility::All);
     let view = view.unwrap_or_default();
     let checked = view.jobs.get(job).ok_or_else(|| "the job no longer exists".to_owned()).and_then(
@@ -96,9 +96,7 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
     }
     let mut signers = signer.with_earlier_secrets(keyspace);
     let claims = signers.find_map(|signer| Claims::verified(&signer.for_commands(), json, ticket));
-    let (Some(claims), Ok((request, job, _))) = (claims, parse_request(json)) else {
-        return Some(true);
-    };
+    let Some(claims) = claims else { return Some(true) };
     // In a cluster with older members, a ticket names no user, and any change may concern it.
     let Some(user) = claims.user else { return Some(users.revision > revision) };
     let caller = Caller {
@@ -109,7 +107,16 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
         tls_version: None,
         job: None,
     };
+    if serde_json::from_str::<VolumeRequest>(json).is_ok() {
+        return Some(!may_change_all_jobs(keyspace, &caller));
+    }
+    let Ok((request, job, _)) = parse_request(json) else { return Some(true) };
     Some(authorize(keyspace, &caller, &job, &request.run).is_err())
+}
+
+fn may_change_all_jobs(keyspace: &Keyspace, caller: &Caller) -> bool {
+    let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
+    check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains).is_ok()
 }
 
 /// Returns whether this cluster has granted a run. The task records of a restored copy name runs
@@ -130,6 +137,9 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
     if let Ok(request) = serde_json::from_str::<ShellsRequest>(json) {
         return issue_for_shells(keyspace, &signer, caller, &request, json);
     }
+    if let Ok(request) = serde_json::from_str::<VolumeRequest>(json) {
+        return issue_for_volumes(keyspace, &signer, caller, &request, json).await;
+    }
     let (request, job, task) = match parse_request(json) {
         Ok(parsed) => parsed,
         Err(reason) => return respond(StatusCode::BAD_REQUEST, "text/plain", reason + "\n"),
@@ -141,22 +151,7 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         let reason = format!("task {task} of job {job} is not running in this cluster\n");
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
-    let outdated =
-        tokio::time::timeout(VERSION_TIMEOUT, keyspace.handle().outdated_for_named_tickets());
-    let named = match &caller.identity {
-        Principal::User(_)
-            if outdated.await.is_ok_and(|members| members.iter().any(|m| m.is_old)) =>
-        {
-            None
-        }
-        Principal::User(user) => Some(user),
-        _ => None,
-    };
-    let ticket = tickets::issue_to(&signer, json, named, now_ms());
-    if ticket.is_none() && signer.has_users() {
-        let reason = "this node does not have the key to unseal the secrets\n";
-        return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason);
-    }
+    let Some(ticket) = sign(keyspace, &signer, caller, json).await else { return sealed() };
     let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
     let command = format!("{:?}", request.command);
     tracing::info!(
@@ -169,7 +164,72 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         command,
         "authorized a user to run a command inside a task"
     );
-    respond(StatusCode::OK, "text/plain", ticket.unwrap_or_default())
+    respond(StatusCode::OK, "text/plain", ticket)
+}
+
+/// Returns a ticket that names the caller, or `None` if this node lacks the key.
+async fn sign(
+    keyspace: &Keyspace,
+    signer: &TicketSigner,
+    caller: &Caller,
+    json: &str,
+) -> Option<String> {
+    let outdated =
+        tokio::time::timeout(VERSION_TIMEOUT, keyspace.handle().outdated_for_named_tickets());
+    let named = match &caller.identity {
+        Principal::User(_)
+            if outdated.await.is_ok_and(|members| members.iter().any(|m| m.is_old)) =>
+        {
+            None
+        }
+        Principal::User(user) => Some(user),
+        _ => None,
+    };
+    tickets::issue_to(signer, json, named, now_ms()).or((!signer.has_users()).then(String::new))
+}
+
+fn sealed() -> Response<Body> {
+    let reason = "this node does not have the key to unseal the secrets\n";
+    respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", reason)
+}
+
+/// Describes a request for the audit log and for `synod job shells`.
+fn describe(request: &VolumeRequest) -> Vec<String> {
+    let operation = format!("{:?}", request.operation);
+    [operation].into_iter().chain(request.volumes.iter().map(|id| id.dir_name())).collect()
+}
+
+/// Returns the ticket with which an administrator copies volumes.
+async fn issue_for_volumes(
+    keyspace: &Keyspace,
+    signer: &TicketSigner,
+    caller: &Caller,
+    request: &VolumeRequest,
+    json: &str,
+) -> Response<Body> {
+    if !may_change_all_jobs(keyspace, caller) {
+        log_denied(caller, "VolumeCopy", "");
+        let reason = "permission denied: copying volumes needs WRITE on all jobs";
+        return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
+    }
+    let is_offered = || {
+        let view = Replica::from_keyspace(keyspace)
+            .view(&Scope::Node(request.node.clone()), Visibility::All);
+        view.is_ok_and(|view| {
+            view.offers
+                .get(&request.node)
+                .is_some_and(|o| o.record.started_ms == request.started_ms)
+        })
+    };
+    if !(is_offered() || keyspace.barrier().await.is_ok() && is_offered()) {
+        let reason = format!("node {:?} is not running in this cluster\n", request.node);
+        return respond(StatusCode::CONFLICT, "text/plain", reason);
+    }
+    let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
+    let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
+    let command = format!("{:?}", describe(request));
+    tracing::info!(target: "synod::audit", event = "volume_copy", user, %address, command, "authorized a user to copy or replace volumes");
+    respond(StatusCode::OK, "text/plain", ticket)
 }
 
 /// Returns the ticket with which an administrator lists or ends commands on any machine.
@@ -180,10 +240,7 @@ fn issue_for_shells(
     request: &ShellsRequest,
     json: &str,
 ) -> Response<Body> {
-    let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
-    if check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains)
-        .is_err()
-    {
+    if !may_change_all_jobs(keyspace, caller) {
         log_denied(caller, "JobShells", "");
         let reason = "permission denied: listing and ending shells needs WRITE on all jobs";
         return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
@@ -265,7 +322,12 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
         let (json, ticket) = (query_param(&request, "request"), query_param(&request, "ticket"));
         let is_exec = request.uri().path() == EXEC_PATH && request.method() == Method::POST;
         let control = serde_json::from_str::<ShellsRequest>(&json).ok();
-        let admitted = match control.is_none().then(|| parse_request(&json)).transpose() {
+        let transfer =
+            serde_json::from_str::<VolumeRequest>(&json).ok().filter(|_| control.is_none());
+        let admitted = match (control.is_none() && transfer.is_none())
+            .then(|| parse_request(&json))
+            .transpose()
+        {
             _ if !is_exec => Err((StatusCode::METHOD_NOT_ALLOWED, format!("use POST {EXEC_PATH}"))),
             Err(reason) => Err((StatusCode::BAD_REQUEST, reason)),
             Ok(parsed) if is_allowed(&json, &ticket) && used.admit(&ticket) => Ok(parsed),
@@ -276,35 +338,54 @@ pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
         };
         let (dir, shells) = (dir.clone(), shells.clone());
         async move {
-            let (wanted, job, task) = match admitted {
-                Ok(Some(parsed)) => parsed,
-                Ok(None) => return shells.control(control),
-                Err((status, reason)) => return respond(status, "text/plain", reason + "\n"),
+            let opened = match (admitted, transfer) {
+                (Err((status, reason)), _) => return respond(status, "text/plain", reason + "\n"),
+                (Ok(Some((wanted, job, task))), _) => {
+                    start_command(&dir, &caller, wanted, job, task).await
+                }
+                (Ok(None), Some(transfer)) => {
+                    let agent = exec::connect(&dir, &transfer).await;
+                    let agent =
+                        agent.map_err(|e| format!("the node's job agent is not running: {e}\n"));
+                    agent.map(|agent| (agent, String::new(), 0, describe(&transfer)))
+                }
+                (Ok(None), None) => return shells.control(control),
             };
-            let Ok(shim) = exec::connect(&dir.join(&wanted.run), &wanted).await else {
-                let reason = format!(
-                    "task {task} of job {job} has ended, or was started by an older release\n"
-                );
-                return respond(StatusCode::NOT_FOUND, "text/plain", reason);
+            let (stream, job, task, command) = match opened {
+                Ok(opened) => opened,
+                Err(reason) => return respond(StatusCode::NOT_FOUND, "text/plain", reason),
             };
-            let (address, command) = (caller.address.ip(), format!("{:?}", wanted.command));
-            tracing::info!(
-                target: "synod::audit",
-                event = "exec_started",
-                %address,
-                job,
-                task,
-                command,
-                "a command was started in a task"
-            );
             let user = Claims::unverified(&ticket)
                 .and_then(|claims| Some(claims.user?.name().to_string()));
-            let (id, address) = (String::new(), address.to_string());
-            let shell =
-                Shell { id, job, task, user, address, command: wanted.command, since_ms: now_ms() };
-            shells.relay(shell, (json, ticket), request, shim)
+            let (id, address) = (String::new(), caller.address.ip().to_string());
+            let shell = Shell { id, job, task, user, address, command, since_ms: now_ms() };
+            shells.relay(shell, (json, ticket), request, stream)
         }
     });
+}
+
+/// Connects to a task's shim. Returns the connection, with the job, the task and the command.
+async fn start_command(
+    dir: &Path,
+    caller: &Caller,
+    wanted: ExecRequest,
+    job: String,
+    task: u32,
+) -> Result<(UnixStream, String, u32, Vec<String>), String> {
+    let shim = exec::connect(&dir.join(&wanted.run), &wanted).await.map_err(|_| {
+        format!("task {task} of job {job} has ended, or was started by an older release\n")
+    })?;
+    let (address, command) = (caller.address.ip(), format!("{:?}", wanted.command));
+    tracing::info!(
+        target: "synod::audit",
+        event = "exec_started",
+        %address,
+        job,
+        task,
+        command,
+        "a command was started in a task"
+    );
+    Ok((shim, job, task, wanted.command))
 }
 
 #[cfg(test)]

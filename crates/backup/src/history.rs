@@ -11,6 +11,8 @@ pub const CLOCK_SKEW_MAX_MS: u64 = 10 * 60_000;
 const KEYS_MIN: u64 = 100;
 const OBJECT_BYTES_MIN: u64 = 1 << 20;
 const DUMP_BYTES_MIN: u64 = 1 << 10;
+/// Queues and caches shrink all the time, and are copied without being asked for.
+const FILE_BYTES_MIN: u64 = 16 << 20;
 
 /// The backups of one cluster, oldest first.
 pub struct History {
@@ -163,9 +165,13 @@ impl History {
                 let Some((larger, before)) = last.insert(part.clone(), (backup, size)) else {
                     continue;
                 };
-                let significant = match part {
+                let is_files = |label: &String| {
+                    larger.volumes.iter().any(|v| v.is_files && v.labels().contains(label))
+                };
+                let significant = match &part {
                     Part::Keys => KEYS_MIN,
                     Part::Objects => OBJECT_BYTES_MIN,
+                    Part::Volume(label) if is_files(label) => FILE_BYTES_MIN,
                     Part::Volume(_) => DUMP_BYTES_MIN,
                 };
                 if before >= significant && size < before / 2 {

@@ -72,7 +72,7 @@ impl CellManifest {
     }
 }
 
-/// The output of a dump command.
+/// The output of a dump command, or a stream of files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Dump {
     /// Its length.
@@ -85,11 +85,10 @@ pub struct Dump {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeData {
-    /// The output of the service's dump command.
     Dump(Dump),
-    /// Nothing, because there is no dump command to run. Holds the reason.
+    /// Nothing, because they are not meant to be saved. Holds the reason.
     Skipped(String),
-    /// Nothing, because the dump command failed. Holds the reason.
+    /// Nothing, because saving them failed. Holds the reason.
     Failed(String),
 }
 
@@ -106,6 +105,9 @@ pub struct InstanceVolumes {
     pub created_ms: BTreeMap<String, u64>,
     /// Their data, or why it is missing.
     pub data: VolumeData,
+    /// Whether the dump is a stream of their files, instead of the output of a command.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_files: bool,
 }
 
 impl InstanceVolumes {
@@ -208,7 +210,7 @@ impl Manifest {
         self.unreadable.iter().any(|unreadable| unreadable.blob == blob)
     }
 
-    /// Returns whether a volume is missing although its service names a dump command.
+    /// Returns whether a volume that should have been saved is missing.
     pub fn has_failed_dump(&self) -> bool {
         self.volumes.iter().any(|volumes| matches!(volumes.data, VolumeData::Failed(_)))
     }

@@ -196,7 +196,14 @@ mod tests {
 
     fn with_volume(time: &str, data: VolumeData) -> Manifest {
         let (service, names, created_ms) = ("db".into(), vec!["data".into()], BTreeMap::new());
-        let volumes = vec![InstanceVolumes { service, instance: 0, names, created_ms, data }];
+        let volumes = vec![InstanceVolumes {
+            service,
+            instance: 0,
+            names,
+            created_ms,
+            data,
+            is_files: false,
+        }];
         Manifest { volumes, ..backup(time) }
     }
 

@@ -69,7 +69,7 @@ enum BackupCommand {
     /// Restore a backup into a temporary cluster, and compare every key and object; dumps of
     /// volumes are checked, and with --load also loaded
     Verify(Box<verify::VerifyArgs>),
-    /// Write the last dump of one volume to a file, without a cluster
+    /// Write the last dump of one volume to a file, or its files to a directory, without a cluster
     Dump(dump::DumpArgs),
     /// Delete the backups that retention rules do not keep, and the data that only they need
     Prune {
@@ -212,7 +212,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         let bytes = volumes.dump().map(|dump| dump.bytes);
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
-            "dump_bytes": bytes, "left_out": volumes.omission_reason(),
+            "dump_bytes": bytes, "kind": bytes.map(|_| kind_of(volumes)), "left_out": volumes.omission_reason(),
         })
     });
     let volumes: Vec<serde_json::Value> = volumes.collect();
@@ -262,7 +262,11 @@ fn format_age(ms: u64) -> String {
 
 fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
     let (size, age) = (format_bytes(copy.dump.bytes), format_age(history.age_ms(copy.backup)));
-    format!("the dump in backup {} ({size}, {age} old)", copy.backup.id)
+    format!("the {} in backup {} ({size}, {age} old)", kind_of(copy.volumes), copy.backup.id)
+}
+
+fn kind_of(volumes: &synod_backup::InstanceVolumes) -> &'static str {
+    if volumes.is_files { "files" } else { "dump" }
 }
 
 fn new_runtime() -> CliResult<tokio::runtime::Runtime> {

@@ -19,6 +19,15 @@ pub(crate) struct Bind {
     pub source: String,
     pub target: String,
     pub read_only: bool,
+    pub kind: PathKind,
+    /// The volume that it becomes, if it is a directory that a container writes to.
+    pub volume: String,
+}
+
+impl Bind {
+    pub fn new(source: String, target: String, read_only: bool) -> Bind {
+        Bind { source, target, read_only, kind: PathKind::Empty, volume: String::new() }
+    }
 }
 
 /// Returns the name of a writable directory's volume. It depends only on the directory's place in
@@ -47,6 +56,7 @@ impl Project {
     pub(crate) fn keep_bind_volumes(&mut self, view: &JobSnapshot) {
         let names: Vec<String> = self.services.iter().map(|s| s.job.name.clone()).collect();
         let exists = |name: &str| view.volumes.contains_key(&(name.to_owned(), 0));
+        let mut renames = Vec::new();
         for service in self.services.iter_mut().filter(|service| service.job.is_service) {
             let (yaml_path, job) = (format!("{}.volumes", service.path()), &mut service.job);
             for Bind { source, target, .. } in service.binds.iter().filter(|bind| !bind.read_only) {
@@ -54,7 +64,8 @@ impl Project {
                     continue;
                 };
                 if !exists(&volume.name) && exists(&anonymous(&job.name, target).name) {
-                    *volume = anonymous(&job.name, target);
+                    let old = anonymous(&job.name, target).name;
+                    renames.push((std::mem::replace(&mut volume.name, old.clone()), old));
                 }
                 let deployed = view.jobs.values().map(|stored| &stored.record.job);
                 let deployed = deployed.filter(|other| other.application_name() == self.name);
@@ -80,6 +91,12 @@ impl Project {
                 }
             }
         }
+        // The other services that mount such a directory share its volume.
+        for (new, old) in renames {
+            let mounts = self.services.iter_mut().flat_map(|service| &mut service.job.volumes);
+            mounts.filter(|mount| mount.name == new).for_each(|mount| mount.name.clone_from(&old));
+        }
+        crate::sharing::set_groups(&mut self.services);
     }
 }
 
@@ -107,10 +124,9 @@ pub(crate) fn mount(
         );
         return findings.refuse(&yaml_path, message);
     }
-    let content = match ((input.path_kind)(&source), bind.read_only) {
-        (PathKind::Empty, true) => {
-            return findings.refuse(&yaml_path, format!("{source} does not exist or is empty"));
-        }
+    bind.kind = (input.path_kind)(&source);
+    bind.volume = volume_name(service.job.application_name(), &source, input.directory);
+    let content = match (bind.kind, bind.read_only) {
         (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
         (PathKind::Directory, false) => {
             MountSource::Volume(VolumeSeed::Content(Content::default()))
@@ -133,10 +149,9 @@ pub(crate) fn mount(
         });
     }
     if !bind.read_only {
-        let name = volume_name(service.job.application_name(), &bind.source, input.directory);
-        let is_mounted = service.job.volumes.iter().any(|volume| volume.name == name);
-        let volume = VolumeMount { name, path: path.clone() };
-        // A service cannot mount one volume twice.
+        let is_mounted = service.job.volumes.iter().any(|volume| volume.name == bind.volume);
+        let volume = VolumeMount::new(&bind.volume, &path);
+        // Released versions keep the second mount of a directory in a volume of its own.
         service.job.volumes.push(if is_mounted {
             anonymous(&service.job.name, &path)
         } else {
@@ -147,57 +162,80 @@ pub(crate) fn mount(
     service.binds.push(bind);
 }
 
-/// Resolves writable bind mounts. Runs after it is known which services are one-off jobs.
+/// Decides which bind mounts become volumes. Runs after it is known which services are one-off jobs.
 pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings) {
-    let long_running = services.iter().filter(|service| service.job.is_service);
-    let users: Vec<(String, String)> = long_running
-        .flat_map(|service| {
-            service.binds.iter().map(|bind| (service.name.clone(), bind.source.clone()))
-        })
-        .collect();
+    let mut binds = Vec::new();
+    for Service { name, job, binds: own, .. } in services.iter() {
+        let lasts = job.is_service || job.schedule.is_some();
+        binds.extend(own.iter().map(|bind| (name.clone(), lasts, bind.clone())));
+    }
     for service in services {
-        let volumes_path = format!("{}.volumes", service.path());
-        for Bind { source, target, .. } in
-            service.binds.clone().iter().filter(|bind| !bind.read_only)
-        {
-            let other = users.iter().find(|(name, path)| *name != service.name && path == source);
-            if service.job.schedule.is_some() {
+        let (path, lasts) = (
+            format!("{}.volumes", service.path()),
+            service.job.is_service || service.job.schedule.is_some(),
+        );
+        for bind in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
+            let Bind { source, target, .. } = bind;
+            let others = || binds.iter().filter(|(name, ..)| *name != service.name);
+            let sharers = || others().filter(|(.., other)| other.source == *source);
+            // A one-off job that is the only writer of existing files works on a copy.
+            let is_written = sharers().any(|(_, lasts, other)| {
+                !other.read_only && (*lasts || bind.kind == PathKind::Empty)
+            });
+            let overlaps = |other: &Bind| {
+                let (a, b) = (Path::new(source), Path::new(&other.source));
+                other.kind != PathKind::File && a != b && (a.starts_with(b) || b.starts_with(a))
+            };
+            if let Some((name, _, other)) = others().find(|(.., o)| !bind.read_only && overlaps(o))
+            {
                 let message = format!(
-                    "{source} is writable, but a scheduled service has no volumes, so its files \
-                     would be lost: add `:ro`, or store the results in a bucket"
+                    "{name} mounts {}, and does not see what is written to {source}; mount the same \
+                     directory in both services",
+                    other.source
                 );
-                findings.refuse(&volumes_path, message);
-                service.job.volumes.retain(|volume| volume.path != *target);
-            } else if !service.job.is_service {
-                if copy_instead_of_volume(service, target) {
-                    findings.ignore(&volumes_path, format!("writes to {target} are not persisted"));
+                findings.ignore(&path, message);
+            }
+            match (bind.read_only, bind.kind) {
+                (true, _) if is_written => volume_instead_of_copy(service, bind),
+                (true, PathKind::Empty) => {
+                    findings.refuse(&path, format!("{source} does not exist or is empty"))
                 }
-            } else if other.is_some() || service.job.count > 1 {
-                let other = other.map_or("its replicas", |(name, _)| name.as_str());
-                let message = format!(
-                    "{source} is writable, and cannot be shared with {other}; add `:ro` if nothing \
-                     writes to it"
-                );
-                findings.refuse(&volumes_path, message);
-                service.job.volumes.retain(|volume| volume.path != *target);
-            } else {
-                let message = format!(
-                    "{source} is writable, so it becomes a volume. The files are copied only when \
-                     the volume is empty; add `:ro` to update them on every deployment"
-                );
-                findings.ignore(&volumes_path, message);
+                (true, _) => continue,
+                (false, PathKind::Directory) if !lasts && !is_written => {
+                    copy_instead_of_volume(service, target);
+                    findings.ignore(&path, format!("writes to {target} are not persisted"));
+                }
+                (false, _) => {
+                    let message = format!(
+                        "{source} is writable, so it becomes a volume. The files are copied only when \
+                         the volume is empty; add `:ro` to update them on every deployment"
+                    );
+                    findings.ignore(&path, message);
+                }
             }
         }
     }
 }
 
-/// Replaces a one-off job's volume at `path` with a writable copy of the directory, if the
-/// directory has files. Returns whether it has files.
-fn copy_instead_of_volume(service: &mut Service, path: &str) -> bool {
-    let mounts = &mut service.isolation().container.mounts;
-    let found = mounts.iter_mut().find(|mount| mount.path == path && mount.content().is_some());
-    let Some(mount) = found else { return false };
-    mount.source = MountSource::Content(Content::default());
+fn set_source(service: &mut Service, path: &str, source: &MountSource) {
+    let mounts = service.isolation().container.mounts.iter_mut();
+    mounts.filter(|mount| mount.path == path).for_each(|mount| mount.source = source.clone());
+}
+
+/// Replaces a one-off job's volume at `path` with a writable copy of the directory.
+fn copy_instead_of_volume(service: &mut Service, path: &str) {
+    set_source(service, path, &MountSource::Content(Content::default()));
     service.job.volumes.retain(|volume| volume.path != path);
-    true
+}
+
+/// Makes a read-only mount show the volume to which another service writes.
+fn volume_instead_of_copy(service: &mut Service, bind: &Bind) {
+    let seed = if bind.kind == PathKind::Empty {
+        service.uploads.retain(|upload| upload.path != bind.target);
+        VolumeSeed::Empty
+    } else {
+        VolumeSeed::Content(Content::default())
+    };
+    set_source(service, &bind.target, &MountSource::Volume(seed));
+    service.job.volumes.push(VolumeMount::new(&bind.volume, &bind.target));
 }

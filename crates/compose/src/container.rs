@@ -1,6 +1,5 @@
 //! The settings of a service's process: its entry point, privileges and limits.
 
-use synod_jobs::Job;
 use crate::Findings;
 use crate::canonical::clean;
 use crate::findings::Section;
@@ -8,6 +7,7 @@ use crate::service::{assignments, conflict_message, words};
 use crate::syntax::{bytes, millicores, scalar};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use synod_jobs::Job;
 use synod_oci::{ContainerOptions, Mount, MountSource, PIDS_LIMIT_MAX, Ulimit};
 
 pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> ContainerOptions {
@@ -65,9 +65,11 @@ pub(crate) fn apply_limits(
         }
         nested.or(direct)
     };
-    let (cpus_milli, pids_limit) = (read("cpus", "cpus", millicores), read("pids_limit", "pids", pids));
+    let (cpus_milli, pids_limit) =
+        (read("cpus", "cpus", millicores), read("pids_limit", "pids", pids));
     if pids_limit > Some(PIDS_LIMIT_MAX) {
-        let message = format!("a container can have at most {PIDS_LIMIT_MAX} processes and threads");
+        let message =
+            format!("a container can have at most {PIDS_LIMIT_MAX} processes and threads");
         findings.ignore(&service.path_of("pids_limit"), message);
     }
     let options = &mut job.isolation.get_or_insert_default().container;

@@ -26,6 +26,7 @@ mod plan;
 mod project;
 mod release;
 mod service;
+mod sharing;
 mod syntax;
 #[cfg(test)]
 mod tests;
@@ -40,4 +41,5 @@ pub use plan::{Action, Step, active_jobs, orphans, plan};
 pub use project::{Input, PathKind, Project, read};
 pub use release::{Source, Upload};
 pub use service::{ImageSource, Service};
+pub use sharing::Group;
 pub use volumes::add_image_volumes;

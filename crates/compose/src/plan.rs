@@ -1,7 +1,7 @@
 //! Compares an application with what the cluster runs.
 
 use crate::service::Dependency;
-use crate::{Finding, Project, Service};
+use crate::{Finding, Project, Service, sharing};
 use synod_jobs::{Job, JobRecord, JobSnapshot};
 
 /// The action that a deployment takes for a service.
@@ -71,17 +71,18 @@ pub fn plan<'a>(
             ));
         }
         for other in view.jobs.values().map(|stored| &stored.record) {
-            let is_mounted =
-                |name: &str| service.job.volumes.iter().any(|existing| existing.name == name);
             if other.job.name != *name
+                && let Some(volume) = contested_volume(project, &service.job, &other.job)
                 && !view.has_ended(other)
-                && let Some(volume) = other.job.volumes.iter().find(|mount| is_mounted(&mount.name))
             {
                 conflict(format!(
-                    "job {} is using volume {}; stop that job first",
-                    other.job.name, volume.name
+                    "job {} is using volume {volume}; stop that job first",
+                    other.job.name
                 ));
             }
+        }
+        if let Err(reason) = sharing::check_one_node(&service.job, view) {
+            conflict(reason);
         }
         let (mut action, changes) = match record {
             Some(record) => compare(&service.job, record, view, now_ms),
@@ -102,6 +103,25 @@ pub fn plan<'a>(
         steps.push(Step { service, action, changes });
     }
     if conflicts.is_empty() { Ok(steps) } else { Err(conflicts) }
+}
+
+/// Returns a volume that `job` cannot mount while `other` is active. A service that is no longer in
+/// the file may be the same program under its old name, so it shares nothing.
+fn contested_volume<'a>(project: &Project, job: &Job, other: &'a Job) -> Option<&'a str> {
+    let is_own = belongs_to(other, &project.name);
+    let is_orphan = is_own && is_orphan(project, other);
+    let mut mounts = other.volumes.iter().filter(|_| !(is_orphan && project.stops_orphans));
+    let contested = mounts.find(|theirs| {
+        let mut same = job.volumes.iter().filter(|mount| mount.name == theirs.name);
+        same.any(|mount| !is_own || is_orphan || !mount.shared && !theirs.shared)
+    });
+    contested.map(|mount| mount.name.as_str())
+}
+
+fn is_orphan(project: &Project, job: &Job) -> bool {
+    job.is_service
+        && !project.disabled_jobs.contains(&job.name)
+        && project.services.iter().all(|service| service.job.name != job.name)
 }
 
 fn compare(
@@ -142,10 +162,6 @@ pub fn active_jobs(project: &Project, view: &JobSnapshot) -> Vec<String> {
 /// to finish, because those of `synod job run --like` belong to the application too.
 pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
     let mut names = active_jobs(project, view);
-    names.retain(|name| {
-        view.jobs.get(name).is_some_and(|stored| stored.record.job.is_service)
-            && !project.disabled_jobs.contains(name)
-            && project.services.iter().all(|service| service.job.name != *name)
-    });
+    names.retain(|name| view.jobs.get(name).is_some_and(|s| is_orphan(project, &s.record.job)));
     names
 }

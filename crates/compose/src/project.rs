@@ -4,7 +4,7 @@ use crate::document::{self, Document};
 use crate::findings::Section;
 use crate::service::{self, Context};
 use crate::syntax::scalar;
-use crate::{Findings, Service, Source, Variables, bind_mounts, files, networks, volumes};
+use crate::{Findings, Service, Source, Variables, bind_mounts, files, networks, sharing, volumes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of services in a file.
@@ -52,6 +52,8 @@ pub struct Project {
     pub disabled_jobs: BTreeSet<String>,
     /// The cluster's files that the services mount, by name. One without a source is external.
     pub secrets: BTreeMap<String, Option<Source>>,
+    /// Whether the deployment first stops the services that are no longer in the file.
+    pub stops_orphans: bool,
     /// All settings that are not applied as written.
     pub findings: Findings,
 }
@@ -111,13 +113,13 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
-    volumes::check_sharing(&services, findings);
+    sharing::resolve(&mut services, findings);
     networks::check_ports(&services, findings);
     for service in &services {
         findings.check(&service.path(), service.job.validate());
     }
     let services = in_start_order(services, findings);
-    Project { name, services, disabled_jobs, secrets, findings: Findings::default() }
+    Project { name, services, disabled_jobs, secrets, ..Project::default() }
 }
 
 /// Drops dependencies on absent services, and turns a service into a batch job if another service

@@ -85,7 +85,7 @@ fn services_become_jobs_in_dependency_order() {
     assert_eq!([db.stage, migrate.stage, web.stage], [0, 1, 2]);
     assert!(db.job.is_service && !migrate.job.is_service && migrate.source == ImageSource::Build);
 
-    let mount = |name: &str, path: &str| VolumeMount { name: name.into(), path: path.into() };
+    let mount = |name: &str, path: &str| VolumeMount::new(name, path);
     let mounts = [mount("myshop_data", "/var/lib/db"), mount("myshop-db_cache", "/cache")];
     assert_eq!(db.job.volumes, mounts);
     assert_eq!((db.job.user.as_deref(), db.job.stop.grace_ms), (Some("70:70"), Some(60_000)));
@@ -122,13 +122,11 @@ fn the_shell_selects_profiles_and_the_name_and_overrides_dotenv() {
 #[test]
 fn settings_that_affect_data_or_exposure_are_refused() {
     for (settings, wanted) in [
-        ("volumes: ['./src:/src'], scale: 2", "cannot be shared with its replicas"),
         ("volumes: ['./absent:/x:ro']", "does not exist"),
         ("volumes: [{ type: bind, source: /etc, target: /x }]", "host paths"),
         ("volumes: ['data:/x:rshared']", "option rshared"),
         ("volumes: ['missing:/x']", "not declared"),
-        ("volumes: ['used:/x']", "cannot be shared"),
-        ("volumes: ['data:/x'], scale: 2", "replicas cannot share"),
+        ("volumes: ['data:/x'], scale: 2, ports: ['81:80']", "cannot publish a fixed port"),
         ("ports: ['localhost:81:80']", "not an IP address"),
         ("ports: ['53:53/sctp']", "only TCP and UDP"),
         ("ports: ['80:81']", "already publishes port 80"),
@@ -419,10 +417,83 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     assert!(only_refusal(&named("renamed", &view)).contains("`name: myshop-a_b`"));
 }
 
+/// Lists each service's volumes. `+` marks a shared one, and `~` one of its group.
+fn sharing(project: &Project) -> Vec<String> {
+    assert_eq!(project.findings.refused, []);
+    let describe = |crate::Service { name, job, .. }: &crate::Service| {
+        let mounts =
+            job.volumes.iter().map(|m| format!(" {}{}", if m.shared { "+" } else { "" }, m.name));
+        let group = job.volume_group.iter().map(|name| format!(" ~{name}"));
+        format!("{name}:{}", mounts.chain(group).collect::<String>()).replace("myshop_", "")
+    };
+    project.services.iter().map(describe).collect()
+}
+
+const SHARING: &str = "
+services:
+  app: { image: a, volumes: ['html:/h', 'logs:/l'] }
+  cron: { image: a, volumes: ['logs:/l'], x-synod: { schedule: '@daily' } }
+  db: { image: a, volumes: ['db:/d'] }
+  proxy: { image: a, volumes: ['html:/h:ro'], deploy: { placement: { constraints: [node.hostname==n2] } } }
+  queue: { image: a, volumes: ['jobs:/j'], scale: 2 }
+volumes: { html: null, logs: null, db: null, jobs: null }
+";
+
 #[test]
-fn scheduled_service_cannot_write_to_a_directory() {
-    let project = read_service("volumes: ['./backups:/b'], x-synod: { schedule: '@daily' }");
-    assert!(only_refusal(&project).contains("its files would be lost"));
+fn services_that_share_volumes_form_groups() {
+    let project = read(SHARING);
+    let wanted =
+        ["app: html logs", "cron: +logs ~html", "db: db", "proxy: +html ~logs", "queue: +jobs"];
+    assert_eq!(sharing(&project), wanted);
+    let groups: Vec<usize> = project.groups().iter().map(|group| group.services.len()).collect();
+    assert_eq!(groups, [3, 1]);
+    let constraints: Vec<usize> =
+        project.services.iter().map(|s| s.job.constraints.len()).collect();
+    assert_eq!(constraints, [1, 1, 0, 1, 0]);
+    let two_writers = read(&SHARING.replace("/h:ro", "/h"));
+    assert_eq!(sharing(&two_writers)[0], "app: +html logs");
+    assert_eq!(sharing(&read_service("volumes: ['data:/a', 'data:/b']")), ["a: data +data"]);
+}
+
+#[test]
+fn directory_is_a_volume_for_all_if_one_service_writes_to_it() {
+    for directory in ["src", "absent"] {
+        let project = read(&format!(
+            "services: {{ a: {{ image: a, volumes: ['./{directory}:/x:ro'] }}, \
+             b: {{ image: b, volumes: ['./{directory}:/y'], x-synod: {{ schedule: '@daily' }} }} }}"
+        ));
+        let lines = sharing(&project);
+        assert!(
+            lines[0].starts_with(&format!("a: +{directory}-")) && lines[0][1..] == lines[1][1..],
+            "{lines:?}"
+        );
+    }
+    let project = read(
+        "services: { a: { image: a, volumes: ['./new:/x'] }, b: { image: b, volumes: ['./new/in:/y'] } }",
+    );
+    assert!(project.findings.ignored[0].message.contains("does not see what is written"));
+}
+
+#[test]
+fn renamed_service_does_not_share_a_volume_with_its_old_self() {
+    let view = cluster(read(SHARING).services.into_iter().map(|service| service.job));
+    assert!(plan(&read(SHARING), &view, 0).is_ok());
+    let mut renamed = read(&SHARING.replace("queue:", "worker:"));
+    assert_eq!(paths(&plan(&renamed, &view, 0).unwrap_err()), ["services.worker"]);
+    renamed.stops_orphans = true;
+    assert!(plan(&renamed, &view, 0).is_ok());
+}
+
+#[test]
+fn volumes_of_a_group_must_be_on_one_node() {
+    let mut view = JobSnapshot::default();
+    for (name, node) in [("myshop_html", "n1"), ("myshop_logs", "n2")] {
+        let record = synod_jobs::VolumeRecord { node: node.into(), ..Default::default() };
+        view.volumes
+            .insert((name.into(), 0), Stored { record, created: 1, modified: 1, session: 0 });
+    }
+    let conflicts = plan(&read(SHARING), &view, 0).unwrap_err();
+    assert!(conflicts[0].message.contains("`synod volume move myshop_logs n1`"), "{conflicts:?}");
 }
 
 #[test]

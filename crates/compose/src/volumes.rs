@@ -4,7 +4,7 @@ use crate::canonical::clean;
 use crate::findings::Section;
 use crate::service::Context;
 use crate::syntax::{boolean, bytes, file_mode, scalar};
-use crate::{Findings, Project, Service, bind_mounts};
+use crate::{Findings, Project, Service, bind_mounts, sharing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_jobs::{Job, JobSnapshot, VolumeMount};
@@ -59,7 +59,7 @@ pub(crate) fn mount(
                 let copies = !options.flag("nocopy", findings);
                 options.finish(&[], findings);
                 let volume = match context.volumes.get(&source) {
-                    Some(name) => VolumeMount { name: name.clone(), path: target.clone() },
+                    Some(name) => VolumeMount::new(name.clone(), target.clone()),
                     None => anonymous(&service.job.name, &target),
                 };
                 if !source.is_empty() && !context.volumes.contains_key(&source) {
@@ -76,7 +76,7 @@ pub(crate) fn mount(
                 }
             }
             "bind" => {
-                let bind = bind_mounts::Bind { source, target, read_only };
+                let bind = bind_mounts::Bind::new(source, target, read_only);
                 bind_mounts::mount(service, bind, &mut entry, context.input, findings);
             }
             "tmpfs" => {
@@ -102,7 +102,7 @@ pub(crate) fn mount(
 /// the name must be stable.
 pub(crate) fn anonymous(job_name: &str, path: &str) -> VolumeMount {
     let name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    VolumeMount { name: shortened(name), path: path.to_owned() }
+    VolumeMount::new(shortened(name), path.to_owned())
 }
 
 /// Shortens a generated volume name to the maximum length.
@@ -113,8 +113,8 @@ pub(crate) fn shortened(name: String) -> String {
     format!("{name:.NAME_KEPT$}-{:08x}", synod_base::crc32c(name.as_bytes()))
 }
 
-fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {
-    *mount == anonymous(&job.name, &mount.path)
+pub(crate) fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {
+    mount.name == anonymous(&job.name, &mount.path).name
 }
 
 /// Adds an anonymous volume for each image `VOLUME` that the file does not cover. `declared` maps
@@ -148,7 +148,8 @@ pub fn add_image_volumes(
             add_image_volume(service, path, &mut project.findings);
         }
     }
-    check_owners(&project.services, &mut project.findings);
+    sharing::check_owners(&project.services, &mut project.findings);
+    sharing::set_groups(&mut project.services);
 }
 
 fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
@@ -162,7 +163,7 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
         return;
     }
     // Each replica with a volume needs its own machine, so the user must ask for that explicitly.
-    if job.count > 1 {
+    if job.count > 1 && job.volumes.iter().all(|mount| !mount.shared) {
         let message = format!(
             "{subject} would be lost at each update; add `{path}` to the service's \
              `volumes` (each replica then needs its own machine), or run one replica"
@@ -187,35 +188,5 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
     if !job.stop_first {
         job.stop_first = true;
         findings.ignore(&format!("{yaml_path}.deploy.update_config.order"), STOPS_FIRST);
-    }
-}
-
-/// Refuses volumes that several containers would share. Each would get its own directory instead.
-pub(crate) fn check_sharing(services: &[Service], findings: &mut Findings) {
-    for service in services.iter().filter(|service| service.job.count > 1) {
-        let (job, path) = (&service.job, format!("{}.volumes", service.path()));
-        // In Docker too, each replica has its own anonymous volumes.
-        if job.volumes.iter().any(|mount| !is_anonymous(job, mount)) {
-            findings.refuse(&path, "replicas cannot share a volume");
-        } else if !job.volumes.is_empty() {
-            findings.ignore(&path, "each replica with a volume needs its own machine");
-        }
-    }
-    check_owners(services, findings);
-}
-
-/// Refuses a volume that several services mount.
-fn check_owners(services: &[Service], findings: &mut Findings) {
-    let mut owners = BTreeMap::new();
-    for service in services {
-        let path = format!("{}.volumes", service.path());
-        for VolumeMount { name, .. } in &service.job.volumes {
-            if let Some(owner) = owners.insert(name, &service.name) {
-                findings.refuse(
-                    &path,
-                    format!("{owner} already mounts volume {name}, which cannot be shared"),
-                );
-            }
-        }
     }
 }

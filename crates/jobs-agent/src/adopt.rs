@@ -5,7 +5,9 @@
 //! - The manifest exists from before the task starts until its end is recorded in the cluster.
 //! - A grant is rebound only if it still exists, so the task cannot have been placed elsewhere.
 
+use crate::shim::PROCESS_NAME;
 use crate::shim_handle::ShimHandle;
+use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,7 +16,7 @@ use std::{fs, io};
 use synod_client::{Client, Error};
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::runs::{grants_of, rebind, run_name};
-use synod_jobs::{Grant, Job};
+use synod_jobs::{Grant, Job, VolumeId};
 use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 
 /// The file name of the run manifest.
@@ -43,6 +45,27 @@ impl RunManifest {
             &serde_json::to_vec(self)?,
         )
     }
+}
+
+/// Returns the shims of the runs that can write to one of these volumes, with or without a grant.
+pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid>> {
+    let mut shims = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let run_dir = entry?.path();
+        let text = fs::read(run_dir.join(MANIFEST_FILE)).unwrap_or_default();
+        let Ok(run) = serde_json::from_slice::<RunManifest>(&text) else { continue };
+        let is_written = |id: &VolumeId| {
+            let mut mounts = run.job.volumes.iter().filter(|mount| !run.job.is_read_only(mount));
+            mounts.any(|mount| mount.key(run.task) == id.key())
+        };
+        // The ID of a shim that has exited may belong to another process by now.
+        let name = fs::read_to_string(format!("/proc/{}/comm", run.shim_pid)).unwrap_or_default();
+        if volumes.iter().any(is_written) && name.trim_end() == PROCESS_NAME {
+            shims.extend(Pid::from_raw(run.shim_pid));
+        }
+    }
+    shims.sort_by_key(|pid| pid.as_raw_pid());
+    Ok(shims)
 }
 
 /// Removes everything but the output from a task's directory.

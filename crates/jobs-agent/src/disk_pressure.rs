@@ -11,7 +11,7 @@ mod policy;
 
 use crate::NodeSettings;
 use crate::task_runner::TaskRunner;
-use crate::volumes::{DATA_DIR, Scan, VOLUMES_DIR};
+use crate::volumes::{DATA_DIR, Scan};
 use policy::{Cause, Growth, LastScan, Policy, QuotaUse, Usage, Verdict};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt;
@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 use synod_client::{Client, Error};
 use synod_disk::DiskSpace;
+use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, JobSnapshot, QuotaKind, RunEnd, VolumeId, VolumeKey};
@@ -42,7 +43,8 @@ struct Run {
     version: u64,
     is_service: bool,
     application: String,
-    volumes: Vec<VolumeKey>,
+    /// The volumes that it can write to.
+    volumes: BTreeSet<VolumeKey>,
 }
 
 #[derive(Default)]
@@ -101,7 +103,12 @@ pub(crate) fn track<'a>(runner: &'a TaskRunner, job: &Job) -> TrackedRun<'a> {
         version: runner.grant.version,
         is_service: job.is_service,
         application: job.application_name().to_owned(),
-        volumes: job.volume_keys(runner.task).collect(),
+        volumes: job
+            .volumes
+            .iter()
+            .filter(|mount| !job.is_read_only(mount))
+            .map(|mount| mount.key(runner.task))
+            .collect(),
     };
     let (sender, killed) = oneshot::channel();
     runner.shared.disk_users.state().runs.insert(runner.name(), (run, sender));

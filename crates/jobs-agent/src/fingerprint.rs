@@ -6,7 +6,7 @@ use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
 use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
-use synod_jobs::model::volumes::placement::VOLUMES_ATTRIBUTE;
+use synod_jobs::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use synod_jobs::{Gpu, NodeOffer, now_ms};
 use tokio::process::Command;
 
@@ -87,8 +87,11 @@ pub(crate) async fn build_offer(
     };
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
-    let builtin =
-        BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE]);
+    let builtin = BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([
+        SERVICES_ATTRIBUTE,
+        VOLUMES_ATTRIBUTE,
+        SHARING_ATTRIBUTE,
+    ]);
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
         orphaned_volumes: Vec::new(),

@@ -3,7 +3,7 @@
 use crate::run_as::RunAs;
 use crate::shim::LaunchSpec;
 use crate::task_runner::{AgentContext, TaskRunner};
-use crate::volumes::{self, DATA_DIR};
+use crate::volumes::{self, DATA_DIR, VolumeLock};
 use crate::{load_gate, peers};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{chown, symlink};
@@ -23,12 +23,13 @@ pub(crate) async fn complete(
     spec.env.extend(runner.assigned_variables(job));
     spec.env.extend(peers::environment(runner, job).await?);
     for mount in &job.volumes {
-        let dir = volumes::open(runner, &mount.name).await?;
+        let dir = volumes::open(runner, mount.key(runner.task)).await?;
         let path = match job.image {
             Some(_) => mount.path.clone(),
             None => dir.join(DATA_DIR).display().to_string(),
         };
         spec.env.insert(mount.variable(), path);
+        spec.locks.extend(VolumeLock::for_task(&dir, mount.shared, job, runner.task));
         spec.volumes.push(dir);
     }
     load_gate::close_if_unloaded(runner, job, &spec.dir).await?;

@@ -14,7 +14,7 @@
 //! - The transaction that records a task's end also deletes its grant, so resources are freed only
 //!   after the task has stopped.
 //! - An instance with a volume runs only on that volume's node, and only while it holds the
-//!   volume's file lock. Nothing but a user's request deletes a volume.
+//!   volume's file lock. Nothing but a user's request deletes a volume, or the source of a move.
 //!
 //! **Must not know**: consensus, the keyspace.
 
@@ -45,6 +45,7 @@ mod start_queue;
 mod task_health;
 mod task_runner;
 mod task_usage;
+mod volume_transfer;
 mod volumes;
 
 pub use machine_settings::MachineSettings;

@@ -17,11 +17,11 @@ pub(crate) async fn environment(
     runner: &TaskRunner,
     job: &Job,
 ) -> Result<BTreeMap<String, String>, String> {
-    if job.volumes.is_empty() {
+    if !job.owns_volumes() {
         return Ok(BTreeMap::new());
     }
     let mut records = BTreeMap::new();
-    for mount in &job.volumes {
+    for mount in job.own_volumes() {
         let prefix = format!("{}{}/", keys::VOLUMES, mount.name);
         let (_, entries) = loop {
             match runner.shared.client.read_all(&prefix).await {

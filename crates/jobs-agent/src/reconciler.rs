@@ -3,7 +3,7 @@
 use crate::adopt::{AdoptableRuns, RunManifest};
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{disk_pressure, health, volumes};
+use crate::{disk_pressure, health, volume_transfer, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -76,6 +76,7 @@ impl Agent {
         background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
         let (sender, mut scans) = watch::channel(volumes::Scan::default());
         background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
+        background.spawn(volume_transfer::serve(shared.clone()));
         let (sender, mut usages) = watch::channel(BTreeMap::new());
         let (client, settings, users) =
             (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());

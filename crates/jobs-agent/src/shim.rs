@@ -92,9 +92,12 @@ pub struct LaunchSpec {
     /// The time between the stop signal and `SIGKILL`, if not the default, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ms: Option<u64>,
-    /// The directories of the volumes to lock, in the order in which the job lists them.
+    /// The directories of the volumes, in the order in which the job lists them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<PathBuf>,
+    /// The locks that the task holds on them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub locks: Vec<volumes::VolumeLock>,
     /// The user to switch to, for a task without an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_as: Option<RunAs>,
@@ -290,7 +293,7 @@ impl AgentConnection {
 async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io::Result<Vec<File>> {
     let deadline = tokio::time::Instant::now() + spec.grace_period() + VOLUME_WAIT;
     loop {
-        let busy = match volumes::lock_for_task(&spec.volumes) {
+        let busy = match volumes::lock_for_task(&spec.locks) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => e,
             locked => return locked,
         };

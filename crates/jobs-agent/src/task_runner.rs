@@ -195,7 +195,7 @@ impl TaskRunner {
         let key = keys::task(&self.job, self.task);
         // An instance with volumes keeps its ports, because its peers know them.
         let is_static = job.extras.ports.iter().any(|wanted| wanted.number == Some(port));
-        if is_static || !job.volumes.is_empty() {
+        if is_static || job.owns_volumes() {
             let run = RunOutcome::Ended { end, stderr: String::new() };
             let record = self.finish_record(job, previous, run, None);
             return self.write(vec![Change::Put(key, encode(&record), 0)], true).await;
@@ -360,6 +360,7 @@ impl TaskRunner {
             stop_signal: job.stop.signal_number(),
             grace_ms: job.stop.grace_ms,
             volumes: Vec::new(),
+            locks: Vec::new(),
             run_as: None,
             pid_file: None,
             container_exec: Vec::new(),

@@ -1,30 +1,33 @@
 //! The directories of this node's volumes: creating, locking and deleting them.
 //!
-//! Each volume has a directory with its data and a lock file. The shim locks that file before it
-//! starts a task, and the task inherits the lock. A second task therefore cannot start while the
-//! shim or any process of the first task is alive, regardless of the state in the agent or the
-//! cluster.
+//! Each volume has a directory with its data and its lock files. The shim takes its locks before it
+//! starts a task, and the task inherits them. A second owner, or a second run of a task that shares
+//! the volume, therefore cannot start while the shim or any process of the first is alive,
+//! regardless of the state in the agent or the cluster.
 
 use crate::NodeSettings;
 use crate::task_runner::{AgentContext, TaskRunner};
 use rustix::io::{FdFlags, fcntl_setfd};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error};
+use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::placement::DATA_MISSING;
-use synod_jobs::{JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
+use synod_jobs::{Job, JobSnapshot, Stored, VolumeId, VolumeKey, VolumeRecord};
 use tokio::sync::watch;
 
-/// The directory of all volumes, next to the task directories.
-pub(crate) const VOLUMES_DIR: &str = "volumes";
 /// Entries in a volume's directory.
 pub(crate) const DATA_DIR: &str = "data";
+/// The owner locks the first file exclusively. All other tasks share a lock on the second.
 const LOCK_FILE: &str = "lock";
+const SHARED_LOCK_FILE: &str = "lock.shared";
 /// Delay before retrying a cluster request or a removal.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the directory is compared with the records while none of them changes.
@@ -39,11 +42,10 @@ fn volume_dir(jobs_dir: &Path, key: &VolumeKey, record: &VolumeRecord) -> PathBu
 }
 
 /// Returns the directory of a task's volume, and creates it on first use.
-pub(crate) async fn open(runner: &TaskRunner, name: &str) -> Result<PathBuf, String> {
-    let (shared, key) = (&*runner.shared, (name.to_owned(), runner.task));
-    let failed =
-        |reason: &dyn std::fmt::Display| format!("volume {name}/{}: {reason}", runner.task);
-    if !runner.grant.extras.volumes.contains(&key.0) {
+pub(crate) async fn open(runner: &TaskRunner, key: VolumeKey) -> Result<PathBuf, String> {
+    let shared = &*runner.shared;
+    let failed = |reason: &dyn std::fmt::Display| format!("volume {}: {reason}", keys::label(&key));
+    if !runner.grant.extras.mounts(runner.task, &key) {
         return Err(failed(&"the scheduler did not assign it to this task"));
     }
     loop {
@@ -103,6 +105,7 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
         )));
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&data)?;
+    // Older releases need this file to exist.
     File::options().create(true).append(true).open(dir.join(LOCK_FILE))?;
     if !initialized {
         // Sync the volume's directory, the `volumes` directory and the node's directory.
@@ -113,33 +116,64 @@ fn ensure_dir(dir: &Path, initialized: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Locks a volume, or fails with [`io::ErrorKind::WouldBlock`] if it is in use.
-fn lock(dir: &Path) -> io::Result<File> {
-    let file = File::open(dir.join(LOCK_FILE))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::Error(e)) => Err(e),
-        Err(TryLockError::WouldBlock) => Err(io::Error::new(
-            io::ErrorKind::WouldBlock,
-            format!("the volume in {} is in use by another process", dir.display()),
-        )),
+/// A lock on a file in a volume's directory.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct VolumeLock {
+    file: PathBuf,
+    is_shared: bool,
+}
+
+impl VolumeLock {
+    fn exclusive(file: PathBuf) -> VolumeLock {
+        VolumeLock { file, is_shared: false }
+    }
+
+    /// Returns the locks of a task that owns or shares the volume in `dir`.
+    pub(crate) fn for_task(dir: &Path, is_shared: bool, job: &Job, task: u32) -> Vec<VolumeLock> {
+        let file = dir.join(if is_shared { SHARED_LOCK_FILE } else { LOCK_FILE });
+        let mut locks = vec![VolumeLock { file, is_shared }];
+        // Only an instance of a service outlives its grant, and so can meet its replacement.
+        let own = dir.join(format!("{LOCK_FILE}.{}.{task}", job.name));
+        locks.extend(job.is_service.then(|| VolumeLock::exclusive(own)));
+        locks
+    }
+
+    /// Takes the lock, or fails with [`io::ErrorKind::WouldBlock`] if the volume is in use.
+    fn acquire(&self) -> io::Result<File> {
+        let file = File::options().create(true).append(true).open(&self.file)?;
+        match if self.is_shared { file.try_lock_shared() } else { file.try_lock() } {
+            Ok(()) => Ok(file),
+            Err(TryLockError::Error(e)) => Err(e),
+            Err(TryLockError::WouldBlock) => {
+                let dir = self.file.parent().unwrap_or(&self.file).display();
+                let reason = format!("the volume in {dir} is in use by another process");
+                Err(io::Error::new(io::ErrorKind::WouldBlock, reason))
+            }
+        }
     }
 }
 
-/// Locks all of a task's volumes or none. Child processes inherit the locks.
-pub(crate) fn lock_for_task(dirs: &[PathBuf]) -> io::Result<Vec<File>> {
-    let inheritable = |dir: &PathBuf| -> io::Result<File> {
-        let file = lock(dir)?;
+/// Takes all of a task's locks or none. Child processes inherit them.
+pub(crate) fn lock_for_task(locks: &[VolumeLock]) -> io::Result<Vec<File>> {
+    let inheritable = |lock: &VolumeLock| -> io::Result<File> {
+        let file = lock.acquire()?;
         fcntl_setfd(&file, FdFlags::empty())?;
         Ok(file)
     };
-    dirs.iter().map(inheritable).collect()
+    // A task may mount one volume twice.
+    locks.iter().collect::<BTreeSet<_>>().into_iter().map(inheritable).collect()
+}
+
+/// Locks a volume against all tasks.
+pub(crate) fn lock_unused(dir: &Path) -> io::Result<[File; 2]> {
+    let lock = |name: &str| VolumeLock::exclusive(dir.join(name)).acquire();
+    Ok([lock(LOCK_FILE)?, lock(SHARED_LOCK_FILE)?])
 }
 
 /// Deletes a volume's directory, unless it is in use.
-fn delete_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn delete_dir(dir: &Path) -> io::Result<()> {
     let is_gone = |e: &io::Error| e.kind() == io::ErrorKind::NotFound;
-    let _lock = match lock(dir) {
+    let _locks = match lock_unused(dir) {
         Err(e) if !is_gone(&e) => return Err(e),
         locked => locked.ok(),
     };
@@ -259,8 +293,16 @@ mod tests {
         let node = tempfile::tempdir().unwrap();
         let dirs = ["volumes/used.0.7", "volumes/free.0.7"].map(|dir| node.path().join(dir));
         dirs.iter().for_each(|dir| ensure_dir(dir, false).unwrap());
-        let _held = lock(&dirs[0]).unwrap();
-        assert!(lock_for_task(&dirs).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock));
+        let lock = |is_shared: bool, job: &str, task: u32| {
+            let locks = VolumeLock::for_task(&dirs[0], is_shared, &Job::service(job), task);
+            locks.iter().map(VolumeLock::acquire).collect::<io::Result<Vec<File>>>()
+        };
+        let owner = lock(false, "db", 0).unwrap();
+        let _sharers = [lock(true, "web", 0).unwrap(), lock(true, "web", 1).unwrap()];
+        for busy in [lock(false, "other", 0), lock(true, "db", 0), lock(true, "web", 1)] {
+            assert!(busy.is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock));
+        }
+        drop(owner);
         assert!(delete_dir(&dirs[0]).is_err() && dirs[0].join(DATA_DIR).exists());
         delete_dir(&dirs[1]).unwrap();
         delete_dir(&dirs[1]).expect("deleting is idempotent");

@@ -1,9 +1,10 @@
 //! Prepares what a container mounts: volumes, the release's content, and the cluster's files.
 //!
 //! **Invariant**: a volume is filled only while it is empty, and then completely or not at all.
+//! Its directory is never replaced, because another container may have it mounted.
 
 use crate::{ContainerTask, unpack};
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2, syncfs};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, syncfs};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -21,6 +22,8 @@ const MOUNTS_DIR: &str = "mounts";
 /// The extension of the staging directory, next to a volume's, in which its initial files are
 /// assembled.
 const STAGING: &str = "new";
+/// The extension of that directory once it is complete. An interrupted start leaves it to the next.
+const SEED: &str = "seed";
 
 /// Held while a volume is filled, because a stopped task's attempt to fill it may still be running.
 static FILL_LOCK: Mutex<()> = Mutex::new(());
@@ -38,9 +41,9 @@ pub(crate) fn prepare(
             Some(Mount { source: MountSource::Volume(seed), .. }) => seed,
             _ => &VolumeSeed::Image,
         };
-        fill_if_empty(dir, seed, image_dir(image, path).as_deref(), task, user)
-            .map_err(|e| format!("volume at {path}: {e}"))?;
         let read_only = options.is_some_and(|mount| mount.read_only);
+        fill_if_empty(dir, (seed, read_only), image_dir(image, path).as_deref(), task, user)
+            .map_err(|e| format!("volume at {path}: {e}"))?;
         mounts.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));
     }
     for (index, Mount { path, read_only, source }) in task.options.mounts.iter().enumerate() {
@@ -107,35 +110,64 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
 /// directory at the volume's path.
 fn fill_if_empty(
     volume: &Path,
-    seed: &VolumeSeed,
+    (seed, read_only): (&VolumeSeed, bool),
     in_image: Option<&Path>,
     task: &ContainerTask,
     user: &User,
 ) -> io::Result<()> {
-    if !is_empty(volume)? {
+    let (staging, complete) = (volume.with_extension(STAGING), volume.with_extension(SEED));
+    if !is_empty(volume)? && !complete.exists() {
         return Ok(());
     }
     let _filling = FILL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    if complete.exists() {
+        return move_into(volume, &complete);
+    }
     if !is_empty(volume)? {
         return Ok(());
     }
-    let staging = volume.with_extension(STAGING);
     let _ = fs::remove_dir_all(&staging);
     let filled = match (seed, in_image) {
         (VolumeSeed::Content(content), _) => unpack_content(&staging, content, task)?,
         (VolumeSeed::Image, Some(source)) if !is_empty(source)? => {
             let copy = copy_tree(source, &staging)?;
-            set_owner_and_mode(&copy, in_image, user)?;
+            set_owner_and_mode(&copy, initial_owner(in_image, user)?)?;
             copy
         }
-        _ => return set_owner_and_mode(volume, in_image, user),
+        _ => {
+            let (current, owner) = (fs::metadata(volume)?, initial_owner(in_image, user)?);
+            let is_new = current.uid() == 0 && current.mode() & 0o777 == 0o700;
+            // Root and readers must not take a shared volume from the user who writes to it.
+            let takes_over = is_new || !read_only && owner.0 != 0;
+            return if takes_over { set_owner_and_mode(volume, owner) } else { Ok(()) };
+        }
     };
-    // After a crash, a volume that is not empty must have all its files.
     syncfs(File::open(&staging)?)?;
-    // This fails unless the volume is still empty.
-    fs::rename(filled, volume)?;
+    fs::rename(filled, &complete)?;
     fs::remove_dir_all(&staging)?;
-    volume.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    sync_parent(volume)?;
+    move_into(volume, &complete)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// Moves the entries, the owner and the mode of `source` to a volume. It overwrites nothing that a
+/// running container has written meanwhile.
+fn move_into(volume: &Path, source: &Path) -> io::Result<()> {
+    let dir = fs::metadata(source)?;
+    set_owner_and_mode(volume, (dir.uid(), dir.gid(), dir.permissions()))?;
+    for entry in fs::read_dir(source)?.collect::<io::Result<Vec<_>>>()? {
+        let target = volume.join(entry.file_name());
+        match renameat_with(CWD, entry.path(), CWD, target, RenameFlags::NOREPLACE) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
+    File::open(volume)?.sync_all()?;
+    fs::remove_dir_all(source)?;
+    sync_parent(volume)
 }
 
 /// Copies a directory into `dir` with owners and times, and returns the copy's path.
@@ -151,14 +183,17 @@ fn copy_tree(source: &Path, dir: &Path) -> io::Result<PathBuf> {
     Ok(copy)
 }
 
-/// Gives a volume the mode and owner of the image's directory. If that directory is missing or
-/// belongs to root, the container's user becomes the owner.
-fn set_owner_and_mode(volume: &Path, in_image: Option<&Path>, user: &User) -> io::Result<()> {
+/// Returns the owner and the mode of the image's directory. If that directory is missing or belongs
+/// to root, the container's user is the owner.
+fn initial_owner(in_image: Option<&Path>, user: &User) -> io::Result<(u32, u32, Permissions)> {
     let image_metadata = in_image.map(fs::metadata).transpose()?;
     let owner =
         image_metadata.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
     let (uid, gid) = owner.unwrap_or((user.uid, user.gid));
-    chown(volume, Some(uid), Some(gid))?;
-    let mode = image_metadata.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
-    fs::set_permissions(volume, mode)
+    Ok((uid, gid, image_metadata.map_or(Permissions::from_mode(0o755), |dir| dir.permissions())))
+}
+
+fn set_owner_and_mode(dir: &Path, (uid, gid, mode): (u32, u32, Permissions)) -> io::Result<()> {
+    chown(dir, Some(uid), Some(gid))?;
+    fs::set_permissions(dir, mode)
 }

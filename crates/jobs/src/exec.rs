@@ -15,6 +15,9 @@ pub const FRAME_BYTES_MAX: usize = 32 << 10;
 /// The socket in a task's directory.
 pub const SOCKET: &str = "exec";
 
+/// The directory of all volumes, next to the task directories.
+pub const VOLUMES_DIR: &str = "volumes";
+
 /// A command to run, and its task.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct ExecRequest {
@@ -33,6 +36,32 @@ pub struct ExecRequest {
 pub enum ShellsRequest {
     List {},
     End { id: String },
+}
+
+/// An administrator's request to copy or delete the directories of volumes, sent like an
+/// [`ExecRequest`]. The node's agent serves it at a [`SOCKET`] next to the task directories.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct VolumeRequest {
+    pub operation: VolumeOperation,
+    pub node: String,
+    /// The start time in the node's offer. A restored copy of a cluster shares the original's
+    /// secrets, and must not act on the original's node of the same name.
+    pub started_ms: u64,
+    pub volumes: Vec<crate::VolumeId>,
+}
+
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum VolumeOperation {
+    /// Sends the files as they were at one moment, for which the volumes' tasks are paused.
+    Snapshot,
+    /// Sends the files and a checkpoint. At the end of the input, waits until no task uses the
+    /// volumes, and sends the rest.
+    Send,
+    /// Creates the directories from the input. Answers a checkpoint with one byte of output.
+    Receive,
+    /// Deletes the directories if their volumes now have those with this creation time.
+    DeleteReplaced { by_ms: u64 },
 }
 
 /// A command that runs in a task.
@@ -101,7 +130,7 @@ impl FrameKind {
 }
 
 /// Starts a command in the task whose directory is `dir`. The connection then carries frames.
-pub async fn connect(dir: &Path, request: &ExecRequest) -> io::Result<UnixStream> {
+pub async fn connect(dir: &Path, request: &impl Serialize) -> io::Result<UnixStream> {
     let stream =
         with_short_path(dir, SOCKET, |path| std::os::unix::net::UnixStream::connect(path))?;
     stream.set_nonblocking(true)?;

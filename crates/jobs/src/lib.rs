@@ -62,12 +62,13 @@ pub use model::status::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::status::status_json::explanation_json;
+pub use model::volumes::backup::{DumpAction, DumpTarget};
 pub use model::volumes::load::{
-    DUMP_VARIABLE, DumpAction, DumpTarget, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE,
-    VolumeCondition,
+    DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };
 pub use model::volumes::orphans::VolumeId;
 pub use model::volumes::placement::{VolumeKey, VolumeRecord};
+pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
 pub use synod_jobs_containers::{PinnedImage, Registry};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,

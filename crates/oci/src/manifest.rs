@@ -232,7 +232,8 @@ mod tests {
         let index = ["v4", "", "v2"].map(|variant| {
             let platform = json!({ "os": "linux", "architecture": "amd64", "variant": variant });
             let digest = Digest::from_sha256(&[1; 32]);
-            serde_json::from_value(json!({ "digest": digest, "size": 1, "platform": platform })).unwrap()
+            serde_json::from_value(json!({ "digest": digest, "size": 1, "platform": platform }))
+                .unwrap()
         });
         assert_eq!(Descriptor::select(&index, "x86_64"), Some(&index[1]));
     }

@@ -22,21 +22,27 @@ pub struct GroupGuard {
 impl GroupGuard {
     /// Guards the group that `leader` leads.
     pub fn new(leader: Pid) -> io::Result<GroupGuard> {
-        let (reader, writer) = io::pipe()?;
-        // Either end may be the first to close.
-        arm(reader.as_fd(), leader)?;
-        arm(writer.as_fd(), leader)?;
-        Ok(GroupGuard { _pipe: (reader, writer) })
+        Ok(GroupGuard { _pipe: signal_on_close(-leader.as_raw_pid(), libc::SIGKILL)? })
     }
 }
 
+/// Returns a pipe whose closing sends a signal to a process, or to a group if `owner` is negative.
+pub(crate) fn signal_on_close(
+    owner: i32,
+    signal: libc::c_int,
+) -> io::Result<(PipeReader, PipeWriter)> {
+    let (reader, writer) = io::pipe()?;
+    // Either end may be the first to close.
+    arm(reader.as_fd(), owner, signal)?;
+    arm(writer.as_fd(), owner, signal)?;
+    Ok((reader, writer))
+}
+
 #[allow(unsafe_code)]
-fn arm(end: BorrowedFd<'_>, leader: Pid) -> io::Result<()> {
-    for (command, argument) in [
-        (libc::F_SETOWN, -leader.as_raw_pid()),
-        (F_SETSIG, libc::SIGKILL),
-        (libc::F_SETFL, libc::O_ASYNC),
-    ] {
+fn arm(end: BorrowedFd<'_>, owner: i32, signal: libc::c_int) -> io::Result<()> {
+    for (command, argument) in
+        [(libc::F_SETOWN, owner), (F_SETSIG, signal), (libc::F_SETFL, libc::O_ASYNC)]
+    {
         // SAFETY: the descriptor is open, and these commands take an integer, not a pointer.
         if unsafe { libc::fcntl(end.as_raw_fd(), command, argument) } == -1 {
             return Err(io::Error::last_os_error());

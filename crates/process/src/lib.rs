@@ -9,12 +9,14 @@
 
 mod callers;
 mod group_guard;
+mod pause;
 pub mod process_tree;
 mod program;
 pub mod shell;
 
 pub use callers::{CallerSlot, Callers};
 pub use group_guard::GroupGuard;
+pub use pause::{Pause, mapped_inodes};
 pub use program::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, Program, Tracking, exit_code_of,
 };

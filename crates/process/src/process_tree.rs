@@ -24,9 +24,9 @@ const PF_EXITING: u64 = 0x4;
 /// A process's entry in `/proc`.
 #[derive(Clone, Copy)]
 pub(crate) struct Process {
-    pid: Pid,
+    pub pid: Pid,
     state: char,
-    parent: i32,
+    pub parent: i32,
     group: i32,
     flags: u64,
     /// The start time, which disambiguates reused PIDs.
@@ -71,7 +71,7 @@ impl Process {
     }
 
     /// Returns an identity that survives PID reuse.
-    fn id(&self) -> (i32, u64) {
+    pub fn id(&self) -> (i32, u64) {
         (self.pid.as_raw_pid(), self.start_time)
     }
 
@@ -80,14 +80,20 @@ impl Process {
     /// A thread in uninterruptible sleep (`D`) counts: it stops before it returns to user code, and
     /// it may never wake, like the parent of a `vfork` whose child is stopped.
     fn is_frozen(&self) -> bool {
+        self.all_threads_are("TtZXD")
+    }
+
+    /// Returns whether no thread runs, or is in the middle of a system call.
+    pub fn is_stopped(&self) -> bool {
+        self.all_threads_are("TtZX")
+    }
+
+    fn all_threads_are(&self, states: &str) -> bool {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid.as_raw_pid()));
         let threads = threads.into_iter().flatten().flatten();
-        threads.filter_map(|thread| Process::read(self.pid, &thread.path().join("stat"))).all(
-            |thread| {
-                matches!(thread.state, 'T' | 't' | 'Z' | 'X' | 'D')
-                    || thread.flags & PF_EXITING != 0
-            },
-        )
+        let mut threads =
+            threads.filter_map(|thread| Process::read(self.pid, &thread.path().join("stat")));
+        threads.all(|thread| states.contains(thread.state) || thread.flags & PF_EXITING != 0)
     }
 }
 
@@ -113,6 +119,11 @@ fn find_by_ancestry(is_target: impl Fn(&[&Process]) -> bool) -> Vec<Process> {
 /// Returns a process's descendants, except those that were reparented.
 pub(crate) fn descendants(process: Pid) -> Vec<Process> {
     find_by_ancestry(|ancestry| ancestry[1..].iter().any(|p| p.pid == process))
+}
+
+/// Returns the descendants of several processes, parents first.
+pub(crate) fn descendants_of_all(roots: &[Pid]) -> Vec<Process> {
+    find_by_ancestry(|ancestry| ancestry[1..].iter().any(|p| roots.contains(&p.pid)))
 }
 
 /// Signals a process group. An error means that the group is gone.

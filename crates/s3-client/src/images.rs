@@ -10,10 +10,10 @@ pub use repository::Repository;
 
 use crate::S3Account;
 use bytes::Bytes;
-use source::{Download, Source};
-use std::time::Duration;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
+use source::{Download, Source};
+use std::time::Duration;
 use synod_oci::{Descriptor, Digest, Manifest};
 
 /// A request to copy an image. Names, tags and digests must be valid.

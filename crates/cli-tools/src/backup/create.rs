@@ -129,7 +129,10 @@ fn omitted_volumes(manifest: &Manifest) -> Vec<String> {
 }
 
 fn summary(manifest: &Manifest) -> String {
-    let dumped = manifest.dumps().flat_map(|(volumes, _)| volumes.labels()).collect::<Vec<_>>();
+    let saved = |is_files: bool| -> Vec<String> {
+        let dumps = manifest.dumps().filter(|(volumes, _)| volumes.is_files == is_files);
+        dumps.flat_map(|(volumes, _)| volumes.labels()).collect()
+    };
     let mut text = format!(
         "created backup {}: {} keys and {} of objects; {} added to the target",
         manifest.id,
@@ -137,7 +140,11 @@ fn summary(manifest: &Manifest) -> String {
         format_bytes(manifest.blob_bytes),
         format_bytes(manifest.added_bytes)
     );
-    for (heading, labels) in [("dumped", dumped), ("left out", omitted_volumes(manifest))] {
+    for (heading, labels) in [
+        ("dumped", saved(false)),
+        ("copied as files", saved(true)),
+        ("left out", omitted_volumes(manifest)),
+    ] {
         if !labels.is_empty() {
             text += &format!("; volumes {heading}: {}", labels.join(", "));
         }

@@ -1,4 +1,4 @@
-//! `synod backup dump`: writes one volume's dump to a file, without a cluster.
+//! `synod backup dump`: writes one volume's dump to a file, or its files to a directory, without a cluster.
 
 use super::{SelectionArgs, SourceArgs, describe_copy, open, progress_printer};
 use crate::CliResult;
@@ -14,7 +14,7 @@ pub(super) struct DumpArgs {
     /// Volume, as shown by `synod backup list --output json`; the default instance is 0
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
-    /// File to create, or - for stdout
+    /// File to create, or - for stdout. For a volume that was copied as files, the directory to create
     file: PathBuf,
     #[command(flatten)]
     source: SourceArgs,
@@ -52,6 +52,46 @@ fn write(repository: &Repository, dump: &Dump, mut to: impl Write, name: &Path) 
     to.flush().map_err(failed)
 }
 
+fn parent_of(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn write_file(repository: &Repository, copy: &VolumeCopy<'_>, file: &Path) -> CliResult {
+    let failed = |e: std::io::Error| format!("{}: {e}", file.display());
+    let temp = tempfile::NamedTempFile::new_in(parent_of(file)).map_err(failed)?;
+    write(repository, copy.dump, temp.as_file(), file)?;
+    temp.as_file().sync_all().map_err(failed)?;
+    temp.persist_noclobber(file).map(drop).map_err(|e| failed(e.error))
+}
+
+/// Extracts one volume of a copy into the new directory `dir`.
+fn extract_files(
+    repository: &Repository,
+    copy: &VolumeCopy<'_>,
+    name: &str,
+    dir: &Path,
+) -> CliResult {
+    let failed = |e: std::io::Error| format!("{}: {e}", dir.display());
+    let temp = tempfile::tempdir_in(parent_of(dir)).map_err(failed)?;
+    let dirs = [(format!("{name}/{}", copy.volumes.instance), temp.path().to_owned())].into();
+    let (reader, writer) = std::io::pipe().map_err(failed)?;
+    std::thread::scope(|scope| {
+        let extract = || {
+            synod_volume_archive::extract(std::io::BufReader::new(reader), &dirs, &mut || Ok(()))
+        };
+        let extracted = scope.spawn(extract);
+        let written = write(repository, copy.dump, writer, dir);
+        match extracted.join().map_err(|_| "the extraction has panicked")? {
+            // A stream that ends early is the effect of a damaged backup.
+            Err(e) if e.kind() != std::io::ErrorKind::InvalidData || written.is_ok() => {
+                Err(failed(e))
+            }
+            _ => written,
+        }
+    })?;
+    std::fs::rename(temp.keep(), dir).map_err(failed)
+}
+
 pub(super) fn run(DumpArgs { volume, file, source, selection }: &DumpArgs) -> CliResult {
     let is_stdout = file == Path::new("-");
     if !is_stdout && file.symlink_metadata().is_ok() {
@@ -62,17 +102,21 @@ pub(super) fn run(DumpArgs { volume, file, source, selection }: &DumpArgs) -> Cl
     let copy = find(&history, volume)?;
     let labels = copy.volumes.labels().join(", ");
     note(&printable(&format!("volume {labels}: {}", describe_copy(&history, &copy))));
-    if is_stdout {
+    if copy.volumes.is_files {
+        if is_stdout {
+            return Err(
+                "this volume was copied as files: name a directory to create for them".into()
+            );
+        }
+        let name = volume.split('/').next().unwrap_or_default();
+        extract_files(&repository, &copy, name, file)?;
+    } else if is_stdout {
         // A program at the other end of a pipe would take a partial dump for a whole one.
         copy.dump.verify(&repository).map_err(|e| e.to_string())?;
         return write(&repository, copy.dump, std::io::stdout().lock(), file);
+    } else {
+        write_file(&repository, &copy, file)?;
     }
-    let failed = |e: std::io::Error| format!("{}: {e}", file.display());
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let temp = tempfile::NamedTempFile::new_in(dir).map_err(failed)?;
-    write(&repository, copy.dump, temp.as_file(), file)?;
-    temp.as_file().sync_all().map_err(failed)?;
-    temp.persist_noclobber(file).map_err(|e| failed(e.error))?;
     match source.output {
         OutputFormat::Text => println!("wrote {}", file.display()),
         OutputFormat::Json => println!(
@@ -80,7 +124,7 @@ pub(super) fn run(DumpArgs { volume, file, source, selection }: &DumpArgs) -> Cl
             serde_json::json!({
                 "file": file.to_string_lossy(), "bytes": copy.dump.bytes, "backup": copy.backup.id,
                 "created": copy.backup.created, "service": copy.volumes.service,
-                "instance": copy.volumes.instance, "names": copy.volumes.names,
+                "kind": super::kind_of(copy.volumes), "instance": copy.volumes.instance, "names": copy.volumes.names,
             })
         ),
     }

@@ -5,6 +5,7 @@
 
 mod bucket;
 mod dumps;
+mod files;
 mod keys;
 mod services;
 
@@ -49,7 +50,7 @@ pub(super) struct RecoverArgs {
     /// Recover this service, with its routes and volumes
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// Load the dumps of all volumes, as is needed after `synod backup restore`
+    /// Restore the data of all lost volumes, as is needed after `synod backup restore`
     #[arg(long)]
     volumes: bool,
     /// Overwrite existing keys, objects and volume data

@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn temporary_service_shares_no_name_or_network_with_the_real_one() {
-        let volumes = vec![VolumeMount { name: "shop_db".into(), path: "/data".into() }];
+        let volumes = vec![VolumeMount::new("shop_db", "/data")];
         let image = Some(PinnedImage { name: "postgres:17".into(), digest: None });
         let mut db =
             Job { name: "shop-db".into(), is_service: true, volumes, image, ..Job::default() };

@@ -64,7 +64,7 @@ fn load_dumps(
     let (runtime, saved) = (new_runtime()?, Saved::read(repository, backup)?.jobs);
     let loader = Loader::connect(repository, &runtime, connect)?;
     let (mut loaded, mut failures) = (Vec::new(), Vec::new());
-    for (volumes, dump) in backup.dumps() {
+    for (volumes, dump) in backup.dumps().filter(|(volumes, _)| !volumes.is_files) {
         let service = saved.jobs.get(&volumes.service).map(|stored| &stored.record.job);
         let service = service.ok_or_else(|| "the backup has no spec of its service".to_owned());
         let copy = VolumeCopy { backup, volumes, dump };
@@ -79,7 +79,7 @@ fn load_dumps(
     if !failures.is_empty() {
         return Err(format!("these dumps could not be loaded:\n  {}", failures.join("\n  ")));
     }
-    if loaded.is_empty() && backup.dumps().next().is_some() {
+    if loaded.is_empty() && backup.dumps().any(|(volumes, _)| !volumes.is_files) {
         return Err("no dump was loaded: --load needs services that are isolated containers".into());
     }
     Ok(loaded)

@@ -1,4 +1,4 @@
-//! Runs the commands with which a service dumps and restores the data in its volumes.
+//! Saves and restores the data in volumes, with the commands of their services or as files.
 
 use super::cluster::{block_on, with_retries};
 use crate::CliResult;
@@ -7,9 +7,9 @@ use synod_backup::{
     BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
 };
 use synod_cli::client::ConnectArgs;
-use synod_cli::job::exec;
-use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind};
-use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot};
+use synod_cli::job::{exec, volume_transfer};
+use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
+use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot, VolumeId};
 use synod_supervisor::access::connect as connect_client;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
@@ -17,10 +17,6 @@ use tokio::sync::mpsc;
 
 /// How long a command may go without reading or writing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// How long a node may be silent. It sends pings while a command runs.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much of a failed command's stderr is reported.
-const STDERR_BYTES_MAX: usize = 1 << 10;
 /// The maximum age of the job snapshot before it is refreshed.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 /// The capacity of the frame queue in each direction.
@@ -41,31 +37,7 @@ fn shell_argv(command: &str) -> Vec<String> {
     argv.iter().map(|&arg| arg.to_owned()).collect()
 }
 
-/// Forwards a command's stdout, and fails unless the command exits with 0.
-async fn receive(mut frames: DuplexStream, stdout: mpsc::Sender<Vec<u8>>) -> CliResult {
-    let mut stderr = Vec::new();
-    loop {
-        let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
-        let frame = frame.map_err(|_| "the node has stopped responding")?;
-        match frame.map_err(|e| format!("the connection was lost: {e}"))? {
-            (FrameKind::Stdout, data) => drop(stdout.send(data).await),
-            (FrameKind::Stderr, data) => {
-                stderr.extend(data);
-                stderr.drain(..stderr.len().saturating_sub(STDERR_BYTES_MAX));
-            }
-            (FrameKind::Exit, code) => {
-                let stderr = String::from_utf8_lossy(&stderr);
-                return match code.first().copied().unwrap_or(1) {
-                    0 => Ok(()),
-                    code => Err(format!("exit code {code}: {}", stderr.trim())),
-                };
-            }
-            _ => {}
-        }
-    }
-}
-
-/// A shell command that runs in an instance. Dropping it hangs up on the command.
+/// A shell command that runs in an instance, or an operation on a node's volumes. Dropping it hangs up on the command.
 pub(super) struct RemoteCommand {
     /// A dedicated runtime, so that dropping it closes the connection.
     runtime: Runtime,
@@ -101,13 +73,32 @@ impl RemoteCommand {
         (service, instance): (&str, u32),
         command: &str,
     ) -> CliResult<RemoteCommand> {
+        let argv = shell_argv(command);
+        RemoteCommand::open(true, |frames| {
+            exec::start(connect, view, service, instance, argv, frames)
+        })
+    }
+
+    pub fn start_transfer(
+        connect: &ConnectArgs,
+        view: &JobSnapshot,
+        node: &str,
+        request: (VolumeOperation, Vec<VolumeId>),
+    ) -> CliResult<RemoteCommand> {
+        RemoteCommand::open(false, |frames| {
+            volume_transfer::start(connect, view, node, request, frames)
+        })
+    }
+
+    fn open<F: Future<Output = CliResult<DuplexStream>>>(
+        is_command: bool,
+        start: impl FnOnce(mpsc::Receiver<Vec<u8>>) -> F,
+    ) -> CliResult<RemoteCommand> {
         let runtime = super::new_runtime()?;
         let ((input, frames), (sender, stdout)) =
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
-        let argv = shell_argv(command);
-        let output =
-            runtime.block_on(exec::start(connect, view, service, instance, argv, frames))?;
-        let result = runtime.spawn(receive(output, sender));
+        let output = runtime.block_on(start(frames))?;
+        let result = runtime.spawn(volume_transfer::receive(output, sender, is_command));
         Ok(RemoteCommand { runtime, input, stdout, result })
     }
 
@@ -206,8 +197,7 @@ impl RemoteCommand {
     }
 }
 
-/// Dumps the volumes of every instance whose service has a dump command, and lists all other
-/// volumes as skipped.
+/// Saves all volumes, and lists those that are left out with the reason.
 pub(super) fn dump_all(
     runtime: &Runtime,
     connect: &ConnectArgs,
@@ -223,44 +213,54 @@ pub(super) fn dump_all(
     let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
     let mut read_at = Instant::now();
     let (mut volumes, mut budgets) = (Vec::new(), std::collections::BTreeMap::new());
-    for DumpTarget { service, instance, volumes: created_ms, mut action } in view.dump_targets() {
+    for target in view.dump_targets() {
+        let DumpTarget { application, service, instance, volumes: created_ms, mut action } = target;
         // An instance may have restarted during the previous dump.
         if read_at.elapsed() > VIEW_MAX_AGE {
             view = with_retries(read_view).map_err(BackupError::Cluster)?;
             read_at = Instant::now();
         }
         if matches!(action, DumpAction::Run(_)) {
-            action = view.dump_action(&service, instance);
+            let removed = || DumpAction::Fail(format!("service {service} was changed meanwhile"));
+            action = view.dump_action(&service, instance).unwrap_or_else(removed);
         }
+        let (seconds, bytes) = view.application(&application).dump_limits();
+        // The services without an application are unrelated, so each has its own budget.
+        let key = (
+            application.clone(),
+            (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone()),
+        );
+        let budget = DumpBudget { application, time: Duration::from_secs(seconds), bytes };
+        let budget = budgets.entry(key).or_insert(budget);
+        let mut save = |started: CliResult<RemoteCommand>| match started {
+            Ok(running) => running.dump(repository, budget, progress),
+            Err(reason) => Ok(Err(reason)),
+        };
+        let is_files = matches!(action, DumpAction::CopyFiles(..));
         let data = match action {
             DumpAction::Skip(reason) => VolumeData::Skipped(reason),
             DumpAction::Fail(reason) => VolumeData::Failed(reason),
             DumpAction::Run(command) => {
-                let owner =
-                    view.jobs.get(&service).map(|stored| stored.record.job.application_name());
-                let application = owner.unwrap_or(synod_jobs::DEFAULT_APPLICATION).to_owned();
-                let (seconds, bytes) = view.application(&application).dump_limits();
-                // The services without an application are unrelated, so each has its own budget.
-                let key = (
-                    application.clone(),
-                    (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone()),
-                );
-                let budget = budgets.entry(key).or_insert(DumpBudget {
-                    application,
-                    time: Duration::from_secs(seconds),
-                    bytes,
-                });
                 let dumped =
-                    match RemoteCommand::start(connect, &view, (&service, instance), &command) {
-                        Ok(running) => running.dump(repository, budget, progress)?,
-                        Err(reason) => Err(reason),
-                    };
+                    save(RemoteCommand::start(connect, &view, (&service, instance), &command))?;
                 let failed = |reason| format!("the dump of service {service} failed: {reason}");
                 dumped.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
             }
+            DumpAction::CopyFiles(node, ids) => {
+                let request = || (VolumeOperation::Snapshot, ids.clone());
+                let mut copy =
+                    || save(RemoteCommand::start_transfer(connect, &view, &node, request()));
+                // A task that starts during the pause spoils a copy.
+                let copied = match copy()? {
+                    Err(_) => copy()?,
+                    copied => copied,
+                };
+                let failed = |reason| format!("copying its files from {node} failed: {reason}");
+                copied.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
+            }
         };
         let names = created_ms.keys().cloned().collect();
-        volumes.push(InstanceVolumes { service, instance, names, created_ms, data });
+        volumes.push(InstanceVolumes { service, instance, names, created_ms, data, is_files });
     }
     Ok(volumes)
 }

@@ -42,6 +42,7 @@ pub(super) async fn run(
     DeployOptions { allow_unplaceable, take_over, min_healthy_ms }: DeployOptions,
 ) -> CliResult {
     let (mut project, outside_files) = load::load(file, args)?;
+    project.stops_orphans = args.remove_orphans;
     if args.print_config {
         return print_config(&project);
     }
@@ -220,6 +221,7 @@ fn print_plan(
         let mut plan = findings_json(project);
         plan["dry_run"] = json!(args.dry_run);
         plan["services"] = steps.iter().map(step).collect();
+        plan["groups"] = json!(project.groups());
         plan["orphans"] = json!(orphans);
         plan["missing_images"] = json!(missing_images);
         plan["outside_files"] = json!(outside_files);
@@ -228,6 +230,11 @@ fn print_plan(
     }
     for path in outside_files {
         line!("uses {}, which is outside the project", printable(path));
+    }
+    for synod_compose::Group { services, volumes } in project.groups() {
+        let (services, volumes) =
+            (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
+        line!("{}", printable(&format!("on one machine, to share {volumes}: {services}")));
     }
     for Step { service, action, changes } in steps {
         match changes.is_empty() {
@@ -363,7 +370,9 @@ async fn down(
     let names = synod_compose::active_jobs(project, view);
     let records = names.iter().filter_map(|name| view.jobs.get(name));
     let mounts = records.flat_map(|known| &known.record.job.volumes);
-    let kept_volumes: Vec<&str> = mounts.map(|mount| mount.name.as_str()).collect();
+    let mut seen = BTreeSet::new();
+    let kept_volumes: Vec<&str> =
+        mounts.map(|mount| mount.name.as_str()).filter(|name| seen.insert(*name)).collect();
     if connect.is_json() {
         let name = &project.name;
         let plan = json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept_volumes });

@@ -108,10 +108,10 @@ pub async fn start(
 }
 
 /// Starts a command on the node at `address`, and returns the frames of its output.
-async fn start_session(
+pub(super) async fn start_session(
     connect: &ConnectArgs,
     address: &str,
-    request: &ExecRequest,
+    request: &impl serde::Serialize,
     input: mpsc::Receiver<Vec<u8>>,
 ) -> CliResult<DuplexStream> {
     let request = serde_json::to_string(request).map_err(|e| e.to_string())?;

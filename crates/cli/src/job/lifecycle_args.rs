@@ -146,5 +146,5 @@ fn parse_volume(text: &str) -> Result<VolumeMount, String> {
     if name.starts_with(['/', '.', '~']) {
         return Err("expected a volume name, such as data; host paths cannot be mounted".into());
     }
-    Ok(VolumeMount { name: name.into(), path: path.into() })
+    Ok(VolumeMount::new(name, path))
 }

@@ -22,6 +22,8 @@ mod shells;
 mod show;
 mod spec_args;
 mod volume_command;
+mod volume_move;
+pub mod volume_transfer;
 mod volumes;
 
 use crate::CliResult;

@@ -1,4 +1,4 @@
-//! `synod volume`: lists, removes and reattaches the local volumes of services.
+//! `synod volume`: lists, moves, removes and reattaches the local volumes of services.
 
 use super::logs::watch_views;
 use super::with_timeout;
@@ -27,6 +27,18 @@ pub struct VolumeArgs {
 enum VolumeCommand {
     /// List all volumes, with their nodes and the services that use them, and the orphans
     List,
+    /// Move a volume to another node, with the volumes and services that are tied to it. The services
+    /// stop only for the last changes
+    Move {
+        /// Volume to move: NAME, or NAME/NUMBER if its service has several instances
+        #[arg(value_name = "NAME[/NUMBER]")]
+        volume: String,
+        /// Node to move it to
+        node: String,
+        /// How long the services may take to be healthy again. The old data is deleted only if they are
+        #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = super::spec_args::parse_seconds)]
+        health_timeout: u64,
+    },
     /// Delete a volume and its data. Refused while a service uses it
     Remove {
         /// Volume to delete: NAME for all instances, or NAME/NUMBER for one instance
@@ -77,6 +89,16 @@ pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> CliResult {
                 list(&connect, &view);
                 Ok(())
             }
+            VolumeCommand::Move { volume, node, health_timeout } => {
+                super::volume_move::run(
+                    &connect,
+                    &jobs,
+                    &volume,
+                    &node,
+                    Duration::from_secs(health_timeout),
+                )
+                .await
+            }
             VolumeCommand::Remove { volume, forget } => {
                 remove(&connect, &jobs, &view, &volume, forget).await
             }
@@ -102,9 +124,11 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
         "removing"
     } else if !view.offers.contains_key(&volume.node) {
         "node-down"
+    } else if view.volume_holds.contains_key(key) {
+        "moving"
     } else if view.pending_loads.contains_key(key) {
         "unloaded"
-    } else if view.volume_user(key).is_some() {
+    } else if !view.volume_users(key).is_empty() {
         "in-use"
     } else {
         "unused"
@@ -113,29 +137,35 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     let mut rows = Vec::new();
-    let mut add = |key: &VolumeKey, node: &str, state: &str, service: Option<&str>, created_ms| {
+    let mut add = |key: &VolumeKey, node: &str, state: &str, users: &[&str], created_ms| {
         if connect.is_json() {
             let volume = json!({
                 "volume": key.0, "instance": key.1, "node": node, "state": state,
-                "service": service, "created_ms": created_ms,
+                "service": users.first(), "services": users, "created_ms": created_ms,
             });
             println!("{volume}");
         } else {
             let service = match state {
                 "orphan" => format!("(created {created_ms})"),
-                _ => service.unwrap_or_default().to_owned(),
+                _ => users.join(", "),
             };
             rows.push([label(key), node.to_owned(), state.to_owned(), service]);
         }
     };
     for (key, Stored { record, .. }) in &view.volumes {
-        add(key, &record.node, state(view, key, record), view.volume_user(key), record.created_ms);
+        add(
+            key,
+            &record.node,
+            state(view, key, record),
+            &view.volume_users(key),
+            record.created_ms,
+        );
     }
     for key in view.pending_loads.keys().filter(|key| !view.volumes.contains_key(*key)) {
-        add(key, "", "unloaded", view.volume_user(key), 0);
+        add(key, "", "unloaded", &view.volume_users(key), 0);
     }
     for (node, orphan) in view.orphaned_volumes() {
-        add(&orphan.key(), node, "orphan", None, orphan.created_ms);
+        add(&orphan.key(), node, "orphan", &[], orphan.created_ms);
     }
     table::print(["VOLUME", "NODE", "STATE", "SERVICE"], &rows);
 }
@@ -143,7 +173,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
 /// Prints where a job's volumes are, as part of its status.
 pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
     for (key, Stored { record, .. }) in &view.volumes {
-        if view.volume_user(key) == Some(job) {
+        if view.volume_users(key).contains(&job) {
             let remark = match view.volume_condition(job, key) {
                 VolumeCondition::NodeDown(_) => {
                     ", which is down: the instance is waiting for that node".into()

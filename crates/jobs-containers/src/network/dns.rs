@@ -187,7 +187,8 @@ async fn ask_in_turn(
     let mut asked = JoinSet::new();
     loop {
         if let Some(index) = waiting.next() {
-            let answer = timeout(UPSTREAM_TIMEOUT, ask(upstreams[index], query.to_vec(), transport));
+            let answer =
+                timeout(UPSTREAM_TIMEOUT, ask(upstreams[index], query.to_vec(), transport));
             asked.spawn(async move { Some((index, answer.await.ok()?.ok()?)) });
         }
         if let Ok(ended) = timeout(NEXT_UPSTREAM_DELAY, asked.join_next()).await
@@ -211,8 +212,11 @@ async fn ask(upstream: SocketAddr, query: Vec<u8>, transport: Transport) -> io::
         write_message(&mut stream, &query).await?;
         return read_message(&mut stream).await;
     }
-    let any: IpAddr =
-        if upstream.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if upstream.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(upstream).await?;
     socket.send(&query).await?;

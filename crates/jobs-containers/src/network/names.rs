@@ -151,6 +151,9 @@ mod tests {
     #[test]
     fn search_domains_are_kept_and_name_servers_replaced() {
         let machine = "# comment\nnameserver 127.0.0.53\nsearch example.com\n";
-        assert_eq!(resolv_conf(machine), "nameserver 127.0.0.11\nsearch example.com\noptions ndots:0\n");
+        assert_eq!(
+            resolv_conf(machine),
+            "nameserver 127.0.0.11\nsearch example.com\noptions ndots:0\n"
+        );
     }
 }

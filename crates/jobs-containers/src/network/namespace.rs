@@ -1,7 +1,9 @@
 //! A container's network namespace, its uplink and its redirect rules.
 
 use super::dns::Ports;
-use super::{DNS_ADDRESS, FIRST_VIRTUAL_ADDRESS, LINK_RANGE, OWN_ADDRESS, REDIRECT_PORT, VIRTUAL_RANGE};
+use super::{
+    DNS_ADDRESS, FIRST_VIRTUAL_ADDRESS, LINK_RANGE, OWN_ADDRESS, REDIRECT_PORT, VIRTUAL_RANGE,
+};
 use crate::runtime::search_path;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use std::fs::File;
@@ -93,7 +95,11 @@ impl Namespace {
 
     /// Redirects TCP connections for virtual addresses to the relay, and rejects other protocols.
     /// Redirects DNS queries to the name server. With `is_internal`, also rejects all outbound traffic through the uplink.
-    pub async fn redirect_services(&self, is_internal: bool, Ports { udp, tcp }: Ports) -> io::Result<()> {
+    pub async fn redirect_services(
+        &self,
+        is_internal: bool,
+        Ports { udp, tcp }: Ports,
+    ) -> io::Result<()> {
         // A redirected connection has a loopback address by the time it is filtered.
         let outbound = if is_internal {
             format!("ip daddr != 127.0.0.0/8 ip daddr != {OWN_ADDRESS} ct state new reject;")

@@ -2,7 +2,7 @@
 
 use super::Registry;
 use std::io::ErrorKind;
-use synod_oci::{Descriptor, Digest, ImageReference};
+use synod_oci::{Digest, ImageReference};
 use synod_s3_client::{ImageCopy, PullEvent, RegistryLogin};
 
 const DOCKER_HUB: &str = "registry-1.docker.io";

@@ -63,7 +63,11 @@ impl Http {
         };
         response.map_err(|e| {
             let reason = format!("{host}: {}", error_chain(&e));
-            if e.is_connect() { Failure::Unreachable(reason) } else { Failure::Transient(reason, None) }
+            if e.is_connect() {
+                Failure::Unreachable(reason)
+            } else {
+                Failure::Transient(reason, None)
+            }
         })
     }
 }

@@ -1,9 +1,9 @@
 //! The requests that write an image to the cluster's registry.
 
-use crate::S3Account;
-use crate::cluster::OWN_PARAM;
 use super::http::{Http, RESPONSE_TIMEOUT, header, read_small};
 use super::source::Download;
+use crate::S3Account;
+use crate::cluster::OWN_PARAM;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
@@ -140,4 +140,3 @@ async fn check_success(response: Response<Incoming>) -> Result<(), String> {
     let message = body["errors"][0]["message"].as_str().unwrap_or(status.as_str());
     Err(format!("the cluster's registry refused the request: {message}"))
 }
-

@@ -49,7 +49,8 @@ fn status_failure(response: &Response<Incoming>) -> Failure {
     if !matches!(status, 408 | 429 | 500 | 502..) {
         return Failure::Permanent(describe_status(status));
     }
-    let until = || httpdate::parse_http_date(retry_after).ok()?.duration_since(SystemTime::now()).ok();
+    let until =
+        || httpdate::parse_http_date(retry_after).ok()?.duration_since(SystemTime::now()).ok();
     let delay = retry_after.parse().ok().map(Duration::from_secs).or_else(until);
     Failure::Transient(describe_status(status), delay)
 }
@@ -63,11 +64,7 @@ fn is_loopback(url: &str) -> bool {
 
 /// Resolves a URL that the registry at `origin` pointed to while it served `current`. Only a
 /// registry on loopback may point to plain HTTP, and only to loopback.
-fn resolve_location(
-    origin: &str,
-    current: &str,
-    location: &str,
-) -> Result<String, String> {
+fn resolve_location(origin: &str, current: &str, location: &str) -> Result<String, String> {
     let url = match location.strip_prefix('/') {
         Some(path) if !path.starts_with('/') => {
             let base: Vec<&str> = current.splitn(4, '/').take(3).collect();
@@ -128,7 +125,12 @@ pub(super) struct Source<'a> {
 }
 
 impl<'a> Source<'a> {
-    pub fn new(host: &str, name: &str, login: Option<RegistryLogin>, report: &'a dyn Fn(PullEvent<'_>)) -> Result<Source<'a>, String> {
+    pub fn new(
+        host: &str,
+        name: &str,
+        login: Option<RegistryLogin>,
+        report: &'a dyn Fn(PullEvent<'_>),
+    ) -> Result<Source<'a>, String> {
         let http_origin = format!("http://{host}/");
         let origin =
             if is_loopback(&http_origin) { http_origin } else { format!("https://{host}/") };
@@ -137,7 +139,9 @@ impl<'a> Source<'a> {
             origin,
             name: name.to_owned(),
             login,
-            authorization: None, was_reached: false, report,
+            authorization: None,
+            was_reached: false,
+            report,
         })
     }
 
@@ -153,7 +157,8 @@ impl<'a> Source<'a> {
     }
 
     async fn try_manifest(&mut self, reference: &str) -> Result<(String, Bytes), Failure> {
-        let response = self.get(&format!("manifests/{reference}"), &MEDIA_TYPES.join(", "), 0).await?;
+        let response =
+            self.get(&format!("manifests/{reference}"), &MEDIA_TYPES.join(", "), 0).await?;
         let media_type = header(&response, CONTENT_TYPE).split(';').next().unwrap_or_default();
         let media_type = media_type.trim().to_owned();
         Ok((media_type, read_small(response).await?))
@@ -172,7 +177,12 @@ impl<'a> Source<'a> {
 
     /// Requests content from this offset on. It starts at the registry each time, because the URL
     /// of a redirect expires.
-    async fn get(&mut self, path: &str, accept: &str, offset: u64) -> Result<Response<Incoming>, Failure> {
+    async fn get(
+        &mut self,
+        path: &str,
+        accept: &str,
+        offset: u64,
+    ) -> Result<Response<Incoming>, Failure> {
         let mut url = format!("{}v2/{}/{path}", self.origin, self.name);
         // A token can expire during a long copy, so each request may ask for one.
         let mut has_new_token = false;
@@ -192,7 +202,8 @@ impl<'a> Source<'a> {
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
                 301..=303 | 307 | 308 => {
-                    let location = resolve_location(&self.origin, &url, header(&response, LOCATION));
+                    let location =
+                        resolve_location(&self.origin, &url, header(&response, LOCATION));
                     url = location.map_err(Failure::Permanent)?;
                 }
                 401 if is_registry && !has_new_token => {
@@ -209,9 +220,11 @@ impl<'a> Source<'a> {
     async fn answer_challenge(&self, challenge: &str) -> Result<String, Failure> {
         let basic = self.login.as_ref().map(RegistryLogin::basic);
         let Some(realm) = challenge_parameter(challenge, "realm") else {
-            return basic.ok_or_else(|| Failure::Permanent("the registry needs a `docker login`".into()));
+            return basic
+                .ok_or_else(|| Failure::Permanent("the registry needs a `docker login`".into()));
         };
-        let mut url = resolve_location(&self.origin, &self.origin, realm).map_err(Failure::Permanent)?;
+        let mut url =
+            resolve_location(&self.origin, &self.origin, realm).map_err(Failure::Permanent)?;
         url.push(if url.contains('?') { '&' } else { '?' });
         url += &format!("scope={}", encode(&format!("repository:{}:pull", self.name)));
         if let Some(service) = challenge_parameter(challenge, "service") {

@@ -128,7 +128,9 @@ async fn copy(
         login: Some(RegistryLogin { username: "ann".into(), password: "x".into() }),
     };
     let transfers = Cell::new(0);
-    let count = |event: PullEvent<'_>| transfers.set(transfers.get() + usize::from(matches!(event, PullEvent::Blob { .. })));
+    let count = |event: PullEvent<'_>| {
+        transfers.set(transfers.get() + usize::from(matches!(event, PullEvent::Blob { .. })))
+    };
     let result = copy.run(&account, &count).await;
     (result, transfers.get())
 }

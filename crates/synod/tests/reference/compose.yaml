@@ -30,7 +30,7 @@ services:
     <<: *service
     image: reference/nginx:1
     ports: ["${HTTP_PORT:-8080}:80"]
-    volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro"]
+    volumes: ["./nginx.conf:/etc/nginx/nginx.conf:ro", "uploads:/srv/media:ro"]
     depends_on:
       # nginx resolves `web` only when it starts.
       web: { condition: service_healthy, restart: true }

@@ -1,5 +1,6 @@
 //! Chooses the dump for each instance with volumes, and says what loading it will do.
 
+use super::files::{self, Restore};
 use super::{Counts, Recovery};
 use crate::CliResult;
 use crate::backup::describe_copy;
@@ -52,7 +53,7 @@ fn settled_view(loader: &Loader<'_>, services: &[&Job]) -> CliResult<JobSnapshot
     loop {
         let view = loader.view()?;
         let is_down = |job: &&Job| {
-            let mut keys = (0..job.count).flat_map(|instance| job.volume_keys(instance));
+            let mut keys = (0..job.count).flat_map(|instance| job.mounted_keys(instance));
             keys.any(|key| {
                 matches!(view.volume_condition(&job.name, &key), VolumeCondition::NodeDown(_))
             })
@@ -66,18 +67,20 @@ fn settled_view(loader: &Loader<'_>, services: &[&Job]) -> CliResult<JobSnapshot
 
 /// The dumps to load, and the instances that get none.
 pub(super) struct Plan<'a> {
-    recovery: &'a Recovery<'a>,
-    view: JobSnapshot,
+    pub(super) recovery: &'a Recovery<'a>,
+    pub(super) view: JobSnapshot,
     /// The jobs in each backup that has been read, by the backup's ID.
     saved: BTreeMap<&'a str, JobSnapshot>,
     pub loads: Vec<Load<'a>>,
+    /// The copies of files, which are restored before any dump is loaded.
+    pub restores: Vec<Restore<'a>>,
     /// One line for each load.
     pub lines: Vec<String>,
     /// Whether a load overwrites or abandons data.
     pub is_destructive: bool,
     /// Whether a volume is lost whose service has no dump command.
     has_lost_volume: bool,
-    counts: Counts,
+    pub(super) counts: Counts,
 }
 
 impl<'a> Plan<'a> {
@@ -93,12 +96,14 @@ impl<'a> Plan<'a> {
             view: settled_view(loader, services)?,
             saved: [(recovery.manifest.id.as_str(), saved.clone())].into(),
             loads: Vec::new(),
+            restores: Vec::new(),
             lines: Vec::new(),
             is_destructive: false,
             has_lost_volume: false,
             counts: Counts::default(),
         };
-        for job in services.iter().filter(|job| !job.volumes.is_empty()) {
+        files::plan(&mut plan, services);
+        for job in services.iter().filter(|job| job.owns_volumes()) {
             let orphans = plan.view.describe_namesake_orphans(job);
             plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
             for instance in 0..job.count {
@@ -116,7 +121,7 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
-    fn fail(&mut self, label: &str, reason: &str) {
+    pub(super) fn fail(&mut self, label: &str, reason: &str) {
         self.counts.skipped += 1;
         self.counts.failures.push(format!("{label}: {reason}"));
     }
@@ -126,23 +131,34 @@ impl<'a> Plan<'a> {
     fn find_copy(&self, job: &Job, instance: u32) -> Option<VolumeCopy<'a>> {
         let copy_of = |key: VolumeKey| {
             let record = self.view.volumes.get(&key).map(|stored| &stored.record);
-            let created_ms = record.map(|record| record.created_ms);
+            let created_ms = record.map(|record| record.data_id());
             let copy = self.recovery.history.last_copy(&key.0, instance, created_ms)?;
             let is_same = record.is_some_and(|record| {
-                copy.is_of(&key.0, record.created_ms) || record.loaded_from == copy.backup.id
+                copy.is_of(&key.0, record.data_id()) || record.loaded_from == copy.backup.id
             });
-            (is_same || copy.volumes.service == job.name).then_some(copy)
+            (!copy.volumes.is_files && (is_same || copy.volumes.service == job.name))
+                .then_some(copy)
         };
         job.volume_keys(instance).filter_map(copy_of).max_by_key(|copy| &copy.backup.id)
     }
 
-    fn check_copy(&mut self, job: &Job, copy: &VolumeCopy<'a>) -> CliResult {
+    /// Checks that the volumes of a copy belonged to the application that is to get them.
+    pub(super) fn check_copy(&mut self, job: &Job, copy: &VolumeCopy<'a>) -> CliResult {
         let saved = match self.saved.entry(&copy.backup.id) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(slot) => {
                 slot.insert(Saved::read(self.recovery.repository, copy.backup)?.jobs)
             }
         };
+        if copy.volumes.service.is_empty() {
+            let owner = |name: &String| saved.volumes.get(&(name.clone(), copy.volumes.instance));
+            let mut owners =
+                copy.volumes.names.iter().map(|name| Some(owner(name)?.record.application_name()));
+            let is_own = owners.all(|owner| owner == Some(job.application_name()));
+            return is_own
+                .then_some(())
+                .ok_or_else(|| "its copy belongs to another application".into());
+        }
         let service = &copy.volumes.service;
         let spec = saved.jobs.get(service).map(|stored| &stored.record.job);
         let spec = spec.ok_or_else(|| format!("the backup has no spec of service {service}"))?;
@@ -153,7 +169,9 @@ impl<'a> Plan<'a> {
         let condition = |key: VolumeKey| (self.view.volume_condition(&job.name, &key), key);
         let conditions: Vec<_> = job.volume_keys(instance).map(condition).collect();
         let Some(copy) = self.find_copy(job, instance) else {
-            return self.add_without_copy(job, &conditions);
+            let mut rest = conditions;
+            rest.retain(|(_, key)| files::last_copy(self, key).is_none());
+            return if rest.is_empty() { Ok(()) } else { self.add_without_copy(job, &rest) };
         };
         self.check_copy(job, &copy)?;
         let (mut load, mut effects) = (Load::new(job, instance, copy), Vec::new());
@@ -202,7 +220,7 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    fn add_without_copy(
+    pub(super) fn add_without_copy(
         &mut self,
         job: &Job,
         conditions: &[(VolumeCondition, VolumeKey)],
@@ -224,8 +242,9 @@ impl<'a> Plan<'a> {
                 _ => return None,
             })
         };
+        let labels: Vec<String> = conditions.iter().map(|(_, key)| volume_label(key)).collect();
         let (label, advice) =
-            (volumes_label(job, conditions[0].1.1), conditions.iter().find_map(advise));
+            (format!("volume {}", labels.join(", ")), conditions.iter().find_map(advise));
         match advice {
             Some(advice) if has_command => return Err(format!("no backup has its dump; {advice}")),
             Some(advice) => {
@@ -246,15 +265,18 @@ impl<'a> Plan<'a> {
         request.job.volume_keys(request.instance).any(|key| {
             self.view.volumes.get(&key).map(|stored| &stored.record).is_some_and(|volume| {
                 copy.volumes.names.contains(&key.0)
-                    && !copy.is_of(&key.0, volume.created_ms)
+                    && !copy.is_of(&key.0, volume.data_id())
                     && volume.loaded_from.is_empty()
-                    && volume.created_ms > copy.backup.created_ms()
+                    && volume.data_id() > copy.backup.created_ms()
             })
         })
     }
 
     /// Counts the results. In a dry run, counts what the loads would do.
     pub fn into_counts(mut self) -> Counts {
+        for restore in std::mem::take(&mut self.restores) {
+            restore.count(&mut self);
+        }
         for load in std::mem::take(&mut self.loads) {
             let LoadRequest { job: Job { name, .. }, instance, .. } = &load.request;
             let planned = || {
@@ -307,7 +329,7 @@ mod tests {
     fn owned_by(service: Option<&str>, volume: Option<&str>) -> JobSnapshot {
         let mut view = JobSnapshot::default();
         if let Some(application) = service {
-            let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
+            let volumes = vec![VolumeMount::new("data", "")];
             let job = Job { application: application.into(), volumes, ..Job::default() };
             let record = serde_json::json!({ "job": job, "submitted_ms": 1 });
             let record: JobRecord = serde_json::from_value(record).unwrap();

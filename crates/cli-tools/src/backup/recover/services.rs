@@ -1,7 +1,7 @@
 //! Recovers services: their specs, their routes, and the data in their volumes.
 
 use super::dumps::{Plan, check_owner};
-use super::{Counts, Recovery};
+use super::{Counts, Recovery, files};
 use crate::CliResult;
 use crate::backup::load::Loader;
 use crate::backup::saved::Saved;
@@ -25,7 +25,7 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> CliResult<Counts> {
     let mut undeployed = 0;
     for (volumes, _) in recovery.manifest.dumps() {
         let is_mounted = |job: &&Job| job.volumes.iter().any(|v| volumes.names.contains(&v.name));
-        if !services.iter().any(is_mounted) {
+        if !services.iter().any(is_mounted) && !volumes.service.is_empty() {
             undeployed += 1;
             let service = printable(&volumes.service);
             note(&format!(
@@ -34,6 +34,7 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> CliResult<Counts> {
         }
     }
     if recovery.review(&plan.lines, plan.is_destructive)? {
+        files::restore_all(&mut plan, &loader);
         loader.finish(&mut plan.loads);
     }
     let mut counts = plan.into_counts();
@@ -144,6 +145,10 @@ pub(super) fn recover(
         started.recovered = (first.len() + rest.len()) as u64;
         let routed = Counts::new(routes.missing.len() as u64, routes.existing);
         return Ok(vec![("services", started), ("dumps", plan.into_counts()), ("routes", routed)]);
+    }
+    if !files::restore_all(&mut plan, &loader) {
+        plan.loads.clear();
+        return Ok(vec![("services", started), ("dumps", plan.into_counts())]);
     }
     // This marks the volumes before their services start, so that no client finds them empty.
     loader.advance(&mut plan.loads);

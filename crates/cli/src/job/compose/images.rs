@@ -1,6 +1,5 @@
 //! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
-use synod_jobs_containers::PullEvent;
 use super::{ComposeArgs, build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -9,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project};
 use synod_jobs::{JobClient, JobSnapshot};
+use synod_jobs_containers::PullEvent;
 use synod_jobs_containers::Registry;
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{note, printable};

@@ -71,6 +71,7 @@ pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
     txns.extend(release_reservations(view));
     txns.extend(stop_unwanted_tasks(view));
     txns.extend(drain::transactions(view));
+    txns.extend(view.stop_held_tasks());
     txns.extend(rollout::transactions(view, now_ms));
     txns.retain(|txn| !txn.is_refused(view));
     // Place tasks only after lost ones have been marked as pending.
@@ -310,25 +311,41 @@ struct PlacementBuilder<'a> {
     events: Vec<JobEvent>,
     /// The volumes of the tasks placed so far.
     volumes: BTreeSet<VolumeKey>,
+    /// The volumes whose node this transaction decides. The plan has not considered that.
+    homed: BTreeSet<VolumeKey>,
 }
 
 impl<'a> PlacementBuilder<'a> {
     fn new(view: &'a JobSnapshot, now_ms: u64) -> PlacementBuilder<'a> {
         let expected = BTreeMap::from([(keys::PLACEMENT_FENCE.to_owned(), view.fence_revision)]);
         let (changes, events, volumes) = (Vec::new(), Vec::new(), BTreeSet::new());
-        PlacementBuilder { view, now_ms, expected, changes, events, volumes }
+        PlacementBuilder {
+            view,
+            now_ms,
+            expected,
+            changes,
+            events,
+            volumes,
+            homed: BTreeSet::new(),
+        }
     }
 
     /// Assigns a task its volumes, and records its address and dynamic ports with them. Returns
     /// `false` if the task has to wait for the next round.
     fn claim_volumes(&mut self, job: &Job, number: u32, node: &str, ports: &[u16]) -> bool {
-        let volume_keys: Vec<VolumeKey> =
-            job.volumes.iter().map(|v| (v.name.clone(), number)).collect();
-        let is_claimed = volume_keys.iter().any(|key| self.volumes.contains(key));
+        let view = self.view;
+        let is_new = |key: &VolumeKey| !view.volumes.contains_key(key);
+        // A task leaves the record of a shared volume to its owner, unless it creates the volume.
+        let mut volume_keys: BTreeSet<VolumeKey> = job.volume_keys(number).collect();
+        volume_keys.extend(job.mounted_keys(number).filter(is_new));
+        let is_claimed = !self.volumes.is_disjoint(&volume_keys)
+            || job.colocated_keys(number).any(|key| self.homed.contains(&key));
         if is_claimed || self.volumes.len() + volume_keys.len() > VOLUMES_MAX {
             return false;
         }
-        let view = self.view;
+        if volume_keys.iter().any(is_new) {
+            self.homed.extend(job.colocated_keys(number));
+        }
         for key in volume_keys {
             let stored = view.volumes.get(&key);
             let (node, created_ms) = (node.to_owned(), self.now_ms);
@@ -340,9 +357,11 @@ impl<'a> PlacementBuilder<'a> {
                 record.machine.clone_from(&offer.record.machine);
             }
             let dynamic = job.extras.ports.iter().zip(ports).filter(|(p, _)| p.number.is_none());
-            record.ports = dynamic.map(|(port, number)| (port.name.clone(), *number)).collect();
+            if job.volume_keys(number).any(|own| own == key) {
+                record.ports = dynamic.map(|(port, number)| (port.name.clone(), *number)).collect();
+            }
             if stored.is_none_or(|stored| stored.record != record) {
-                let record_key = keys::volume(&key.0, number);
+                let record_key = keys::volume(&key.0, key.1);
                 self.expected.extend(stored.map(|stored| (record_key.clone(), stored.modified)));
                 self.changes.push(Change::Put(record_key, encode(&record), 0));
             }
@@ -375,7 +394,9 @@ impl<'a> PlacementBuilder<'a> {
             self.events.push(JobEvent::Assigned { job, task: number, node });
             return;
         }
-        let volumes: Vec<String> = spec.volumes.iter().map(|v| v.name.clone()).collect();
+        let names = |shared: bool| -> Vec<String> {
+            spec.volumes.iter().filter(|v| v.shared == shared).map(|v| v.name.clone()).collect()
+        };
         let previous = self.view.tasks.get(&(job.clone(), number));
         let key = keys::task(job, number);
         self.expected.insert(key.clone(), previous.map_or(0, |stored| stored.modified));
@@ -390,7 +411,11 @@ impl<'a> PlacementBuilder<'a> {
             ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
             stop_reason: None,
             version,
-            extras: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
+            extras: ExtraAllocation {
+                volumes: names(false),
+                shared_volumes: names(true),
+                ..ExtraAllocation::from_allocation(allocation)
+            },
         };
         // The grant expires with the agent's session.
         let grant_key = keys::grant(node, job, number);

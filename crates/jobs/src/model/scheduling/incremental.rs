@@ -101,11 +101,13 @@ fn specs(record: &JobRecord) -> impl Iterator<Item = &Job> {
     std::iter::once(&record.job).chain(runnable).filter(|_| !record.stopped)
 }
 
-/// Returns the names of the volumes that a snapshot's jobs mount or hold.
-fn volume_names(view: &JobSnapshot) -> impl Iterator<Item = &String> {
+/// Returns the names of the volumes that a snapshot's jobs mount, hold or are grouped with.
+fn volume_names<'a>(view: &'a JobSnapshot) -> impl Iterator<Item = &'a String> {
     let jobs = view.jobs.values().flat_map(|stored| specs(&stored.record));
-    let mounted = jobs.flat_map(|job| &job.volumes).map(|mount| &mount.name);
-    mounted.chain(view.grants.values().flat_map(|grant| &grant.record.extras.volumes))
+    let names = |job: &'a Job| job.volumes.iter().map(|mount| &mount.name).chain(&job.volume_group);
+    let allocations = view.grants.values().map(|grant| &grant.record.extras);
+    let held = allocations.flat_map(|extras| extras.volumes.iter().chain(&extras.shared_volumes));
+    jobs.flat_map(names).chain(held)
 }
 
 impl Scheduler {
@@ -128,7 +130,9 @@ impl Scheduler {
             Key::Offer(node) => self.fire([Trigger::Offer(node.clone()), Trigger::Nodes]),
             Key::Drain(node) => self.fire([Trigger::Drain(node.clone()), Trigger::Nodes]),
             Key::Load(_) | Key::QueryResults => self.fire([Trigger::Load]),
-            Key::Volume(name, _) => self.fire([Trigger::Volume(name.clone())]),
+            Key::Volume(name, _) | Key::VolumeHold(name, _) => {
+                self.fire([Trigger::Volume(name.clone())])
+            }
             Key::PlacementFence | Key::Node(_) | Key::Licences(_) | Key::Queue(_) => {}
             Key::Application(_)
             | Key::ReservationRequest(_)

@@ -199,7 +199,7 @@ mod tests {
         assert!(step("shop").has_claims() && view.check_claims(&step("shop")).is_err());
         assert_eq!(view.check_claims(&step("shop-eu")), Ok(()));
 
-        let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
+        let volumes = vec![VolumeMount::new("data", "")];
         let database = Job { volumes, ..service("shop", "shop-db", None) };
         add(&mut view, &database, true);
         assert_eq!(view.check_claims(&database), Ok(()));

@@ -86,6 +86,7 @@ impl Job {
             min_healthy_ms: None,
             tcp: false,
             volumes: Vec::new(),
+            volume_group: Vec::new(),
             scaling: None,
             isolation,
             ..self.clone()

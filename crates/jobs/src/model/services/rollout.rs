@@ -55,7 +55,7 @@ impl Instance<'_> {
     }
 
     fn has_volumes(&self) -> bool {
-        !self.grant.record.extras.volumes.is_empty()
+        self.grant.record.extras.has_volumes()
     }
 
     /// Returns the time it became healthy, unless it is unhealthy or stopping.
@@ -93,7 +93,7 @@ impl JobSnapshot {
                 let record = self.task(job, *number);
                 let draining = (self.drains.get(&key.0)).is_some_and(|drain| {
                     !self.jobs[job].record.job.every_node
-                        && (drain.leave_volumes || grant.record.extras.volumes.is_empty())
+                        && (drain.leave_volumes || !grant.record.extras.has_volumes())
                 });
                 instances.push(Instance { number: *number, key, grant, record, draining });
             }

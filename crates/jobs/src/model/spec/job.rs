@@ -1,7 +1,7 @@
 //! The job spec.
 
 use crate::model::spec::isolation::{Isolation, RELAY_PORT};
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
+use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -108,9 +108,13 @@ pub struct Job {
     /// The Unix user as `USER[:GROUP]`, by name or number. The default is the image's or the node's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// A service's local volumes.
+    /// The local volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeMount>,
+    /// The other volumes of the jobs that it shares volumes with, directly or through other jobs. Its
+    /// new volumes are created on the node that has these.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_group: Vec<String>,
     /// Runs a batch job repeatedly. Each run is a job of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
@@ -228,6 +232,7 @@ impl Default for Job {
             stop: StopSettings::default(),
             user: None,
             volumes: Vec::new(),
+            volume_group: Vec::new(),
             schedule: None,
             release_command: Vec::new(),
             every_node: false,
@@ -441,6 +446,7 @@ impl Job {
             (SERVICES_ATTRIBUTE, job.is_service),
             (IMAGES_ATTRIBUTE, job.image.is_some()),
             (VOLUMES_ATTRIBUTE, job.needs_volume_support() || job.needs_lifecycle_support()),
+            (SHARING_ATTRIBUTE, job.shares_volumes()),
         ] {
             let supports =
                 JobConstraint { attribute: name.into(), equals: true, value: value.into() };

@@ -150,7 +150,7 @@ mod tests {
             Stored { record, created: 1, modified: 1, session: 0 }
         }
         let service = |application: &str, name: &str| {
-            let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
+            let volumes = vec![VolumeMount::new("data", "")];
             let mut job = Job { name: name.into(), is_service: true, volumes, ..Job::default() };
             job.set_application(application);
             job

@@ -1,15 +1,18 @@
 //! The volumes that a job asks for.
 
-use crate::Job;
+use crate::{Job, VolumeKey};
 use serde::{Deserialize, Serialize};
 use synod_jobs_placement::validate_name;
 
 /// Maximum volumes per job.
-const VOLUMES_MAX: usize = 8;
+const VOLUMES_MAX: usize = 32;
+/// Maximum names in [`Job::volume_group`].
+const GROUP_MAX: usize = 200;
 /// Maximum length of a mount path, bytes.
 const PATH_MAX: usize = 255;
 
-/// A local volume of a service. Each instance gets a directory of its own under this name.
+/// A local volume of a job. Unless it is shared, the job *owns* it, and each instance gets a directory
+/// of its own under this name.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeMount {
     /// The volume's name, unique in the cluster.
@@ -18,9 +21,23 @@ pub struct VolumeMount {
     /// working directory, or empty for no link.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
+    /// Whether all tasks mount the directory of instance 0, together with the other jobs of the
+    /// application that mount it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
 }
 
 impl VolumeMount {
+    /// Creates the mount of a volume that the job owns.
+    pub fn new(name: impl Into<String>, path: impl Into<String>) -> VolumeMount {
+        VolumeMount { name: name.into(), path: path.into(), shared: false }
+    }
+
+    /// Returns the volume that a task mounts.
+    pub fn key(&self, task: u32) -> VolumeKey {
+        (self.name.clone(), if self.shared { 0 } else { task })
+    }
+
     /// Returns the name of the environment variable that holds the volume's directory.
     pub fn variable(&self) -> String {
         let to_env_char =
@@ -29,7 +46,7 @@ impl VolumeMount {
     }
 
     fn validate(&self, in_image: bool) -> Result<(), String> {
-        let VolumeMount { name, path } = self;
+        let VolumeMount { name, path, .. } = self;
         validate_name("volume", name)?;
         let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('/');
         if path.len() > PATH_MAX || path.contains(|c: char| c.is_control() || c == ':') {
@@ -58,20 +75,60 @@ impl VolumeMount {
 }
 
 impl Job {
+    /// Returns the mounts that are not shared.
+    pub fn own_volumes(&self) -> impl Iterator<Item = &VolumeMount> {
+        self.volumes.iter().filter(|mount| !mount.shared)
+    }
+
+    pub fn owns_volumes(&self) -> bool {
+        self.own_volumes().next().is_some()
+    }
+
+    /// Returns the volumes that one instance owns.
+    pub fn volume_keys(&self, instance: u32) -> impl Iterator<Item = VolumeKey> {
+        self.own_volumes().map(move |mount| mount.key(instance))
+    }
+
+    /// Returns the volumes that one task owns or shares.
+    pub fn mounted_keys(&self, task: u32) -> impl Iterator<Item = VolumeKey> {
+        self.volumes.iter().map(move |mount| mount.key(task))
+    }
+
+    /// Returns the volumes that must be on a task's node: those that it mounts, and its group's.
+    pub fn colocated_keys(&self, task: u32) -> impl Iterator<Item = VolumeKey> {
+        self.mounted_keys(task).chain(self.volume_group.iter().map(|name| (name.clone(), 0)))
+    }
+
+    /// Returns whether the job's tasks must run with those of other jobs, or with each other.
+    pub(crate) fn shares_volumes(&self) -> bool {
+        self.volumes.iter().any(|mount| mount.shared) || !self.volume_group.is_empty()
+    }
+
+    /// Returns whether a task's container mounts this volume read-only.
+    pub fn is_read_only(&self, volume: &VolumeMount) -> bool {
+        let mut mounts = self.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+        mounts.any(|mount| mount.path == volume.path && mount.read_only)
+    }
+
     pub(crate) fn validate_volumes(&self) -> Result<(), String> {
-        if self.volumes.is_empty() {
-            return Ok(());
-        }
-        if !self.is_service || self.scaling.is_some() {
+        if self.owns_volumes() && (!self.is_service || self.scaling.is_some()) {
             return Err("only a service with a fixed number of instances can have volumes".into());
         }
+        if self.gang && !self.volumes.is_empty() {
+            return Err("tasks that start together cannot have volumes".into());
+        }
+        if self.volume_group.len() > if self.volumes.is_empty() { 0 } else { GROUP_MAX } {
+            return Err(format!("a volume group needs a volume, and at most {GROUP_MAX} names"));
+        }
+        self.volume_group.iter().try_for_each(|name| validate_name("volume", name))?;
         if self.volumes.len() > VOLUMES_MAX {
             return Err(format!("a service can have at most {VOLUMES_MAX} volumes"));
         }
         for (index, mount) in self.volumes.iter().enumerate() {
             mount.validate(self.image.is_some())?;
             let clashes = |other: &VolumeMount| {
-                other.variable() == mount.variable()
+                let is_second_mount = other.name == mount.name && mount.shared;
+                other.variable() == mount.variable() && !is_second_mount
                     || !mount.path.is_empty() && other.path == mount.path
             };
             if self.volumes[..index].iter().any(clashes) {
@@ -88,9 +145,8 @@ mod tests {
 
     #[test]
     fn images_take_absolute_paths_and_programs_take_link_names() {
-        let accepts = |path: &str, in_image: bool| {
-            VolumeMount { name: "db".into(), path: path.into() }.validate(in_image).is_ok()
-        };
+        let accepts =
+            |path: &str, in_image: bool| VolumeMount::new("db", path).validate(in_image).is_ok();
         assert!(accepts("/var/lib/db", true) && accepts("/data/", true));
         assert!(accepts("", false) && accepts("data", false));
         for path in ["", "/", "data", "/a/../b", "/a:ro", "/a\n"] {

@@ -26,6 +26,7 @@ const LOADS: &str = "synod/job/load/";
 pub const APPLICATIONS: &str = "synod/job/application/";
 /// The prefix of the volume records.
 pub const VOLUMES: &str = "synod/job/volume/";
+const VOLUME_HOLDS: &str = "synod/job/hold/";
 /// The prefix of the marks of unloaded volumes.
 pub const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
 
@@ -63,6 +64,8 @@ pub(crate) enum Key {
     Volume(String, u32),
     /// The mark of an unloaded volume.
     PendingLoad(String, u32),
+    /// The hold on a volume whose directory is being replaced.
+    VolumeHold(String, u32),
 }
 
 pub fn offer(node: &str) -> String {
@@ -121,6 +124,10 @@ pub fn volume(name: &str, number: u32) -> String {
 
 pub(crate) fn pending_load(name: &str, number: u32) -> String {
     format!("{PENDING_LOADS}{name}/{number}")
+}
+
+pub(crate) fn volume_hold(name: &str, number: u32) -> String {
+    format!("{VOLUME_HOLDS}{name}/{number}")
 }
 
 /// Returns a volume's name as users write it, `NAME/NUMBER`.
@@ -182,6 +189,10 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     if let Some(rest) = key.strip_prefix(PENDING_LOADS) {
         let (name, number) = rest.rsplit_once('/')?;
         return Some(Key::PendingLoad(name.into(), number.parse().ok()?));
+    }
+    if let Some(rest) = key.strip_prefix(VOLUME_HOLDS) {
+        let (name, number) = rest.rsplit_once('/')?;
+        return Some(Key::VolumeHold(name.into(), number.parse().ok()?));
     }
     if let Some(rest) = key.strip_prefix(TASKS) {
         let (job, number) = rest.rsplit_once('/')?;

@@ -63,7 +63,7 @@ pub struct LicencePool {
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct JobRecord {
     /// The job spec.
-    #[serde(alias = "job_v2")]
+    #[serde(alias = "job_v2", alias = "job_v3")]
     pub job: Job,
     /// The submission time.
     pub submitted_ms: u64,
@@ -79,15 +79,20 @@ pub struct JobRecord {
 }
 
 impl Serialize for JobRecord {
-    /// Stores a job with volumes, a user or isolation under another field name, so that older releases
+    /// Stores a job with volumes, a user, isolation or shared volumes under another field name, so that older releases
     /// skip the record. They would otherwise drop those settings when they rewrite it, and the job
     /// would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
-        let mut earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
-        let is_v2 = job.needs_v2_record() || earlier.any(|v| v.job.needs_v2_record());
+        let field = if self.specs().any(Job::shares_volumes) {
+            "job_v3"
+        } else if self.specs().any(Job::needs_v2_record) {
+            "job_v2"
+        } else {
+            "job"
+        };
         let mut record = serializer.serialize_struct("JobRecord", 5)?;
-        record.serialize_field(if is_v2 { "job_v2" } else { "job" }, job)?;
+        record.serialize_field(field, job)?;
         record.serialize_field("submitted_ms", submitted_ms)?;
         record.serialize_field("stopped", stopped)?;
         if !rollout.is_none() {
@@ -118,12 +123,25 @@ pub struct ExtraAllocation {
     /// Licence counts by pool name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub licences: BTreeMap<String, u64>,
-    /// The names of the task's volumes.
+    /// The names of the volumes that the task owns.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// The names of the volumes that it shares.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_volumes: Vec<String>,
 }
 
 impl ExtraAllocation {
+    pub(crate) fn has_volumes(&self) -> bool {
+        !self.volumes.is_empty() || !self.shared_volumes.is_empty()
+    }
+
+    /// Returns whether the task with this number owns or shares a volume.
+    pub fn mounts(&self, task: u32, (name, number): &crate::VolumeKey) -> bool {
+        *number == task && self.volumes.contains(name)
+            || *number == 0 && self.shared_volumes.contains(name)
+    }
+
     pub(crate) fn from_allocation(allocation: &Allocation) -> ExtraAllocation {
         ExtraAllocation {
             disk: allocation.amounts.disk,
@@ -132,6 +150,7 @@ impl ExtraAllocation {
             ports: allocation.ports.clone(),
             licences: allocation.licences.clone(),
             volumes: Vec::new(),
+            shared_volumes: Vec::new(),
         }
     }
 
@@ -486,6 +505,7 @@ mod tests {
             ports: vec![80, 20_000],
             licences,
             volumes: Vec::new(),
+            shared_volumes: Vec::new(),
         };
         let grant = Grant {
             cores_milli: 500,

@@ -218,6 +218,9 @@ impl Selection<'_> {
                     .is_some_and(|volume| wants_volume(&name, volume.application_name())),
                 Some(Key::PendingLoad(name, _)) => decode::<PendingLoad>(&entry.value)
                     .is_some_and(|load| wants_volume(&name, &load.application)),
+                Some(Key::VolumeHold(name, _)) => {
+                    matches!(visibility, Visibility::All) || mounted.contains(&*name)
+                }
                 Some(Key::Load(_)) => {
                     let mut load: BalancerLoad = decode(&entry.value).unwrap_or_default();
                     load.in_flight.retain(|service, _| is_selected(service));

@@ -81,6 +81,8 @@ pub struct JobSnapshot {
     pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
     /// The marks of the volumes whose dumps have not been loaded.
     pub pending_loads: BTreeMap<VolumeKey, Stored<crate::PendingLoad>>,
+    /// The volumes on which no task may run, each with the node that it is going to.
+    pub volume_holds: BTreeMap<VolumeKey, Stored<String>>,
     /// Why each job is blocked, as computed by a node. Set if the snapshot holds only some jobs.
     pub blocked_reasons: Option<BTreeMap<String, crate::Obstacles>>,
     /// The resources of the settled jobs that the scheduler has left out of its snapshot.
@@ -137,6 +139,9 @@ impl JobSnapshot {
             }
             Key::Reservation(id) => set(&mut self.reservations, id, decode_stored(entry)),
             Key::Volume(name, n) => set(&mut self.volumes, (name, n), decode_stored(entry)),
+            Key::VolumeHold(name, n) => {
+                set(&mut self.volume_holds, (name, n), decode_stored(entry))
+            }
             Key::PendingLoad(name, n) => {
                 set(&mut self.pending_loads, (name, n), decode_stored(entry))
             }
@@ -245,7 +250,7 @@ impl JobSnapshot {
                 .get(&**job)
                 .map(|ms| stored.record.since_ms.saturating_add(*ms)),
             // An instance with volumes cannot run anywhere else.
-            protected_tasks: if stored.record.extras.volumes.is_empty() {
+            protected_tasks: if !stored.record.extras.has_volumes() {
                 self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks)
             } else {
                 u32::MAX

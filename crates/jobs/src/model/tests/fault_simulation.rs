@@ -211,7 +211,7 @@ impl World {
             count: 2,
             priority: 100,
             is_service: true,
-            volumes: vec![VolumeMount { name: "data".into(), path: String::new() }],
+            volumes: vec![VolumeMount::new("data", "")],
             extras: ExtraResources { ports, ..ExtraResources::default() },
             ..small_job
         };

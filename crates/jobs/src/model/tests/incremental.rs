@@ -128,7 +128,7 @@ impl History {
         match (is_service, self.rng.below(7)) {
             (true, 0) => job.at_most_once = true,
             (true, 1) => (job.every_node, job.cores_milli) = (true, 100),
-            (true, 2) => job.volumes = vec![VolumeMount { name: name.into(), path: String::new() }],
+            (true, 2) => job.volumes = vec![VolumeMount::new(name, "")],
             (true, 3) => job.release_command = vec!["migrate".into()],
             (false, 0) => job.gang = true,
             (false, 1) => (job.schedule, job.count) = (Some(Schedule::new("@every 60s")), 1),

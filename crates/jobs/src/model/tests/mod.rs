@@ -7,5 +7,6 @@ pub(crate) mod incremental;
 mod lifecycle;
 mod neighbours;
 pub(crate) mod rollout;
+mod sharing;
 mod volume;
 mod volume_load;

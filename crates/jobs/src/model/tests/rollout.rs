@@ -7,7 +7,7 @@ use crate::model::state::records::encode;
 use crate::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::tests::fake_keyspace::FakeKeyspace;
 use crate::model::tests::incremental::CheckedScheduler;
-use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
+use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{
     Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
     TaskRecord, TaskState,
@@ -70,7 +70,8 @@ impl World {
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
             let name = format!("n{node}");
-            let attributes = [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str())];
+            let attributes =
+                [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, SHARING_ATTRIBUTE, ("node", name.as_str())];
             let offer = NodeOffer {
                 machine: node.to_string(),
                 cores_milli: 4_000,
@@ -114,6 +115,14 @@ impl World {
         let record = &view.jobs[&name].record;
         let (token, version) = (grant.created, grant.record.version);
         let before = view.task(&name, task).cloned();
+        for key in record.job.mounted_keys(task) {
+            let volume = &view.volumes[&key].record;
+            assert_eq!(volume.node, node, "a task runs where its volumes are");
+            if !volume.initialized {
+                let created = crate::VolumeRecord { initialized: true, ..volume.clone() };
+                self.keys.put(keys::volume(&key.0, key.1), encode(&created), 0);
+            }
+        }
         let run_start = self.runs.entry((task, token)).or_insert_with(|| {
             let (wanted, job) = record.runnable().expect("a placed task has a version to run");
             assert_eq!(version, wanted, "a new run starts with the desired version");

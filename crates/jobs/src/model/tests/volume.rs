@@ -10,7 +10,7 @@ use synod_base::Rng;
 use synod_client::Change;
 
 pub(crate) fn database(command: &str, count: u32) -> Job {
-    let volumes = vec![VolumeMount { name: "data".into(), path: String::new() }];
+    let volumes = vec![VolumeMount::new("data", "")];
     Job { volumes, ..job(command, count) }
 }
 

@@ -245,6 +245,7 @@ impl Site {
                 names,
                 created_ms,
                 data,
+                is_files: false,
             });
         }
         let created = Manifest::format_time(self.now_ms);

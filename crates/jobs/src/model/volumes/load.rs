@@ -1,4 +1,4 @@
-//! Loading dumps into volumes, and choosing the volumes to dump.
+//! Loading dumps into volumes.
 //!
 //! **Invariants**
 //! - A volume is marked as *unloaded* before a load begins, and until one has succeeded. The
@@ -13,7 +13,6 @@ use crate::{
     Job, JobSnapshot, JobWrite, StopReason, Stored, TaskRecord, TaskState, VolumeKey, VolumeRecord,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use synod_base::is_planted;
 use synod_client::{Change, Condition};
 
@@ -108,39 +107,10 @@ pub enum LoadStep {
     Refuse(String),
 }
 
-/// The volumes of one instance, and how a backup treats them.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct DumpTarget {
-    /// The service, or empty if none uses the volumes.
-    pub service: String,
-    /// The instance's number.
-    pub instance: u32,
-    /// The volumes' names, each with its creation time.
-    pub volumes: BTreeMap<String, u64>,
-    /// How they are treated.
-    pub action: DumpAction,
-}
-
-/// How a backup treats the volumes of one instance.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum DumpAction {
-    /// It runs this command.
-    Run(String),
-    /// It leaves them out, for this reason.
-    Skip(String),
-    /// It leaves them out for this reason, and does not count as good.
-    Fail(String),
-}
-
 impl Job {
     /// Returns the shell command in one of the job's environment variables.
     pub fn command_in(&self, variable: &str) -> Option<&str> {
         Some(self.env.get(variable)?.trim()).filter(|command| !command.is_empty())
-    }
-
-    /// Returns the volumes of one instance.
-    pub fn volume_keys(&self, instance: u32) -> impl Iterator<Item = VolumeKey> {
-        self.volumes.iter().map(move |mount| (mount.name.clone(), instance))
     }
 }
 
@@ -332,51 +302,5 @@ impl JobSnapshot {
         write.require(mark.clone(), self.pending_loads.get(key));
         write.changes.push(Change::Delete(mark));
         write
-    }
-
-    /// Decides how a backup treats the volumes of an instance.
-    pub fn dump_action(&self, service: &str, instance: u32) -> DumpAction {
-        let Some(job) = self.jobs.get(service).map(|stored| &stored.record.job) else {
-            return DumpAction::Skip("no service uses it".into());
-        };
-        let is_unloaded = |key| {
-            self.pending_loads.contains_key(&key) && !is_planted("volume: a failed load is dumped")
-        };
-        match job.command_in(DUMP_VARIABLE) {
-            _ if job.volume_keys(instance).any(is_unloaded) => {
-                DumpAction::Fail("its dump from an earlier backup has not been loaded".into())
-            }
-            Some(command) => DumpAction::Run(command.to_owned()),
-            None => DumpAction::Skip(format!(
-                "service {service} has no dump command ({DUMP_VARIABLE} is not set)"
-            )),
-        }
-    }
-
-    /// Lists all volumes for a backup. Retention keeps the last copy of each.
-    pub fn dump_targets(&self) -> Vec<DumpTarget> {
-        let existing = self.volumes.iter().filter(|(_, volume)| !volume.record.removing);
-        let mut volumes: BTreeMap<&VolumeKey, u64> =
-            self.pending_loads.keys().map(|key| (key, 0)).collect();
-        volumes.extend(existing.map(|(key, volume)| (key, volume.record.created_ms)));
-        volumes.retain(|key, _| self.pending_loads.get(*key).is_none_or(|m| !m.record.is_trial));
-        let mut instances: BTreeMap<(&str, u32), BTreeMap<String, u64>> = BTreeMap::new();
-        for (key, created_ms) in volumes {
-            let service = self.volume_user(key).unwrap_or_default();
-            instances.entry((service, key.1)).or_default().insert(key.0.clone(), created_ms);
-        }
-        let used = instances.into_iter().map(|((service, instance), volumes)| DumpTarget {
-            service: service.to_owned(),
-            instance,
-            volumes,
-            action: self.dump_action(service, instance),
-        });
-        let orphans = self.orphaned_volumes().map(|(node, orphan)| DumpTarget {
-            service: String::new(),
-            instance: orphan.instance,
-            volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
-            action: DumpAction::Skip(format!("it is an orphan on {node}: see `synod volume list`")),
-        });
-        used.chain(orphans).collect()
     }
 }

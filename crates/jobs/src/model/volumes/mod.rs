@@ -1,6 +1,8 @@
-//! Volumes: their nodes, their loads and their orphans.
+//! Volumes: their nodes, their backups and loads, their moves and their orphans.
 
+pub(crate) mod backup;
 pub(crate) mod load;
 pub(crate) mod orphans;
 pub mod placement;
 pub mod stateful;
+pub(crate) mod switch;

@@ -117,6 +117,9 @@ impl JobSnapshot {
             created_ms: orphan.created_ms,
             initialized: true,
             loaded_from: String::new(),
+            origin_ms: current
+                .filter(|current| orphan.is(&key, current))
+                .map_or(0, |c| c.origin_ms),
             ..current.cloned().unwrap_or(VolumeRecord { application, ..VolumeRecord::default() })
         };
         write.require(keys::volume(&key.0, key.1), stored);
@@ -127,6 +130,11 @@ impl JobSnapshot {
         }
         if let Some(job) = user {
             write.restart(self, job, key.1);
+        }
+        for ((_, job, task), _) in self.grants_with(&key) {
+            if (Some(job.as_str()), *task) != (user, key.1) {
+                write.restart(self, job, *task);
+            }
         }
         Ok(write)
     }

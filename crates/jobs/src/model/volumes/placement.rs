@@ -3,15 +3,18 @@
 //!
 //! **Invariants**
 //! - A volume is recorded in the transaction that first places its instance, and moves only
-//!   when a user adopts its directory on another node.
+//!   when a user adopts its directory, or a copy of it, on another node.
+//! - At most one job owns a volume. Jobs of the same application may share it, on its node.
 //! - Placements and removals both write the placement fence, so neither acts on a stale view of
 //!   the other.
 //! - Data is deleted only after a user has marked its record for removal.
 
 use crate::model::scheduling::decide::Transaction;
+use crate::model::spec::job::is_zero;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::{Job, JobSnapshot, RunEnd, TaskState};
+use crate::model::state::snapshot::GrantKey;
+use crate::{Grant, Job, JobSnapshot, RunEnd, Stored, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
@@ -20,6 +23,8 @@ use synod_jobs_placement::{Constraint, Operator};
 
 /// The attribute by which a node advertises support for volumes, users, and stop and check settings.
 pub const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
+/// The attribute by which a node advertises support for shared volumes, and for copying volumes.
+pub const SHARING_ATTRIBUTE: (&str, &str) = ("synod.sharing", "1");
 /// The attribute that holds a node's name.
 const NODE_ATTRIBUTE: &str = "node";
 
@@ -48,6 +53,9 @@ pub struct VolumeRecord {
     /// The time of the first placement. It also distinguishes this volume's directory from the
     /// directory of an earlier volume with the same name.
     pub created_ms: u64,
+    /// If the volume was moved or restored: the first creation time of the volume whose data it has.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub origin_ms: u64,
     /// Whether the directory was created. From then on, a missing directory is an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initialized: bool,
@@ -60,6 +68,13 @@ pub struct VolumeRecord {
     /// The backup whose dump was last loaded into it, if any.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub loaded_from: String,
+}
+
+impl VolumeRecord {
+    /// Returns the time that identifies the volume's data in backups. A move does not change it.
+    pub fn data_id(&self) -> u64 {
+        if self.origin_ms == 0 { self.created_ms } else { self.origin_ms }
+    }
 }
 
 impl Job {
@@ -89,6 +104,10 @@ impl Job {
     pub(crate) fn mounts(&self, volume: &str) -> bool {
         self.volumes.iter().any(|mount| mount.name == volume)
     }
+
+    fn owns(&self, volume: &str) -> bool {
+        self.own_volumes().any(|mount| mount.name == volume)
+    }
 }
 
 pub(crate) fn node_constraint(test: Operator, node: &str) -> Constraint {
@@ -96,17 +115,60 @@ pub(crate) fn node_constraint(test: Operator, node: &str) -> Constraint {
 }
 
 impl JobSnapshot {
-    /// Returns the records of an instance's existing volumes.
+    /// Returns the records of those of the volumes that exist.
+    pub(crate) fn volume_records(
+        &self,
+        keys: impl Iterator<Item = VolumeKey>,
+    ) -> impl Iterator<Item = &VolumeRecord> {
+        keys.filter_map(|key| self.volumes.get(&key)).map(|stored| &stored.record)
+    }
+
+    /// Returns the records of the existing volumes that a task owns or shares.
     pub(crate) fn volumes_of<'a>(
         &'a self,
         job: &'a Job,
         task: u32,
     ) -> impl Iterator<Item = &'a VolumeRecord> {
-        let find = move |name: &String| self.volumes.get(&(name.clone(), task));
-        job.volumes.iter().filter_map(move |mount| find(&mount.name)).map(|stored| &stored.record)
+        self.volume_records(job.mounted_keys(task))
     }
 
-    /// Returns the job whose placed instance has the volume.
+    /// Returns the records of the existing volumes that an instance owns.
+    pub(crate) fn own_volumes_of<'a>(
+        &'a self,
+        job: &'a Job,
+        task: u32,
+    ) -> impl Iterator<Item = &'a VolumeRecord> {
+        self.volume_records(job.volume_keys(task))
+    }
+
+    /// Returns the placed tasks that own or share a volume.
+    pub(crate) fn grants_with<'a>(
+        &'a self,
+        key: &'a VolumeKey,
+    ) -> impl Iterator<Item = (&'a GrantKey, &'a Stored<Grant>)> {
+        self.grants.iter().filter(|((_, _, task), grant)| grant.record.extras.mounts(*task, key))
+    }
+
+    /// Returns the jobs that own or share a volume, or will as soon as a task starts. The owner
+    /// comes first.
+    pub fn volume_users(&self, key: &VolumeKey) -> Vec<&str> {
+        let placed =
+            self.grants.iter().filter(|((_, _, task), g)| g.record.extras.mounts(*task, key));
+        let shares = |job: &Job| job.volumes.iter().any(|m| m.shared && m.key(0) == *key);
+        let records = self.jobs.values().map(|stored| &stored.record);
+        let sharing = records.filter(|record| {
+            let rollback = record.rollout.previous.as_ref();
+            (shares(&record.job) || rollback.is_some_and(|version| shares(&version.job)))
+                && !record.stopped
+                && !self.has_ended(record)
+        });
+        let mut others: BTreeSet<&str> = placed.map(|((_, job, _), _)| job.as_str()).collect();
+        others.extend(sharing.map(|record| record.job.name.as_str()));
+        let owner = self.volume_user(key);
+        owner.into_iter().chain(others.into_iter().filter(|job| Some(*job) != owner)).collect()
+    }
+
+    /// Returns the job whose placed instance owns the volume.
     fn volume_holder(&self, volume: &str, number: u32) -> Option<&str> {
         let found = self.grants.iter().find(|((_, _, task), grant)| {
             *task == number && grant.record.extras.volumes.iter().any(|name| name == volume)
@@ -114,14 +176,14 @@ impl JobSnapshot {
         found.map(|((_, job, _), _)| job.as_str())
     }
 
-    /// Returns the service that uses a volume, or will as soon as its instance starts.
+    /// Returns the service that owns a volume, or will as soon as its instance starts.
     pub fn volume_user(&self, (volume, number): &VolumeKey) -> Option<&str> {
         self.volume_holder(volume, *number).or_else(|| {
             let mut active = self.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped);
             let found = active.find(|record| {
                 let rollback = record.rollout.previous.as_ref();
                 *number < record.job.count
-                    && (record.job.mounts(volume) || rollback.is_some_and(|v| v.job.mounts(volume)))
+                    && (record.job.owns(volume) || rollback.is_some_and(|v| v.job.owns(volume)))
             });
             found.map(|record| record.job.name.as_str())
         })
@@ -129,7 +191,7 @@ impl JobSnapshot {
 
     /// Returns whether the directory of a service's volume is gone.
     pub fn lacks_volume_data(&self, job: &str, key: &VolumeKey) -> bool {
-        if let Some(crate::Stored { record, .. }) = self.volumes.get(key)
+        if let Some(Stored { record, .. }) = self.volumes.get(key)
             && let Some(offer) = self.offers.get(&record.node)
             && let Some(missing) = &offer.record.missing_volumes
         {
@@ -151,29 +213,39 @@ impl JobSnapshot {
         }
         let mut has_new = false;
         tasks.retain(|task| {
-            let is_held = job.volumes.iter().any(|m| self.volume_holder(&m.name, *task).is_some());
-            if is_held || self.volumes_of(job, *task).any(|volume| volume.removing) {
+            let is_taken = job.own_volumes().any(|m| self.volume_holder(&m.name, *task).is_some());
+            let is_held = job.mounted_keys(*task).any(|key| self.volume_holds.contains_key(&key));
+            if is_taken || is_held || self.volumes_of(job, *task).any(|volume| volume.removing) {
                 return false;
             }
-            match self.volumes_of(job, *task).next() {
-                Some(_) => !self.awaits_peers(job, *task),
-                None => !std::mem::replace(&mut has_new, true),
+            let has_volumes = match job.owns_volumes() {
+                true => self.own_volumes_of(job, *task).next().is_some(),
+                false => self.volumes_of(job, *task).next().is_some(),
+            };
+            if has_volumes {
+                !self.awaits_peers(job, *task)
+            } else {
+                !std::mem::replace(&mut has_new, true)
             }
         });
     }
 
-    /// Returns the constraints that keep an instance with its volumes. A new instance avoids the
-    /// machines of the others instead.
+    /// Returns the constraints that keep an instance with its volumes. A new instance joins its
+    /// group instead, or if it has none, avoids the machines of the other instances.
     pub(crate) fn volume_constraints(&self, job: &Job, task: u32) -> Vec<Constraint> {
         if job.volumes.is_empty() {
             return Vec::new();
         }
         let mut volume_nodes: BTreeSet<&str> =
             self.volumes_of(job, task).map(|v| v.node.as_str()).collect();
+        if volume_nodes.is_empty() {
+            let group = self.volume_records(job.colocated_keys(task));
+            volume_nodes.extend(group.take(1).map(|volume| volume.node.as_str()));
+        }
         if is_planted("volume: a lost node is not waited for") {
             volume_nodes.retain(|node| self.offers.contains_key(*node));
         }
-        if !volume_nodes.is_empty() {
+        if !volume_nodes.is_empty() || job.shares_volumes() {
             return volume_nodes
                 .into_iter()
                 .map(|node| node_constraint(Operator::Is, node))
@@ -214,6 +286,21 @@ impl JobSnapshot {
         old.map(|(node, _)| node.as_str()).collect()
     }
 
+    /// Returns whether a node is up, and can share and copy volumes.
+    pub(crate) fn supports_sharing(&self, node: &str) -> bool {
+        self.offers.get(node).is_some_and(|o| o.record.attributes.contains_key(SHARING_ATTRIBUTE.0))
+    }
+
+    /// Fails if a node of an older release could become the scheduler.
+    pub(crate) fn require_sharing_support(&self, feature: &str) -> Result<(), String> {
+        match self.offers.keys().find(|node| !self.supports_sharing(node)) {
+            Some(node) => Err(format!(
+                "{feature} need every job node to be upgraded, and {node:?} runs an older release"
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that the cluster can give a job its volumes, its user and its isolation.
     pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
         if !job.needs_v2_record() {
@@ -229,11 +316,26 @@ impl JobSnapshot {
                  --every-node and --restart-unhealthy need every job node to be upgraded, and {node:?} runs an older release"
             ));
         }
+        if job.shares_volumes() {
+            self.require_sharing_support("shared volumes")?;
+        }
         for mount in &job.volumes {
-            let user = self.volume_user(&(mount.name.clone(), 0));
-            if let Some(other) = user.filter(|user| *user != job.name) {
+            let key = mount.key(0);
+            let is_foreign = |other: &str| {
+                let stored = self.jobs.get(other);
+                stored.is_some_and(|stored| {
+                    stored.record.job.application_name() != job.application_name()
+                })
+            };
+            if self.volume_users(&key).into_iter().any(|user| user != job.name && is_foreign(user))
+            {
+                return Err(format!("volume {} is in use by another application", mount.name));
+            }
+            if let Some(other) =
+                self.volume_user(&key).filter(|user| *user != job.name && !mount.shared)
+            {
                 return Err(format!(
-                    "volume {} is in use by service {other:?}, and cannot be shared",
+                    "volume {} is in use by service {other:?}, and cannot be shared outside a Compose file",
                     mount.name
                 ));
             }
@@ -249,7 +351,10 @@ impl JobSnapshot {
             return Err(format!("volume {label:?} not found; see `synod volume list`"));
         };
         let node = &stored.record.node;
-        let user = if forget { self.volume_holder(&key.0, key.1) } else { self.volume_user(key) };
+        let user = match forget {
+            true => self.grants_with(key).next().map(|((_, job, _), _)| job.as_str()),
+            false => self.volume_users(key).first().copied(),
+        };
         let is_missing = self.lacks_volume_data(self.volume_user(key).unwrap_or_default(), key);
         match (self.offers.contains_key(node), forget, user) {
             (true, true, _) if !is_missing => Err(format!(

@@ -29,7 +29,7 @@ impl JobSnapshot {
         let mut requirements = job.resources();
         for (port, number) in job.extras.ports.iter().zip(&mut requirements.ports) {
             let recorded =
-                self.volumes_of(job, task).find_map(|v| v.ports.get(&port.name).copied());
+                self.own_volumes_of(job, task).find_map(|v| v.ports.get(&port.name).copied());
             *number = number.or(recorded);
         }
         requirements
@@ -38,7 +38,7 @@ impl JobSnapshot {
     /// Lists the instances of a service that have a node.
     pub fn peers(&self, job: &Job) -> Vec<Peer> {
         let peer = |number: u32| {
-            let address = self.volumes_of(job, number).next()?.address.clone();
+            let address = self.own_volumes_of(job, number).next()?.address.clone();
             Some(Peer { number, address, ports: self.requirements_of(job, number).ports })
         };
         (0..job.count).filter_map(peer).collect()
@@ -47,10 +47,11 @@ impl JobSnapshot {
     /// Returns whether an instance has never run, and another one has no node yet.
     pub fn awaits_peers(&self, job: &Job, task: u32) -> bool {
         let count = self.jobs.get(&job.name).map_or(job.count, |stored| stored.record.job.count);
-        !job.volumes.is_empty()
+        job.owns_volumes()
             && self.task(&job.name, task).is_none()
-            && !self.volumes_of(job, task).any(|volume| volume.initialized)
-            && (0..count).any(|other| other != task && self.volumes_of(job, other).next().is_none())
+            && !self.own_volumes_of(job, task).any(|volume| volume.initialized)
+            && (0..count)
+                .any(|other| other != task && self.own_volumes_of(job, other).next().is_none())
     }
 
     /// Returns whether a request is for an instance whose volumes exist.
@@ -75,7 +76,7 @@ impl JobSnapshot {
         let mut users: BTreeMap<&str, (&Job, u32)> = BTreeMap::new();
         for record in self.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped) {
             let job = record.runnable().map_or(&record.job, |(_, job)| job);
-            users.extend(job.volumes.iter().map(|v| (v.name.as_str(), (job, record.job.count))));
+            users.extend(job.own_volumes().map(|v| (v.name.as_str(), (job, record.job.count))));
         }
         let in_use = self.grants.iter().flat_map(|((_, _, task), grant)| {
             grant.record.extras.volumes.iter().map(move |name| (name.clone(), *task))
@@ -103,6 +104,7 @@ impl JobSnapshot {
                     let allocation = Allocation { amounts, ports, ..Allocation::default() };
                     (format!("{}/{task}", job.name), job.queue.clone(), allocation)
                 }
+                None if volume.record.ports.is_empty() => continue,
                 None => {
                     let ports = volume.record.ports.values().copied().collect();
                     let allocation = Allocation { ports, ..Allocation::default() };

@@ -119,7 +119,7 @@ fn shop_and_all_data_survive_the_loss_of_all_machines() {
     assert!(backup["blobs"].as_u64() > Some(OBJECTS as u64), "{backup}");
     let [db, redis] = [0, 1].map(|i| &backup["volumes"][i]);
     assert!(db["names"][0] == "pg" && db["dump_bytes"].as_u64() > Some(0), "{backup}");
-    assert!(redis["names"][0] == "queue" && redis["left_out"].is_string(), "{backup}");
+    assert!(redis["names"][0] == "queue" && redis["kind"] == "files", "{backup}");
     drop((machines, old));
 
     synod(&env, &["backup", "verify", "--from", &target]).expect("the backup is good");
@@ -127,8 +127,7 @@ fn shop_and_all_data_survive_the_loss_of_all_machines() {
     let _machines = ["north", "south"].map(|name| Machine::start(&new.cluster, name));
     let loaded =
         new.run(&env, &["backup", "recover", "--from", &target, "--volumes", "-o", "json"]);
-    assert_eq!(json(loaded)["recovered"], 1);
-    wait_for("a new queue", WITHIN, || new.run(&[], &["volume", "remove", "queue", "--forget"]));
+    assert_eq!(json(loaded)["recovered"], 2);
     check_keys_and_objects(&new, &Storage::new(&new.s3, &key_pair));
     shop.endpoints.clone_from(&new.endpoints);
     assert_eq!(shop.query(ORDERS), rows);

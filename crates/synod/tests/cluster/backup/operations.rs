@@ -168,7 +168,8 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     let commands =
         [dump.as_str(), "--env=SYNOD_BACKUP_RESTORE=cat >data/rows", "--command", "sleep", "600"];
     succeeds(&at, &format!("deploy db {flags} --volume shop-data:data"), &commands);
-    succeeds(&at, &format!("deploy cache {flags} --volume shop-cache --command sleep 600"), &[]);
+    let cache = "--volume shop-cache --env=SYNOD_BACKUP_EXCLUDE=shop-cache --command sleep 600";
+    succeeds(&at, &format!("deploy cache {flags} {cache}"), &[]);
     succeeds(&at, "route set shop.example shop-cache", &[]);
     let rows: String = (0..500_000).map(|n| n.to_string() + "\n").collect();
     std::fs::write(volume_file(&cluster), &rows).unwrap();
@@ -180,7 +181,10 @@ fn volumes_are_dumped_or_named_and_an_application_is_recovered() {
     let output = command.args(create).env("SYNOD_ENDPOINTS", &at).output().expect("synod runs");
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert!(output.status.success() && printed.contains("dumped: shop-data/0"), "{printed}");
-    assert!(printed.contains("volume shop-cache/0 is not in the backup: service"), "{printed}");
+    assert!(
+        printed.contains("volume shop-cache/0 is not in the backup: SYNOD_BACKUP"),
+        "{printed}"
+    );
     let good_backup = target.run(&at, "list").unwrap().remove(0);
     let (id, recorded) = (good_backup["id"].as_str().unwrap(), value(&at, "synod/backup/last"));
     assert!(recorded.contains(id), "{recorded}");

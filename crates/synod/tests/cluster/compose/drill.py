@@ -91,11 +91,8 @@ class Cluster:
         script = self.shell(0, example("Restore", 1))
         done = subprocess.run(script, capture_output=True, text=True, check=False)
         print(done.stderr + done.stdout)
-        assert done.returncode == 0 and "dumps: 2 recovered" in done.stdout
-        # The queue has no dump command.
-        forget = re.findall(r"`synod (volume remove \S+ --forget)`", done.stderr)
-        assert forget == ["volume remove shop_queue/0 --forget"], forget
-        wait_for("a new queue", lambda: synod(*forget[0].split()))
+        # The queue has no dump command, and is restored from its files.
+        assert done.returncode == 0 and "dumps: 3 recovered" in done.stdout
 
 
 def sql(site: Synod, statement: str) -> str:

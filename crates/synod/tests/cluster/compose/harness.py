@@ -99,10 +99,19 @@ class Machine:
         urls = [f"--listen-{api}-urls=http://{self.address}:{port}" for api, port in ports.items()]
         settings = [f"--name={self.name}", f"--initial-cluster={members}", "--listen-http-urls="]
         timing = ["--heartbeat-ms=100", "--election-ms=1000"]
-        self.node = start(
-            self.name, *self.enter, SYNOD, "server", *urls, *settings, *timing, *options
-        )
+        self.server = [*self.enter, str(SYNOD), "server", *urls, *settings, *timing, *options]
+        self.node = start(self.name, *self.server)
         STOP_AT_EXIT.append(self.node)
+
+    def crash(self) -> None:
+        """Kills the node, and waits until it takes jobs again."""
+        killed_ms = time.time() * 1000
+        self.node.kill()
+        self.node.wait()
+        self.node = start(self.name, *self.server)
+        STOP_AT_EXIT.append(self.node)
+        offer = ["get", "--print-value-only", f"synod/job/offer/{self.name}"]
+        wait_for("its offer", lambda: json.loads(synod(*offer).strip() or "{}").get("begun_ms", 0) > killed_ms, 60)
 
     def lose(self) -> None:
         """Cuts the machine off, and kills its node and the shims of its tasks."""

@@ -25,6 +25,7 @@ def upload(site: Site) -> Iterator[object]:
     site.down()
     site.deploy()
     assert site.request("/uploads/photo.jpg") == (200, photo)
+    assert site.request("/media/photo.jpg") == (200, photo), "nginx does not see web's volume"
     yield site.exec("web", "stat -c '%n %U:%G %a %s' /uploads/*")
 
 

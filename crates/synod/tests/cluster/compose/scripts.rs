@@ -61,6 +61,18 @@ fn reference_application_sees_its_limits_and_names_as_under_docker() {
     compare_with_docker("limits");
 }
 
+#[test]
+fn shared_volumes_survive_updates_moves_and_a_lost_machine() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("sharing.py", &["deb/runc"], &[]);
+}
+
+#[test]
+fn files_of_running_programs_are_backed_up_and_moved_intact() {
+    run("copies.py", &[], &[crate::common::postgres::programs().display().to_string()]);
+}
+
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");

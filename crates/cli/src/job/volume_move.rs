@@ -1,0 +1,230 @@
+//! `synod volume move`: copies a volume to another node while its services run, and stops them only
+//! for the last changes.
+
+use super::{volume_transfer, with_timeout};
+use crate::CliResult;
+use crate::client::ConnectArgs;
+use serde_json::json;
+use std::time::{Duration, Instant};
+use synod_jobs::exec::{FrameKind, VolumeOperation};
+use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, VolumeSwitch, now_ms, volume_label};
+use synod_jobs_placement::format_bytes;
+use synod_supervisor::{line, note};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// The capacity of each queue of frames.
+const QUEUE_MAX: usize = 64;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An operation that runs on a node. It hangs up when `input` is dropped.
+struct Remote {
+    input: mpsc::Sender<Vec<u8>>,
+    output: mpsc::Receiver<Vec<u8>>,
+    result: JoinHandle<CliResult>,
+    node: String,
+}
+
+impl Remote {
+    async fn start(
+        connect: &ConnectArgs,
+        view: &JobSnapshot,
+        node: &str,
+        request: (VolumeOperation, Vec<VolumeId>),
+    ) -> CliResult<Remote> {
+        let ((input, frames), (sender, output)) =
+            (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
+        let stream = volume_transfer::start(connect, view, node, request, frames).await?;
+        let result = tokio::spawn(volume_transfer::receive(stream, sender, false));
+        Ok(Remote { input, output, result, node: node.into() })
+    }
+
+    /// Waits for the operation's result. Call it only once.
+    async fn finish(&mut self) -> CliResult {
+        let result = (&mut self.result).await.map_err(|e| e.to_string())?;
+        result.map_err(|reason| format!("{}: {reason}", self.node))
+    }
+}
+
+/// Carries a stream from one node to another.
+struct Relay {
+    source: Remote,
+    target: Remote,
+    bytes: u64,
+}
+
+impl Relay {
+    /// Copies until the target has stored everything up to a checkpoint, or the whole stream.
+    async fn run(&mut self, is_last: bool) -> CliResult {
+        let (mut reported, mut is_sending) = (Instant::now(), true);
+        loop {
+            // The target sends next to nothing, so it cannot block while this waits for its queue.
+            tokio::select! {
+                data = self.source.output.recv(), if is_sending => match data {
+                    Some(data) => {
+                        self.bytes += data.len() as u64;
+                        let _ = self.target.input.send(FrameKind::Stdin.encode(&data)).await;
+                    }
+                    None => {
+                        is_sending = false;
+                        self.source.finish().await?;
+                    }
+                },
+                answer = self.target.output.recv() => {
+                    if answer.is_none() {
+                        self.target.finish().await?;
+                    }
+                    let unexpected = || format!("{} has sent an unexpected answer", self.target.node);
+                    return (answer.is_none() == is_last).then_some(()).ok_or_else(unexpected);
+                }
+            }
+            if reported.elapsed() > PROGRESS_INTERVAL {
+                note(&format!("copied {}", format_bytes(self.bytes)));
+                reported = Instant::now();
+            }
+        }
+    }
+}
+
+fn select(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
+    let mut keys = view.volumes.keys().filter(|key| key.0 == volume || volume_label(key) == volume);
+    match (keys.next(), keys.next()) {
+        (Some(key), None) => Ok(key.clone()),
+        (Some(key), Some(_)) => Err(format!(
+            "volume {volume} has several instances: move one, such as {}",
+            volume_label(key)
+        )),
+        (None, _) => Err(format!("volume {volume:?} not found; see `synod volume list`")),
+    }
+}
+
+/// Waits until each instance that mounts a moved volume has stayed healthy as a new version must.
+/// Returns when they were first all healthy.
+async fn wait_until_healthy(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    switch: &VolumeSwitch,
+    timeout: Duration,
+) -> CliResult<Instant> {
+    let keys: Vec<VolumeKey> = switch.copies().iter().map(VolumeId::key).collect();
+    let (deadline, mut healthy) = (Instant::now() + timeout, None);
+    loop {
+        let mut waiting = "the cluster does not answer".to_owned();
+        if let Ok(view) = with_timeout(connect, jobs.view()).await {
+            let services = view.jobs_with(&keys).into_iter().filter(|job| job.is_service);
+            let instances = services.flat_map(|job| (0..job.count).map(move |task| (job, task)));
+            let moved = instances
+                .filter(|(job, task)| job.mounted_keys(*task).any(|key| keys.contains(&key)));
+            let since = |(job, task): (&synod_jobs::Job, u32)| {
+                let since_ms = view.task(&job.name, task).and_then(|task| task.healthy_ms);
+                since_ms
+                    .map(|ms| (ms, job.min_healthy_millis()))
+                    .ok_or_else(|| format!("{} is not healthy", job.name))
+            };
+            match moved.map(since).collect::<Result<Vec<_>, _>>() {
+                Ok(times) => {
+                    healthy.take_if(|(earlier, _)| *earlier != times);
+                    let (times, since) = healthy.get_or_insert((times, Instant::now()));
+                    if times
+                        .iter()
+                        .all(|(_, min_ms)| since.elapsed() >= Duration::from_millis(*min_ms))
+                    {
+                        return Ok(*since);
+                    }
+                    waiting = "the services have not stayed healthy".into();
+                }
+                Err(reason) => (healthy, waiting) = (None, reason),
+            }
+        }
+        if Instant::now() > deadline {
+            return Err(waiting);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Moves a volume, and those that are tied to it, to `node`.
+pub(super) async fn run(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    volume: &str,
+    node: &str,
+    health_timeout: Duration,
+) -> CliResult {
+    // The resources of all jobs decide whether the node has room.
+    let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
+    let key = select(&view, volume)?;
+    let (group, from) = (view.volume_group(&key), &view.volumes[&key].record.node);
+    let labels: Vec<String> = group.iter().map(volume_label).collect();
+    let names = labels.join(", ");
+    let report = |text: String, bytes: u64, downtime: Duration| match connect.is_json() {
+        true => println!(
+            "{}",
+            json!({ "volumes": labels, "from": from, "node": node, "bytes": bytes, "downtime_ms": downtime.as_millis() as u64 })
+        ),
+        false => line!("{text}"),
+    };
+    if from == node {
+        report(format!("{names}: already on {node}"), 0, Duration::ZERO);
+        return Ok(());
+    }
+    let switch = view.plan_move(&key, node, now_ms())?;
+    let sources: Vec<VolumeId> =
+        group.iter().map(|key| VolumeId::new(key, &view.volumes[key].record)).collect();
+    note(&format!("copying {names} from {from} to {node}"));
+    let not_moved = |reason| format!("nothing was moved: {reason}");
+    let source = Remote::start(connect, &view, from, (VolumeOperation::Send, sources.clone()))
+        .await
+        .map_err(not_moved)?;
+    let target = Remote::start(connect, &view, node, (VolumeOperation::Receive, switch.copies()))
+        .await
+        .map_err(not_moved)?;
+    let mut relay = Relay { source, target, bytes: 0 };
+    relay.run(false).await.map_err(not_moved)?;
+
+    let users: Vec<&str> = view.jobs_with(&group).iter().map(|job| job.name.as_str()).collect();
+    if !users.is_empty() {
+        note(&format!("stopping {} to copy the last changes", users.join(", ")));
+    }
+    let stopped = Instant::now();
+    let last_pass = async {
+        let _ = relay.source.input.send(FrameKind::Stdin.encode(&[])).await;
+        relay.run(true).await.map_err(not_moved)
+    };
+    volume_transfer::switch(connect, jobs, &switch, last_pass).await?;
+
+    let kept = |reason: String| {
+        let adopt = |id: &VolumeId| {
+            format!(
+                "\n  synod volume adopt {from} {} --created {} --replace",
+                volume_label(&id.key()),
+                id.created_ms
+            )
+        };
+        format!(
+            "{names} moved to {node}, but {reason}. The old data is kept on {from} as an orphan. These \
+             commands go back to it, without what was written since the move:{}",
+            sources.iter().map(adopt).collect::<String>()
+        )
+    };
+    let healthy = wait_until_healthy(connect, jobs, &switch, health_timeout).await.map_err(kept)?;
+    let deletion = (VolumeOperation::DeleteReplaced { by_ms: switch.created_ms }, sources.clone());
+    let deleted = async { Remote::start(connect, &view, from, deletion).await?.finish().await };
+    deleted.await.map_err(|reason| {
+        format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
+    })?;
+    let (size, downtime) = (
+        format_bytes(relay.bytes),
+        if users.is_empty() { Duration::ZERO } else { healthy - stopped },
+    );
+    report(
+        format!(
+            "moved {names} to {node}: {size} copied, {:.1} s of downtime",
+            downtime.as_secs_f64()
+        ),
+        relay.bytes,
+        downtime,
+    );
+    Ok(())
+}

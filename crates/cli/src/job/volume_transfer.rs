@@ -1,0 +1,122 @@
+//! The client's side of copying volumes, for `synod volume move` and for backups.
+
+use super::exec::start_session;
+use super::with_timeout;
+use crate::CliResult;
+use crate::client::ConnectArgs;
+use std::time::Duration;
+use synod_client::SessionOptions;
+use synod_jobs::exec::{FrameKind, VolumeOperation, VolumeRequest};
+use synod_jobs::{JobClient, JobSnapshot, SwitchStep, VolumeId, VolumeSwitch, now_ms};
+use tokio::io::DuplexStream;
+use tokio::sync::mpsc;
+
+/// How long a node may be silent. It sends pings while a command runs.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of a failed command's stderr is reported.
+const STDERR_BYTES_MAX: usize = 1 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a switch outlasts a cluster that does not answer.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// Starts an operation on a node's volumes. `input` and the result both carry frames.
+pub async fn start(
+    connect: &ConnectArgs,
+    view: &JobSnapshot,
+    node: &str,
+    (operation, volumes): (VolumeOperation, Vec<VolumeId>),
+    input: mpsc::Receiver<Vec<u8>>,
+) -> CliResult<DuplexStream> {
+    let offer = &view.offers.get(node).ok_or_else(|| format!("node {node} is down"))?.record;
+    let request =
+        VolumeRequest { operation, node: node.into(), started_ms: offer.started_ms, volumes };
+    start_session(connect, &offer.address, &request, input).await
+}
+
+/// Forwards the stdout of a command or an operation, and fails unless it exits with 0. Only a
+/// command's exit code means something to the user.
+pub async fn receive(
+    mut frames: DuplexStream,
+    stdout: mpsc::Sender<Vec<u8>>,
+    is_command: bool,
+) -> CliResult {
+    let mut stderr = Vec::new();
+    loop {
+        let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
+        let frame = frame.map_err(|_| "the node has stopped responding")?;
+        match frame.map_err(|e| format!("the connection was lost: {e}"))? {
+            (FrameKind::Stdout, data) => drop(stdout.send(data).await),
+            (FrameKind::Stderr, data) => {
+                stderr.extend(data);
+                stderr.drain(..stderr.len().saturating_sub(STDERR_BYTES_MAX));
+            }
+            (FrameKind::Exit, code) => {
+                let stderr = String::from_utf8_lossy(&stderr);
+                return match code.first().copied().unwrap_or(1) {
+                    0 => Ok(()),
+                    code if is_command => Err(format!("exit code {code}: {}", stderr.trim())),
+                    _ => Err(stderr.trim().to_owned()),
+                };
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Stops the tasks of the volumes, runs `complete_copies`, and switches the volumes to the copies. If
+/// this fails before the switch, or is interrupted, the tasks start again with the old directories.
+pub async fn switch(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    switch: &VolumeSwitch,
+    complete_copies: impl Future<Output = CliResult>,
+) -> CliResult {
+    let client = jobs.client();
+    let session = client.open_session(SessionOptions::named("synod volume"));
+    let session = session.await.map_err(|e| e.to_string())?;
+    let (mut complete_copies, mut has_held) = (Some(complete_copies), false);
+    let mut answered = tokio::time::Instant::now();
+    let result = loop {
+        let view = match with_timeout(connect, jobs.view()).await {
+            Ok(view) => view,
+            Err(_) if answered.elapsed() < OUTAGE_MAX => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            Err(reason) => {
+                break Err(format!("{reason}; `synod volume list` shows where the volumes are"));
+            }
+        };
+        // The next view shows whether a write without an answer was committed.
+        let commit = |write| with_timeout(connect, jobs.commit(write));
+        let committed = match view.next_switch_step(switch, session.id(), has_held, now_ms()) {
+            SwitchStep::Hold(write) => commit(*write).await,
+            SwitchStep::Wait => Ok(false),
+            SwitchStep::Commit(write) => {
+                // If the holds expired and were set again, tasks could have written in between.
+                has_held = true;
+                if let Some(copies) = complete_copies.take()
+                    && let Err(reason) = copies.await
+                {
+                    break Err(reason);
+                }
+                commit(*write).await
+            }
+            SwitchStep::Done => {
+                for write in view.wake_tasks_of(switch) {
+                    let _ = commit(write).await;
+                }
+                break Ok(());
+            }
+            SwitchStep::Refuse(reason) => break Err(reason),
+        };
+        match committed {
+            Err(reason) if answered.elapsed() > OUTAGE_MAX => break Err(reason),
+            Err(_) => {}
+            Ok(_) => answered = tokio::time::Instant::now(),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let _ = tokio::time::timeout(Duration::from_secs(connect.timeout), session.close()).await;
+    result
+}

@@ -1,0 +1,149 @@
+//! Shared volumes and moves, with the real scheduler on an in-memory keyspace.
+
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::model::tests::rollout::{World, job};
+use crate::model::tests::volume::{database, lose, nodes, run};
+use crate::{DumpAction, Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
+use std::collections::BTreeSet;
+use synod_base::Rng;
+
+const CLIENT: i64 = 77;
+
+fn sharer(name: &str, count: u32, volumes: &[&str], group: &[&str]) -> Job {
+    let mount = |name: &&str| VolumeMount { shared: true, ..VolumeMount::new(*name, "") };
+    let volume_group = group.iter().map(|name| name.to_string()).collect();
+    Job {
+        name: name.into(),
+        volumes: volumes.iter().map(mount).collect(),
+        volume_group,
+        ..job("v1", count)
+    }
+}
+
+fn submit(world: &mut World, job: &Job) {
+    assert_eq!((job.validate(), world.keys.snapshot().admit(job)), (Ok(()), Ok(())));
+    let record = JobRecord::from_submission(job, None, world.now);
+    world.keys.put(keys::job(&job.name), encode(&record), 0);
+}
+
+fn busy_nodes(world: &World) -> BTreeSet<String> {
+    world.keys.snapshot().grants.into_keys().map(|(node, ..)| node).collect()
+}
+
+fn data() -> VolumeKey {
+    ("data".into(), 0)
+}
+
+/// Starts a database, and two replicas of a service that shares its volume and has another.
+fn group() -> World {
+    let mut world = World::new();
+    submit(&mut world, &Job { volume_group: vec!["logs".into()], ..database("v1", 1) });
+    submit(&mut world, &sharer("reader", 2, &["data", "logs"], &[]));
+    run(&mut world, 20);
+    world
+}
+
+fn other_node(world: &World) -> String {
+    let view = world.keys.snapshot();
+    view.offers.keys().find(|node| **node != view.volumes[&data()].record.node).unwrap().clone()
+}
+
+#[test]
+fn group_runs_on_one_node_in_whichever_order_it_starts() {
+    for seed in 0..20 {
+        let (rng, mut world) = (&mut Rng::new(seed), World::new());
+        let mut jobs = vec![
+            Job { volume_group: vec!["logs".into()], ..database("v1", 1) },
+            sharer("shipper", 2, &["logs"], &["data"]),
+            sharer("both", 2, &["data", "logs"], &[]),
+        ];
+        while !jobs.is_empty() {
+            submit(&mut world, &jobs.swap_remove(rng.below(jobs.len() as u64) as usize));
+            run(&mut world, 10 * rng.below(2) as usize);
+        }
+        run(&mut world, 20);
+        let view = world.keys.snapshot();
+        assert_eq!(
+            (busy_nodes(&world).len(), view.grants.len(), view.volumes.len()),
+            (1, 5, 2),
+            "seed {seed}"
+        );
+        let ports: BTreeSet<_> =
+            view.grants.values().map(|grant| &grant.record.extras.ports).collect();
+        assert_eq!(ports.len(), 5, "seed {seed}");
+    }
+}
+
+#[test]
+fn volume_is_shared_only_within_its_application_and_kept_while_it_is() {
+    let view = group().keys.snapshot();
+    let foreign = Job { application: "blog".into(), ..sharer("blog-web", 1, &["logs"], &[]) };
+    assert!(view.admit(&foreign).is_err_and(|error| error.contains("another application")));
+    assert!(
+        view.check_volume_removal(&("logs".into(), 0), false).is_err_and(|e| e.contains("in use"))
+    );
+    assert!(encode(&view.jobs["reader"].record).starts_with(b"{\"job_v3\""));
+    let targets = view.dump_targets();
+    assert!(
+        matches!(&targets[..], [one] if matches!(&one.action, DumpAction::CopyFiles(_, ids) if ids.len() == 2))
+    );
+}
+
+/// Takes one step of a switch, and returns it.
+fn advance(world: &mut World, switch: &VolumeSwitch, has_held: bool) -> SwitchStep {
+    let step = world.keys.snapshot().next_switch_step(switch, CLIENT, has_held, world.now);
+    if let SwitchStep::Hold(write) | SwitchStep::Commit(write) = step.clone() {
+        assert!(world.keys.write(&write.conditions, write.changes));
+    }
+    step
+}
+
+#[test]
+fn move_takes_the_group_along_and_keeps_its_identity_in_backups() {
+    let mut world = group();
+    let (before, target) = (world.keys.snapshot(), other_node(&world));
+    let switch = before.plan_move(&data(), &target, world.now).unwrap();
+    assert!(matches!(advance(&mut world, &switch, false), SwitchStep::Hold(_)));
+    assert_eq!(advance(&mut world, &switch, false), SwitchStep::Wait);
+    let rival = world.keys.snapshot().next_switch_step(&switch, CLIENT + 1, false, world.now);
+    assert!(matches!(rival, SwitchStep::Refuse(_)));
+    run(&mut world, 20);
+    assert!(nodes(&world).is_empty());
+    assert!(matches!(advance(&mut world, &switch, false), SwitchStep::Commit(_)));
+    assert_eq!(advance(&mut world, &switch, true), SwitchStep::Done);
+    run(&mut world, 20);
+    let after = world.keys.snapshot();
+    assert_eq!((busy_nodes(&world), after.grants.len()), ([target].into(), 3));
+    assert_eq!(after.dump_targets()[0].volumes, before.dump_targets()[0].volumes);
+}
+
+#[test]
+fn copy_is_not_used_once_its_holds_have_expired() {
+    let mut world = group();
+    let (home, target) = (busy_nodes(&world), other_node(&world));
+    let switch = world.keys.snapshot().plan_move(&data(), &target, world.now).unwrap();
+    advance(&mut world, &switch, false);
+    run(&mut world, 5);
+    let step = world.keys.snapshot().next_switch_step(&switch, CLIENT, false, world.now);
+    let SwitchStep::Commit(late) = step else { panic!("{step:?}") };
+    world.keys.end_session(CLIENT);
+    run(&mut world, 20);
+    assert_eq!((busy_nodes(&world), world.keys.snapshot().grants.len()), (home, 3));
+    assert!(!world.keys.write(&late.conditions, late.changes));
+    assert!(matches!(advance(&mut world, &switch, true), SwitchStep::Refuse(_)));
+}
+
+#[test]
+fn move_needs_room_and_both_nodes() {
+    let mut world = group();
+    let (home, target) = (busy_nodes(&world).pop_first().unwrap(), other_node(&world));
+    let refusal =
+        |world: &World| world.keys.snapshot().plan_move(&data(), &target, world.now).unwrap_err();
+    let offer = world.keys.snapshot().offers[&target].clone();
+    let small = crate::NodeOffer { cores_milli: 250, ..offer.record };
+    world.keys.put(keys::offer(&target), encode(&small), offer.session);
+    assert!(refusal(&world).contains("cannot run on"), "{}", refusal(&world));
+    lose(&mut world, &home);
+    assert!(refusal(&world).contains("which is down"));
+}

@@ -1,0 +1,162 @@
+//! Chooses how a backup saves each volume: by its owner's dump command, or else as files.
+
+use crate::{
+    DEFAULT_APPLICATION, DUMP_VARIABLE, Job, JobSnapshot, VolumeId, VolumeKey, VolumeRecord,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::is_planted;
+
+/// The variable in a job's environment that lists the volumes whose files are not backed up, by name
+/// or by mount path.
+const EXCLUDE_VARIABLE: &str = "SYNOD_BACKUP_EXCLUDE";
+const UNLOADED: &str = "its dump from an earlier backup has not been loaded";
+
+/// The volumes of one instance, and how a backup treats them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DumpTarget {
+    /// The application that owns the volumes.
+    pub application: String,
+    /// The service, or empty if none uses the volumes.
+    pub service: String,
+    /// The instance's number.
+    pub instance: u32,
+    /// The volumes' names, each with its [`VolumeRecord::data_id`].
+    pub volumes: BTreeMap<String, u64>,
+    /// How they are treated.
+    pub action: DumpAction,
+}
+
+/// How a backup treats the volumes of one instance.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DumpAction {
+    /// It runs this command.
+    Run(String),
+    /// It copies the files of these directories from this node, at one point in time.
+    CopyFiles(String, Vec<VolumeId>),
+    /// It leaves them out, for this reason.
+    Skip(String),
+    /// It leaves them out for this reason, and does not count as good.
+    Fail(String),
+}
+
+impl Job {
+    fn excludes_from_backups(&self, volume: &str) -> bool {
+        let listed = self.env.get(EXCLUDE_VARIABLE).map_or("", String::as_str);
+        let mut listed = listed.split(',').map(|entry| entry.trim().trim_end_matches('/'));
+        let mounts = self.volumes.iter().filter(|mount| mount.name == volume);
+        let names: Vec<&str> =
+            mounts.flat_map(|m| [&m.name, m.path.trim_end_matches('/')]).collect();
+        listed.any(|entry| !entry.is_empty() && names.contains(&entry))
+    }
+}
+
+impl JobSnapshot {
+    /// Decides how a backup treats the volumes that an instance owns. Returns `None` if they are
+    /// copied as files.
+    pub fn dump_action(&self, service: &str, instance: u32) -> Option<DumpAction> {
+        let job = &self.jobs.get(service)?.record.job;
+        let is_unloaded = |key| {
+            self.pending_loads.contains_key(&key) && !is_planted("volume: a failed load is dumped")
+        };
+        if job.volume_keys(instance).any(is_unloaded) {
+            return Some(DumpAction::Fail(UNLOADED.into()));
+        }
+        Some(DumpAction::Run(job.command_in(DUMP_VARIABLE)?.to_owned()))
+    }
+
+    /// Returns why the files of a volume are not copied, if they are not.
+    fn obstacle_to_copy(&self, key: &VolumeKey) -> Option<DumpAction> {
+        let mut jobs = self.jobs.values().map(|stored| &stored.record.job);
+        let skip = |reason: String| Some(DumpAction::Skip(reason));
+        if let Some(job) = jobs.clone().find(|job| job.excludes_from_backups(&key.0)) {
+            return skip(format!("{EXCLUDE_VARIABLE} of {} lists it", job.name));
+        }
+        let has_dump = |job: &&Job| {
+            job.command_in(DUMP_VARIABLE).is_some() && job.volume_keys(key.1).any(|own| own == *key)
+        };
+        // Its last dump would make way for a copy of a kind that the user has not chosen.
+        if let Some(job) = jobs.find(has_dump).filter(|_| self.volume_users(key).is_empty()) {
+            return skip(format!("no service uses it, and {} had a dump command", job.name));
+        }
+        let record = self.volumes.get(key).map(|stored| &stored.record);
+        let Some(VolumeRecord { node, initialized, .. }) =
+            record.filter(|_| !self.pending_loads.contains_key(key))
+        else {
+            return skip(UNLOADED.into());
+        };
+        if !initialized {
+            skip("it has never been used".into())
+        } else if !self.offers.contains_key(node) {
+            Some(DumpAction::Fail(format!("its node {node} is down")))
+        } else if !self.supports_sharing(node) {
+            skip(format!(
+                "it has no dump command, and {node} runs a release that cannot copy files"
+            ))
+        } else if self.lacks_volume_data("", key) {
+            Some(DumpAction::Fail(format!("its directory on {node} is missing")))
+        } else {
+            None
+        }
+    }
+
+    fn target(&self, keys: &BTreeSet<VolumeKey>, action: DumpAction) -> DumpTarget {
+        let record = |key: &VolumeKey| self.volumes.get(key).map(|stored| &stored.record);
+        let service = keys.iter().find_map(|key| self.volume_users(key).first().copied());
+        let job = service.and_then(|name| self.jobs.get(name)).map(|stored| &stored.record.job);
+        let application = job.map(Job::application_name);
+        let application =
+            application.or(keys.iter().find_map(record).map(VolumeRecord::application_name));
+        DumpTarget {
+            application: application.unwrap_or(DEFAULT_APPLICATION).to_owned(),
+            service: service.unwrap_or_default().to_owned(),
+            instance: keys.first().map_or(0, |key| key.1),
+            volumes: keys
+                .iter()
+                .map(|key| (key.0.clone(), record(key).map_or(0, VolumeRecord::data_id)))
+                .collect(),
+            action,
+        }
+    }
+
+    /// Lists all volumes for a backup. Retention keeps the last copy of each.
+    pub fn dump_targets(&self) -> Vec<DumpTarget> {
+        let existing = self.volumes.iter().filter(|(_, volume)| !volume.record.removing);
+        let mut keys: BTreeSet<&VolumeKey> = self.pending_loads.keys().collect();
+        keys.extend(existing.map(|(key, _)| key));
+        keys.retain(|key| self.pending_loads.get(*key).is_none_or(|mark| !mark.record.is_trial));
+        let mut instances: BTreeMap<(&str, u32), BTreeSet<VolumeKey>> = BTreeMap::new();
+        for key in keys {
+            let service = self.volume_user(key).unwrap_or_default();
+            instances.entry((service, key.1)).or_default().insert(key.clone());
+        }
+        let (mut targets, mut copied) = (Vec::new(), BTreeSet::new());
+        for ((service, instance), keys) in instances {
+            if let Some(action) = self.dump_action(service, instance) {
+                targets.push(self.target(&keys, action));
+                continue;
+            }
+            for key in keys {
+                match self.obstacle_to_copy(&key) {
+                    Some(action) => targets.push(self.target(&[key].into(), action)),
+                    None => drop(copied.insert(key)),
+                }
+            }
+        }
+        while let Some(first) = copied.first().cloned() {
+            let mut group = self.volume_group(&first);
+            group.retain(|key| key.1 == first.1 && copied.remove(key));
+            let ids = group.iter().map(|key| VolumeId::new(key, &self.volumes[key].record));
+            let action =
+                DumpAction::CopyFiles(self.volumes[&first].record.node.clone(), ids.collect());
+            targets.push(self.target(&group, action));
+        }
+        targets.extend(self.orphaned_volumes().map(|(node, orphan)| DumpTarget {
+            application: DEFAULT_APPLICATION.into(),
+            service: String::new(),
+            instance: orphan.instance,
+            volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
+            action: DumpAction::Skip(format!("it is an orphan on {node}: see `synod volume list`")),
+        }));
+        targets
+    }
+}

@@ -1,0 +1,233 @@
+//! Applies a stream to new directories, which nothing else may use meanwhile.
+
+use crate::format::{Attributes, Decoder, Record, at_path, damaged, is_portable_xattr};
+use rustix::fs::{
+    self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags,
+};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Applies a stream to empty directories, by volume name, and skips its other volumes. The result is
+/// durable. `on_checkpoint` is called when everything before a checkpoint is.
+pub fn extract(
+    input: impl Read,
+    dirs: &BTreeMap<String, PathBuf>,
+    on_checkpoint: &mut dyn FnMut() -> io::Result<()>,
+) -> io::Result<()> {
+    let mut trees = BTreeMap::new();
+    for (name, dir) in dirs {
+        trees.insert(
+            name.as_bytes(),
+            Tree { root: File::open(dir)?, dirs: BTreeMap::new(), file: None },
+        );
+    }
+    let sync =
+        |trees: &BTreeMap<_, Tree>| trees.values().try_for_each(|tree| fs::syncfs(&tree.root));
+    let (mut decoder, mut current) = (Decoder::new(input)?, Vec::new());
+    loop {
+        match decoder.read()? {
+            Record::End => break,
+            Record::Volume(name) => current = name,
+            Record::Checkpoint => {
+                sync(&trees)?;
+                on_checkpoint()?;
+            }
+            record => trees.get_mut(&current[..]).map_or(Ok(()), |tree| tree.apply(record))?,
+        }
+    }
+    for (name, tree) in &trees {
+        tree.finish().map_err(|e| at_path(name, e))?;
+    }
+    Ok(sync(&trees)?)
+}
+
+/// One volume's directory.
+struct Tree {
+    root: File,
+    /// The attributes of the directories. They are set last, because adding an entry needs write
+    /// permission and changes the time.
+    dirs: BTreeMap<Vec<u8>, Attributes>,
+    /// The file that is being written.
+    file: Option<(File, Attributes)>,
+}
+
+/// A name in an open directory.
+struct Place<'a> {
+    dir: File,
+    name: &'a [u8],
+}
+
+fn open_dir(parent: &File, name: &[u8]) -> io::Result<File> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
+    Ok(fs::openat(parent, name, flags, Mode::empty())?.into())
+}
+
+impl Place<'_> {
+    fn kind(&self) -> io::Result<Option<FileType>> {
+        match fs::statat(&self.dir, self.name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => Ok(None),
+            found => Ok(Some(FileType::from_raw_mode(found?.st_mode))),
+        }
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match self.kind()? {
+            Some(FileType::Directory) => {
+                let dir = Path::new("/proc/self/fd").join(self.dir.as_raw_fd().to_string());
+                std::fs::remove_dir_all(dir.join(OsStr::from_bytes(self.name)))
+            }
+            Some(_) => Ok(fs::unlinkat(&self.dir, self.name, AtFlags::empty())?),
+            None => Ok(()),
+        }
+    }
+
+    fn open_file(&self, flags: OFlags) -> io::Result<File> {
+        let flags = flags | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(fs::openat(&self.dir, self.name, flags, Mode::RUSR | Mode::WUSR)?.into())
+    }
+
+    /// Creates a symbolic link, a FIFO or a device.
+    fn create_special(&self, attributes: &Attributes) -> io::Result<()> {
+        let (Place { dir, name }, kind) = (self, FileType::from_raw_mode(attributes.mode));
+        if kind == FileType::Symlink {
+            fs::symlinkat(&attributes.target[..], dir, *name)?;
+        } else {
+            fs::mknodat(dir, *name, kind, Mode::empty(), attributes.device)?;
+            fs::chmodat(dir, *name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+        }
+        let (uid, gid) = owner(attributes);
+        if_permitted(fs::chownat(dir, *name, uid, gid, AtFlags::SYMLINK_NOFOLLOW))?;
+        Ok(fs::utimensat(dir, *name, &times(attributes), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+}
+
+impl Tree {
+    fn place<'a>(&self, path: &'a [u8]) -> io::Result<Place<'a>> {
+        let mut names = path.split(|byte| *byte == b'/');
+        if names.clone().any(|name| matches!(name, b"" | b"." | b"..")) {
+            return Err(damaged("a path leaves the volume"));
+        }
+        let name = names.next_back().unwrap_or_default();
+        let dir = names.try_fold(self.root.try_clone()?, |dir, name| open_dir(&dir, name))?;
+        Ok(Place { dir, name })
+    }
+
+    /// Removes an entry, and returns its place.
+    fn clear<'a>(&mut self, path: &'a [u8]) -> io::Result<Place<'a>> {
+        self.dirs.remove(path);
+        let place = self.place(path)?;
+        place.remove().map(|()| place)
+    }
+
+    fn apply(&mut self, record: Record) -> io::Result<()> {
+        let no_file = || damaged("data belongs to no file");
+        match record {
+            Record::Entry(path, attributes) => {
+                self.create(&path, attributes).map_err(|e| at_path(&path, e))
+            }
+            Record::Patch(path, attributes) => {
+                self.reopen(&path, attributes).map_err(|e| at_path(&path, e))
+            }
+            Record::Data(offset, bytes) => {
+                self.file.as_ref().ok_or_else(no_file)?.0.write_all_at(&bytes, offset)
+            }
+            Record::Close(length) => {
+                let (file, attributes) = self.file.take().ok_or_else(no_file)?;
+                file.set_len(length)?;
+                set_attributes(&file, &attributes)
+            }
+            Record::Link(path, target) => {
+                let (from, to) = (self.place(&target)?, self.clear(&path)?);
+                Ok(fs::linkat(&from.dir, from.name, &to.dir, to.name, AtFlags::empty())?)
+            }
+            Record::Remove(path) => match self.clear(&path) {
+                // It has gone with a parent that was removed or replaced.
+                Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                    Ok(())
+                }
+                cleared => cleared.map(drop).map_err(|e| at_path(&path, e)),
+            },
+            Record::End | Record::Volume(_) | Record::Checkpoint => Ok(()),
+        }
+    }
+
+    fn create(&mut self, path: &[u8], attributes: Attributes) -> io::Result<()> {
+        match FileType::from_raw_mode(attributes.mode) {
+            FileType::Directory => {
+                if !path.is_empty() && self.place(path)?.kind()? != Some(FileType::Directory) {
+                    let Place { dir, name } = self.clear(path)?;
+                    fs::mkdirat(dir, name, Mode::RWXU)?;
+                }
+                self.dirs.insert(path.into(), attributes);
+            }
+            FileType::RegularFile => {
+                let file = self.clear(path)?.open_file(OFlags::CREATE | OFlags::EXCL)?;
+                self.file = Some((file, attributes));
+            }
+            _ => self.clear(path)?.create_special(&attributes)?,
+        }
+        Ok(())
+    }
+
+    fn reopen(&mut self, path: &[u8], attributes: Attributes) -> io::Result<()> {
+        let place = self.place(path)?;
+        if place.kind()? != Some(FileType::RegularFile) {
+            return Err(damaged("it changes a file that it has not created"));
+        }
+        fs::chmodat(&place.dir, place.name, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
+        let file = place.open_file(OFlags::empty())?;
+        let mut names = vec![0; fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0)];
+        let length = fs::flistxattr(&file, &mut names[..]).unwrap_or(0);
+        let old = names[..length].split(|byte| *byte == 0).filter(|name| is_portable_xattr(name));
+        old.into_iter().try_for_each(|name| fs::fremovexattr(&file, name))?;
+        self.file = Some((file, attributes));
+        Ok(())
+    }
+
+    fn finish(&self) -> io::Result<()> {
+        let root = self
+            .dirs
+            .get(&b""[..])
+            .ok_or_else(|| io::Error::other("the copy lacks this volume"))?;
+        for (path, attributes) in self.dirs.iter().rev().filter(|(path, _)| !path.is_empty()) {
+            let Place { dir, name } = self.place(path)?;
+            set_attributes(&open_dir(&dir, name)?, attributes)?;
+        }
+        set_attributes(&self.root, root)
+    }
+}
+
+fn owner(attributes: &Attributes) -> (Option<Uid>, Option<Gid>) {
+    (Some(Uid::from_raw(attributes.uid)), Some(Gid::from_raw(attributes.gid)))
+}
+
+fn times(Attributes { modified, .. }: &Attributes) -> Timestamps {
+    let time = Timespec { tv_sec: modified.0, tv_nsec: modified.1 };
+    Timestamps { last_access: time, last_modification: time }
+}
+
+/// As with tar, the files that another user than root extracts belong to that user.
+fn if_permitted(result: rustix::io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(Errno::PERM) if !rustix::process::geteuid().is_root() => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+fn set_attributes(file: &File, attributes: &Attributes) -> io::Result<()> {
+    // A change of the owner clears setuid bits and capabilities, so it comes first.
+    let (uid, gid) = owner(attributes);
+    if_permitted(fs::fchown(file, uid, gid))?;
+    for (name, value) in attributes.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
+        if_permitted(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))?;
+    }
+    fs::fchmod(file, Mode::from_raw_mode(attributes.mode))?;
+    Ok(fs::futimens(file, &times(attributes))?)
+}

@@ -1,0 +1,21 @@
+//! Copies the directories of volumes into a stream, and back.
+//!
+//! A copy takes several *passes*. The first sends everything, and each later one only what has changed
+//! since the one before. Only the last pass needs the writers to be paused or stopped, and the result
+//! is the directories' state during that pass.
+//!
+//! **Invariants**
+//! - No symbolic link is followed, whatever a program does to a directory meanwhile, and whatever a
+//!   stream contains.
+//! - A stream that is cut off or damaged is an error, and the caller then discards the directories.
+//!
+//! **Must not know**: jobs, where a stream goes, how writers are paused.
+
+mod export;
+mod extract;
+mod format;
+#[cfg(test)]
+mod tests;
+
+pub use export::{Exporter, Pass};
+pub use extract::extract;

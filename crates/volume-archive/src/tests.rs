@@ -1,0 +1,175 @@
+//! Whole streams, from one directory to another.
+
+use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record};
+use crate::{Exporter, Pass, extract};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use synod_base::Rng;
+use tempfile::{TempDir, tempdir};
+
+/// Describes everything that a copy must preserve.
+fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
+    let (mut found, mut first_paths) = (BTreeMap::new(), BTreeMap::new());
+    let mut waiting = std::collections::BTreeSet::from([PathBuf::new()]);
+    while let Some(path) = waiting.pop_first() {
+        let real = root.join(&path);
+        let file = real.symlink_metadata().unwrap();
+        if file.is_dir() {
+            waiting.extend(fs::read_dir(&real).unwrap().map(|e| path.join(e.unwrap().file_name())));
+        }
+        let content = file.is_file().then(|| {
+            let first = first_paths.entry(file.ino()).or_insert(path.clone()).clone();
+            (first, xxhash_rust::xxh3::xxh3_64(&fs::read(&real).unwrap()))
+        });
+        let (time, target) = (file.modified().unwrap(), fs::read_link(&real).ok());
+        found.insert(path, format!("{:o} {time:?} {target:?} {content:?}", file.mode()));
+    }
+    found
+}
+
+fn extracted(stream: &[u8]) -> io::Result<TempDir> {
+    let copy = tempdir()?;
+    extract(stream, &[("data".into(), copy.path().into())].into(), &mut || Ok(())).map(|()| copy)
+}
+
+/// Makes a random change. Many fail, because their paths have the wrong type.
+fn change(root: &Path, rng: &mut Rng) -> io::Result<()> {
+    let mut path = || {
+        let names: [&[u8]; 3] = [b"a", b".wh.b", b"\xff\n"];
+        (0..=rng.below(3)).fold(root.to_owned(), |path, _| {
+            path.join(OsStr::from_bytes(names[rng.below(3) as usize]))
+        })
+    };
+    let (path, other) = (path(), path());
+    let offset = rng.below(3 * BLOCK_BYTES as u64);
+    let open = || File::options().create(true).truncate(false).write(true).open(&path);
+    match rng.below(12) {
+        0..3 => open()?.write_all_at(&rng.below(u64::MAX).to_le_bytes(), offset),
+        3 => open()?.set_len(offset),
+        4 => open()?.write_all_at(&vec![0; 2 * BLOCK_BYTES], 0),
+        5 | 6 => fs::create_dir_all(path),
+        7 => fs::rename(path, other),
+        8 if other.symlink_metadata()?.is_file() => fs::hard_link(other, path),
+        9 => symlink("missing/target", path),
+        10 => fs::set_permissions(path, PermissionsExt::from_mode(0o700 + rng.below(0o100) as u32)),
+        _ => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(path)),
+    }
+}
+
+/// Changes the directory while a pass reads it.
+struct Interfering<'a> {
+    stream: &'a mut Vec<u8>,
+    root: &'a Path,
+    rng: &'a mut Rng,
+}
+
+impl io::Write for Interfering<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let _ = change(self.root, self.rng);
+        self.stream.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn copy_equals_the_directory_at_the_last_pass() {
+    for seed in 0..60 {
+        let (source, rng, mut stream) = (tempdir().unwrap(), &mut Rng::new(seed), Vec::new());
+        let (root, mut exporter) =
+            (source.path(), Exporter::new([("data".into(), source.path().into())]));
+        for _ in 0..3 {
+            (0..40).for_each(|_| drop(change(root, rng)));
+            exporter
+                .pass(&mut Interfering { stream: &mut stream, root, rng }, &Pass::default())
+                .unwrap();
+        }
+        exporter.pass(&mut stream, &Pass { is_last: true, ..Pass::default() }).unwrap();
+        exporter.finish(&mut stream).unwrap();
+        assert_eq!(listing(extracted(&stream).unwrap().path()), listing(root), "seed {seed}");
+    }
+}
+
+#[test]
+fn later_pass_sends_only_changed_blocks_and_rereads_mapped_files() {
+    let source = tempdir().unwrap();
+    let file = File::create(source.path().join("table")).unwrap();
+    file.write_all_at(&vec![1; 8 * BLOCK_BYTES], 0).unwrap();
+    file.set_len(1 << 40).unwrap();
+    let mut exporter = Exporter::new([("data".into(), source.path().into())]);
+    let mut bytes_of = |pass: Pass| {
+        let mut stream = Vec::new();
+        exporter.pass_at(&mut stream, &pass, i64::MAX).unwrap();
+        stream.len()
+    };
+    assert_eq!(bytes_of(Pass::default()) / BLOCK_BYTES, 8);
+    let unchanged = bytes_of(Pass::default());
+    let mapped = || Pass { mapped: [file.metadata().unwrap().ino()].into(), ..Pass::default() };
+    assert!((unchanged + 1..1_000).contains(&bytes_of(mapped())));
+    file.write_all_at(b"row", 3 * BLOCK_BYTES as u64).unwrap();
+    assert_eq!(bytes_of(mapped()) / BLOCK_BYTES, 1);
+    let late = Pass { deadline: Some(std::time::Instant::now()), ..mapped() };
+    assert_eq!(exporter.pass(&mut Vec::new(), &late).unwrap_err().kind(), io::ErrorKind::TimedOut);
+}
+
+fn stream_of(records: impl IntoIterator<Item = Record>) -> Vec<u8> {
+    let (mut encoder, mut stream) = (Encoder::default(), Vec::new());
+    let head = [Record::Volume("data".into()), Record::Entry(Vec::new(), with_mode(0o040_700))];
+    for record in head.into_iter().chain(records).chain([Record::End]) {
+        encoder.write(&mut stream, &record).unwrap();
+    }
+    stream
+}
+
+fn with_mode(mode: u32) -> Attributes {
+    Attributes { mode, ..Attributes::default() }
+}
+
+#[test]
+fn damaged_stream_is_refused() {
+    let file = Record::Entry("a".into(), with_mode(0o100_600));
+    let stream = stream_of([file, Record::Data(0, "row".into()), Record::Close(3)]);
+    assert_eq!(fs::read(extracted(&stream).unwrap().path().join("a")).unwrap(), b"row");
+    for length in 0..stream.len() {
+        assert!(extracted(&stream[..length]).is_err(), "cut at {length}");
+    }
+    let position = stream.windows(3).position(|bytes| bytes == b"row").unwrap();
+    let altered = [&stream[..position], b"wor", &stream[position + 3..]].concat();
+    assert!(extracted(&altered).unwrap_err().to_string().contains("wrong checksum"));
+}
+
+#[test]
+fn links_lead_neither_side_out_of_the_volume() {
+    let (outside, source) = (tempdir().unwrap(), tempdir().unwrap());
+    fs::write(outside.path().join("secret"), "private").unwrap();
+    let before = listing(outside.path());
+    let link = |name: &str, target: PathBuf| {
+        let target = target.as_os_str().as_bytes().into();
+        Record::Entry(name.into(), Attributes { target, ..with_mode(0o120_777) })
+    };
+    let links = [link("dir", outside.path().into()), link("file", outside.path().join("secret"))];
+    for record in [
+        Record::Entry("dir/new".into(), with_mode(0o100_600)),
+        Record::Entry("../new".into(), with_mode(0o100_600)),
+        Record::Patch("file".into(), with_mode(0o100_600)),
+        Record::Link("stolen".into(), "dir/secret".into()),
+    ] {
+        assert!(extracted(&stream_of(links.iter().cloned().chain([record]))).is_err());
+    }
+    extracted(&stream_of(links.into_iter().chain([Record::Remove("dir/secret".into())]))).unwrap();
+    assert_eq!(listing(outside.path()), before);
+
+    symlink(outside.path(), source.path().join("dir")).unwrap();
+    let mut stream = Vec::new();
+    Exporter::new([("data".into(), source.path().into())])
+        .pass(&mut stream, &Pass::default())
+        .unwrap();
+    assert!(!stream.windows(6).any(|bytes| bytes == b"secret"));
+}
