@@ -32,8 +32,12 @@ pub(crate) struct Document {
 }
 
 /// Loads and merges the project's files. Returns `None`, with a refusal in `findings`, on an error
-/// that prevents further processing.
-pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Document> {
+/// that prevents further processing. Sets `known_name` as soon as the project's name is known.
+pub(crate) fn load(
+    input: &Input<'_>,
+    findings: &mut Findings,
+    known_name: &mut String,
+) -> Option<Document> {
     let mut layers = Vec::new();
     for (name, text) in input.files {
         layers.push(findings.check(name, yaml::parse(text))?);
@@ -48,6 +52,7 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     let in_file = layers.iter().rev().find_map(|layer| layer.root.get("name"));
     let name = findings.check("name", project_name(input, in_file, &mut scope))?;
     variables.insert(PROJECT_NAME.into(), name.clone());
+    known_name.clone_from(&name);
 
     let mut loader = Loader { input, findings, unset, total_bytes: 0, files_read: 0 };
     let root =

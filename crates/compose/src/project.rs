@@ -60,10 +60,10 @@ pub struct Project {
 
 /// Reads a Compose file. The result may be deployed only if `findings.refused` is empty.
 pub fn read(input: &Input<'_>) -> Project {
-    let mut findings = Findings::default();
-    let document = document::load(input, &mut findings);
+    let (mut findings, mut name) = (Findings::default(), String::new());
+    let document = document::load(input, &mut findings, &mut name);
     let project = document.map(|document| translate(input, document, &mut findings));
-    Project { findings, ..project.unwrap_or_default() }
+    Project { name, findings, ..project.unwrap_or_default() }
 }
 
 fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> Project {
