@@ -65,18 +65,19 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
 }
 
 /// Unsupported commands and flags, each with a tip on what to use instead.
-const TIPS: [(&[&str], &str); 11] = [
+const TIPS: [(&[&str], &str); 12] = [
     (&["kv"], "key commands are top-level: use `synod get`, `put`, `del` and `list`"),
-    (&["ps", "jobs", "pods"], "`synod job list` shows the running jobs and services"),
-    (&["logs", "log"], "`synod job logs NAME` shows a job's output; a node logs to standard error"),
+    (&["jobs", "pods"], "`synod ps` shows what is running, and `synod job list` lists all jobs"),
+    (&["log", "tail"], "`synod logs` shows the output of services; a node logs to standard error"),
     (&["run", "apply"], "`synod job run` runs a batch job, and `synod deploy` runs a service"),
     (
-        &["stop", "down"],
-        "Ctrl-C stops `synod up`, and `synod job stop NAME` stops a job or a service",
+        &["down", "kill"],
+        "`synod stop` stops an application or a service, and Ctrl-C stops `synod up`",
     ),
-    (&["scale", "restart"], "use `synod job scale` or `synod job restart` on a deployed service"),
+    (&["revert", "undo", "rollout"], "`synod rollback SERVICE` returns to an earlier version"),
+    (&["ssh", "shell", "attach"], "`synod exec SERVICE` opens a shell in an instance"),
     (
-        &["start", "agent", "serve"],
+        &["agent", "serve"],
         "`synod up` starts a local cluster, and `synod server` starts a single node",
     ),
     (

@@ -1,13 +1,29 @@
-//! The top-level help, which groups the commands by task. clap can only print one flat list.
+//! The top-level help: one screen of everyday commands, or all commands grouped by task. clap can
+//! only print one flat list.
 
 use clap::Command;
 use clap::builder::styling::Style;
+use std::ffi::OsString;
 use std::fmt::Write;
+use std::io::IsTerminal;
+
+/// The commands of the short help, which must fit a terminal of 80 by 24.
+const FIRST_SCREEN: &[&str] = &[
+    "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop", "start",
+    "explain", "status", "demo", "up",
+];
 
 /// The groups, most common first. A test checks that every command is in exactly one.
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
+    (
+        "Run applications",
+        &[
+            "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop",
+            "start",
+        ],
+    ),
     ("Get started", &["demo", "up", "status"]),
-    ("Run applications", &["deploy", "job", "application", "volume", "route", "service"]),
+    ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
         &["explain", "doctor", "top", "dashboard", "alerts", "query", "targets"],
@@ -32,30 +48,69 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Tools", &["bench", "sim", "journal", "series", "completion", "manual", "version"]),
 ];
 
-/// Replaces the flat list of `command`'s subcommands with a grouped one.
-pub fn group_commands(command: Command) -> Command {
-    let (bold, heading) = (Style::new().bold(), Style::new().bold().underline());
-    let mut template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{heading}Commands:{heading:#}\n"
+/// Sets the help of `command` for this command line, and rewrites `help --all`, which clap's own
+/// `help` would refuse. Output that goes to a pipe lists all commands, for `grep` and for the
+/// programs that parse it.
+pub fn install(command: Command, mut args: Vec<OsString>) -> (Command, Vec<OsString>) {
+    let is_any = |arg: &OsString, words: [&str; 2]| words.iter().any(|word| arg == word);
+    let wants_all = matches!(
+        &args[..],
+        [_, help, all] if is_any(help, ["help", "--help"]) && is_any(all, ["--all", "-a"])
     );
+    if wants_all {
+        args.splice(1.., ["--help".into()]);
+    }
+    let is_short = !wants_all && std::io::stdout().is_terminal();
+    let template = if is_short { short_template(&command) } else { full_template(&command) };
+    (command.help_template(template), args)
+}
+
+const HEADING: Style = Style::new().bold().underline();
+
+fn header() -> String {
+    format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{HEADING}Commands:{HEADING:#}\n"
+    )
+}
+
+fn write_commands(template: &mut String, command: &Command, names: &[&str]) {
+    let bold = Style::new().bold();
+    for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
+        let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
+        let _ = writeln!(template, "  {bold}{:<12}{bold:#}  {about}", subcommand.get_name());
+    }
+    template.push('\n');
+}
+
+fn short_template(command: &Command) -> String {
+    let mut template = header();
+    write_commands(&mut template, command, FIRST_SCREEN);
+    template + "`synod help --all` lists all commands, and `synod help COMMAND` describes one.\n"
+}
+
+fn full_template(command: &Command) -> String {
+    let mut template = header();
     for (title, names) in GROUPS {
         let _ = writeln!(template, " {title}");
-        for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
-            let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(template, "  {bold}{:<12}{bold:#}  {about}", subcommand.get_name());
-        }
-        template.push('\n');
+        write_commands(&mut template, command, names);
     }
-    let _ = write!(
-        template,
-        "{heading}Options:{heading:#}\n{{options}}\n\n`synod help COMMAND` describes a command.\n"
-    );
-    command.help_template(template)
+    format!(
+        "{template}{HEADING}Options:{HEADING:#}\n{{options}}\n\n`synod help COMMAND` describes a command.\n"
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+
+    #[test]
+    fn short_help_fits_one_screen() {
+        let command = crate::Cli::command();
+        assert!(super::FIRST_SCREEN.iter().all(|name| command.find_subcommand(name).is_some()));
+        let template = super::short_template(&command);
+        let help = command.help_template(template).render_help().to_string();
+        assert!(help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80), "{help}");
+    }
 
     #[test]
     fn every_command_is_in_one_group() {

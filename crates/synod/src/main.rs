@@ -59,7 +59,7 @@ struct Cli {
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "there is one value for each process")]
 enum Command {
-    /// Run a small shop on a local cluster, break it, and watch Synod find the cause
+    /// Run a small shop, break it, and watch Synod find the cause
     Demo(demo::DemoArgs),
     /// Start a local cluster, with each node in its own process
     Up(up::UpArgs),
@@ -78,9 +78,11 @@ enum Command {
     Certificate(certificate::CertificateCommand),
     /// Validate a prometheus.yml, or translate a zoo.cfg
     Config(config::ConfigArgs),
-    /// Deploy a service, or update it without dropping requests
+    /// Deploy or update a Compose file or a service
     #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
+    #[command(flatten)]
+    Everyday(job::EverydayCommand),
     /// Run, list and stop jobs on the cluster
     Job(Box<job::JobArgs>),
     /// Show and set the quotas and privileges of applications
@@ -163,11 +165,8 @@ fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     disable_huge_pages();
     let argv = cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
-    let command = match access::parse::<Cli>(
-        help::group_commands(Cli::command()),
-        argv,
-        cli_compat::with_tip,
-    ) {
+    let (cli, argv) = help::install(Cli::command(), argv);
+    let command = match access::parse::<Cli>(cli, argv, cli_compat::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
@@ -200,6 +199,7 @@ fn main() -> ExitCode {
         Command::Certificate(args) => args.run(),
         Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
+        Command::Everyday(command) => command.run(),
         Command::Job(args) => match args.internal() {
             Some(command) => task::run(command),
             None => job::run(*args),

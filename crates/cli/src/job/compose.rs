@@ -1,6 +1,7 @@
 //! `synod deploy compose.yaml`: runs the services of a Compose file.
 
 mod build;
+pub(super) mod discover;
 mod images;
 mod load;
 mod logins;

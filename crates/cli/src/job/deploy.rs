@@ -20,6 +20,8 @@ use synod_jobs::{
 };
 use synod_supervisor::{line, note};
 
+/// Stands for the Compose file in the current directory. No service can have this name.
+const CURRENT_DIRECTORY: &str = ".";
 const MEMORY_MIN: u64 = 1 << 20;
 /// Polling interval for time-based conditions.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,8 +34,8 @@ pub struct DeployArgs {
     #[command(flatten)]
     given: ServiceOptions,
     /// Name of the job and of the service that its instances register as, or a job file (NAME.hcl)
-    /// or Compose file (compose.yaml)
-    #[arg(value_name = "NAME|FILE")]
+    /// or Compose file (compose.yaml) [default: the Compose file in the current directory]
+    #[arg(value_name = "NAME|FILE", default_value = CURRENT_DIRECTORY, hide_default_value = true)]
     name: String,
     /// Application that owns the service; it prefixes the service's name, and containers run
     /// in its network [default: the current one, or else default]
@@ -119,12 +121,25 @@ pub fn service_help(argument: clap::Arg) -> clap::Arg {
 }
 
 /// Runs `synod deploy`.
-pub fn run(args: DeployArgs) -> CliResult {
+pub fn run(mut args: DeployArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    if compose::is_compose_file(&args.name, &args.given) {
+    let is_discovered = args.name == CURRENT_DIRECTORY;
+    if is_discovered {
+        if let Some(option) = args.given.0.first() {
+            return Err(format!(
+                "{option} needs the name of a service: `synod deploy NAME {option} ...`"
+            ));
+        }
+        let file = compose::discover::find_file(&mut args.compose).ok_or(
+            "there is no Compose file (compose.yaml) in this directory: name a file, or deploy a \
+             program with `synod deploy NAME --command PROGRAM`",
+        )?;
+        args.name = file.display().to_string();
+    }
+    if is_discovered || compose::is_compose_file(&args.name, &args.given) {
         if let Some(option) = args.given.0.first() {
             return Err(format!("{option} does not apply to a Compose file"));
         }
@@ -314,6 +329,20 @@ fn is_job_file(name: &str) -> bool {
     name.contains('/') || name.ends_with(".hcl") || name.ends_with(".nomad")
 }
 
+/// Returns a service's spec with another instance count.
+pub(super) fn scaled(job: &Job, count: InstanceCount) -> CliResult<Job> {
+    let name = &job.name;
+    if count == InstanceCount::Fixed(0) {
+        return Err(format!(
+            "the instance count cannot be 0: stop the service with `synod stop {name}`, and start it again with `synod start {name}`"
+        ));
+    }
+    if job.every_node {
+        return Err(format!("{name} runs on every node, so its count cannot be set"));
+    }
+    apply_scaling(job.clone(), Some(count), ScalingTargets::default())
+}
+
 /// Runs `synod job scale`, which sets the instance count.
 pub(super) async fn scale(
     connect: &ConnectArgs,
@@ -321,17 +350,7 @@ pub(super) async fn scale(
     name: &str,
     count: InstanceCount,
 ) -> CliResult {
-    if count == InstanceCount::Fixed(0) {
-        return Err(format!(
-            "the instance count cannot be 0: stop the service with `synod job stop {name}`, and start it again with `synod deploy {name}`"
-        ));
-    }
-    let change = |current: Option<&Job>| {
-        if current.is_some_and(|job| job.every_node) {
-            return Err(format!("{name} runs on every node, so its count cannot be set"));
-        }
-        apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default())
-    };
+    let change = |current: Option<&Job>| scaled(current.ok_or_else(|| not_a_service(name))?, count);
     let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
     wait_healthy(connect, jobs, name, version).await
 }
@@ -358,10 +377,6 @@ pub(super) async fn revert(
 
 pub(super) fn not_a_service(name: &str) -> String {
     format!("service {name:?} not found: create it with `synod deploy`")
-}
-
-fn require_service(name: &str, current: Option<&Job>) -> CliResult<Job> {
-    current.cloned().ok_or_else(|| not_a_service(name))
 }
 
 /// Makes a relative program path absolute, because an instance starts in an empty directory.
@@ -457,7 +472,7 @@ pub(super) async fn follow_rollout(
             && let Some(failed) = view.failure(record, now_ms())
         {
             let next_step =
-                format!("the service keeps retrying until you stop it: `synod job stop {name}`");
+                format!("the service keeps retrying until you stop it: `synod stop {name}`");
             return Err(format_failure(name, &failed, &next_step));
         }
         progress.report(&view, stored_job);

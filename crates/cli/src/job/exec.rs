@@ -32,13 +32,13 @@ pub(super) struct ExecArgs {
     pub job: String,
     /// Task number [default: the first running task]
     #[arg(long, value_name = "NUMBER")]
-    task: Option<u32>,
+    pub task: Option<u32>,
     /// Do not allocate a terminal, even if stdin and stdout are terminals
     #[arg(long, short = 'T')]
-    no_tty: bool,
+    pub no_tty: bool,
     /// Program and arguments, after -- [default: sh]
     #[arg(last = true)]
-    command: Vec<String>,
+    pub command: Vec<String>,
 }
 
 impl ExecArgs {

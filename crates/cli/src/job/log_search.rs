@@ -13,7 +13,7 @@ use synod_jobs::{JobClient, JobError, JobSnapshot, now_ms};
 use synod_supervisor::{note, printable};
 
 /// Polling interval for new lines.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of distinct templates for `--templates`.
 const TEMPLATES_MAX: usize = 200;
 
@@ -44,7 +44,7 @@ pub(super) struct SearchArgs {
 }
 
 /// Parses an age or a time into Unix milliseconds.
-fn parse_time(text: &str) -> Result<u64, String> {
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
     if let Ok(age) = humantime::parse_duration(text) {
         return Ok(now_ms().saturating_sub(age.as_millis().try_into().unwrap_or(u64::MAX)));
     }
@@ -54,7 +54,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
     Ok(since.ok_or(expected)?.as_millis() as u64)
 }
 
-fn format_time(ms: u64) -> String {
+pub(super) fn format_time(ms: u64) -> String {
     // The formatter fails after the year 9999.
     let time = UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999));
     humantime::format_rfc3339_millis(time).to_string()
@@ -87,13 +87,7 @@ impl SearchArgs {
         };
         let mut views = watch_views(connect, jobs).await?;
         let view = views.borrow_and_update().clone();
-        let mut search = Search {
-            outputs: OutputClient::new(connect),
-            name,
-            follow,
-            offsets: BTreeMap::new(),
-            reported_errors: BTreeSet::new(),
-        };
+        let mut search = Search::new(OutputClient::new(connect), name, follow);
         let has_prefix =
             task.is_none() && view.jobs.get(name).is_none_or(|j| j.record.job.count != 1);
         let printer =
@@ -107,25 +101,14 @@ impl SearchArgs {
             return Ok(());
         }
         printer.print(&lines);
-        // A run that was unreadable until now must not repeat the lines already printed from the
-        // archive.
-        let printed_until = lines.last().map(|line| line.time_ms + 1).or(filter.since_ms);
-        let filter = LogFilter { tail: None, ..filter };
-        let mut previous = runs_of(&view, name, false);
         let is_running =
             |view: &JobSnapshot| view.jobs.get(name).is_some_and(|j| !view.has_ended(&j.record));
         let mut keep_following = follow && is_running(&view);
         while keep_following {
             tokio::time::sleep(POLL_INTERVAL).await;
             let view = views.borrow_and_update().clone();
-            // A run that has just been replaced is read once more.
-            let current = runs_of(&view, name, false);
-            previous.extend(current.clone());
-            let mut matches = Matches::new(&filter);
-            search.search_nodes(&previous, &filter, printed_until, &mut matches).await;
-            printer.print(&lines_or_warn(matches.into_page()));
-            search.offsets.retain(|(run, _), _| current.contains_key(run));
-            (previous, keep_following) = (current, is_running(&view));
+            printer.print(&search.search_new(&view, &filter).await);
+            keep_following = is_running(&view);
         }
         Ok(())
     }
@@ -161,35 +144,75 @@ fn runs_of(view: &JobSnapshot, name: &str, with_earlier: bool) -> Runs {
     runs
 }
 
-struct Search<'a> {
+/// A search of one job's logs, which can go on with the lines that are written later.
+pub(super) struct Search {
     outputs: OutputClient,
-    name: &'a str,
+    name: String,
     follow: bool,
+    /// The latest runs at the time of the previous search.
+    previous_runs: Runs,
+    /// The time at which a stream starts that the first search could not read, so that the lines
+    /// from the archive are not repeated.
+    found_until_ms: Option<u64>,
     /// The next offset to read in each stream.
     offsets: BTreeMap<(String, OutputStream), u64>,
     /// The errors that have been reported.
     reported_errors: BTreeSet<String>,
 }
 
-impl Search<'_> {
+impl Search {
+    pub fn new(outputs: OutputClient, name: &str, follow: bool) -> Search {
+        Search {
+            outputs,
+            name: name.to_owned(),
+            follow,
+            previous_runs: Runs::new(),
+            found_until_ms: None,
+            offsets: BTreeMap::new(),
+            reported_errors: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether a node could not be searched.
+    pub fn is_incomplete(&self) -> bool {
+        !self.reported_errors.is_empty()
+    }
+
+    /// Returns the lines that were written since the previous search.
+    pub async fn search_new(&mut self, view: &JobSnapshot, filter: &LogFilter) -> Vec<LogLine> {
+        let filter = LogFilter { tail: None, ..filter.clone() };
+        let current = runs_of(view, &self.name, false);
+        // A run that has just been replaced is read once more.
+        let mut runs = std::mem::replace(&mut self.previous_runs, current.clone());
+        runs.extend(current.clone());
+        let mut matches = Matches::new(&filter);
+        self.search_nodes(&runs, &filter, self.found_until_ms, &mut matches).await;
+        self.offsets.retain(|(run, _), _| current.contains_key(run));
+        lines_or_warn(matches.into_page())
+    }
+
     /// Searches the archive, and the nodes for lines that are not archived yet.
-    async fn search_all(
+    pub async fn search_all(
         &mut self,
         view: &JobSnapshot,
         filter: &LogFilter,
     ) -> CliResult<Vec<LogLine>> {
         let mut matches = Matches::new(filter);
-        match self.outputs.search_archive(self.name, filter).await {
+        match self.outputs.search_archive(&self.name, filter).await {
             Ok(page) => matches.merge(page.unwrap_or_default()),
-            Err(error) if view.jobs.contains_key(self.name) => note(&error),
-            Err(error) => return Err(format!("{}; {error}", JobError::NotFound(self.name.into()))),
+            Err(error) if view.jobs.contains_key(&self.name) => note(&error),
+            Err(error) => {
+                return Err(format!("{}; {error}", JobError::NotFound(self.name.clone())));
+            }
         }
-        let runs = runs_of(view, self.name, true);
+        let runs = runs_of(view, &self.name, true);
         self.search_nodes(&runs, filter, filter.since_ms, &mut matches).await;
         let lines = lines_or_warn(matches.into_page());
-        if lines.is_empty() && !view.jobs.contains_key(self.name) {
-            return Err(JobError::NotFound(self.name.into()).to_string());
+        if lines.is_empty() && !view.jobs.contains_key(&self.name) {
+            return Err(JobError::NotFound(self.name.clone()).to_string());
         }
+        self.previous_runs = runs_of(view, &self.name, false);
+        self.found_until_ms = lines.last().map(|line| line.time_ms + 1).or(filter.since_ms);
         Ok(lines)
     }
 
@@ -238,7 +261,7 @@ impl Search<'_> {
         filter: &LogFilter,
         printer: &Printer,
     ) -> CliResult {
-        let name = self.name;
+        let name = &self.name.clone();
         let stored_job =
             view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
         let all_tasks = 0..view.shown_tasks(&stored_job.record);
@@ -276,6 +299,15 @@ impl Search<'_> {
     }
 }
 
+pub(super) fn task_of(line: &LogLine) -> u32 {
+    parse_run(&line.run).map_or(0, |(_, task)| task)
+}
+
+pub(super) fn line_json(line: &LogLine) -> serde_json::Value {
+    let (time, stream) = (format_time(line.time_ms), line.stream.name());
+    json!({"time": time, "task": task_of(line), "run": line.run, "stream": stream, "text": line.text})
+}
+
 struct Printer {
     is_json: bool,
     timestamps: bool,
@@ -287,11 +319,9 @@ impl Printer {
     fn print(&self, lines: &[LogLine]) {
         let mut out = String::new();
         for line in lines {
-            let task = parse_run(&line.run).map_or(0, |(_, task)| task);
+            let task = task_of(line);
             if self.is_json {
-                let (time, stream) = (format_time(line.time_ms), line.stream.name());
-                let object = json!({"time": time, "task": task, "run": line.run, "stream": stream, "text": line.text});
-                out += &object.to_string();
+                out += &line_json(line).to_string();
             } else {
                 out.extend(self.timestamps.then(|| format_time(line.time_ms) + " "));
                 out.extend(self.has_prefix.then(|| format!("{task}| ")));

@@ -116,7 +116,7 @@ fn print_versions(
     let replaced = before.as_ref().filter(|_| *open);
     match replaced {
         Some(replaced) => line!(
-            "  version {version} is replacing version {}; `synod job revert {name}` cancels the update",
+            "  version {version} is replacing version {}; `synod rollback {name}` cancels the update",
             replaced.number
         ),
         None if *open => line!("  version {version} is starting"),

@@ -56,7 +56,8 @@ fn aliases_and_hints_cover_other_tools_commands() {
     for (line, tip) in [
         ("kv get a", "`synod get`"),
         ("job run sleep 5", "after --command"),
-        ("stop", "`synod job stop NAME`"),
+        ("down", "`synod stop`"),
+        ("revert web", "`synod rollback SERVICE`"),
         ("get a -w json", "`--output json`"),
         ("--write-out=json member list", "`--output json`"),
     ] {

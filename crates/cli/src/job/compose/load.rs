@@ -45,7 +45,7 @@ fn path_kind(path: &str) -> PathKind {
     }
 }
 
-fn override_file(file: &Path) -> Option<PathBuf> {
+pub(super) fn override_file(file: &Path) -> Option<PathBuf> {
     file.file_stem().filter(|stem| DEFAULT_STEMS.iter().any(|default| stem == default))?;
     let candidates = ["override.yml", "override.yaml"].map(|ending| file.with_extension(ending));
     candidates.into_iter().find(|path| path.exists())

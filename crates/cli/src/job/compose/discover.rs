@@ -1,0 +1,43 @@
+//! Finds the Compose file of the current directory, as `docker compose` does.
+
+use super::ComposeArgs;
+use super::load::{load, override_file};
+use crate::CliResult;
+use std::path::{Path, PathBuf};
+use synod_compose::Project;
+
+/// Docker Compose's file names, in its order of preference.
+const FILE_NAMES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+
+/// Returns the first file in `COMPOSE_FILE`, whose other files become overrides, or else the Compose
+/// file in the current directory.
+pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
+    let Some(list) = std::env::var_os("COMPOSE_FILE").filter(|list| !list.is_empty()) else {
+        return FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists());
+    };
+    let mut files = std::env::split_paths(&list);
+    let first = files.next();
+    args.overrides.splice(..0, files);
+    args.no_override = true;
+    first
+}
+
+/// Reads `file`, or else the Compose file of the current directory, if there is one. A project with
+/// errors may have only a name.
+pub(in crate::job) fn read_project(file: Option<&Path>) -> CliResult<Option<Project>> {
+    let mut args = ComposeArgs::default();
+    let Some(file) = file.map(Path::to_owned).or_else(|| find_file(&mut args)) else {
+        return Ok(None);
+    };
+    // `load` announces an override file that it finds itself.
+    args.overrides.extend(override_file(&file).filter(|_| !args.no_override));
+    let (project, _) = load(&file, &args)?;
+    match project.findings.refused.first().filter(|_| project.name.is_empty()) {
+        Some(finding) => Err(format!(
+            "cannot read the application's name from {}: {finding}; name the application with -p",
+            file.display()
+        )),
+        None => Ok(Some(project)),
+    }
+}

@@ -1,0 +1,289 @@
+//! `synod restart`, `stop`, `start`, `scale` and `rollback`.
+//!
+//! Each command checks all of its arguments before it changes anything.
+
+use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
+use crate::CliResult;
+use crate::job::deploy::{self, Until, follow_rollout, print_deployed};
+use crate::job::logs::wait_ended;
+use crate::job::scaling::{InstanceCount, parse_count};
+use crate::job::with_timeout;
+use clap::Args;
+use serde_json::json;
+use std::collections::BTreeMap;
+use synod_jobs::Job;
+use synod_supervisor::{line, note};
+
+/// Arguments of the commands that take any number of services.
+#[derive(Args)]
+pub struct ServicesArgs {
+    /// Applications (shop) or services (web, shop/web) [default: the application of the Compose file
+    /// in the current directory]
+    #[arg(value_name = "NAME")]
+    pub(super) targets: Vec<String>,
+    #[command(flatten)]
+    pub(super) project: ProjectArgs,
+}
+
+/// Returns the jobs that were named, and those of the named applications that `is_implied` accepts.
+/// They are grouped into the stages of `depends_on`, as far as the Compose file is at hand.
+async fn find_stages(
+    finder: &Finder,
+    targets: &[String],
+    command: &str,
+    is_implied: impl Fn(&FoundJob) -> bool,
+) -> CliResult<Vec<Vec<FoundJob>>> {
+    let mut stages = BTreeMap::<usize, BTreeMap<String, FoundJob>>::new();
+    for selection in finder.find_all(targets).await? {
+        let selection = selection.without_instance(command)?;
+        for job in selection.jobs.iter().filter(|job| !selection.is_application || is_implied(job))
+        {
+            let stage = stage_of(finder, job).unwrap_or(usize::MAX);
+            stages.entry(stage).or_default().insert(job.name.clone(), job.clone());
+        }
+    }
+    Ok(stages.into_values().map(|stage| stage.into_values().collect()).collect())
+}
+
+fn stage_of(finder: &Finder, job: &FoundJob) -> Option<usize> {
+    let services = &finder.project_of(job.application())?.services;
+    services
+        .iter()
+        .find(|service| service.name == short_name(job.spec()))
+        .map(|service| service.stage)
+}
+
+/// Prints the state in which a command has left a job that has no instances to report.
+fn print_state(finder: &Finder, job: &FoundJob, state: &str) {
+    match finder.connect.is_json() {
+        true => println!("{}", json!({ "job": job.name, "state": state })),
+        false => line!("{}: {state}", job.name),
+    }
+}
+
+/// Waits for the rollouts of services, and prints their instances.
+async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
+    for &(job, version) in rollouts {
+        let nodes =
+            follow_rollout(&finder.connect, &finder.jobs, &job.name, version, Until::Complete);
+        print_deployed(&finder.connect, &job.name, version, &nodes.await?);
+    }
+    Ok(())
+}
+
+/// Waits until a stopped job has no tasks left.
+async fn wait_stopped(finder: &Finder, job: &FoundJob) -> CliResult {
+    wait_ended(&finder.connect, &finder.jobs, &job.name).await?;
+    let view = with_timeout(&finder.connect, finder.jobs.for_job(&job.name).view()).await?;
+    match view.jobs.get(&job.name).is_none_or(|stored| view.has_ended(&stored.record)) {
+        true => Ok(()),
+        false => Err(format!("{} has not stopped yet", job.label())),
+    }
+}
+
+pub(super) async fn restart(args: ServicesArgs) -> CliResult {
+    let finder = args.project.open(Intent::Change).await?;
+    // Restarting an application must not rerun its migrations, or revive what somebody has stopped.
+    let is_running_service = |job: &FoundJob| job.spec().is_service && !job.record().stopped;
+    let stages = find_stages(&finder, &args.targets, "restart", is_running_service).await?;
+    if stages.is_empty() {
+        return Err("no service is running: `synod start` starts the stopped ones".into());
+    }
+    for stage in &stages {
+        let mut rollouts = Vec::new();
+        for job in stage {
+            if job.record().stopped {
+                wait_stopped(&finder, job).await?;
+            }
+            match with_timeout(&finder.connect, finder.jobs.restart(&job.name)).await? {
+                Some(version) => rollouts.push((job, version)),
+                None => print_state(&finder, job, "submitted"),
+            }
+        }
+        wait_healthy(&finder, &rollouts).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn stop(args: ServicesArgs) -> CliResult {
+    let finder = args.project.open(Intent::Change).await?;
+    let is_shown = |job: &FoundJob| job.spec().is_service || !job.has_ended();
+    let stages = find_stages(&finder, &args.targets, "stop", is_shown).await?;
+    if stages.is_empty() {
+        note("nothing is running");
+    }
+    for stage in stages.iter().rev() {
+        for job in stage {
+            with_timeout(&finder.connect, finder.jobs.stop(&job.name)).await?;
+        }
+        for job in stage {
+            wait_stopped(&finder, job).await?;
+            print_state(&finder, job, "stopped");
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn start(args: ServicesArgs) -> CliResult {
+    let finder = args.project.open(Intent::Change).await?;
+    let is_lasting = |job: &FoundJob| job.spec().is_service || job.spec().schedule.is_some();
+    let is_implied = |job: &FoundJob| {
+        // A service that was renamed or removed must not come back beside its successor.
+        let is_orphan =
+            finder.project_of(job.application()).is_some() && stage_of(&finder, job).is_none();
+        if is_lasting(job) && is_orphan && job.record().stopped {
+            let name = short_name(job.spec());
+            note(&format!(
+                "{name} stays stopped, because the Compose file does not enable it; `synod start {name}` starts it"
+            ));
+        }
+        is_lasting(job) && !is_orphan
+    };
+    let stages = find_stages(&finder, &args.targets, "start", is_implied).await?;
+    if let Some(job) = stages.iter().flatten().find(|job| !is_lasting(job)) {
+        let label = job.label();
+        return Err(format!("{label} runs to completion: `synod restart {label}` runs it again"));
+    }
+    if stages.is_empty() {
+        return Err("there is no service to start: `synod deploy` creates one".into());
+    }
+    let mut rollouts = Vec::new();
+    for stage in &stages {
+        let first = rollouts.len();
+        for job in stage {
+            rollouts.extend(start_job(&finder, job).await?.map(|version| (job, version)));
+        }
+        for &(job, version) in &rollouts[first..] {
+            follow_rollout(&finder.connect, &finder.jobs, &job.name, version, Until::Usable)
+                .await?;
+        }
+    }
+    wait_healthy(&finder, &rollouts).await
+}
+
+/// Submits a service or a schedule if it is stopped. Returns the version of a service.
+async fn start_job(finder: &Finder, job: &FoundJob) -> CliResult<Option<u64>> {
+    let Finder { connect, jobs, .. } = finder;
+    let is_stopped = job.record().stopped;
+    if is_stopped {
+        wait_stopped(finder, job).await?;
+    }
+    if !job.spec().is_service {
+        if is_stopped {
+            with_timeout(connect, jobs.submit(job.spec())).await?;
+        }
+        print_state(finder, job, "scheduled");
+        return Ok(None);
+    }
+    if !is_stopped {
+        return Ok(Some(job.record().rollout.version));
+    }
+    let unchanged =
+        |current: Option<&Job>| current.cloned().ok_or_else(|| deploy::not_a_service(&job.name));
+    with_timeout(connect, jobs.deploy(&job.name, false, unchanged)).await.map(Some)
+}
+
+/// Finds the one service that `word` names, which must not be stopped.
+async fn find_running_service(finder: &Finder, word: &str, command: &str) -> CliResult<FoundJob> {
+    let selection = finder.find(word).await?.without_instance(command)?;
+    let job = selection.only_job(command)?;
+    let label = job.label();
+    if !job.spec().is_service {
+        Err(format!("{label} is not a long-running service"))
+    } else if job.record().stopped {
+        Err(format!("{label} is stopped: `synod start {label}` starts it"))
+    } else {
+        Ok(job.clone())
+    }
+}
+
+/// Arguments of `synod scale`.
+#[derive(Args)]
+pub struct ScaleArgs {
+    /// Service and number of instances, or a range to autoscale within: web=3, shop/web=2..10
+    #[arg(required = true, value_name = "SERVICE=COUNT")]
+    counts: Vec<String>,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+/// Parses `web=3 worker=2`, or `web 3`.
+fn parse_counts(words: &[String]) -> CliResult<Vec<(&str, InstanceCount)>> {
+    if let [service, count] = words
+        && !service.contains('=')
+        && !count.contains('=')
+    {
+        return Ok(vec![(service, parse_count(count)?)]);
+    }
+    let pairs = words.iter().map(|word| match word.split_once('=') {
+        Some((service, count)) => Ok((service, parse_count(count)?)),
+        None => Err(format!("{word:?}: expected SERVICE=COUNT, such as web=3")),
+    });
+    pairs.collect()
+}
+
+impl ScaleArgs {
+    pub(super) async fn run(self) -> CliResult {
+        let counts = parse_counts(&self.counts)?;
+        let finder = self.project.open(Intent::Change).await?;
+        let mut changes = Vec::new();
+        for (word, count) in counts {
+            let job = find_running_service(&finder, word, "scale").await?;
+            deploy::scaled(job.spec(), count)?;
+            changes.push((job, count));
+        }
+        for (job, count) in changes {
+            deploy::scale(&finder.connect, &finder.jobs, &job.name, count).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Arguments of `synod rollback`.
+#[derive(Args)]
+pub struct RollbackArgs {
+    /// Service (web, shop/web)
+    #[arg(value_name = "SERVICE")]
+    target: String,
+    /// Version from `synod releases` [default: the version before the last change, which may itself
+    /// have been a rollback]
+    #[arg(value_name = "VERSION")]
+    number: Option<u64>,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+impl RollbackArgs {
+    pub(super) async fn run(self) -> CliResult {
+        let finder = self.project.open(Intent::Change).await?;
+        let job = find_running_service(&finder, &self.target, "rollback").await?;
+        let rollout = &job.record().rollout;
+        if self.number == Some(rollout.version) {
+            return wait_healthy(&finder, &[(&job, rollout.version)]).await;
+        }
+        let mut earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
+        let number = self.number.or(earlier.next().map(|version| version.number));
+        if let Some(number) = number.filter(|_| self.number.is_none()) {
+            note(&format!("returning {} to version {number}", job.label()));
+        }
+        deploy::revert(&finder.connect, &finder.jobs, &job.name, number).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_are_pairs_or_two_words() {
+        let parse = |line: &str| {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            parse_counts(&words).map(|counts| format!("{counts:?}"))
+        };
+        assert_eq!(parse("web 3"), parse("web=3"));
+        assert_eq!(parse("a=1 s/b=2..4").unwrap(), r#"[("a", Fixed(1)), ("s/b", Between(2, 4))]"#);
+        for line in ["web", "web=", "web x", "web=3 4", "web db=3", "a 1 b 2"] {
+            assert!(parse(line).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,360 @@
+//! Finds the application, service or instance that a word on the command line names.
+//!
+//! **Invariant**: a command that changes something never guesses. Where an application is implied,
+//! a bare name stays inside it, and elsewhere a bare name must be a full name.
+
+use crate::CliResult;
+use crate::client::ConnectArgs;
+use crate::job::compose::discover::read_project;
+use crate::job::with_timeout;
+use clap::Args;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::rc::Rc;
+use synod_compose::Project;
+use synod_jobs::{DEFAULT_APPLICATION, Job, JobClient, JobRecord, JobSnapshot};
+
+/// Maximum names in an error message.
+const LISTED_MAX: usize = 10;
+
+// Not a doc comment, which clap would take for the command's description.
+#[derive(Args)]
+pub(super) struct ProjectArgs {
+    /// Application [default: that of the Compose file in the current directory]
+    #[arg(
+        long,
+        short,
+        visible_alias = "application",
+        env = "COMPOSE_PROJECT_NAME",
+        value_name = "NAME"
+    )]
+    project_name: Option<String>,
+    /// Compose file that names the application
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+/// Whether a command only reads, and so may look for a name in all applications.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Intent {
+    Read,
+    Change,
+}
+
+impl ProjectArgs {
+    /// Determines the current application, and connects to the cluster.
+    pub async fn open(&self, intent: Intent) -> CliResult<Finder> {
+        let from_environment = std::env::var("COMPOSE_PROJECT_NAME").ok();
+        // Compose takes an empty variable for an unset one.
+        let given =
+            self.project_name.clone().filter(|name| !name.is_empty() || from_environment.is_none());
+        let project = match (read_project(self.file.as_deref()), &given) {
+            (project, _) if self.file.is_some() => project?,
+            (project, Some(name)) => project.ok().flatten().filter(|project| project.name == *name),
+            (project, None) => project?,
+        };
+        let application = given.or_else(|| Some(project.as_ref()?.name.clone()));
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let (connect, jobs) = (self.connect.clone(), JobClient::new(client));
+        Ok(Finder { connect, jobs, intent, application, project })
+    }
+}
+
+/// A job, with the snapshot in which it was found.
+#[derive(Clone)]
+pub(super) struct FoundJob {
+    pub name: String,
+    pub view: Rc<JobSnapshot>,
+}
+
+impl FoundJob {
+    pub fn record(&self) -> &JobRecord {
+        &self.view.jobs[&self.name].record
+    }
+
+    pub fn spec(&self) -> &Job {
+        &self.record().job
+    }
+
+    pub fn application(&self) -> &str {
+        self.spec().application_name()
+    }
+
+    pub fn label(&self) -> String {
+        label(self.spec())
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.view.has_ended(self.record())
+    }
+}
+
+/// Returns a job's name without its application.
+pub(super) fn short_name(job: &Job) -> &str {
+    let application = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
+    let short = application.and_then(|name| job.name.strip_prefix(name)?.strip_prefix('-'));
+    short.unwrap_or(&job.name)
+}
+
+/// Returns `APPLICATION/SERVICE`, or only the name of a job without an application.
+pub(super) fn label(job: &Job) -> String {
+    match job.application_name() {
+        DEFAULT_APPLICATION => job.name.clone(),
+        application => format!("{application}/{}", short_name(job)),
+    }
+}
+
+/// The jobs that one word names.
+pub(super) struct Selection {
+    /// At least one job. All belong to one application.
+    pub jobs: Vec<FoundJob>,
+    /// Whether the word names the whole application.
+    pub is_application: bool,
+    pub instance: Option<u32>,
+}
+
+impl Selection {
+    /// Applies Compose's `--index`, which counts from 1.
+    pub fn with_index(self, index: Option<u32>) -> CliResult<Selection> {
+        match (index, self.instance) {
+            (None, _) => Ok(self),
+            (Some(index), None) => self.with_instance(index - 1),
+            (Some(_), Some(_)) => Err("name the instance or pass --index, but not both".into()),
+        }
+    }
+
+    fn with_instance(self, number: u32) -> CliResult<Selection> {
+        if self.is_application {
+            return Err(format!("an instance belongs to a service, such as {}", list(&self.jobs)));
+        }
+        let job = &self.jobs[0];
+        match job.view.shown_tasks(job.record()) {
+            count if number < count => Ok(Selection { instance: Some(number), ..self }),
+            0 => Err(format!("{} has no instances", job.label())),
+            count => Err(format!(
+                "{} has no instance {number}: the last one is {}",
+                job.label(),
+                count - 1
+            )),
+        }
+    }
+
+    /// Returns the job, for a command that cannot take an application.
+    pub fn only_job(&self, command: &str) -> CliResult<&FoundJob> {
+        match self.is_application {
+            true => {
+                Err(format!("`synod {command}` takes one service, such as {}", list(&self.jobs)))
+            }
+            false => Ok(&self.jobs[0]),
+        }
+    }
+
+    /// Fails if this is one instance, for a command that applies to all of them.
+    pub fn without_instance(self, command: &str) -> CliResult<Selection> {
+        match self.instance {
+            Some(_) => Err(format!(
+                "`synod {command}` applies to all instances of a service: name {}",
+                self.jobs[0].label()
+            )),
+            None => Ok(self),
+        }
+    }
+}
+
+/// Lists the first few jobs for an error message, services first.
+fn list<'a>(jobs: impl IntoIterator<Item = &'a FoundJob>) -> String {
+    let mut jobs: Vec<&FoundJob> = jobs.into_iter().collect();
+    jobs.sort_by_key(|job| !job.spec().is_service);
+    let mut labels: Vec<String> = jobs.iter().take(LISTED_MAX).map(|job| job.label()).collect();
+    labels.extend((jobs.len() > LISTED_MAX).then(|| "...".to_owned()));
+    labels.join(", ")
+}
+
+/// A parsed `[APPLICATION/]NAME[/INSTANCE]`.
+#[derive(PartialEq, Eq, Debug)]
+struct Target<'a> {
+    application: Option<&'a str>,
+    name: &'a str,
+    instance: Option<u32>,
+}
+
+impl Target<'_> {
+    fn parse(word: &str) -> CliResult<Target<'_>> {
+        let numbered =
+            word.rsplit_once('/').and_then(|(rest, n)| Some((rest, Some(n.parse().ok()?))));
+        let (rest, instance) = numbered.unwrap_or((word, None));
+        let (application, name) = rest.split_once('/').map_or((None, rest), |(a, n)| (Some(a), n));
+        // An unset variable in a script must not widen `shop/$SERVICE` to the application.
+        if name.is_empty() || name.contains('/') || application == Some("") {
+            return Err(format!("{word:?} is not a name such as shop, web, shop/web or web/0"));
+        }
+        Ok(Target { application, name, instance })
+    }
+}
+
+fn one_job(job: &FoundJob) -> Selection {
+    Selection { jobs: vec![job.clone()], is_application: false, instance: None }
+}
+
+fn whole_application(jobs: &[FoundJob], application: &str) -> Option<Selection> {
+    let jobs: Vec<_> =
+        jobs.iter().filter(|job| job.application() == application).cloned().collect();
+    (!jobs.is_empty()).then_some(Selection { jobs, is_application: true, instance: None })
+}
+
+/// Finds a service among the jobs of one application, by its short or its full name.
+fn find_service(jobs: &[FoundJob], name: &str) -> Option<Selection> {
+    let by_short_name = jobs.iter().find(|job| short_name(job.spec()) == name);
+    by_short_name.or_else(|| jobs.iter().find(|job| job.name == name)).map(one_job)
+}
+
+/// Finds a bare name among the jobs of all applications.
+fn find_anywhere(jobs: &[FoundJob], name: &str, intent: Intent) -> CliResult<Selection> {
+    match (jobs.iter().find(|job| job.name == name), whole_application(jobs, name)) {
+        (Some(job), Some(_)) => Err(format!(
+            "{name} is both an application and a service: use `-p {name}` or {}/{name}",
+            job.application()
+        )),
+        (Some(job), None) => Ok(one_job(job)),
+        (None, Some(application)) => Ok(application),
+        (None, None) => {
+            let namesakes: Vec<_> =
+                jobs.iter().filter(|job| short_name(job.spec()) == name).collect();
+            match namesakes[..] {
+                [] => Err(format!(
+                    "there is no application or service {name:?}; see `synod ps --all`"
+                )),
+                [job] if intent == Intent::Read => Ok(one_job(job)),
+                _ => Err(format!("name the application of {name} too: {}", list(namesakes))),
+            }
+        }
+    }
+}
+
+/// Looks up names among the jobs that the user may see.
+pub(super) struct Finder {
+    pub connect: ConnectArgs,
+    pub jobs: JobClient,
+    intent: Intent,
+    /// The application that bare names refer to.
+    application: Option<String>,
+    /// That application's Compose file, if it is at hand.
+    project: Option<Project>,
+}
+
+impl Finder {
+    async fn read(&self, application: Option<&str>) -> CliResult<Vec<FoundJob>> {
+        let (mut found, mut next) = (Vec::new(), Some(String::new()));
+        while let Some(after) = next {
+            let page = self.jobs.page(after, application.map(str::to_owned), false);
+            let (view, last) = with_timeout(&self.connect, page).await?;
+            let view = Rc::new(view);
+            let names = view.jobs.keys().cloned();
+            found.extend(names.map(|name| FoundJob { name, view: view.clone() }));
+            next = last;
+        }
+        Ok(found)
+    }
+
+    /// Returns the Compose file of an application, if it is at hand and has no errors.
+    pub fn project_of(&self, application: &str) -> Option<&Project> {
+        let is_current = self.application.as_deref() == Some(application);
+        self.project.as_ref().filter(|project| is_current && project.findings.refused.is_empty())
+    }
+
+    /// Returns the jobs that `word` names.
+    pub async fn find(&self, word: &str) -> CliResult<Selection> {
+        let Target { application, name, instance } = Target::parse(word)?;
+        let selection = match application.or(self.application.as_deref()) {
+            None => find_anywhere(&self.read(None).await?, name, self.intent)?,
+            Some(owner) => self.find_in(owner, name, application.is_none()).await?,
+        };
+        match instance {
+            Some(number) => selection.with_instance(number),
+            None => Ok(selection),
+        }
+    }
+
+    async fn find_in(&self, application: &str, name: &str, is_bare: bool) -> CliResult<Selection> {
+        let jobs = self.read(Some(application)).await?;
+        if let Some(service) = find_service(&jobs, name) {
+            return Ok(service);
+        }
+        let mut declared = self.project_of(application).into_iter().flat_map(|p| &p.services);
+        if declared.any(|service| service.name == name) {
+            return Err(format!("{application}/{name} is not deployed: `synod deploy` starts it"));
+        }
+        if is_bare && name == application {
+            return whole_application(&jobs, name).ok_or_else(|| not_deployed(name));
+        }
+        let mut error = match jobs.is_empty() {
+            true => not_deployed(application),
+            false => format!("{application} has no service {name:?}; it has {}", list(&jobs)),
+        };
+        if is_bare && let Ok(other) = find_anywhere(&self.read(None).await?, name, self.intent) {
+            if self.intent == Intent::Read {
+                return Ok(other);
+            }
+            let job = &other.jobs[0];
+            error += &match other.is_application {
+                true => format!("\nfor the application {name}, use `-p {name}`"),
+                false => format!(
+                    "\nfor the service {name}, use {}/{}",
+                    job.application(),
+                    short_name(job.spec())
+                ),
+            };
+        }
+        Err(error)
+    }
+
+    /// Returns the selection of each word. Without words, it returns the current application. If
+    /// there is none, a command that only reads gets all applications.
+    pub async fn find_all(&self, words: &[String]) -> CliResult<Vec<Selection>> {
+        let mut selections = Vec::new();
+        for word in words {
+            selections.push(self.find(word).await?);
+        }
+        if !words.is_empty() {
+            return Ok(selections);
+        }
+        match (&self.application, self.intent) {
+            (Some(name), _) => {
+                let selection = whole_application(&self.read(Some(name)).await?, name);
+                Ok(vec![selection.ok_or_else(|| not_deployed(name))?])
+            }
+            (None, Intent::Read) => {
+                let jobs = self.read(None).await?;
+                let names: BTreeSet<&str> = jobs.iter().map(FoundJob::application).collect();
+                Ok(names.into_iter().filter_map(|name| whole_application(&jobs, name)).collect())
+            }
+            (None, Intent::Change) => {
+                Err("name an application or a service, because this directory has no Compose file"
+                    .into())
+            }
+        }
+    }
+}
+
+fn not_deployed(application: &str) -> String {
+    format!("the application {application:?} is not deployed, or your roles do not include it")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_has_an_optional_application_and_instance() {
+        let parts = |word| Target::parse(word).map(|t| (t.application, t.name, t.instance));
+        assert_eq!(parts("web"), Ok((None, "web", None)));
+        assert_eq!(parts("web/2"), Ok((None, "web", Some(2))));
+        assert_eq!(parts("shop/web"), Ok((Some("shop"), "web", None)));
+        assert_eq!(parts("shop/web/0"), Ok((Some("shop"), "web", Some(0))));
+        for word in ["", "/", "shop/", "/web", "/0", "shop//0", "shop/web/", "a/b/c"] {
+            assert!(parts(word).is_err(), "{word}");
+        }
+    }
+}
