@@ -99,6 +99,13 @@ fn reference_application_is_unharmed_by_a_careless_team() {
 }
 
 #[test]
+fn team_uses_the_everyday_commands_for_two_days() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("everyday.py", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn containers_run_under_crun_within_their_limits() {
     run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }
