@@ -66,6 +66,8 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-diagnose-services", 4, &["synod-console", "synod-jobs", "synod-monitor", "synod-s3"]),
     ("synod-diagnose-collector", 4, &[]),
     ("synod-console", 4, &["synod-client", "synod-diagnose-collector", "synod-jobs"]),
+    ("synod-notify", 1, &[]),
+    ("synod-notify-service", 4, &["synod-jobs", "synod-monitor"]),
     ("synod-proxy-balance", 1, &[]),
     ("synod-proxy", 4, &["synod-client"]),
     ("synod-kv-twophase", 1, &["synod-kv-state"]),
@@ -105,6 +107,7 @@ pub const PURE: &[&str] = &[
     "kv-twophase",
     "diagnose",
     "diagnose-ranker",
+    "notify",
     "proxy-balance",
     "mapreduce",
 ];

@@ -15,6 +15,7 @@ mod log_filter;
 mod log_tail;
 mod monitor;
 mod node;
+mod notify;
 mod object_store;
 mod proxy;
 mod proxy_load;
@@ -45,7 +46,7 @@ use synod_metrics::Family;
 use synod_supervisor::CliResult;
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 12] = [
+pub const METRICS: [&[Family]; 13] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -58,4 +59,5 @@ pub const METRICS: [&[Family]; 12] = [
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,
+    synod_notify_service::METRICS,
 ];

@@ -308,7 +308,8 @@ async fn start_apis(
     let diagnosis_config =
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone());
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
-    let recording = synod_diagnose_collector::start(handle, fetch, &diagnosis_config);
+    let recording = synod_diagnose_collector::start(handle, fetch.clone(), &diagnosis_config);
+    crate::notify::start(&mut router, settings, keyspace, &recording, monitor.map(|_| fetch));
     synod_console::add_routes(&mut router, &recording, &viewers);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();

@@ -10,7 +10,7 @@ use std::io::IsTerminal;
 /// The commands of the short help, which must fit a terminal of 80 by 24.
 const FIRST_SCREEN: &[&str] = &[
     "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop", "start",
-    "explain", "status", "demo", "up",
+    "explain", "notify", "status", "demo", "up",
 ];
 
 /// The groups, most common first. A test checks that every command is in exactly one.
@@ -26,7 +26,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
-        &["explain", "doctor", "top", "dashboard", "alerts", "query", "targets"],
+        &["explain", "doctor", "top", "dashboard", "alerts", "notify", "query", "targets"],
     ),
     ("Store data", &["get", "list", "put", "del", "txn", "watch", "file", "object"]),
     ("Coordinate processes", &["lock", "elect", "lease", "session"]),

@@ -22,6 +22,7 @@ mod leases;
 pub(crate) mod locks;
 mod members;
 pub(crate) mod node_http;
+mod notify;
 mod observe;
 mod password;
 mod query;
@@ -52,6 +53,7 @@ pub use keys::{DelArgs, GetArgs, ListArgs, PutArgs, WatchArgs};
 pub use leases::LeaseArgs;
 pub use locks::{LockArgs, SessionArgs};
 pub use members::{CompactArgs, MemberArgs};
+pub use notify::NotifyArgs;
 pub use query::{QueryArgs, TargetsArgs};
 pub use routes::RouteArgs;
 pub use secrets::SecretsArgs;
@@ -154,6 +156,8 @@ pub enum ClientCommand {
     Dashboard(DashboardArgs),
     /// List pending and firing alerts
     Alerts(AlertsArgs),
+    /// Send incidents to a chat, a pager or a webhook
+    Notify(NotifyArgs),
     /// List, validate and test recording and alerting rules
     Rules(RulesArgs),
 }
@@ -211,6 +215,7 @@ impl ClientCommand {
                 ClientCommand::Top(a) => a.run().await,
                 ClientCommand::Dashboard(a) => a.run().await,
                 ClientCommand::Alerts(a) => a.run().await,
+                ClientCommand::Notify(a) => a.run().await,
                 ClientCommand::Rules(a) => a.run().await,
             }
         });

@@ -117,6 +117,10 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/join/tokens", "root"),
     ("POST", "/synod/join/tokens", "root"),
     ("POST", "/synod/join/revoke", "root"),
+    ("GET", "/synod/notify", "root"),
+    ("POST", "/synod/notify/add", "root"),
+    ("POST", "/synod/notify/test", "root"),
+    ("POST", "/synod/notify/remove", "root"),
     // A variant spelling requires the permissions for both this endpoint and unknown ones.
     ("GET", "/synod/job/output/?task=a.0.1", "root"),
     ("POST", "/synod/diagnosis", "root"),

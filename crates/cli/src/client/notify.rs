@@ -1,0 +1,159 @@
+//! `synod notify`: manages the chats, pagers and webhooks that are told about incidents.
+
+use super::node_http::get_hedged;
+use super::{ConnectArgs, table};
+use crate::CliResult;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use std::io::IsTerminal;
+use std::time::Duration;
+use synod_notify::Format;
+use synod_notify::api::{
+    ADD_PATH, AddRequest, AddResponse, RECEIVERS_PATH, REMOVE_PATH, ReceiverInfo, SEND_TIMEOUT_S,
+    TEST_PATH,
+};
+use synod_supervisor::access::access;
+use synod_supervisor::{line, note};
+
+/// Arguments of `synod notify`.
+#[derive(Args)]
+pub struct NotifyArgs {
+    #[command(subcommand)]
+    command: NotifyCommand,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+#[derive(Subcommand)]
+enum NotifyCommand {
+    /// Send a test message to a chat, pager or webhook, and add it as a receiver if that succeeds
+    Add {
+        /// Name of the receiver, such as ops
+        name: String,
+        /// URL that takes the messages. It is a secret, and is never shown again [default: read it
+        /// from stdin]
+        url: Option<String>,
+        /// slack (also for Mattermost and Rocket.Chat), discord, teams, telegram, ntfy, pagerduty or
+        /// webhook [default: by the URL's host, or else webhook]
+        #[arg(long, value_name = "FORMAT")]
+        format: Option<Format>,
+        /// Send only this application's incidents and output [default: those of the cluster and of all
+        /// applications]
+        #[arg(long, value_name = "NAME")]
+        application: Option<String>,
+        /// Add the receiver without sending a test message
+        #[arg(long)]
+        no_test: bool,
+    },
+    /// List the receivers, and whether their messages are delivered
+    List,
+    /// Send a test message to a receiver
+    Test {
+        /// Name of the receiver
+        name: String,
+    },
+    /// Remove a receiver
+    Remove {
+        /// Name of the receiver
+        name: String,
+    },
+}
+
+fn check_response(status: u16, text: String) -> CliResult<String> {
+    match status {
+        200 => Ok(text),
+        401 | 403 => Err(format!("{}; this requires the root role", text.trim_end())),
+        404 | 501 => Err("this node is too old for notifications: upgrade it first".to_owned()),
+        _ => Err(text.trim_end().to_owned()),
+    }
+}
+
+fn parse<T: serde::de::DeserializeOwned>(text: &str) -> CliResult<T> {
+    serde_json::from_str(text).map_err(|e| format!("invalid response from the node: {e}"))
+}
+
+/// Sends a request to one node only, so that no test message is sent twice.
+async fn post(connect: &ConnectArgs, endpoint: &str, path: &str, body: Value) -> CliResult<String> {
+    let (body, timeout) = (body.to_string(), connect.timeout.saturating_add(SEND_TIMEOUT_S));
+    let request = access().post(endpoint, path, body.as_bytes());
+    let response = tokio::time::timeout(Duration::from_secs(timeout), request).await;
+    let response = response.map_err(|_| "the request timed out: see `synod notify list`")?;
+    let (status, _, text) = response.map_err(|e| format!("{endpoint}: {e}"))?;
+    check_response(status, String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Reads the URL from stdin, which keeps it out of the shell's history and the process list.
+fn read_url() -> CliResult<String> {
+    if std::io::stdin().is_terminal() {
+        eprint!("URL: ");
+    }
+    let mut url = String::new();
+    std::io::stdin().read_line(&mut url).map_err(|e| format!("cannot read the URL: {e}"))?;
+    Ok(url)
+}
+
+fn print_list(connect: &ConnectArgs, receivers: Vec<ReceiverInfo>) {
+    if connect.is_json() {
+        return receivers.iter().for_each(|receiver| println!("{}", json!(receiver)));
+    }
+    if receivers.is_empty() {
+        note("there are no receivers: `synod notify add NAME URL` adds one");
+    }
+    let row = |ReceiverInfo { name, format, host, application, firing, error }| {
+        [
+            name,
+            format.map_or("-".into(), |format: Format| format.to_string()),
+            host.unwrap_or_else(|| "-".into()),
+            application.unwrap_or_else(|| "(all)".into()),
+            firing.len().to_string(),
+            error.map_or("ok".into(), |error| format!("failing: {error}")),
+        ]
+    };
+    let rows: Vec<_> = receivers.into_iter().map(row).collect();
+    table::print(["NAME", "FORMAT", "HOST", "APPLICATION", "FIRING", "DELIVERY"], &rows);
+}
+
+impl NotifyArgs {
+    pub(crate) async fn run(self) -> CliResult {
+        let connect = &self.connect;
+        let listed = get_hedged(connect, RECEIVERS_PATH, check_response).await;
+        let (endpoint, list) = listed.map_err(|failed| match failed.all_responded {
+            true => failed.reasons.join("\n"),
+            false => super::unreachable_message(&failed.reasons),
+        })?;
+        let (response, summary) = match self.command {
+            NotifyCommand::List => {
+                print_list(connect, parse(&list)?);
+                return Ok(());
+            }
+            NotifyCommand::Add { name, url, format, application, no_test } => {
+                synod_notify::validate_name(&name)?;
+                let url = url.filter(|url| url != "-").map_or_else(read_url, Ok)?.trim().to_owned();
+                let request = AddRequest { name, url, format, application, skip_test: no_test };
+                let response = post(connect, &endpoint, ADD_PATH, json!(request)).await?;
+                let AddResponse { receiver, added, warnings } = parse(&response)?;
+                warnings.iter().for_each(|warning| note(warning));
+                let outcome = match (added, no_test) {
+                    (false, _) => "unchanged",
+                    (true, true) => "added",
+                    (true, false) => "added, and a test message was delivered",
+                };
+                (response, format!("{}: {outcome}", receiver.name))
+            }
+            NotifyCommand::Test { name } => {
+                let response = post(connect, &endpoint, TEST_PATH, json!({ "name": name })).await?;
+                (response, format!("{name}: a test message was delivered"))
+            }
+            NotifyCommand::Remove { name } => {
+                let response =
+                    post(connect, &endpoint, REMOVE_PATH, json!({ "name": name })).await?;
+                (response, format!("{name}: removed"))
+            }
+        };
+        match connect.is_json() {
+            true => println!("{response}"),
+            false => line!("{summary}"),
+        }
+        Ok(())
+    }
+}

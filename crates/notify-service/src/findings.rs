@@ -1,0 +1,280 @@
+//! Turns jobs, incidents and alerts into the findings that a receiver may see. It does no I/O.
+
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use synod_diagnose::{Audience, Cause, Incident};
+use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
+use synod_jobs::{
+    Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
+    TaskState,
+};
+use synod_notify::{Finding, Receiver};
+
+/// The number of consecutive exits that make a crash loop, as in a rollout.
+const CRASHES_MIN: u32 = 3;
+/// The least and the most time after its restart in which an instance is expected to crash again.
+const CRASH_WINDOW_MS: (u64, u64) = (20_000, 600_000);
+/// How long a job's failure must last. A new version that crashes is rolled back sooner, and then
+/// makes only the message about the rollback.
+const JOB_DELAY_MS: u64 = 10_000;
+/// How long an incident must last, so that restarting a node wakes nobody.
+const INCIDENT_DELAY_MS: u64 = 30_000;
+/// How long an event stays a finding. A sender that starts later does not report it.
+const OOM_WINDOW_MS: u64 = 3_600_000;
+const ROLLBACK_WINDOW_MS: u64 = 24 * 3_600_000;
+/// The name prefixes of the built-in alerts that no incident stands for.
+const FORWARDED_ALERTS: [&str; 2] = ["SynodBackup", "SynodCertificate"];
+
+/// The state of the cluster at one time.
+#[derive(Default)]
+pub(crate) struct Observation {
+    pub jobs: Arc<JobSnapshot>,
+    /// The open incidents, with nothing hidden.
+    pub incidents: Vec<Incident>,
+    /// The pending and firing alerts, as in Prometheus's API.
+    pub alerts: Arc<Vec<Value>>,
+    pub now_ms: u64,
+}
+
+/// An instance's last exit in the service's current version.
+struct Exit<'a> {
+    instance: u32,
+    task: &'a TaskRecord,
+    backoff: &'a RestartBackoff,
+    run: &'a Attempt,
+}
+
+impl Exit<'_> {
+    /// Returns whether the instance has not yet run for twice the time between its last two exits.
+    fn may_recur(&self, now_ms: u64) -> bool {
+        let earlier = self.task.attempts.iter().rfind(|run| run.at_ms < self.run.at_ms);
+        let period_ms = earlier.map_or(0, |earlier| self.run.at_ms - earlier.at_ms);
+        let window_ms = period_ms.saturating_mul(2).clamp(CRASH_WINDOW_MS.0, CRASH_WINDOW_MS.1);
+        now_ms < self.run.at_ms.max(self.backoff.not_before_ms).saturating_add(window_ms)
+    }
+
+    fn describe(&self) -> String {
+        format!("instance {} on {}: {}", self.instance, self.run.node, self.run.end)
+    }
+}
+
+/// Returns a finding about a job, to be completed.
+fn about(job: &Job, cause: &str, predicate: &str) -> Finding {
+    let application = job.application_name();
+    let short_name = job.name.strip_prefix(application).and_then(|rest| rest.strip_prefix('-'));
+    let label = match application {
+        DEFAULT_APPLICATION => job.name.clone(),
+        _ => format!("{application}/{}", short_name.unwrap_or(&job.name)),
+    };
+    Finding {
+        key: format!("job/{}", job.name),
+        cause: cause.into(),
+        application: application.into(),
+        title: format!("{label} {predicate}"),
+        remedy: format!("`synod logs {label}` prints the whole output"),
+        page: format!("jobs/{}", job.name),
+        delay_ms: JOB_DELAY_MS,
+        ..Finding::default()
+    }
+}
+
+impl Observation {
+    /// Returns the receiver's findings. Those that quote a program come first, so that they speak for
+    /// the incidents of the same service.
+    pub fn findings(&self, receiver: &Receiver) -> Vec<Finding> {
+        let records = self.jobs.jobs.values().map(|stored| &stored.record);
+        let is_own = |job: &Job| {
+            receiver.application.as_deref().is_none_or(|name| name == job.application_name())
+        };
+        let own: Vec<&JobRecord> = records.filter(|record| is_own(&record.job)).collect();
+        let mut findings = Vec::new();
+        for record in own.iter().filter(|record| !record.stopped) {
+            if record.job.is_service {
+                findings.extend(self.crashes(record, receiver.added_ms));
+                findings.extend(self.rollback(record, receiver.added_ms));
+            } else if record.job.schedule.is_some() {
+                findings.extend(self.failed_run(&record.job));
+            }
+        }
+        let team = receiver.application.as_ref().map(|_| Audience {
+            own_jobs: own.iter().map(|record| record.job.name.clone()).collect::<BTreeSet<_>>(),
+            ..Audience::default()
+        });
+        for incident in &self.incidents {
+            let visible = match &team {
+                None => Some(incident.clone()),
+                Some(team) if incident.cause.is_about_service() => {
+                    team.limit_past_incident(incident.clone())
+                }
+                Some(_) => None,
+            };
+            findings.extend(visible.and_then(|incident| self.incident(incident)));
+        }
+        let is_visible = |alert: &&Value| {
+            let service = alert["labels"]["service"].as_str().unwrap_or_default();
+            team.as_ref().is_none_or(|team| team.sees_service(service))
+        };
+        findings
+            .extend(self.alerts.iter().filter(is_visible).filter_map(|alert| self.alert(alert)));
+        findings
+    }
+
+    fn exits<'a>(&'a self, record: &'a JobRecord) -> impl Iterator<Item = Exit<'a>> {
+        (0..=record.job.count).filter_map(|instance| {
+            let task = self.jobs.task(&record.job.name, instance)?;
+            let backoff =
+                task.backoff.as_ref().filter(|last| last.version == record.rollout.version)?;
+            let run = task.attempts.iter().rfind(|run| run.token == backoff.token)?;
+            Some(Exit { instance, task, backoff, run })
+        })
+    }
+
+    /// Reports a crash loop, or else a recent kill for lack of memory.
+    fn crashes(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
+        let is_loop = |exit: &Exit<'_>| exit.backoff.exits >= CRASHES_MIN;
+        if let Some(exit) =
+            self.exits(record).find(|exit| is_loop(exit) && exit.may_recur(self.now_ms))
+        {
+            return Some(Finding {
+                details: vec![format!(
+                    "{} ({} times in a row)",
+                    exit.describe(),
+                    exit.backoff.exits
+                )],
+                output: exit.backoff.stderr.clone(),
+                ..about(&record.job, "crash loop", "keeps crashing")
+            });
+        }
+        let since_ms = added_ms.max(self.now_ms.saturating_sub(OOM_WINDOW_MS));
+        let recent = || self.exits(record).filter(|exit| exit.run.at_ms >= since_ms);
+        // The kills of a crash loop that has ended were reported with it.
+        let exit = recent().find(|exit| matches!(exit.run.end, RunEnd::OutOfMemory { .. }));
+        let exit = exit.filter(|_| !recent().any(|exit| is_loop(&exit)))?;
+        Some(Finding {
+            key: format!("oom/{}", record.job.name),
+            details: vec![exit.describe()],
+            output: exit.backoff.stderr.clone(),
+            is_event: true,
+            ..about(&record.job, "out of memory", "ran out of memory, and was restarted")
+        })
+    }
+
+    fn rollback(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
+        let JobRecord { job, rollout, submitted_ms, .. } = record;
+        let failed = rollout.failed.as_ref()?;
+        if *submitted_ms < added_ms.max(self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS)) {
+            return None;
+        }
+        let predicate = match failed.version.cmp(&rollout.version) {
+            std::cmp::Ordering::Less => return None,
+            std::cmp::Ordering::Equal => format!("cannot start version {}", failed.version),
+            std::cmp::Ordering::Greater => {
+                format!("was rolled back from version {} to {}", failed.version, rollout.version)
+            }
+        };
+        Some(Finding {
+            key: format!("release/{}/{}", job.name, failed.version),
+            details: vec![failed.describe(&job.name)],
+            output: failed.stderr.clone(),
+            // The next deployment ends this finding, and may follow at once.
+            delay_ms: 0,
+            is_event: true,
+            ..about(job, "failed release", &predicate)
+        })
+    }
+
+    /// Reports a schedule whose last run has failed, until a run succeeds. A run that somebody has
+    /// stopped says nothing.
+    fn failed_run(&self, job: &Job) -> Option<Finding> {
+        let mut runs = self.jobs.runs_of(&job.name).into_iter().map(|stored| &stored.record);
+        let last = &runs.rfind(|run| !run.stopped && self.jobs.has_ended(run))?.job;
+        (0..last.count).find_map(|number| match &self.jobs.task(&last.name, number)?.state {
+            TaskState::Ended { node, end, stderr, .. } if !end.is_success() => Some(Finding {
+                details: vec![format!("{} on {node}: {end}", last.name)],
+                output: stderr.clone(),
+                delay_ms: 0,
+                ..about(job, "failed schedule", "failed in its last scheduled run")
+            }),
+            _ => None,
+        })
+    }
+
+    fn incident(&self, incident: Incident) -> Option<Finding> {
+        let Incident { cause, node, summary, impact, evidence, remedy, change, .. } = incident;
+        let key = match cause {
+            _ if cause.is_about_service() => format!("job/{node}"),
+            // One outage of a node goes through several of these.
+            Cause::NodeDown
+            | Cause::LeaderDown
+            | Cause::NodeEnded
+            | Cause::NodeStartsSlowly
+            | Cause::NodeStandsStill
+            | Cause::NodeCutOff
+            | Cause::WorkerLost => format!("node/{node}"),
+            _ => format!("{cause}/{node}"),
+        };
+        let change = change.map(|change| format!("last change: {}", change.summary));
+        let details = Some(impact).filter(|text| !text.is_empty()).into_iter().chain(evidence);
+        let mut finding = Finding {
+            key,
+            cause: cause.to_string(),
+            title: summary,
+            details: details.chain(change).collect(),
+            remedy,
+            page: "incidents".into(),
+            delay_ms: INCIDENT_DELAY_MS,
+            ..Finding::default()
+        };
+        let stored = self.jobs.jobs.get(&node).filter(|_| cause.is_about_service());
+        if let Some(record) = stored.map(|stored| &stored.record) {
+            if record.stopped {
+                return None;
+            }
+            // A new version may take this long to become healthy.
+            if record.rollout.in_progress {
+                finding.delay_ms += HEALTHY_DEADLINE_MS;
+            }
+            if let Some(exit) = self.exits(record).find(|exit| exit.task.healthy_ms.is_none()) {
+                finding.details.push(exit.describe());
+                finding.output.clone_from(&exit.backoff.stderr);
+            }
+            finding.application = record.job.application_name().to_owned();
+            finding.page = format!("jobs/{node}");
+        }
+        Some(finding)
+    }
+
+    fn alert(&self, alert: &Value) -> Option<Finding> {
+        let (labels, annotations) = (alert["labels"].as_object()?, &alert["annotations"]);
+        let name = labels.get("alertname")?.as_str()?;
+        if name.starts_with("Synod")
+            && !FORWARDED_ALERTS.iter().any(|prefix| name.starts_with(prefix))
+        {
+            return None;
+        }
+        let others = labels.iter().filter(|(label, _)| *label != "alertname");
+        let others: Vec<String> = others.map(|(label, value)| format!("{label}={value}")).collect();
+        let description = annotations["description"].as_str().map(str::to_owned);
+        let job = labels.get("service").and_then(|service| self.jobs.jobs.get(service.as_str()?));
+        Some(Finding {
+            key: format!(
+                "alert/{:016x}",
+                synod_base::hash64(&[name.as_bytes(), others.join(",").as_bytes()])
+            ),
+            cause: name.to_owned(),
+            application: job.map_or("", |stored| stored.record.job.application_name()).to_owned(),
+            title: annotations["summary"]
+                .as_str()
+                .map_or(name.to_owned(), |text| format!("{name}: {text}")),
+            details: description.into_iter().chain([others.join(" ")]).collect(),
+            page: "alerts".into(),
+            // After a restart, an alert that has fired is pending again, which must not resolve it.
+            delay_ms: if alert["state"] == "firing" { 0 } else { u64::MAX },
+            ..Finding::default()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,99 @@
+//! Findings, and the messages about them.
+
+use crate::text::{head, plain, tail};
+
+/// The limits on a title and on a remedy, bytes.
+const TITLE_BYTES_MAX: usize = 200;
+const REMEDY_BYTES_MAX: usize = 250;
+
+/// Something that is wrong now, or that has happened recently.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Finding {
+    /// Its identity. Symptoms of one fault share a key, so that they make one message.
+    pub key: String,
+    /// Its machine-readable kind, such as `crash loop`.
+    pub cause: String,
+    /// The application concerned; empty for the cluster itself.
+    pub application: String,
+    /// One line that says what is wrong.
+    pub title: String,
+    pub details: Vec<String>,
+    /// The last lines of the program's stderr.
+    pub output: String,
+    pub remedy: String,
+    /// The console's page about it, such as `jobs/shop-web`.
+    pub page: String,
+    /// How long it must last before it is reported, ms.
+    pub delay_ms: u64,
+    /// Whether it is a past event, such as a rollback, which has no resolution.
+    pub is_event: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MessageKind {
+    Firing,
+    Resolved,
+    Test,
+}
+
+/// A notification for one receiver.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Message {
+    pub kind: MessageKind,
+    pub finding: Finding,
+    /// When the finding was first seen; Unix time, ms.
+    pub since_ms: u64,
+    /// When the finding was last seen; Unix time, ms.
+    pub until_ms: u64,
+}
+
+impl Message {
+    /// Returns the message that shows a receiver to work.
+    pub fn test(receiver: &str, application: Option<&str>, now_ms: u64) -> Message {
+        let subject = application.map_or("the cluster and all applications".into(), |name| {
+            format!("the application {name}")
+        });
+        let finding = Finding {
+            key: format!("test/{now_ms}"),
+            cause: "test".into(),
+            application: application.unwrap_or_default().to_owned(),
+            title: format!("Synod is connected to {receiver}"),
+            details: vec![format!("This is a test. Incidents of {subject} will appear here.")],
+            page: "incidents".into(),
+            ..Finding::default()
+        };
+        Message { kind: MessageKind::Test, finding, since_ms: now_ms, until_ms: now_ms }
+    }
+
+    /// Returns the first line.
+    pub(crate) fn title(&self) -> String {
+        let title = head(&plain(&self.finding.title).replace('\n', " "), TITLE_BYTES_MAX);
+        if self.kind != MessageKind::Resolved {
+            return title;
+        }
+        let duration = match self.until_ms.saturating_sub(self.since_ms) / 1_000 {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds @ ..7_200 => format!("{} min", seconds / 60),
+            seconds => format!("{} h", seconds / 3_600),
+        };
+        format!("Resolved after {duration}: {title}")
+    }
+
+    /// Returns the details, the output and the remedy in about `budget` bytes. The end of the output
+    /// is kept, because that is where a program prints its error.
+    pub(crate) fn body(&self, budget: usize) -> String {
+        let Finding { details, output, remedy, .. } = &self.finding;
+        let output = plain(output);
+        let remedy = head(&plain(remedy), REMEDY_BYTES_MAX.min(budget / 4));
+        let details =
+            head(&plain(&details.join("\n")), budget / if output.is_empty() { 2 } else { 4 });
+        let mut parts = vec![details];
+        if !output.is_empty() {
+            let room = budget.saturating_sub(parts[0].len() + remedy.len());
+            parts.push(format!("stderr (last lines):\n{}", tail(&output, room)));
+        }
+        parts.push(remedy);
+        parts.retain(|part| !part.is_empty());
+        parts.join("\n\n")
+    }
+}

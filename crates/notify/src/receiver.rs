@@ -1,0 +1,241 @@
+//! A receiver's settings, and the parts of its URL.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+const NAME_BYTES_MAX: usize = 64;
+const URL_BYTES_MAX: usize = 4_096;
+
+/// The kind of service behind a URL.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum Format {
+    /// Slack's incoming webhooks, and those of Mattermost and Rocket.Chat.
+    Slack,
+    Discord,
+    /// An Adaptive Card for a workflow of Microsoft Teams.
+    Teams,
+    Telegram,
+    Ntfy,
+    /// PagerDuty's Events API, version 2.
+    PagerDuty,
+    /// Alertmanager's webhook format, version 4.
+    Webhook,
+}
+
+impl Format {
+    pub const ALL: [Format; 7] = {
+        use Format::*;
+        [Slack, Discord, Teams, Telegram, Ntfy, PagerDuty, Webhook]
+    };
+
+    /// Returns the format that a URL's host is known to need, or else [`Format::Webhook`].
+    pub fn detect(url: &str) -> Format {
+        let Some(url) = Url::parse(url) else { return Format::Webhook };
+        let host = url.host().split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let is_in = |domains: &[&str]| {
+            domains.iter().any(|domain| host == *domain || host.ends_with(&format!(".{domain}")))
+        };
+        match () {
+            () if is_in(&["slack.com", "slack-gov.com"]) => Format::Slack,
+            () if is_in(&["discord.com", "discordapp.com"]) => Format::Discord,
+            () if is_in(&["logic.azure.com", "powerplatform.com", "webhook.office.com"]) => {
+                Format::Teams
+            }
+            () if is_in(&["telegram.org"]) => Format::Telegram,
+            () if is_in(&["ntfy.sh"]) => Format::Ntfy,
+            () if is_in(&["pagerduty.com"]) => Format::PagerDuty,
+            () => Format::Webhook,
+        }
+    }
+}
+
+impl fmt::Display for Format {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&format!("{self:?}").to_lowercase())
+    }
+}
+
+impl FromStr for Format {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Format, String> {
+        let found = Format::ALL.into_iter().find(|format| format.to_string() == text);
+        found.ok_or_else(|| {
+            format!("expected one of {}", Format::ALL.map(|f| f.to_string()).join(", "))
+        })
+    }
+}
+
+/// Checks a receiver's name. The error does not quote it, because it may be a misplaced URL.
+pub fn validate_name(name: &str) -> Result<(), String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
+        true => Ok(()),
+        false => Err(format!(
+            "a receiver's name has 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-'"
+        )),
+    }
+}
+
+/// The parts of an HTTP URL, still percent-encoded.
+pub(crate) struct Url<'a> {
+    /// The scheme, any credentials, the host and the port.
+    pub origin: &'a str,
+    pub path: &'a str,
+    pub query: &'a str,
+}
+
+impl<'a> Url<'a> {
+    pub fn parse(url: &'a str) -> Option<Url<'a>> {
+        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
+        let origin_end = url.len() - rest.len() + rest.find(['/', '?']).unwrap_or(rest.len());
+        let (origin, rest) = url.split_at(origin_end);
+        let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let is_plain =
+            url.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>\"`".contains(&byte));
+        let parts = Url { origin, path, query };
+        // A slash in a password would otherwise make the user name and a part of it the host.
+        let port = parts.host().rsplit(']').next()?.split_once(':').map(|(_, port)| port);
+        let has_host =
+            !parts.host().is_empty() && port.is_none_or(|port| port.parse::<u16>().is_ok());
+        (is_plain && has_host).then_some(parts)
+    }
+
+    /// Returns the host and the port.
+    pub fn host(&self) -> &'a str {
+        self.origin.rsplit(['@', '/']).next().unwrap_or_default()
+    }
+
+    /// Returns a parameter of the query, unless it is empty.
+    pub fn parameter(&self, name: &str) -> Option<&'a str> {
+        let mut values =
+            self.query.split('&').filter_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+        values.find(|value| !value.is_empty())
+    }
+
+    /// Splits ntfy's `/PREFIX/TOPIC`.
+    pub fn topic(&self) -> Option<(&'a str, &'a str)> {
+        self.path.trim_end_matches('/').rsplit_once('/')
+    }
+}
+
+/// A chat, pager or webhook that gets notifications. It has no `Debug`, which would print its URL.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq)]
+pub struct Receiver {
+    pub url: String,
+    pub format: Format,
+    /// The only application that it hears about. With `None`, it hears about the cluster and all
+    /// applications.
+    pub application: Option<String>,
+    /// When it was added; Unix time, ms. It gets no earlier events.
+    pub added_ms: u64,
+}
+
+impl Receiver {
+    /// Checks that the URL has what the format needs.
+    pub fn validate(&self) -> Result<(), String> {
+        let url = Url::parse(&self.url).filter(|_| self.url.len() <= URL_BYTES_MAX).ok_or_else(|| {
+            format!("the URL must be http:// or https:// and a host, percent-encoded, and at most {URL_BYTES_MAX} bytes long")
+        })?;
+        let expected = match self.format {
+            Format::Telegram
+                if url.parameter("chat_id").is_none() || !url.path.ends_with("/sendMessage") =>
+            {
+                "https://api.telegram.org/botTOKEN/sendMessage?chat_id=CHAT"
+            }
+            Format::PagerDuty if url.parameter("routing_key").is_none() => {
+                "https://events.pagerduty.com/v2/enqueue?routing_key=KEY"
+            }
+            Format::Ntfy if url.topic().is_none() => "https://ntfy.sh/TOPIC",
+            _ => return Ok(()),
+        };
+        Err(format!("a URL for {} has the form {expected}", self.format))
+    }
+
+    /// Returns the part of the URL that may be shown.
+    pub fn host(&self) -> &str {
+        Url::parse(&self.url).map_or("", |url| url.host())
+    }
+
+    /// Hides each word of `text` that is also in the secret parts of the URL. Error pages quote the
+    /// path, in any encoding.
+    pub(crate) fn redact(&self, text: &str) -> String {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric();
+        let secret = self.url.replacen(self.host(), "/", 1);
+        let secret = secret.split_once("://").map_or(&*secret, |(_, rest)| rest);
+        let words: BTreeSet<&str> =
+            secret.split(is_separator).filter(|word| !word.is_empty()).collect();
+        let is_secret = |word: &str| {
+            // The digits of a percent-encoding stick to the next word, on either side.
+            let overlaps = |known: &&str| {
+                known.len() >= 6 && word.contains(known) || word.len() >= 6 && known.contains(word)
+            };
+            words.contains(word) || words.iter().any(overlaps)
+        };
+        let pieces = text.split_inclusive(is_separator).map(|piece| {
+            let word = piece.trim_end_matches(is_separator);
+            if is_secret(word) { format!("*{}", &piece[word.len()..]) } else { piece.to_owned() }
+        });
+        pieces.collect()
+    }
+}
+
+#[cfg(test)]
+impl Receiver {
+    pub(crate) fn at(url: &str) -> Receiver {
+        Receiver { url: url.into(), format: Format::detect(url), application: None, added_ms: 1 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_follows_the_host() {
+        for (url, format) in [
+            ("https://hooks.slack.com/services/T/B/x", Format::Slack),
+            ("https://DISCORD.com:443/api/webhooks/1/x", Format::Discord),
+            ("https://prod-1.westus.logic.azure.com:443/workflows/x?sig=y", Format::Teams),
+            ("https://ann:pw@ntfy.sh/x", Format::Ntfy),
+            ("https://events.eu.pagerduty.com/v2/enqueue?routing_key=k", Format::PagerDuty),
+            ("https://notslack.com/slack.com", Format::Webhook),
+            ("http://[::1]:8080?x", Format::Webhook),
+        ] {
+            assert_eq!(
+                (Format::detect(url), Receiver::at(url).validate()),
+                (format, Ok(())),
+                "{url}"
+            );
+            assert_eq!(format.to_string().parse(), Ok(format));
+        }
+    }
+
+    #[test]
+    fn invalid_url_is_refused_without_being_quoted() {
+        for url in [
+            "hooks.slack.com/hush",
+            "ftp://a/hush",
+            "https:///hush",
+            "https://a/hush x",
+            "https://ann:hush/x@a/",
+            "https://api.telegram.org/bothush/sendMessage",
+            "https://events.pagerduty.com/hush?routing_key=",
+            "https://ntfy.sh/?auth=hush",
+        ] {
+            assert!(Receiver::at(url).validate().is_err_and(|e| !e.contains("hush")), "{url}");
+        }
+    }
+
+    #[test]
+    fn quoted_url_is_redacted() {
+        let receiver =
+            Receiver::at("https://ann:pw@chat.example/bot12:AAHsecret/x?sig=a%2Fhunter22");
+        assert_eq!(receiver.host(), "chat.example");
+        let page = "Cannot POST /bot12%3AAAHsecret/x?sig=a/hunter22 as ann:pw";
+        assert_eq!(receiver.redact(page), "Cannot POST /*%*/*?*=*/* as *:*");
+    }
+}

@@ -1,0 +1,110 @@
+//! Makes untrusted text safe for each kind of markup.
+
+const ELLIPSIS: &str = "...";
+const ZERO_WIDTH_SPACE: char = '\u{200b}';
+
+/// Removes colour codes, control characters, and the characters that reverse the text's direction.
+pub(crate) fn plain(text: &str) -> String {
+    let (mut out, mut chars) = (String::new(), text.chars().peekable());
+    while let Some(c) = chars.next() {
+        match c {
+            '\x1b' if chars.next_if_eq(&'[').is_some() => {
+                while chars.next_if(|c| ('\x20'..='\x3f').contains(c)).is_some() {}
+                chars.next_if(|c| ('\x40'..='\x7e').contains(c));
+            }
+            '\n' | '\t' => out.push(c),
+            '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}' => {}
+            _ if c.is_control() => {}
+            _ => out.push(c),
+        }
+    }
+    out.trim_end().trim_start_matches('\n').to_owned()
+}
+
+/// Returns at most `max` bytes from the start.
+pub(crate) fn head(text: &str, max: usize) -> String {
+    if text.len() <= max {
+        return text.to_owned();
+    }
+    format!("{}{ELLIPSIS}", &text[..text.floor_char_boundary(max.saturating_sub(ELLIPSIS.len()))])
+}
+
+/// Returns at most `max` bytes from the end.
+pub(crate) fn tail(text: &str, max: usize) -> String {
+    if text.len() <= max {
+        return text.to_owned();
+    }
+    let start = text.len() - max.saturating_sub(ELLIPSIS.len());
+    format!("{ELLIPSIS}{}", &text[text.ceil_char_boundary(start)..])
+}
+
+/// Escapes the three characters that Slack and Telegram's HTML treat as markup.
+pub(crate) fn escape_entities(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+/// Maps each character, given whether its neighbours are ASCII letters or digits.
+fn rewrite(text: &str, mut write: impl FnMut(&mut String, char, (bool, bool))) -> String {
+    let (mut out, mut chars, mut follows_word) = (String::new(), text.chars().peekable(), false);
+    while let Some(c) = chars.next() {
+        write(&mut out, c, (follows_word, chars.peek().is_some_and(char::is_ascii_alphanumeric)));
+        follows_word = c.is_ascii_alphanumeric();
+    }
+    out
+}
+
+/// Breaks up `@name`, which Mattermost, Rocket.Chat and Telegram take for a mention in plain text.
+pub(crate) fn without_mentions(text: &str) -> String {
+    rewrite(text, |out, c, (follows_word, _)| {
+        out.push(c);
+        out.extend((c == '@' && !follows_word).then_some(ZERO_WIDTH_SPACE));
+    })
+}
+
+/// Replaces the characters of inline Markdown by similar ones, because Slack has no escapes for them.
+pub(crate) fn without_markdown(text: &str) -> String {
+    rewrite(text, |out, c, neighbours| {
+        out.push(match c {
+            '*' => '\u{2217}',
+            '_' if neighbours != (true, true) => '\u{ff3f}',
+            '~' => '\u{223c}',
+            '|' => '\u{2223}',
+            '\\' => '\u{2216}',
+            '`' => '\'',
+            '[' => '(',
+            ']' => ')',
+            _ => c,
+        });
+    })
+}
+
+/// Returns a Markdown code block that `text` cannot end. Empty text needs none.
+pub(crate) fn code_block(text: &str) -> String {
+    if text.is_empty() {
+        String::new()
+    } else {
+        format!("\n```\n{}\n```", text.replace("``", "''"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colours_and_controls_are_removed() {
+        assert_eq!(plain("\n\x1b[1;31mred\x1b[0m\r\n\tx\x07\u{202e}y\x1b[\n"), "red\n\txy");
+    }
+
+    #[test]
+    fn text_is_cut_between_characters() {
+        assert_eq!((head("ééééé", 8), tail("ééééa", 7)), ("éé...".into(), "...éa".into()));
+        assert_eq!((head("abc", 3), tail("abcd", 0)), ("abc".into(), "...".into()));
+    }
+
+    #[test]
+    fn addresses_and_identifiers_stay_as_they_are() {
+        assert_eq!(without_mentions("ann@db @here"), "ann@db @\u{200b}here");
+        assert_eq!(without_markdown("my_app _x [a](b)"), "my_app \u{ff3f}x (a)(b)");
+    }
+}
