@@ -106,6 +106,11 @@ fn team_uses_the_everyday_commands_for_two_days() {
 }
 
 #[test]
+fn crash_loop_is_notified_once_although_the_sender_dies() {
+    run("notifications.py", &[], &[]);
+}
+
+#[test]
 fn containers_run_under_crun_within_their_limits() {
     run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }
