@@ -29,6 +29,16 @@ const TOO_MANY_LEARNERS: Error =
 /// Adds a member with these peer URLs and returns its ID. With `is_learner`, it is a learner until
 /// promoted.
 pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, is_learner: bool) -> Result<NodeId> {
+    add_within(cell, peer_urls, is_learner, LEARNERS_MAX).await
+}
+
+/// Like [`add`], with another limit on the number of learners.
+pub async fn add_within(
+    cell: &Keyspace,
+    peer_urls: Vec<String>,
+    is_learner: bool,
+    learners_max: usize,
+) -> Result<NodeId> {
     cell.barrier().await?;
     check_urls(cell, &peer_urls, None)?;
     wait_for_promotions(cell).await?;
@@ -41,7 +51,7 @@ pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, is_learner: bool) -> R
     let auto_promote = !is_learner && membership.voters.len() == 1;
     if is_learner || auto_promote {
         check_added(cell, &membership.voters, id, true)?;
-        if membership.learners.len() >= LEARNERS_MAX {
+        if membership.learners.len() >= learners_max {
             return Err(TOO_MANY_LEARNERS);
         }
         add.add_learners.insert(id);
@@ -79,21 +89,24 @@ pub async fn update(cell: &Keyspace, id: u64, peer_urls: Vec<String>) -> Result<
 
 /// Promotes a learner to a voter.
 pub async fn promote(cell: &Keyspace, id: u64) -> Result<()> {
+    promote_all(cell, [NodeId(id)].into()).await
+}
+
+/// Promotes learners in one membership change: either all of them become voters, or none does.
+pub async fn promote_all(cell: &Keyspace, ids: BTreeSet<NodeId>) -> Result<()> {
     cell.barrier().await?;
-    let member = member(cell, id)?;
+    let members = ids.iter().map(|id| member(cell, id.0)).collect::<Result<Vec<_>>>()?;
     let membership = cell.handle().status().consensus.membership.clone();
-    if !membership.learners.contains(&member.id) {
+    if !ids.is_subset(&membership.learners) {
         return Err(Refusal::NotLearner.into());
     }
-    if !has_started(cell, member.id) {
+    if !ids.iter().all(|id| has_started(cell, *id)) {
         // Never started, so it cannot be in sync.
         return Err(Refusal::LearnerBehind.into());
     }
-    let mut voters = membership.voters.clone();
-    voters.insert(member.id);
-    check_started(cell, &voters)?;
-    let promote = Change { promote: [member.id].into(), ..Change::default() };
-    change(cell, promote, vec![Command::MemberSet(member)]).await
+    check_started(cell, &(&membership.voters | &ids))?;
+    let promote = Change { promote: ids, ..Change::default() };
+    change(cell, promote, members.into_iter().map(Command::MemberSet).collect()).await
 }
 
 /// Commits a membership change and waits until it takes effect. Waits first for any change in
