@@ -1,7 +1,9 @@
-//! The worker side of joining: obtains a certificate, stores it for restarts and renews it.
+//! The worker side of joining: obtains a certificate, stores it for restarts and renews it. The
+//! balancer of a whole machine keeps its certificate in the same way.
 
 use crate::messages::{
-    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_PATH,
+    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_BALANCER_PATH,
+    RENEW_PATH,
 };
 use crate::service::CERTIFICATE_LIFETIME;
 use crate::token::JoinToken;
@@ -14,19 +16,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_client::{Access, address_of};
 use synod_jobs::now_ms;
+use synod_supervisor::access::{MembersArgs, has_explicit_endpoints};
 use synod_supervisor::{CliResult, printable};
 use synod_tls::{ClientTls, PublicKey, expires, fingerprints, generate_key};
 
-/// The directory of the identity, in the worker's data directory, and its files.
-const DIR: &str = "identity";
-const RECORD_FILE: &str = "worker.json";
+/// The directory of the identity, in the process's data directory.
+pub const DIR: &str = "identity";
 const CA_FILE: &str = "ca.pem";
-const CERT_FILE: &str = "worker.pem";
-const KEY_FILE: &str = "worker.key";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a worker keeps trying to join an unavailable cluster, and the delay between attempts.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often a worker asks whether it is revoked, and whether the CAs have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,8 +35,63 @@ const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 /// The hint shown when a worker's certificate is unusable.
 const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`";
 
+/// The process that an identity belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub enum Holder {
+    #[default]
+    Worker,
+    Balancer,
+}
+
+impl Holder {
+    fn record_file(self) -> &'static str {
+        match self {
+            Holder::Worker => "worker.json",
+            Holder::Balancer => "balancer.json",
+        }
+    }
+
+    fn cert_file(self) -> &'static str {
+        match self {
+            Holder::Worker => "worker.pem",
+            Holder::Balancer => "balancer.pem",
+        }
+    }
+
+    fn key_file(self) -> &'static str {
+        match self {
+            Holder::Worker => "worker.key",
+            Holder::Balancer => "balancer.key",
+        }
+    }
+
+    /// Returns the private key in a data directory, or a new one. With `store`, a new key is stored,
+    /// so that a start after a crash repeats the same request.
+    pub(crate) fn key(self, data_dir: &Path, store: bool) -> CliResult<String> {
+        let dir = data_dir.join(DIR);
+        let key = load(&dir, self.key_file())?.map_or_else(generate_key, Ok)?;
+        if store {
+            save(&dir, self.key_file(), &key)?;
+        }
+        Ok(key)
+    }
+}
+
+/// Returns the public half of a private key, as it is sent to a node.
+pub(crate) fn public_key(private_key: &str) -> CliResult<String> {
+    Ok(BASE64_STANDARD.encode(PublicKey::from_private_key(private_key)?.as_bytes()))
+}
+
+/// The reason that [`Identity::maintain`] has returned.
+pub enum Interruption {
+    /// The identity is revoked. The text is the error message.
+    Revoked(String),
+    /// The cluster has a member that the process does not know. [`Identity::endpoints`] has it.
+    NewMember,
+}
+
 /// The reason that a call to a node failed.
-enum CallError {
+pub(crate) enum CallError {
     /// Another node or a later try may succeed.
     Unavailable(String),
     Revoked,
@@ -44,7 +99,7 @@ enum CallError {
 }
 
 impl CallError {
-    fn into_text(self) -> String {
+    pub fn into_text(self) -> String {
         match self {
             CallError::Unavailable(reason) | CallError::Refused(reason) => reason,
             CallError::Revoked => "this worker is revoked".into(),
@@ -53,7 +108,7 @@ impl CallError {
 }
 
 /// Calls a node, always with TLS.
-async fn call<T: DeserializeOwned>(
+pub(crate) async fn call<T: DeserializeOwned>(
     access: &Access,
     endpoint: &str,
     path: &str,
@@ -102,16 +157,22 @@ async fn verify_cluster(token: &JoinToken, endpoint: &str) -> Result<Access, Cal
     access(ClientTls::trusting(pem.to_owned()))
 }
 
-/// Tries the endpoints until one admits or refuses the worker.
-async fn enroll(token: &JoinToken, endpoints: &[String], request: &str) -> CliResult<Enrollment> {
+/// Tries the endpoints until one grants or refuses a request that holds the token's secret.
+pub(crate) async fn present_token<T: DeserializeOwned>(
+    token: &JoinToken,
+    endpoints: &[String],
+    path: &str,
+    request: &str,
+    timeout: Duration,
+) -> CliResult<T> {
     let started = Instant::now();
     for (endpoint, tries) in endpoints.iter().cycle().zip(1..) {
         let attempt = async {
             let access = verify_cluster(token, endpoint).await?;
-            call::<Enrollment>(&access, endpoint, ENROLL_PATH, Some(request)).await
+            call::<T>(&access, endpoint, path, Some(request)).await
         };
         match attempt.await {
-            Err(CallError::Unavailable(error)) if started.elapsed() < JOIN_TIMEOUT => {
+            Err(CallError::Unavailable(error)) if started.elapsed() < timeout => {
                 if tries == endpoints.len() {
                     tracing::warn!(error, "cannot join the cluster yet; retrying");
                 }
@@ -163,6 +224,8 @@ pub struct JoinOptions<'a> {
 pub struct Identity {
     #[serde(skip)]
     dir: PathBuf,
+    #[serde(skip)]
+    holder: Holder,
     /// The worker's name in the cluster.
     pub name: String,
     /// The host that the worker's certificate is valid for.
@@ -172,29 +235,82 @@ pub struct Identity {
     /// The ID of the token that the worker joined with.
     token: String,
     is_revoked: bool,
+    /// Whether a whole machine has joined. Such a cluster grows around its first machines, so their
+    /// processes must learn of the later members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_machine: bool,
 }
 
 impl Identity {
+    /// Returns the identity that is stored in a data directory, if there is one.
+    pub fn stored(data_dir: &Path, holder: Holder) -> CliResult<Option<Identity>> {
+        let (dir, file) = (data_dir.join(DIR), holder.record_file());
+        let Some(text) = load(&dir, file)? else { return Ok(None) };
+        let stored = serde_json::from_str::<Identity>(&text);
+        let stored = stored.map_err(|e| format!("{}: {e}", dir.join(file).display()))?;
+        Ok(Some(Identity { dir, holder, ..stored }))
+    }
+
+    /// Stores a new identity, whose key is in the data directory already.
+    pub(crate) fn create(
+        data_dir: &Path,
+        holder: Holder,
+        request: &JoinRequest,
+        enrollment: &Enrollment,
+        is_machine: bool,
+    ) -> CliResult<Identity> {
+        let identity = Identity {
+            dir: data_dir.join(DIR),
+            holder,
+            name: request.name.clone(),
+            host: enrollment.host.clone(),
+            endpoints: enrollment.cluster.endpoints.clone(),
+            token: request.id.clone(),
+            is_revoked: false,
+            is_machine,
+        };
+        identity.save_certificate(enrollment)?;
+        identity.save_record()?;
+        Ok(identity)
+    }
+
+    /// Makes `members`, and all later connections of this process, use the identity.
+    pub fn adopt(&self, members: &mut MembersArgs) -> CliResult {
+        members.access.use_certificate(self.files())?;
+        if !has_explicit_endpoints() {
+            members.endpoints.clone_from(&self.endpoints);
+        }
+        Ok(())
+    }
+
+    /// Returns the credentials with which the holder connects.
+    pub fn access(&self) -> CliResult<Access> {
+        let [ca, cert, key] = self.files();
+        Access::default().with_tls(&ca, Some((&cert, &key))).map_err(|e| e.to_string())
+    }
+
+    /// Returns the certificates of the CAs that the holder trusts.
+    pub fn ca(&self) -> CliResult<String> {
+        Ok(load(&self.dir, CA_FILE)?.unwrap_or_default())
+    }
+
     /// Returns the stored identity, or joins if there is no usable one. Returns `None` for a worker
     /// that has never had a token.
     pub async fn open(options: JoinOptions<'_>) -> CliResult<Option<Identity>> {
         let dir = options.data_dir.join(DIR);
         let token = options.token.map(str::parse::<JoinToken>).transpose()?;
-        let Some(text) = load(&dir, RECORD_FILE)? else {
+        let Some(mut stored) = Identity::stored(options.data_dir, Holder::Worker)? else {
             let Some(token) = token else { return Ok(None) };
-            return Identity::join(dir, &token, options).await.map(Some);
+            return Identity::join(&token, options).await.map(Some);
         };
-        let stored = serde_json::from_str::<Identity>(&text);
-        let stored = stored.map_err(|e| format!("{}: {e}", dir.join(RECORD_FILE).display()))?;
-        let mut stored = Identity { dir: dir.clone(), ..stored };
         if let Some(token) = token.filter(|token| token.id != stored.token) {
             let endpoints = options.endpoints.unwrap_or(&token.endpoints);
             if stored.is_replaceable(&token, endpoints).await? {
                 // Delete the old key first: it may be the reason for the revocation.
-                for file in [KEY_FILE, RECORD_FILE] {
+                for file in [Holder::Worker.key_file(), Holder::Worker.record_file()] {
                     let _ = std::fs::remove_file(dir.join(file));
                 }
-                return Identity::join(dir, &token, options).await.map(Some);
+                return Identity::join(&token, options).await.map(Some);
             }
         }
         if stored.is_revoked {
@@ -218,68 +334,51 @@ impl Identity {
         if self.is_revoked || self.time_left().is_zero() {
             return Ok(true);
         }
-        let ca = load(&self.dir, CA_FILE)?.unwrap_or_default();
-        if !fingerprints(&ca).iter().any(|(hash, _)| *hash == token.ca_hash) {
+        if !token.is_for(&self.ca()?) {
             return Err(format!(
                 "this worker has already joined a cluster, and the token is for a different one: remove --join to stay, or delete {} to switch",
                 self.dir.display()
             ));
         }
-        let [ca, cert, key] = self.files();
-        let client_cert = Some((cert.as_path(), key.as_path()));
-        let access = Access::default().with_tls(&ca, client_cert).map_err(|e| e.to_string())?;
+        let access = self.access()?;
         Ok(matches!(self.check(&access, endpoints).await, Err(CallError::Revoked)))
     }
 
-    async fn join(
-        dir: PathBuf,
-        token: &JoinToken,
-        options: JoinOptions<'_>,
-    ) -> CliResult<Identity> {
-        // The key is stored first, so that a start after a crash repeats the same request.
-        let key = load(&dir, KEY_FILE)?.map_or_else(generate_key, Ok)?;
-        save(&dir, KEY_FILE, &key)?;
-        let request = json!(JoinRequest {
+    async fn join(token: &JoinToken, options: JoinOptions<'_>) -> CliResult<Identity> {
+        let request = JoinRequest {
             id: token.id.clone(),
             secret: token.secret_text(),
             name: options.name.to_owned(),
-            public_key: BASE64_STANDARD.encode(PublicKey::from_private_key(&key)?.as_bytes()),
+            public_key: public_key(&Holder::Worker.key(options.data_dir, true)?)?,
             host: options.host,
-        });
-        let endpoints = options.endpoints.unwrap_or(&token.endpoints);
-        let enrollment = enroll(token, endpoints, &request.to_string()).await?;
-        let identity = Identity {
-            dir,
-            name: options.name.to_owned(),
-            host: enrollment.host.clone(),
-            endpoints: enrollment.cluster.endpoints.clone(),
-            token: token.id.clone(),
-            is_revoked: false,
         };
-        identity.save_certificate(&enrollment)?;
-        identity.save_record()?;
+        let endpoints = options.endpoints.unwrap_or(&token.endpoints);
+        let body = json!(request).to_string();
+        let enrollment = present_token(token, endpoints, ENROLL_PATH, &body, JOIN_TIMEOUT).await?;
+        let identity =
+            Identity::create(options.data_dir, Holder::Worker, &request, &enrollment, false)?;
         tracing::info!(node = identity.name, address = identity.host, "joined the cluster");
         Ok(identity)
     }
 
     /// Returns the files of the CAs, the certificate and the private key.
     pub fn files(&self) -> [PathBuf; 3] {
-        [CA_FILE, CERT_FILE, KEY_FILE].map(|file| self.dir.join(file))
+        [CA_FILE, self.holder.cert_file(), self.holder.key_file()].map(|file| self.dir.join(file))
     }
 
     fn time_left(&self) -> Duration {
-        let expiry_s = expires(&self.dir.join(CERT_FILE)).unwrap_or(0).max(0) as u64;
+        let expiry_s = expires(&self.dir.join(self.holder.cert_file())).unwrap_or(0).max(0) as u64;
         Duration::from_secs(expiry_s.saturating_sub(now_ms() / 1_000))
     }
 
     fn save_record(&self) -> CliResult {
-        save(&self.dir, RECORD_FILE, &json!(self).to_string())
+        save(&self.dir, self.holder.record_file(), &json!(self).to_string())
     }
 
     /// Stores the certificate and then the CAs. If this is interrupted, the CA mismatch triggers
     /// another renewal.
     fn save_certificate(&self, enrollment: &Enrollment) -> CliResult {
-        save(&self.dir, CERT_FILE, &enrollment.certificate)?;
+        save(&self.dir, self.holder.cert_file(), &enrollment.certificate)?;
         save(&self.dir, CA_FILE, &enrollment.cluster.ca)
     }
 
@@ -298,30 +397,45 @@ impl Identity {
     async fn check_at(&mut self, access: &Access, endpoint: &str) -> Result<(), CallError> {
         let ClusterInfo { ca, endpoints } = call(access, endpoint, CLUSTER_PATH, None).await?;
         if !endpoints.is_empty() && endpoints != self.endpoints {
-            self.endpoints = endpoints;
-            self.save_record().map_err(CallError::Refused)?;
+            let stored = std::mem::replace(&mut self.endpoints, endpoints);
+            if let Err(e) = self.save_record() {
+                // Otherwise a worker would reload for a new member, and start without it again.
+                self.endpoints = stored;
+                return Err(CallError::Refused(e));
+            }
         }
         let has_same_ca = load(&self.dir, CA_FILE).map_err(CallError::Refused)? == Some(ca);
         if !has_same_ca || self.time_left() + RENEWAL_AGE < CERTIFICATE_LIFETIME {
-            let enrollment: Enrollment = call(access, endpoint, RENEW_PATH, Some("")).await?;
+            let path = match self.holder {
+                Holder::Worker => RENEW_PATH,
+                Holder::Balancer => RENEW_BALANCER_PATH,
+            };
+            let enrollment: Enrollment = call(access, endpoint, path, Some("")).await?;
             self.save_certificate(&enrollment).map_err(CallError::Refused)?;
-            tracing::info!(node = self.name, "renewed this worker's certificate");
+            tracing::info!(node = self.name, "renewed this process's certificate");
         }
         Ok(())
     }
 
-    /// Keeps the certificate and the CAs current. Returns an error message once the worker is revoked.
-    pub async fn maintain(mut self, access: Access, mut endpoints: Vec<String>) -> String {
+    /// Keeps the certificate and the CAs current. `endpoints` are the ones that the process uses.
+    pub async fn maintain(&mut self, access: Access, mut endpoints: Vec<String>) -> Interruption {
+        let follows_members = self.is_machine && !has_explicit_endpoints();
         let mut has_warned = false;
         loop {
             match self.check(&access, &endpoints).await {
+                Ok(())
+                    if follows_members
+                        && self.endpoints.iter().any(|one| !endpoints.contains(one)) =>
+                {
+                    return Interruption::NewMember;
+                }
                 Ok(()) => has_warned = false,
                 Err(CallError::Revoked) => break,
                 Err(e) => {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(
                             error = e.into_text(),
-                            "cannot check this worker's certificate"
+                            "cannot check this process's certificate"
                         );
                     }
                 }
@@ -333,6 +447,10 @@ impl Identity {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         self.is_revoked = true;
-        self.save_record().err().unwrap_or_else(|| format!("this worker is revoked; {JOIN_AGAIN}"))
+        let reason = match self.holder {
+            Holder::Worker => format!("this worker is revoked; {JOIN_AGAIN}"),
+            Holder::Balancer => "this balancer's machine is revoked".to_owned(),
+        };
+        Interruption::Revoked(self.save_record().err().unwrap_or(reason))
     }
 }

@@ -1,19 +1,24 @@
-//! Joining a cluster as a worker, with a token that expires.
+//! Joining a cluster as a worker or as a whole machine, with a token that expires.
 //!
 //! The token names the cluster's CA by its hash, so the new machine can verify the cluster. The machine
 //! sends the token's secret and a public key. A node, which has the CA's key in its cluster file, signs
-//! that key and adds a user for the worker.
+//! that key and adds a user for the worker. A whole machine also gets a user for its balancer, and
+//! becomes a member if the cluster has fewer than three.
 //!
 //! **Invariants**
 //! - The secret is sent only to a verified node, and only its hash is stored.
 //! - A certificate names one host: the caller's address, or one that the token allows.
 //! - All certificates of a worker count as issued when it joined, so deleting its user revokes them
 //!   all.
+//! - The cluster file is sent only to a member, and only for a token that was created for members.
+//! - Learners are promoted only if that makes three voters.
 //!
 //! **Must not know**: the node's settings, how a task runs.
 
+mod admission;
 mod attempts;
 pub mod identity;
+pub mod machine;
 pub mod messages;
 mod records;
 pub mod routes;

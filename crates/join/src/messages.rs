@@ -8,17 +8,30 @@ pub const CLUSTER_PATH: &str = "/synod/join/cluster";
 pub const ENROLL_PATH: &str = "/synod/join/enroll";
 /// `POST` returns a new [`Enrollment`] to a worker.
 pub const RENEW_PATH: &str = "/synod/join/renew";
+/// `POST` exchanges a [`MachineRequest`] for an [`Admission`].
+pub const MACHINE_PATH: &str = "/synod/join/machine";
+/// `POST` returns a new [`Enrollment`] to the balancer of a machine.
+pub const RENEW_BALANCER_PATH: &str = "/synod/join/renew-balancer";
+/// `POST` promotes the machines that are learners if that makes three voters, and returns [`Members`].
+pub const PROMOTE_PATH: &str = "/synod/join/promote";
 /// `GET` returns a list of [`TokenInfo`]. `POST` takes a [`TokenRequest`], and returns a [`NewToken`].
 pub const TOKENS_PATH: &str = "/synod/join/tokens";
 /// `POST` takes a [`Revocation`].
 pub const REVOKE_PATH: &str = "/synod/join/revoke";
+
+/// The number of machines that become members. Later machines run no node.
+pub const VOTERS: usize = 3;
+/// The client port of a machine's node.
+pub const CLIENT_PORT: u16 = 2379;
+/// The peer port of a machine's node.
+pub const PEER_PORT: u16 = 2380;
 
 /// The information that a worker needs to reach the cluster.
 #[derive(Serialize, Deserialize)]
 pub struct ClusterInfo {
     /// The certificates of the trusted CAs, as PEM.
     pub ca: String,
-    /// The members' client URLs. Only workers get them.
+    /// The members' client URLs. Only workers and balancers that have joined get them.
     pub endpoints: Vec<String>,
 }
 
@@ -48,6 +61,76 @@ pub struct Enrollment {
     pub cluster: ClusterInfo,
 }
 
+/// A request to join with a worker, a balancer and, if the cluster needs one, a node.
+#[derive(Serialize, Deserialize)]
+pub struct MachineRequest {
+    /// The token, and the machine's name, address and worker key.
+    pub worker: JoinRequest,
+    /// The balancer's public key, in Base64.
+    pub balancer_key: String,
+    /// A secret by which the cluster recognises a repeated request. The public keys cannot serve,
+    /// because anyone can see them, and the response may hold the cluster file.
+    pub proof: String,
+    /// Whether the machine has founded the cluster, and so is a member already.
+    pub is_founder: bool,
+    /// Whether to check the request only, and change nothing.
+    pub dry_run: bool,
+}
+
+/// The response to a [`MachineRequest`].
+#[derive(Serialize, Deserialize)]
+pub struct Admission {
+    /// Whether the machine runs a node.
+    pub is_member: bool,
+    /// The machine's credentials, unless the request was a dry run.
+    pub credentials: Option<MachineCredentials>,
+}
+
+/// The credentials of a machine's processes.
+#[derive(Serialize, Deserialize)]
+pub struct MachineCredentials {
+    pub worker: Enrollment,
+    pub balancer: Enrollment,
+    /// The settings of its node, if it is a new member.
+    pub node: Option<NodeSeed>,
+}
+
+/// The settings with which a new member starts.
+#[derive(Serialize, Deserialize)]
+pub struct NodeSeed {
+    /// The text of the cluster file.
+    pub cluster_file: String,
+    /// The name and peer URL of each other member that has started.
+    pub peers: Vec<(String, String)>,
+}
+
+/// The names of the members that have started.
+#[derive(Serialize, Deserialize, Clone, Default)]
+pub struct Members {
+    pub voters: Vec<String>,
+    pub learners: Vec<String>,
+}
+
+/// The most that a token's holder can become.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub enum TokenScope {
+    /// A worker.
+    #[default]
+    Worker,
+    /// A machine with a worker and a balancer.
+    Machine,
+    /// A machine that is also a member, and so has the cluster file.
+    Member,
+}
+
+impl TokenScope {
+    /// Returns whether the token admits workers only.
+    pub fn is_worker(&self) -> bool {
+        *self == TokenScope::Worker
+    }
+}
+
 /// A request for a token.
 #[derive(Serialize, Deserialize)]
 pub struct TokenRequest {
@@ -61,6 +144,9 @@ pub struct TokenRequest {
     /// Whether its workers may hold objects.
     #[serde(default)]
     pub storage: bool,
+    /// Whether it admits whole machines.
+    #[serde(default)]
+    pub machines: bool,
 }
 
 /// The public part of a token.
@@ -80,6 +166,8 @@ pub struct TokenInfo {
     /// Whether its workers may hold objects.
     #[serde(default)]
     pub storage: bool,
+    #[serde(default, skip_serializing_if = "TokenScope::is_worker")]
+    pub scope: TokenScope,
 }
 
 impl TokenInfo {
@@ -96,7 +184,7 @@ impl TokenInfo {
 /// A token that was just created. Its text cannot be shown again.
 #[derive(Serialize, Deserialize)]
 pub struct NewToken {
-    /// The text for `synod worker --join`.
+    /// The text for `synod worker --join` or `synod join`.
     pub token: String,
     /// Its public part.
     #[serde(flatten)]

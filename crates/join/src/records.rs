@@ -36,6 +36,21 @@ pub(super) struct WorkerRecord {
     /// The join time in Unix ms. Always later than any deletion of an earlier worker with this
     /// name.
     pub joined_ms: u64,
+    /// Set if the worker has joined as part of a whole machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<MachineRecord>,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Eq)]
+pub(super) struct MachineRecord {
+    pub proof_hash: String,
+    /// The balancer's public key, in Base64.
+    pub balancer_key: String,
+}
+
+/// Returns the name of the user of a machine's balancer.
+pub(super) fn balancer_user(machine: &str) -> String {
+    format!("balancer:{machine}")
 }
 
 /// Returns when the last worker of this name was revoked, or 0.

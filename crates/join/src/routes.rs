@@ -1,15 +1,18 @@
 //! The HTTP routes of the join protocol, with their authorization, rate limit and audit log.
 
+use crate::admission::balancer_name;
 use crate::attempts::Attempts;
 use crate::messages::{
-    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_PATH, REVOKE_PATH,
-    Revocation, TOKENS_PATH,
+    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH, MachineRequest,
+    PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_PATH, Revocation, TOKENS_PATH,
 };
+use crate::records::balancer_user;
 use crate::service::{JoinService, Refusal};
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Method, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_http::{Body, Caller, Request, RevocationFuture, Router, read_body, respond};
@@ -45,7 +48,10 @@ struct Routes {
 
 fn permission(request: &Request) -> RequiredAccess {
     match (request.uri().path(), request.method()) {
-        (CLUSTER_PATH, &Method::GET) | (ENROLL_PATH, &Method::POST) => RequiredAccess::Public,
+        (CLUSTER_PATH, &Method::GET) | (ENROLL_PATH | MACHINE_PATH, &Method::POST) => {
+            RequiredAccess::Public
+        }
+        (RENEW_BALANCER_PATH, &Method::POST) => RequiredAccess::REPORT_REQUESTS,
         (RENEW_PATH, &Method::POST) => RequiredAccess::Worker,
         _ => RequiredAccess::Root,
     }
@@ -77,12 +83,13 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, cluster_file: Option<std:
     });
 }
 
-/// For a worker's certificate, returns a future that resolves once it is revoked.
+/// For the certificate of a joined worker or balancer, returns a future that resolves once it is revoked.
 pub fn revocation(
     keyspace: &Keyspace,
     certificate: &Arc<ClientCertificate>,
 ) -> Option<RevocationFuture> {
-    certificate.name()?.strip_prefix(&worker_user(""))?;
+    let name = certificate.name()?;
+    name.strip_prefix(&worker_user("")).or(name.strip_prefix(&balancer_user("")))?;
     let (keyspace, certificate) = (keyspace.clone(), certificate.clone());
     Some(Box::pin(async move {
         let mut changes = keyspace.changes();
@@ -93,6 +100,10 @@ pub fn revocation(
         }
         tokio::time::sleep(DISCONNECT_DELAY).await;
     }))
+}
+
+fn source(caller: &Caller) -> IpAddr {
+    caller.address.ip().to_canonical()
 }
 
 fn is_revoked(keyspace: &Keyspace, certificate: &ClientCertificate) -> bool {
@@ -152,7 +163,23 @@ impl Routes {
         match (path.as_str(), method) {
             (CLUSTER_PATH, Method::GET) => Ok(json!(self.cluster(caller).await?)),
             (ENROLL_PATH, Method::POST) => {
-                Ok(json!(self.enroll(parse(request).await?, caller).await?))
+                let request: JoinRequest = parse(request).await?;
+                let enroll = self.service.enroll(&request, source(caller));
+                Ok(json!(self.attempt("WorkerJoin", &request, caller, true, enroll).await?))
+            }
+            (MACHINE_PATH, Method::POST) => {
+                let request: MachineRequest = parse(request).await?;
+                let admit = self.service.admit(&request, source(caller));
+                let MachineRequest { worker, dry_run, .. } = &request;
+                Ok(json!(self.attempt("MachineJoin", worker, caller, !dry_run, admit).await?))
+            }
+            (PROMOTE_PATH, Method::POST) => Ok(json!(self.service.promote().await?)),
+            (RENEW_BALANCER_PATH, Method::POST) => {
+                let name = balancer_name(&self.service.keyspace.users(), &caller.identity);
+                let reason =
+                    "only the balancer of a machine that has joined can renew its certificate";
+                let name = name.ok_or_else(|| Refusal::Invalid(reason.into()))?;
+                Ok(json!(self.service.certify_balancer(name)?))
             }
             (RENEW_PATH, Method::POST) => {
                 let name = worker_name(&self.service.keyspace.users(), &caller.identity);
@@ -191,8 +218,10 @@ impl Routes {
         if caller.certificate.as_ref().is_some_and(|cert| is_revoked(keyspace, cert)) {
             return Err(Refusal::Revoked);
         }
-        let is_worker = worker_name(&keyspace.users(), &caller.identity).is_some();
-        let endpoints = if is_worker { self.service.endpoints() } else { Vec::new() };
+        let (users, identity) = (keyspace.users(), &caller.identity);
+        let has_joined =
+            worker_name(&users, identity).or(balancer_name(&users, identity)).is_some();
+        let endpoints = if has_joined { self.service.endpoints() } else { Vec::new() };
         Ok(ClusterInfo { ca: self.service.ca()?, endpoints })
     }
 
@@ -200,17 +229,23 @@ impl Routes {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn enroll(&self, request: JoinRequest, caller: &Caller) -> Result<Enrollment, Refusal> {
-        let from = caller.address.ip().to_canonical();
+    /// Runs an attempt to join, within the limit on bad tokens. A dry run (not `is_change`) is
+    /// counted and audited only if it fails.
+    async fn attempt<T>(
+        &self,
+        method: &str,
+        request: &JoinRequest,
+        caller: &Caller,
+        is_change: bool,
+        join: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let from = source(caller);
         let _guard = self.enroll_lock.lock().await;
         let is_rate_limited = self.attempts().is_rate_limited(from, now_ms());
-        let result = if is_rate_limited {
-            Err(Refusal::Paused)
-        } else {
-            self.service.enroll(&request, from).await
-        };
+        let result = if is_rate_limited { Err(Refusal::Paused) } else { join.await };
         let [joined, bad_token, paused, failed] = &self.results;
         match &result {
+            Ok(_) if !is_change => return result,
             Ok(_) => joined.inc(),
             Err(Refusal::BadToken(_)) => {
                 self.attempts().record_failure(from, now_ms());
@@ -219,7 +254,7 @@ impl Routes {
             Err(Refusal::Paused) => paused.inc(),
             Err(_) => failed.inc(),
         }
-        audit(caller, "WorkerJoin", &format!("{} {}", request.name, request.id), &result);
+        audit(caller, method, &format!("{} {}", request.name, request.id), &result);
         result
     }
 }

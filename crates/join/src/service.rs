@@ -1,7 +1,11 @@
 //! The node side of joining: stores the tokens, signs the workers' keys and manages their users.
 
-use crate::messages::{ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest};
-use crate::records::{TokenRecord, WorkerRecord, hash_secret, revoked_ms, token_key, worker_key};
+use crate::messages::{
+    ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest, TokenScope, VOTERS,
+};
+use crate::records::{
+    TokenRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms, token_key, worker_key,
+};
 use crate::token::JoinToken;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
@@ -37,6 +41,7 @@ const TOKEN_ENDPOINTS_MAX: usize = 5;
 pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * DAY_S);
 
 /// The reason that a request failed.
+#[derive(PartialEq, Eq, Debug)]
 pub(super) enum Refusal {
     /// The token is unknown, expired or used up.
     BadToken(String),
@@ -66,9 +71,16 @@ pub(super) struct JoinService {
     pub cluster_file: Option<PathBuf>,
 }
 
-fn parse_key(text: &str) -> Result<PublicKey, Refusal> {
+pub(super) fn parse_key(text: &str) -> Result<PublicKey, Refusal> {
     let key = BASE64_STANDARD.decode(text).ok().and_then(PublicKey::from_bytes);
     key.ok_or_else(|| Refusal::Invalid("the public key must be a P-256 point".into()))
+}
+
+pub(super) fn name_taken(name: &str) -> Refusal {
+    Refusal::Conflict(format!(
+        "the name {name:?} is taken: choose another with --name, or free it with \
+         `synod job revoke-node {name}`"
+    ))
 }
 
 fn check_token_request(request: &TokenRequest) -> Result<(), Refusal> {
@@ -82,6 +94,8 @@ fn check_token_request(request: &TokenRequest) -> Result<(), Refusal> {
         format!("--uses must be between 1 and {USES_MAX}")
     } else if request.hosts.len() > HOSTS_MAX || !request.hosts.iter().all(is_host) {
         format!("--hosts accepts at most {HOSTS_MAX} host names or IP addresses, without ports")
+    } else if request.machines && request.storage {
+        "--machines cannot be used with --storage".to_owned()
     } else {
         return Ok(());
     };
@@ -90,7 +104,7 @@ fn check_token_request(request: &TokenRequest) -> Result<(), Refusal> {
 
 /// Returns the host for a worker's certificate: its source address, or a host that the token
 /// allows. With an arbitrary host, a worker could impersonate a member.
-fn choose_host(
+pub(super) fn choose_host(
     requested: Option<&str>,
     from: IpAddr,
     token: &TokenInfo,
@@ -106,7 +120,7 @@ fn choose_host(
 }
 
 impl JoinService {
-    fn authority(&self) -> Result<ClusterCa, Refusal> {
+    pub fn authority(&self) -> Result<ClusterCa, Refusal> {
         let file = self.cluster_file.as_ref().filter(|_| self.keyspace.users().enabled);
         let reason = "joining with a token requires that authentication is enabled, and that the nodes use only their cluster-file for TLS";
         ClusterCa::open(file.ok_or_else(|| Refusal::Conflict(reason.into()))?).map_err(|error| {
@@ -120,10 +134,13 @@ impl JoinService {
         Ok(self.authority()?.pem())
     }
 
-    /// Returns the members' client addresses.
+    /// Returns the members' client addresses. Learners come last, because they refuse most calls.
     pub fn endpoints(&self) -> Vec<String> {
         let published = self.keyspace.handle().published();
-        let urls = published.members().values().filter_map(|member| member.client_urls.first());
+        let learners = &self.keyspace.handle().status().consensus.membership.learners;
+        let mut members: Vec<_> = published.members().values().collect();
+        members.sort_by_key(|member| learners.contains(&member.id));
+        let urls = members.into_iter().filter_map(|member| member.client_urls.first());
         urls.map(|url| address_of(url).to_owned()).collect()
     }
 
@@ -179,6 +196,13 @@ impl JoinService {
             let grant = RangeGrant { range: single_key(key), read: false, write: true };
             self.ensure_role(STORAGE_ROLE, vec![grant]).await?;
         }
+        // A token that outlives the founding of the cluster must not be worth the cluster file.
+        let voters = self.keyspace.handle().status().consensus.membership.voters.len();
+        let scope = match request.machines {
+            false => TokenScope::Worker,
+            true if voters < VOTERS => TokenScope::Member,
+            true => TokenScope::Machine,
+        };
         // The first CA of a cluster file is the one that signs.
         let ca_hash = fingerprints(&ca).into_iter().next().map(|(hash, _)| hash);
         let ca_hash =
@@ -193,6 +217,7 @@ impl JoinService {
             used: 0,
             hosts: request.hosts,
             storage: request.storage,
+            scope,
         };
         let record = TokenRecord { hash: hash_secret(&token.secret_text()), info: info.clone() };
         let key = token_key(&token.id);
@@ -207,7 +232,7 @@ impl JoinService {
 
     /// Creates a role if necessary, and adds any missing grants. Permissions that an operator has
     /// added are kept.
-    async fn ensure_role(&self, role: &str, grants: Vec<RangeGrant>) -> Result<(), Refusal> {
+    pub async fn ensure_role(&self, role: &str, grants: Vec<RangeGrant>) -> Result<(), Refusal> {
         let existing_grants = self.keyspace.users().roles.get(role).cloned();
         if existing_grants.is_none() {
             users::change(&self.keyspace, AuthChange::AddRole(role.into())).await?;
@@ -230,11 +255,16 @@ impl JoinService {
         self.commit(change_if(Vec::new(), vec![delete(single_key(token_key(id)))])).await
     }
 
-    /// Deletes a worker's user, which revokes all of its certificates, and frees its name.
+    /// Deletes a worker's user, which revokes all of its certificates, and frees its name. The same
+    /// happens to the balancer of a whole machine.
     pub async fn revoke_worker(&self, name: &str) -> Result<(), Refusal> {
         self.keyspace.barrier().await?;
         let (key, user) = (worker_key(name), worker_user(name));
-        let (_, revision) = self.read::<WorkerRecord>(key.clone())?;
+        let (record, revision) = self.read::<WorkerRecord>(key.clone())?;
+        let balancer = record.and_then(|record| record.machine).map(|_| balancer_user(name));
+        if let Some(user) = balancer.filter(|user| self.keyspace.users().users.contains_key(user)) {
+            users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
+        }
         if self.keyspace.users().users.contains_key(&user) {
             users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
         } else if revision == 0 {
@@ -245,17 +275,46 @@ impl JoinService {
     }
 
     /// Returns a worker's record unless it is revoked, and the revision of the record's key.
-    fn worker(&self, name: &str) -> Result<(Option<WorkerRecord>, i64), Refusal> {
+    pub fn worker(&self, name: &str) -> Result<(Option<WorkerRecord>, i64), Refusal> {
         let (record, revision) = self.read::<WorkerRecord>(worker_key(name))?;
         let revoked_ms = revoked_ms(&self.keyspace.users(), name);
         Ok((record.filter(|record| record.joined_ms > revoked_ms), revision))
     }
 
-    fn is_taken(&self, name: &str) -> Result<bool, Refusal> {
+    /// Returns whether a worker has this name, however it was set up.
+    pub fn has_worker(&self, name: &str) -> Result<bool, Refusal> {
         let published = self.keyspace.handle().published();
         Ok(published.users().users.contains_key(&worker_user(name))
-            || published.members().values().any(|member| member.name == name)
             || !self.page(&single_key(format!("{JOBS}offer/{name}")))?.is_empty())
+    }
+
+    /// Returns the record of the token with this secret, and the record's revision.
+    pub fn token(&self, id: &str, secret: &str) -> Result<(TokenRecord, i64), Refusal> {
+        let (token, revision) = self.read::<TokenRecord>(token_key(id))?;
+        let token = token.filter(|token| token.hash == hash_secret(secret)).ok_or_else(|| {
+            Refusal::BadToken("the token is unknown: it was revoked, or has expired".into())
+        })?;
+        Ok((token, revision))
+    }
+
+    /// Counts a use of a token and stores a worker's record, unless either has changed since its
+    /// revision.
+    pub async fn use_token(
+        &self,
+        (token, token_revision): (&mut TokenRecord, i64),
+        name: &str,
+        (record, revision): (&WorkerRecord, i64),
+    ) -> Result<(), Refusal> {
+        token.info.used += 1;
+        let unchanged = vec![
+            mod_revision_eq(token_key(&token.info.id), token_revision),
+            mod_revision_eq(worker_key(name), revision),
+        ];
+        let changes = vec![
+            put(token_key(&token.info.id), json!(token).to_string(), 0),
+            put(worker_key(name), json!(record).to_string(), 0),
+        ];
+        self.commit(change_if(unchanged, changes)).await
     }
 
     /// Admits a worker. A request that is retried after a lost response counts as one use of the
@@ -263,11 +322,7 @@ impl JoinService {
     pub async fn enroll(&self, request: &JoinRequest, from: IpAddr) -> Result<Enrollment, Refusal> {
         let JoinRequest { id, secret, name, public_key, host } = request;
         self.keyspace.barrier().await?;
-        let (token, token_revision) = self.read::<TokenRecord>(token_key(id))?;
-        let mut token =
-            token.filter(|token| token.hash == hash_secret(secret)).ok_or_else(|| {
-                Refusal::BadToken("the token is unknown: it was revoked, or has expired".into())
-            })?;
+        let (mut token, token_revision) = self.token(id, secret)?;
         let (known, revision) = self.worker(name)?;
         let is_repeated = known
             .as_ref()
@@ -282,41 +337,37 @@ impl JoinService {
             validate_name("the worker's name", name).map_err(Refusal::Invalid)?;
             parse_key(public_key)?;
             self.authority()?;
-            if known.is_some() || self.is_taken(name)? {
-                return Err(Refusal::Conflict(format!(
-                    "the name {name:?} is taken: choose another with --name, or free it with \
-                     `synod job revoke-node {name}`"
-                )));
+            let is_member = self
+                .keyspace
+                .handle()
+                .published()
+                .members()
+                .values()
+                .any(|member| member.name == *name);
+            if known.is_some() || is_member || self.has_worker(name)? {
+                return Err(name_taken(name));
             }
             let record = WorkerRecord {
                 token: id.clone(),
                 public_key: public_key.clone(),
                 host: choose_host(host.as_deref(), from, &token.info)?,
                 joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
+                machine: None,
             };
-            token.info.used += 1;
-            let unchanged = vec![
-                mod_revision_eq(token_key(id), token_revision),
-                mod_revision_eq(worker_key(name), revision),
-            ];
-            let changes = vec![
-                put(token_key(id), json!(token).to_string(), 0),
-                put(worker_key(name), json!(record).to_string(), 0),
-            ];
-            self.commit(change_if(unchanged, changes)).await?;
+            self.use_token((&mut token, token_revision), name, (&record, revision)).await?;
         }
-        self.create_user(name, token.info.storage).await?;
+        let roles: &[&str] =
+            if token.info.storage { &[WORKER_ROLE, STORAGE_ROLE] } else { &[WORKER_ROLE] };
+        self.ensure_user(worker_user(name), roles).await?;
         self.certify(name)
     }
 
-    async fn create_user(&self, name: &str, with_storage: bool) -> Result<(), Refusal> {
-        let user = worker_user(name);
+    /// Creates a user without a password if necessary, and adds any missing roles.
+    pub async fn ensure_user(&self, user: String, roles: &[&str]) -> Result<(), Refusal> {
         let existing_roles = self.keyspace.users().users.get(&user).map(|user| user.roles.clone());
         if existing_roles.is_none() {
             users::change(&self.keyspace, AuthChange::AddUser(user.clone(), String::new())).await?;
         }
-        let roles: &[&str] =
-            if with_storage { &[WORKER_ROLE, STORAGE_ROLE] } else { &[WORKER_ROLE] };
         for role in roles {
             if !existing_roles.as_ref().is_some_and(|granted| granted.contains(*role)) {
                 let change = AuthChange::GrantRole(user.clone(), (*role).to_owned());
@@ -329,15 +380,24 @@ impl JoinService {
     /// Signs the key with which a worker has joined.
     pub fn certify(&self, name: &str) -> Result<Enrollment, Refusal> {
         let unknown = || Refusal::Conflict(format!("the cluster has no record of worker {name:?}"));
-        let WorkerRecord { public_key, host, joined_ms, .. } =
-            self.worker(name)?.0.ok_or_else(unknown)?;
-        let (authority, key) = (self.authority()?, parse_key(&public_key)?);
-        let user = worker_user(name);
-        let issued = UNIX_EPOCH + Duration::from_millis(joined_ms);
+        let record = self.worker(name)?.0.ok_or_else(unknown)?;
+        self.sign(&worker_user(name), &record.public_key, vec![record.host.clone()], &record)
+    }
+
+    /// Issues a certificate that counts as issued when the worker of `record` joined.
+    pub fn sign(
+        &self,
+        user: &str,
+        public_key: &str,
+        hosts: Vec<String>,
+        record: &WorkerRecord,
+    ) -> Result<Enrollment, Refusal> {
+        let (authority, key) = (self.authority()?, parse_key(public_key)?);
+        let issued = UNIX_EPOCH + Duration::from_millis(record.joined_ms);
         let certificate = authority
-            .certify(&user, vec![host.clone()], CERTIFICATE_LIFETIME, issued, &key)
+            .certify(user, hosts, CERTIFICATE_LIFETIME, issued, &key)
             .map_err(Refusal::Invalid)?;
         let cluster = ClusterInfo { ca: authority.pem(), endpoints: self.endpoints() };
-        Ok(Enrollment { certificate, host, cluster })
+        Ok(Enrollment { certificate, host: record.host.clone(), cluster })
     }
 }

@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use std::str::FromStr;
 use synod_base::crc32c;
+use synod_tls::fingerprints;
 
 const VERSION: &str = "synod1";
 /// The length of the CA's hash, and of the secret.
@@ -28,6 +29,11 @@ impl JoinToken {
         Ok(JoinToken { id, secret, ca_hash, endpoints })
     }
 
+    /// Returns whether the token's CA is among these certificates (PEM).
+    pub fn is_for(&self, ca: &str) -> bool {
+        fingerprints(ca).iter().any(|(hash, _)| *hash == self.ca_hash)
+    }
+
     /// Returns the secret as it is sent to a node.
     pub fn secret_text(&self) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(self.secret)
@@ -42,7 +48,7 @@ impl JoinToken {
         format!("{VERSION}.{}.{}", self.id, BASE64_URL_SAFE_NO_PAD.encode(checked))
     }
 
-    fn parse(text: &str) -> Option<JoinToken> {
+    pub fn parse(text: &str) -> Option<JoinToken> {
         let (id, data) = text.trim().strip_prefix(VERSION)?.strip_prefix('.')?.split_once('.')?;
         let checked = BASE64_URL_SAFE_NO_PAD.decode(data).ok()?;
         let (checksum, data) = checked.split_first_chunk::<4>()?;

@@ -87,10 +87,7 @@ impl JoinArgs {
                 "this worker has joined as {joined_name:?}, and cannot be renamed to {other:?}"
             ));
         }
-        members.access.use_certificate(identity.files())?;
-        if !has_explicit_endpoints() {
-            members.endpoints.clone_from(&identity.endpoints);
-        }
+        identity.adopt(members)?;
         let ip = identity.host.parse::<IpAddr>().ok();
         let listen =
             listen.unwrap_or((ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), DEFAULT_PORT).into());

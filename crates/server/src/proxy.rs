@@ -11,12 +11,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
+use synod_join::identity::{Holder, Identity, Interruption};
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,
     maintain_certificates,
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
-use synod_supervisor::access::{MembersArgs, access};
+use synod_supervisor::access::{MembersArgs, access, connect};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -34,6 +35,10 @@ const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ProxyArgs {
     #[command(flatten)]
     members: MembersArgs,
+    /// Directory with the certificate that `synod init` or `synod join` has stored for this balancer,
+    /// which renews it and finds the members by itself
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
     /// Address to listen on for trusted clients, which can reach any service by name
     #[arg(long, default_value = DEFAULT_LISTEN, value_name = "HOST:PORT")]
     listen: String,
@@ -191,13 +196,63 @@ fn settings(args: &ProxyArgs) -> CliResult<Settings> {
     })
 }
 
-async fn serve(args: ProxyArgs) -> CliResult {
+/// Loads the identity in `--data-dir`, and makes the connections to the cluster use it.
+fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
+    let Some(dir) = &args.data_dir else { return Ok(None) };
+    if args.members.access.has_credentials() {
+        return Err("--data-dir cannot be used with --cert, --key or --user".into());
+    }
+    let identity = Identity::stored(dir, Holder::Balancer)?.ok_or_else(|| {
+        format!("{} has no certificate: `synod init` and `synod join` store one", dir.display())
+    })?;
+    identity.adopt(&mut args.members)?;
+    Ok(Some(identity))
+}
+
+/// The work that a balancer does with the cluster.
+struct ClusterWork<'a> {
+    catalog: &'a Arc<Catalog>,
+    acme: Option<AcmeSettings>,
+    /// The value of `--listen`, and the address that it resolved to.
+    listen: (&'a str, SocketAddr),
+    exposed: Option<SocketAddr>,
+}
+
+impl ClusterWork<'_> {
+    /// Follows the services, reports load and orders certificates. If the balancer has an identity,
+    /// reconnects when the cluster gains a member, and fails when the identity is revoked.
+    async fn run(&self, mut endpoints: Vec<String>, mut identity: Option<Identity>) -> CliResult {
+        let (catalog, (name, address)) = (self.catalog, self.listen);
+        loop {
+            let (client, reporter) =
+                (connect(&endpoints).await?, Reporter::new(&endpoints, access()));
+            let maintain = async {
+                let Some(identity) = &mut identity else { return std::future::pending().await };
+                match identity.maintain(access().clone(), endpoints.clone()).await {
+                    Interruption::NewMember => Ok(identity.endpoints.clone()),
+                    Interruption::Revoked(reason) => Err(reason),
+                }
+            };
+            endpoints = tokio::select! {
+                () = catalog.follow(&client) => return Ok(()),
+                () = proxy_load::report_load(&client, catalog, name, self.exposed) => return Ok(()),
+                () = reporter.report_requests(catalog.clone(), address) => return Ok(()),
+                () = run_acme(self.acme.as_ref(), catalog, &client) => return Ok(()),
+                current = maintain => current?,
+            };
+            tracing::info!("the cluster has a new member; reconnecting");
+        }
+    }
+}
+
+async fn serve(mut args: ProxyArgs) -> CliResult {
     if args.hash_by != HashBy::default() && args.policy != Policy::Hash {
         return Err("--hash-by requires --policy hash".into());
     }
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
-    let client = synod_supervisor::access::connect(&args.members.endpoints).await?;
+    let identity = load_identity(&mut args)?;
+    let client = connect(&args.members.endpoints).await?;
     let serves_all = args.service.is_none();
     let catalog = Catalog::new(settings(&args)?);
     let _dns_server = start_dns(args.dns.as_deref(), &catalog).await?;
@@ -229,16 +284,14 @@ async fn serve(args: ProxyArgs) -> CliResult {
     }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
     sd_notify::ready();
-    let reporter = Reporter::new(&args.members.endpoints, access());
-    tokio::select! {
-        () = catalog.follow(&client) => {}
-        () = proxy_load::report_load(&client, &catalog, &args.listen, exposed) => {}
-        () = reporter.report_requests(catalog.clone(), proxy.address()) => {}
-        () = sweep => {}
-        () = run_acme(acme, &catalog, &client) => {}
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
+    let work =
+        ClusterWork { catalog: &catalog, acme, listen: (&args.listen, proxy.address()), exposed };
+    let result = tokio::select! {
+        result = work.run(args.members.endpoints, identity) => result,
+        () = sweep => Ok(()),
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
     tracing::info!("stopping");
     sd_notify::stopping();
     if let Some(registered) = registered {
@@ -262,7 +315,7 @@ async fn serve(args: ProxyArgs) -> CliResult {
     while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Ok(())
+    result
 }
 
 /// Returns the internal listener's address if it exposes all services to other machines.
@@ -287,9 +340,9 @@ async fn start_https(configured: Option<&str>, catalog: &Arc<Catalog>) -> CliRes
     Ok(Some(https))
 }
 
-async fn run_acme(acme: Option<AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {
+async fn run_acme(acme: Option<&AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {
     match acme {
-        Some(settings) => maintain_certificates(catalog, client, &settings).await,
+        Some(settings) => maintain_certificates(catalog, client, settings).await,
         None => std::future::pending().await,
     }
 }

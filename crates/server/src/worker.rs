@@ -1,5 +1,6 @@
 //! `synod worker`: runs a cluster's jobs, and may hold its objects, on a machine that is not a member.
 
+use crate::job_agent::AgentHandle;
 use crate::settings::{LogFormat, Parsed, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
 use crate::{CliResult, job_agent, node, sd_notify};
@@ -10,6 +11,7 @@ use synod_api_jobs::worker_guard::{OutputGuard, Verifier};
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
 use synod_jobs_agent::{AgentStop, MachineSettings};
+use synod_join::identity::Interruption;
 use synod_join::worker_args::{JoinArgs, Presence};
 use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
@@ -72,6 +74,21 @@ pub fn run(args: WorkerArgs) -> CliResult {
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(serve(args))
+}
+
+/// Stops a revoked worker, or reloads one so that it connects to a new member too. Returns the
+/// error message.
+async fn interrupt_agent(agent: AgentHandle, interruption: Interruption, program: &Path) -> String {
+    match interruption {
+        Interruption::Revoked(reason) => {
+            agent.stop(AgentStop::Shutdown).await;
+            reason
+        }
+        Interruption::NewMember => {
+            tracing::info!("the cluster has a new member; reloading");
+            agent.reexec(program).await
+        }
+    }
 }
 
 async fn serve(mut args: WorkerArgs) -> CliResult {
@@ -138,17 +155,14 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
     let agent = job_agent::spawn_agent(agent_config, &args.data_dir)?;
     tracing::info!(node = name, %address, "ready for jobs");
     sd_notify::ready();
-    let revoked = async {
+    let interrupted = async {
         match identity {
-            Some(identity) => identity.maintain(access().clone(), args.members.endpoints).await,
+            Some(mut identity) => identity.maintain(access().clone(), args.members.endpoints).await,
             None => std::future::pending().await,
         }
     };
     let stop = tokio::select! {
-        reason = revoked => {
-            agent.stop(AgentStop::Shutdown).await;
-            return Err(reason);
-        }
+        interruption = interrupted => return Err(interrupt_agent(agent, interruption, &program).await),
         _ = terminate.recv() => job_agent::sigterm_reason(),
         _ = interrupt.recv() => AgentStop::Shutdown,
         _ = restart_signal.recv() => {

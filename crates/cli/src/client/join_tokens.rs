@@ -1,4 +1,4 @@
-//! `synod join-token`: manages the tokens with which workers join, and revokes workers.
+//! `synod join-token`: manages the tokens with which machines and workers join, and revokes workers.
 
 use super::node_http::get_hedged;
 use super::{ConnectArgs, table};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::now_ms;
 use synod_join::messages::{
-    NewToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo, TokenRequest,
+    NewToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo, TokenRequest, TokenScope,
 };
 use synod_supervisor::access::access;
 use synod_supervisor::{line, note};
@@ -24,12 +24,12 @@ pub struct JoinTokenArgs {
 
 #[derive(Subcommand)]
 enum JoinTokenCommand {
-    /// Create a token for `synod worker --join`, and print it
+    /// Create a token for `synod worker --join` or `synod join`, and print it
     Create {
         /// Time for which the token is valid, such as 30m or 7d
         #[arg(long, default_value = "1h", value_parser = humantime::parse_duration, value_name = "DURATION")]
         ttl: Duration,
-        /// Number of workers that may join with it
+        /// Number of workers or machines that may join with it
         #[arg(long, default_value_t = 1, value_name = "COUNT")]
         uses: u32,
         /// Host names or addresses that a worker may advertise, besides the address it connects from
@@ -38,6 +38,10 @@ enum JoinTokenCommand {
         /// Also let the workers hold objects, which lets them read the stored data of all objects
         #[arg(long)]
         storage: bool,
+        /// Admit whole machines, with `synod join`. While the cluster has fewer than three voters,
+        /// such a token grants full access to it
+        #[arg(long, conflicts_with = "storage")]
+        machines: bool,
     },
     /// List the tokens, without their secrets
     List,
@@ -84,8 +88,12 @@ impl JoinTokenArgs {
     pub(crate) async fn run(self) -> CliResult {
         let connect = &self.connect;
         match self.command {
-            JoinTokenCommand::Create { ttl, uses, hosts, storage } => {
-                create(connect, TokenRequest { ttl_s: ttl.as_secs(), uses, hosts, storage }).await
+            JoinTokenCommand::Create { ttl, uses, hosts, storage, machines } => {
+                create(
+                    connect,
+                    TokenRequest { ttl_s: ttl.as_secs(), uses, hosts, storage, machines },
+                )
+                .await
             }
             JoinTokenCommand::List => list(connect).await,
             JoinTokenCommand::Revoke { id } => {
@@ -100,16 +108,26 @@ impl JoinTokenArgs {
 async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     let text = post(connect, TOKENS_PATH, json!(request)).await?;
     let new: NewToken = serde_json::from_str(&text).map_err(|e| e.to_string())?;
+    if request.machines && new.info.scope.is_worker() {
+        return Err("this node is too old for --machines: upgrade it first".into());
+    }
     if connect.is_json() {
         println!("{}", json!(new));
         return Ok(());
     }
     line!("{}", new.token);
     let (uses, end) = (new.info.uses, format_expiry(&new.info));
-    let workers = if uses == 1 { "worker" } else { "workers" };
+    let (noun, command) = match new.info.scope.is_worker() {
+        true => ("worker", "synod worker --join TOKEN"),
+        false => ("machine", "synod join TOKEN"),
+    };
+    let plural = if uses == 1 { "" } else { "s" };
     note(&format!(
-        "{uses} {workers} can join with this token until {end}, by running `synod worker --join TOKEN`"
+        "{uses} {noun}{plural} can join with this token until {end}, by running `{command}`"
     ));
+    if new.info.scope == TokenScope::Member {
+        note("keep the token secret: a machine that joins with it can get the cluster file");
+    }
     Ok(())
 }
 
@@ -129,9 +147,14 @@ async fn list(connect: &ConnectArgs) -> CliResult {
             continue;
         }
         let (used, end) = (format!("{} of {}", token.used, token.uses), format_expiry(&token));
-        let role = if token.storage { "jobs, storage" } else { "jobs" }.to_owned();
+        let role = match token.scope {
+            TokenScope::Worker if token.storage => "jobs, storage",
+            TokenScope::Worker => "jobs",
+            TokenScope::Machine => "machines",
+            TokenScope::Member => "machines, voters",
+        };
         let hosts = token.hosts.join(",");
-        rows.push([token.id, state.into(), used, end, role, token.created_by, hosts]);
+        rows.push([token.id, state.into(), used, end, role.into(), token.created_by, hosts]);
     }
     if !connect.is_json() {
         table::print(["id", "state", "used", "expires", "for", "creator", "hosts"], &rows);
