@@ -3,7 +3,7 @@
 use crate::CliResult;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Args, Command, FromArgMatches};
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -117,6 +117,29 @@ static ACCESS: OnceLock<Access> = OnceLock::new();
 static OBTAINED_ACCESS: OnceLock<Access> = OnceLock::new();
 /// Whether the endpoints were given explicitly.
 static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
+/// The cluster that this machine belongs to, if the command fell back on it.
+static LOCAL_CLUSTER: OnceLock<LocalCluster> = OnceLock::new();
+
+/// The cluster that `synod init` or `synod join` has made this machine a part of.
+pub enum LocalCluster {
+    /// This process may read the cluster file.
+    Usable {
+        /// Comma-separated addresses of the members.
+        endpoints: String,
+        /// The path of the cluster file.
+        cluster_file: &'static str,
+    },
+    /// This process has no credentials for it. The text tells the user what to do.
+    Unusable(&'static str),
+}
+
+/// Returns the machine's own cluster file, if the command uses it by default.
+pub fn local_cluster_file() -> Option<&'static str> {
+    match LOCAL_CLUSTER.get()? {
+        LocalCluster::Usable { cluster_file, .. } => Some(cluster_file),
+        LocalCluster::Unusable(_) => None,
+    }
+}
 
 /// Returns whether the command line or the environment specifies the endpoints.
 pub fn has_explicit_endpoints() -> bool {
@@ -125,7 +148,15 @@ pub fn has_explicit_endpoints() -> bool {
 
 /// Returns a hint for an error message that does not already suggest a fix.
 pub fn hint_for(failure: &str) -> Option<&'static str> {
-    if failure.contains(synod_client::NO_GRPC) || failure.contains(synod_client::http::NO_HTTP) {
+    let needs_tls =
+        failure.contains(synod_client::NO_GRPC) || failure.contains(synod_client::http::NO_HTTP);
+    let is_unanswered = failure.contains("no endpoint answers");
+    if let Some(LocalCluster::Unusable(advice)) = LOCAL_CLUSTER.get()
+        && (needs_tls || is_unanswered)
+    {
+        return Some(advice);
+    }
+    if needs_tls {
         return Some(
             "for TLS, pass the cluster file with --cluster-file, or the CA certificate with \
              --cacert",
@@ -144,8 +175,8 @@ pub fn hint_for(failure: &str) -> Option<&'static str> {
             "use a user whose role has access to these keys, or grant that access (`synod role`)",
         );
     }
-    failure.contains("no endpoint answers").then(|| {
-        if has_explicit_endpoints() {
+    is_unanswered.then(|| {
+        if has_explicit_endpoints() || local_cluster_file().is_some() {
             "check that the nodes are running and reachable at these addresses"
         } else {
             "set the cluster's address with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start a \
@@ -160,24 +191,58 @@ pub fn access() -> &'static Access {
     OBTAINED_ACCESS.get().unwrap_or_else(|| ACCESS.get_or_init(Access::default))
 }
 
-/// Parses the command line, and stores its access settings for all later connections.
-pub fn parse<C: FromArgMatches>(
-    mut command: clap::Command,
-    args_os: impl IntoIterator<Item = OsString>,
-    with_tip: fn(clap::Error) -> clap::Error,
-) -> CliResult<C> {
-    let matches =
-        command.try_get_matches_from_mut(args_os).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
-    let (mut innermost, mut command) = (&matches, &command);
-    while let Some((name, inner)) = innermost.subcommand() {
-        innermost = inner;
+/// Returns the subcommand that was selected, and its arguments.
+fn innermost<'a>(
+    mut command: &'a Command,
+    mut matches: &'a ArgMatches,
+) -> (&'a Command, &'a ArgMatches) {
+    while let Some((name, inner)) = matches.subcommand() {
+        matches = inner;
         command = command.find_subcommand(name).unwrap_or(command);
     }
-    if has_argument(command, "endpoints") {
-        let source = innermost.value_source("endpoints");
-        let _ = EXPLICIT_ENDPOINTS
-            .set(source.is_some_and(|source| source != ValueSource::DefaultValue));
+    (command, matches)
+}
+
+/// Changes the default of an argument in all subcommands.
+fn with_default(command: Command, id: &str, value: &'static str) -> Command {
+    let set = |arg: Arg| if arg.get_id() == id { arg.default_value(value) } else { arg };
+    command.mut_args(set).mut_subcommands(|inner| with_default(inner, id, value))
+}
+
+/// Parses the command line, and stores its access settings for all later connections. If the user
+/// names no endpoints, `local_cluster` gets the command's name, and can supply the defaults.
+pub fn parse<C: FromArgMatches>(
+    build_command: impl Fn() -> Command,
+    args_os: &[OsString],
+    with_tip: fn(clap::Error) -> clap::Error,
+    local_cluster: fn(&str) -> Option<LocalCluster>,
+) -> CliResult<C> {
+    let parse_with = |mut command: Command| {
+        let matches = command.try_get_matches_from_mut(args_os);
+        (command, matches.unwrap_or_else(|e| exit_with_usage(&with_tip(e))))
+    };
+    let (mut root, mut matches) = parse_with(build_command());
+    let (command, given) = innermost(&root, &matches);
+    let is_given = |id: &str| {
+        has_argument(command, id)
+            && given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue)
+    };
+    let has_own_tls = ["cluster_file", "cacert", "own_cert"].into_iter().any(is_given);
+    let _ = EXPLICIT_ENDPOINTS.set(is_given("endpoints"));
+    // Hidden commands start tasks, which must never get the machine's credentials.
+    let may_use_local = has_argument(command, "endpoints")
+        && has_argument(command, "own_cert")
+        && !command.is_hide_set()
+        && !has_explicit_endpoints()
+        && !has_own_tls;
+    let local = matches.subcommand_name().filter(|_| may_use_local).and_then(local_cluster);
+    if let Some(LocalCluster::Usable { endpoints, cluster_file }) =
+        local.map(|local| LOCAL_CLUSTER.get_or_init(|| local))
+    {
+        let command = with_default(build_command(), "endpoints", endpoints);
+        (root, matches) = parse_with(with_default(command, "cluster_file", cluster_file));
     }
+    let (command, innermost) = innermost(&root, &matches);
     if has_argument(command, "cacert") && has_argument(command, "own_cert") {
         let args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
         // `ACCESS` is still unset, because nothing has connected yet.

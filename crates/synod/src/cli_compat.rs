@@ -65,7 +65,15 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
 }
 
 /// Unsupported commands and flags, each with a tip on what to use instead.
-const TIPS: [(&[&str], &str); 12] = [
+const TIPS: [(&[&str], &str); 14] = [
+    (
+        &["login"],
+        "there is no login yet: run commands as root on a voting machine, or pass --endpoints and --cluster-file",
+    ),
+    (
+        &["upgrade"],
+        "there is no such command yet: install the new binary, and restart one machine's services at a time",
+    ),
     (&["kv"], "key commands are top-level: use `synod get`, `put`, `del` and `list`"),
     (&["jobs", "pods"], "`synod ps` shows what is running, and `synod job list` lists all jobs"),
     (&["log", "tail"], "`synod logs` shows the output of services; a node logs to standard error"),

@@ -10,7 +10,7 @@ use std::io::IsTerminal;
 /// The commands of the short help, which must fit a terminal of 80 by 24.
 const FIRST_SCREEN: &[&str] = &[
     "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop", "start",
-    "explain", "notify", "status", "demo", "up",
+    "explain", "notify", "status", "demo", "up", "init", "join",
 ];
 
 /// The groups, most common first. A test checks that every command is in exactly one.
@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "start",
         ],
     ),
-    ("Get started", &["demo", "up", "status"]),
+    ("Get started", &["demo", "up", "init", "join", "status"]),
     ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
@@ -48,10 +48,10 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Tools", &["bench", "sim", "journal", "series", "completion", "manual", "version"]),
 ];
 
-/// Sets the help of `command` for this command line, and rewrites `help --all`, which clap's own
-/// `help` would refuse. Output that goes to a pipe lists all commands, for `grep` and for the
-/// programs that parse it.
-pub fn install(command: Command, mut args: Vec<OsString>) -> (Command, Vec<OsString>) {
+/// Returns a function that sets a command's help for this command line, and rewrites `help --all`,
+/// which clap's own `help` would refuse. Output that goes to a pipe lists all commands, for `grep`
+/// and for the programs that parse it.
+pub fn select(args: &mut Vec<OsString>) -> impl Fn(Command) -> Command + use<> {
     let is_any = |arg: &OsString, words: [&str; 2]| words.iter().any(|word| arg == word);
     let wants_all = matches!(
         &args[..],
@@ -61,8 +61,10 @@ pub fn install(command: Command, mut args: Vec<OsString>) -> (Command, Vec<OsStr
         args.splice(1.., ["--help".into()]);
     }
     let is_short = !wants_all && std::io::stdout().is_terminal();
-    let template = if is_short { short_template(&command) } else { full_template(&command) };
-    (command.help_template(template), args)
+    move |command| {
+        let template = if is_short { short_template(&command) } else { full_template(&command) };
+        command.help_template(template)
+    }
 }
 
 const HEADING: Style = Style::new().bold().underline();

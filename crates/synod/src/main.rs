@@ -1,5 +1,5 @@
 //! The binary's entry point: command definitions, allocator and startup. The commands are
-//! implemented in the `server`, `cli`, `cli-tools`, `supervisor` and `bench` crates.
+//! implemented in the `server`, `setup`, `cli`, `cli-tools`, `supervisor` and `bench` crates.
 
 mod cli_compat;
 mod help;
@@ -63,6 +63,10 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Start a local cluster, with each node in its own process
     Up(up::UpArgs),
+    /// Set up a secure cluster on this machine, or on several over SSH
+    Init(synod_setup::InitArgs),
+    /// Add this machine to a cluster, with a token from `synod init`
+    Join(synod_setup::JoinArgs),
     /// Benchmark any etcd-compatible endpoint
     Bench(BenchArgs),
     /// Run a cluster node configured with etcd's flags and ETCD_* variables
@@ -159,20 +163,42 @@ fn unset_empty_env_vars() {
     }
 }
 
+/// Makes the registry's client trust the CA of the machine's own cluster. Other commands do without,
+/// because they may use an S3 store outside the cluster.
+#[allow(unsafe_code)]
+fn trust_local_registry() {
+    const VARIABLE: &str = "AWS_CA_BUNDLE";
+    if let Some(file) =
+        access::local_cluster_file().filter(|_| std::env::var_os(VARIABLE).is_none())
+    {
+        // SAFETY: no other thread was started yet.
+        unsafe { std::env::set_var(VARIABLE, file) };
+    }
+}
+
 fn main() -> ExitCode {
     unset_empty_env_vars();
     set_purge_delay();
     #[cfg(target_os = "linux")]
     disable_huge_pages();
-    let argv = cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
-    let (cli, argv) = help::install(Cli::command(), argv);
-    let command = match access::parse::<Cli>(cli, argv, cli_compat::with_tip) {
+    let mut argv =
+        cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    let with_help = help::select(&mut argv);
+    let command = match access::parse::<Cli>(
+        || with_help(Cli::command()),
+        &argv,
+        cli_compat::with_tip,
+        synod_setup::local_cluster,
+    ) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
             return ExitCode::FAILURE;
         }
     };
+    if matches!(command, Command::Deploy(_) | Command::Job(_)) {
+        trust_local_registry();
+    }
     match &command {
         Command::Up(_)
         | Command::Etcd { .. }
@@ -193,6 +219,8 @@ fn main() -> ExitCode {
     let result = match command {
         Command::Demo(args) => demo::run(args),
         Command::Up(args) => up::run(args),
+        Command::Init(args) => args.run().map_err(|e| e.to_string()),
+        Command::Join(args) => args.run().map_err(|e| e.to_string()),
         Command::Bench(args) => synod_bench::run(args),
         Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),
         Command::ClusterFile(args) => args.run(),

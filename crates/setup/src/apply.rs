@@ -1,0 +1,286 @@
+//! Takes the steps of a plan on this machine.
+
+use crate::error::{Error, Result};
+use crate::inspect;
+use crate::layout::{
+    BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE, FOUNDED, FOUNDING, Machine, NODE_USER,
+    RECORD_FILE, Service, UNIT_DIR, WORKER_DIR, balancer_settings,
+};
+use crate::plan::Step;
+use crate::system::{self, UnitState, io_error, run};
+use serde_json::json;
+use std::fs::File;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use synod_client::{Access, Client};
+use synod_jobs::{NodeOffer, Registry};
+use synod_jobs_placement::{CONTAINER_ERROR_ATTRIBUTE, ISOLATION_ATTRIBUTE};
+use synod_join::identity::Identity;
+use synod_join::machine::{self, Applicant, Token};
+use synod_join::messages::{Members, NewToken, TokenRequest};
+use synod_kv_coordination::JOBS;
+use synod_tls::ClusterCa;
+
+/// How long a service may take to start, and the cluster to reach an expected state.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout of one attempt during such a wait, and the delay before the next.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(35);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The lifetime of the token with which the first machine enrols itself.
+const OWN_TOKEN_TTL_S: u64 = 300;
+/// Makes apt wait for its lock, which a new machine's automatic updates often hold.
+const APT_LOCK_TIMEOUT: &str = "-oDPkg::Lock::Timeout=300";
+/// The mode of files that hold no secret.
+const PUBLIC: u32 = 0o644;
+
+/// The outcome of an attempt that has not failed for good: its result, or why to try again.
+type Attempt<T> = std::result::Result<T, String>;
+
+/// Repeats an attempt until it has a result, fails, or the time is up.
+async fn wait_for<T>(mut attempt: impl AsyncFnMut() -> Result<Attempt<T>>) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        let reason = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await {
+            Ok(Ok(Ok(done))) => return Ok(done),
+            Ok(Ok(Err(reason))) => reason,
+            Ok(Err(e)) => return Err(e),
+            Err(_) => "the cluster does not answer".to_owned(),
+        };
+        if started.elapsed() > WAIT_TIMEOUT {
+            return Err(Error::Cluster(format!(
+                "gave up after {} s: {reason}",
+                WAIT_TIMEOUT.as_secs()
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn root_access() -> Result<Access> {
+    let access = Access::default().with_cluster_file(Path::new(CLUSTER_FILE), "root");
+    access.map_err(|e| Error::System(e.to_string()))
+}
+
+fn worker_identity() -> Result<Identity> {
+    let missing = || Error::System(format!("the worker's certificate is gone from {WORKER_DIR}"));
+    inspect::worker_identity()?.ok_or_else(missing)
+}
+
+/// The setup of this machine.
+pub struct Setup {
+    pub machine: Machine,
+    /// The token of `synod join`.
+    pub token: Option<Token>,
+    /// The members, once [`Step::Promote`] has asked for them.
+    pub members: Option<Members>,
+}
+
+impl Setup {
+    pub fn applicant(&self) -> Applicant<'_> {
+        Applicant {
+            name: &self.machine.name,
+            address: self.machine.address,
+            is_founder: self.machine.is_founder,
+            worker_dir: Path::new(WORKER_DIR),
+            balancer_dir: Path::new(BALANCER_DIR),
+        }
+    }
+
+    pub async fn apply(&mut self, step: &Step) -> Result {
+        let write = |path: &str, text: &str| system::write(path, text.as_bytes(), PUBLIC, None);
+        match step {
+            Step::WriteRecord => write(RECORD_FILE, &format!("{}\n", json!(self.machine))),
+            Step::InstallPackages(packages) => install_packages(packages),
+            Step::InstallBinary => {
+                let own = system::own_binary()?;
+                system::write(
+                    BINARY,
+                    File::open(&own).map_err(io_error("read", &own))?,
+                    0o755,
+                    None,
+                )
+            }
+            Step::AddUser(user) => add_user(user),
+            Step::WriteUnit(service) => {
+                write(&format!("{UNIT_DIR}/{}", service.unit()), service.unit_text())
+            }
+            Step::CreateClusterFile => {
+                write_cluster_file(&ClusterCa::generate().map_err(Error::System)?)
+            }
+            Step::WriteSettings(service) => {
+                let text = match service {
+                    Service::Node => self.machine.node_settings(&[]),
+                    Service::Worker => service.packaged_settings().to_owned(),
+                    Service::Balancer => balancer_settings(),
+                };
+                write(service.settings_file(), &text)
+            }
+            Step::Start(service) => start(*service).await,
+            Step::FinishFounding => {
+                let file = Service::Node.settings_file();
+                let text = std::fs::read_to_string(file).map_err(io_error("read", file))?;
+                write(file, &text.replace(FOUNDING, FOUNDED))
+            }
+            Step::Enroll => self.enroll().await,
+            Step::Promote => self.promote().await,
+            Step::Verify => verify().await,
+        }
+    }
+
+    /// Creates a token for `uses` machines. This machine must be a member.
+    pub async fn create_token(
+        &self,
+        uses: u32,
+        ttl_s: u64,
+        hosts: Vec<String>,
+    ) -> Result<NewToken> {
+        let known = inspect::worker_identity()?.map(|identity| identity.endpoints);
+        let (access, endpoints) =
+            (root_access()?, known.unwrap_or_else(|| vec![self.machine.endpoint()]));
+        let request = TokenRequest { ttl_s, uses, hosts, storage: false, machines: true };
+        wait_for(async || Ok(machine::create_token(&access, &endpoints, &request).await)).await
+    }
+
+    async fn enroll(&self) -> Result {
+        let token = match &self.token {
+            Some(token) => token.clone(),
+            // The first machine enrols as the others do, so that all get the same users and renewal.
+            None => {
+                let hosts = vec![self.machine.address.to_string()];
+                let new = self.create_token(1, OWN_TOKEN_TTL_S, hosts).await?;
+                Token::parse(&new.token)
+                    .ok_or_else(|| Error::Cluster("the node sent an invalid token".into()))?
+            }
+        };
+        let applicant = self.applicant();
+        let admitted = applicant.enroll(&token).await.map_err(Error::Cluster)?;
+        if let Some(seed) = admitted.node() {
+            if !system::exists(CLUSTER_FILE)? {
+                write_cluster_file(&seed.cluster_file)?;
+            }
+            let file = Service::Node.settings_file();
+            if system::read(file)?.is_none_or(|text| Service::Node.is_packaged(&text)) {
+                system::write(
+                    file,
+                    self.machine.node_settings(&seed.peers).as_bytes(),
+                    PUBLIC,
+                    None,
+                )?;
+            }
+        }
+        // systemd gives the balancer's directory to its user when it starts the balancer.
+        applicant.store(&admitted).map_err(Error::System)
+    }
+
+    async fn promote(&mut self) -> Result {
+        let (access, endpoints, name) =
+            (root_access()?, worker_identity()?.endpoints, &self.machine.name);
+        let is_listed =
+            |members: &Members| members.voters.contains(name) || members.learners.contains(name);
+        let attempt = async || {
+            Ok(match machine::promote(&access, &endpoints).await {
+                Ok(members) if !is_listed(&members) => {
+                    Err(format!("{name} is not among the members"))
+                }
+                result => result,
+            })
+        };
+        self.members = Some(wait_for(attempt).await?);
+        Ok(())
+    }
+}
+
+fn install_packages(packages: &[&str]) -> Result {
+    // A new machine has no package lists. If only some sources fail, the installation may still work.
+    let updated = run("apt-get", &[APT_LOCK_TIMEOUT, "update"]);
+    let args = [
+        &[APT_LOCK_TIMEOUT, "install", "--yes", "--no-install-recommends", "--no-remove"],
+        packages,
+    ]
+    .concat();
+    if run("apt-get", &args).is_ok() {
+        return Ok(());
+    }
+    // apt refuses to work after dpkg was killed, as it may have been with an earlier run.
+    let _ = run("dpkg", &["--configure", "--pending"]);
+    run("apt-get", &args).map(drop).map_err(|e| match updated {
+        Ok(_) => e,
+        Err(earlier) => Error::System(format!("{earlier}\n{e}")),
+    })
+}
+
+/// Adds a user as the package's `postinst` does. The group comes first, because `useradd
+/// --user-group` fails if an interrupted run has left it.
+fn add_user(user: &str) -> Result {
+    run("groupadd", &["--system", "--force", user])?;
+    let home = format!("--home-dir=/var/lib/{user}");
+    let args =
+        ["--system", "--gid", user, "--no-create-home", &home, "--shell=/usr/sbin/nologin", user];
+    run("useradd", &args).map(drop)
+}
+
+fn write_cluster_file(text: &str) -> Result {
+    let owner = system::user_id(NODE_USER)
+        .ok_or_else(|| Error::System(format!("there is no user {NODE_USER}")))?;
+    system::write(CLUSTER_FILE, text.as_bytes(), 0o400, Some(owner))
+}
+
+async fn start(service: Service) -> Result {
+    let unit = service.unit();
+    run("systemctl", &["daemon-reload"])?;
+    run("systemctl", &["enable", unit])?;
+    // This lifts the limit on restarts, and fails harmlessly for a unit that has never run.
+    let _ = run("systemctl", &["reset-failed", unit]);
+    // The node's unit has no timeout of its own.
+    run("systemctl", &["start", "--no-block", unit])?;
+    let started = wait_for(async || match &*UnitState::of(unit)?.active {
+        "active" => Ok(Ok(())),
+        "failed" => Err(Error::System("it has failed".into())),
+        _ if service == Service::Node => Ok(Err(
+            "it is not ready. The members must reach each other on ports 2379 and 2380".into(),
+        )),
+        _ => Ok(Err("it is not ready".into())),
+    });
+    started
+        .await
+        .map_err(|e| Error::System(format!("{e}. Its log ends with:{}", system::log_tail(unit))))
+}
+
+/// Waits until the machine can do its work. It asks with the worker's credentials, which tests them too.
+async fn verify() -> Result {
+    let identity = worker_identity()?;
+    let access = identity.access().map_err(Error::System)?;
+    let client = Client::connect_as(&identity.endpoints, &access).await;
+    let client = client.map_err(|e| Error::Cluster(e.to_string()))?;
+    let offer = wait_for(async || Ok(worker_offer(&client, &identity.name).await)).await?;
+    if !offer.attributes.contains_key(ISOLATION_ATTRIBUTE.0) {
+        let reason = offer.attributes.get(CONTAINER_ERROR_ATTRIBUTE).map_or("", String::as_str);
+        let unit = Service::Worker.unit();
+        return Err(Error::System(format!(
+            "the worker cannot run containers: {reason}. It tests this again after `systemctl restart {unit}`"
+        )));
+    }
+    wait_for(async || Ok(Registry::discover(&client, &identity.name).await.map(drop))).await?;
+    wait_for(async || Ok(balancer_is_current().await)).await
+}
+
+async fn worker_offer(client: &Client, name: &str) -> Attempt<NodeOffer> {
+    let offer = client.get(&format!("{JOBS}offer/{name}")).await.map_err(|e| e.to_string())?;
+    let offer = offer.ok_or_else(|| {
+        format!("the worker accepts no jobs; see `journalctl -u {}`", Service::Worker.unit())
+    })?;
+    serde_json::from_slice(&offer).map_err(|e| e.to_string())
+}
+
+async fn balancer_is_current() -> Attempt<()> {
+    let page = Access::default().get(&BALANCER_PAGES.to_string(), "/").await;
+    let (_, _, page) =
+        page.map_err(|e| format!("the balancer's status page at {BALANCER_PAGES}: {e}"))?;
+    let page = String::from_utf8_lossy(&page);
+    let state = page.lines().next().unwrap_or_default();
+    if state.contains("is up to date") {
+        Ok(())
+    } else {
+        Err(format!("the balancer says: {state}"))
+    }
+}

@@ -1,0 +1,205 @@
+//! The paths, services and settings of a machine. The paths and units are those of the Debian
+//! package, so that the package can be installed before or after, and the manual applies to both.
+
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use synod_join::messages::{CLIENT_PORT, PEER_PORT};
+
+pub const BINARY: &str = "/usr/bin/synod";
+pub const UNIT_DIR: &str = "/usr/lib/systemd/system";
+/// The stored [`Machine`]. It holds no secret.
+pub const RECORD_FILE: &str = "/etc/synod/machine.json";
+pub const CLUSTER_FILE: &str = "/etc/synod/cluster.pem";
+pub const NODE_DIR: &str = "/var/lib/synod";
+pub const WORKER_DIR: &str = "/var/lib/synod-container-worker";
+pub const BALANCER_DIR: &str = "/var/lib/synod-proxy";
+
+pub const NODE_USER: &str = "synod";
+pub const USERS: [&str; 2] = [NODE_USER, "synod-proxy"];
+
+/// The balancer's status page.
+pub const BALANCER_PAGES: SocketAddr = loopback(8404);
+/// The balancer's internal listener. Its default, 8080, is the port that Compose files publish most.
+const BALANCER_INTERNAL: SocketAddr = loopback(8403);
+const NODE_HTTP: SocketAddr = loopback(7070);
+const WORKER_PORT: u16 = 2378;
+const S3_PORT: u16 = 9000;
+
+/// The setting with which the first node creates the cluster, and its replacement afterwards.
+pub const FOUNDING: &str = "initial-cluster-state = \"new\"";
+pub const FOUNDED: &str = "initial-cluster-state = \"existing\"";
+
+const fn loopback(port: u16) -> SocketAddr {
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
+}
+
+/// A machine's place in its cluster, which later runs must keep.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Machine {
+    /// The name of its node and its worker.
+    pub name: String,
+    /// The address at which the other machines reach it.
+    pub address: IpAddr,
+    /// Whether it has run `synod init` rather than `synod join`.
+    pub is_founder: bool,
+}
+
+/// A process that systemd runs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Service {
+    Node,
+    Worker,
+    Balancer,
+}
+
+impl Service {
+    pub const ALL: [Service; 3] = [Service::Node, Service::Worker, Service::Balancer];
+
+    pub fn unit(self) -> &'static str {
+        match self {
+            Service::Node => "synod.service",
+            Service::Worker => "synod-container-worker.service",
+            Service::Balancer => "synod-proxy.service",
+        }
+    }
+
+    pub fn unit_text(self) -> &'static str {
+        match self {
+            Service::Node => include_str!("../../../deploy/synod.service"),
+            Service::Worker => include_str!("../../../deploy/synod-container-worker.service"),
+            Service::Balancer => include_str!("../../../deploy/synod-proxy.service"),
+        }
+    }
+
+    pub fn settings_file(self) -> &'static str {
+        match self {
+            Service::Node => "/etc/synod/synod.toml",
+            Service::Worker => "/etc/synod/worker.env",
+            Service::Balancer => "/etc/synod/proxy.env",
+        }
+    }
+
+    /// Returns the settings file as the package installs it.
+    pub fn packaged_settings(self) -> &'static str {
+        match self {
+            Service::Node => include_str!("../../../deploy/synod.toml"),
+            Service::Worker => include_str!("../../../deploy/worker.env"),
+            Service::Balancer => include_str!("../../../deploy/proxy.env"),
+        }
+    }
+
+    /// Returns whether `text` sets only what the package's file sets. Comments vary between releases.
+    pub fn is_packaged(self, text: &str) -> bool {
+        fn settings(text: &str) -> impl Iterator<Item = &str> {
+            text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
+        }
+        settings(text).eq(settings(self.packaged_settings()))
+    }
+
+    /// Returns the addresses that the service listens on.
+    pub fn listeners(self, address: IpAddr) -> Vec<SocketAddr> {
+        let own = |port| SocketAddr::new(address, port);
+        let public = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
+        match self {
+            Service::Node => vec![
+                own(CLIENT_PORT),
+                loopback(CLIENT_PORT),
+                own(PEER_PORT),
+                own(S3_PORT),
+                NODE_HTTP,
+            ],
+            Service::Worker => vec![own(WORKER_PORT)],
+            Service::Balancer => vec![public(80), public(443), BALANCER_INTERNAL, BALANCER_PAGES],
+        }
+    }
+}
+
+impl Machine {
+    /// Returns the address of the machine's node.
+    pub fn endpoint(&self) -> String {
+        SocketAddr::new(self.address, CLIENT_PORT).to_string()
+    }
+
+    /// Returns the node's settings. `peers` has the other members' names and peer URLs.
+    pub fn node_settings(&self, peers: &[(String, String)]) -> String {
+        let url = |port| format!("https://{}", SocketAddr::new(self.address, port));
+        let (name, client, peer, s3) = (&self.name, url(CLIENT_PORT), url(PEER_PORT), url(S3_PORT));
+        let others: String = peers.iter().map(|(name, url)| format!("{name}={url},")).collect();
+        // The other members choose their names, so the list may need escapes. JSON's are TOML's too.
+        let members = serde_json::json!(format!("{others}{name}={peer}"));
+        let state = if self.is_founder { FOUNDING } else { FOUNDED };
+        format!(
+            r#"# This node's settings; `synod server --help` lists them all. `synod init` and `synod join` keep
+# your changes. Apply them with `systemctl restart synod`, on one machine at a time.
+
+name = "{name}"
+data-dir = "{NODE_DIR}"
+cluster-file = "{CLUSTER_FILE}"
+listen-client-urls = "{client},https://127.0.0.1:{CLIENT_PORT}"
+advertise-client-urls = "{client}"
+listen-peer-urls = "{peer}"
+listen-s3-urls = "{s3}"
+initial-cluster = {members}
+{state}
+
+# The node shares its CPUs with containers, so it gets more time than the defaults allow.
+heartbeat-ms = 100
+election-ms = 1000
+auto-compaction-s = 86400
+"#
+        )
+    }
+}
+
+/// Returns the balancer's settings.
+pub fn balancer_settings() -> String {
+    format!(
+        r#"# Settings of synod-proxy.service: docs/use/balancing.md. `synod init` and `synod join` keep your
+# changes. Apply them with `systemctl restart synod-proxy`.
+
+OPTIONS="--data-dir {BALANCER_DIR} --listen {BALANCER_INTERNAL} --public-listen 0.0.0.0:80 --https-listen 0.0.0.0:443"
+# The contact address for the Let's Encrypt account.
+#SYNOD_ACME_EMAIL=ops@example.com
+"#
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_use_the_paths_of_the_layout() {
+        for (service, dir) in Service::ALL.into_iter().zip([NODE_DIR, WORKER_DIR, BALANCER_DIR]) {
+            let unit = service.unit_text();
+            assert!(unit.contains(&format!("ExecStart={BINARY} ")), "{unit}");
+            assert!(unit.contains(service.settings_file()), "{unit}");
+            assert!(
+                unit.contains(&format!("{}\n", dir.replace("/var/lib/", "StateDirectory="))),
+                "{unit}"
+            );
+            let mut users = unit.lines().filter_map(|line| line.strip_prefix("User="));
+            assert!(users.all(|user| USERS.contains(&user)), "{unit}");
+        }
+    }
+
+    #[test]
+    fn only_settings_count_as_edits() {
+        let packaged = Service::Worker.packaged_settings();
+        assert!(Service::Worker.is_packaged(&format!("# A note.\n\n{packaged}")));
+        assert!(!Service::Worker.is_packaged(&packaged.replace("#SYNOD_NAME", "SYNOD_NAME")));
+        assert!(!Service::Balancer.is_packaged(&balancer_settings()));
+    }
+
+    #[test]
+    fn joining_node_lists_its_peers_and_never_founds_a_cluster() {
+        let machine =
+            Machine { name: "b".into(), address: "fd00::2".parse().unwrap(), is_founder: false };
+        let text = machine.node_settings(&[("a\"".into(), "https://[fd00::1]:2380".into())]);
+        let members = r#"initial-cluster = "a\"=https://[fd00::1]:2380,b=https://[fd00::2]:2380""#;
+        assert!(
+            text.contains(members) && text.contains(FOUNDED) && !text.contains(FOUNDING),
+            "{text}"
+        );
+    }
+}

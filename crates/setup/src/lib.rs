@@ -1,0 +1,30 @@
+//! `synod init` and `synod join`: turn a machine with systemd into a part of a secure cluster, with a
+//! node, a container worker and a balancer.
+//!
+//! `inspect` gathers facts about the machine, `plan` turns them into the steps that are missing, and
+//! `apply` takes those steps. `plan`, `layout` and `report` are pure.
+//!
+//! **Invariants**
+//! - Nothing changes before the plan is accepted.
+//! - Progress is read from the machine, never from a log of steps, and files appear whole. A run that
+//!   is killed at any point is therefore finished by the next.
+//! - No step deletes data, or replaces a cluster file or settings that someone has edited.
+//! - Success means that the worker can run isolated containers, and that the balancer follows the
+//!   cluster.
+//!
+//! **Must not know**: the server, or how a task runs.
+
+mod apply;
+mod command;
+mod error;
+mod inspect;
+mod layout;
+mod local;
+mod plan;
+mod report;
+mod ssh;
+mod system;
+
+pub use command::{InitArgs, JoinArgs};
+pub use error::Error;
+pub use local::local_cluster;

@@ -1,0 +1,138 @@
+//! The plan and the outcome, as text and as JSON.
+
+use crate::layout::{CLUSTER_FILE, Machine, Service};
+use crate::plan::{Step, is_public};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::net::IpAddr;
+use synod_join::messages::{Members, NewToken, TokenScope, VOTERS};
+
+/// The steps that a machine needs.
+#[derive(Serialize, Deserialize)]
+pub struct Plan {
+    pub name: String,
+    pub address: IpAddr,
+    /// Whether the machine runs a node, and so has the cluster file.
+    pub member: bool,
+    pub dry_run: bool,
+    pub steps: Vec<PlannedStep>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct PlannedStep {
+    pub action: String,
+    pub description: String,
+}
+
+impl Plan {
+    pub fn new(machine: &Machine, member: bool, steps: &[Step], dry_run: bool) -> Plan {
+        let Machine { name, address, .. } = machine.clone();
+        let describe = |step: &Step| PlannedStep {
+            action: step.action().into(),
+            description: step.to_string(),
+        };
+        let warning = is_public(address).then(|| {
+            format!(
+                "{address} is a public address. Requests to containers on other machines are not \
+                 encrypted, and the containers' ports are open on it. If the machines have a private \
+                 network, pass this machine's address there with --address"
+            )
+        });
+        let (steps, warnings) =
+            (steps.iter().map(describe).collect(), warning.into_iter().collect());
+        Plan { name, address, member, dry_run, steps, warnings }
+    }
+
+    /// Turns the plan of a joining member into that of a machine that comes too late for a vote.
+    pub fn leave_out_node(&mut self) {
+        let node_steps =
+            [Step::WriteUnit(Service::Node), Step::Start(Service::Node), Step::Promote];
+        self.steps
+            .retain(|step| node_steps.iter().all(|other| other.to_string() != step.description));
+        self.member = false;
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let node = if self.member { "a node, " } else { "" };
+        write!(
+            f,
+            "{} at {} will run {node}a container worker and a balancer:",
+            self.name, self.address
+        )?;
+        self.steps.iter().try_for_each(|step| write!(f, "\n  {}", step.description))?;
+        self.warnings.iter().try_for_each(|warning| write!(f, "\nWarning: {warning}."))
+    }
+}
+
+/// The state of a machine that is set up.
+#[derive(Serialize, Deserialize)]
+pub struct Outcome {
+    pub name: String,
+    pub address: IpAddr,
+    /// The cluster's members, if the machine is one of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub members: Option<Members>,
+    /// The token for the next machines, after `synod init`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join: Option<NewToken>,
+}
+
+/// Says how many failures the cluster survives, and what would improve that.
+pub fn describe_members(Members { voters, learners }: &Members) -> String {
+    let (count, names) = (voters.len(), voters.join(", "));
+    match learners.first() {
+        _ if count >= VOTERS => {
+            format!("The cluster has {count} voters ({names}), and survives the loss of a machine.")
+        }
+        Some(learner) if count == 1 => format!(
+            "The cluster stops if it loses {names}, its only voter. {learner} keeps a copy of the keys, \
+             and gets its vote when a third machine joins."
+        ),
+        _ => format!(
+            "The cluster stops if it loses a voter ({names}). With three machines, it survives the loss of one."
+        ),
+    }
+}
+
+/// Returns the advice that ends `synod init`. `machine` is where the reader finds the cluster file.
+pub fn closing_advice(machine: &str) -> String {
+    format!(
+        "Keep a copy of {CLUSTER_FILE} in a safe place outside the cluster. Whoever has it controls\n\
+         the cluster, and you cannot restore a backup without it.\n\n\
+         Next, run `synod deploy compose.yaml` as root on {machine}. Nothing is backed up and no alert\n\
+         is sent until you set that up: see docs/operate/backup.md and docs/operate/alerts.md."
+    )
+}
+
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{} runs containers, and serves ports 80 and 443.", self.name)?;
+        match &self.members {
+            Some(members) => f.write_str(&describe_members(members))?,
+            None => f.write_str(
+                "It has no vote and no cluster file, so run `synod` commands on a voting machine.",
+            )?,
+        }
+        let Some(NewToken { token, info }) = &self.join else { return Ok(()) };
+        let machines =
+            if info.uses == 1 { "the next machine" } else { "each of the next two machines" };
+        write!(
+            f,
+            "\n\nWithin an hour, run this as root on {machines}:\n\n    synod join {token}\n\n"
+        )?;
+        f.write_str(match info.scope {
+            TokenScope::Member => "Keep the token secret: it grants full access to the cluster.",
+            _ => {
+                "Keep the token secret: it gives a machine tasks, their secrets and the HTTPS keys."
+            }
+        })?;
+        write!(
+            f,
+            "\n`synod join-token create --machines` prints another.\n\n{}",
+            closing_advice("this machine")
+        )
+    }
+}
