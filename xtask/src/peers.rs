@@ -84,6 +84,8 @@ const DOCKER: [(&str, &str); 6] = [
     ("docker.io", "20.10."),
     ("containerd", "1.6."),
 ];
+/// The SSH server of the machines that `synod init` sets up, and its library.
+const SSH: [(&str, &str); 2] = [("openssh-server", "1%3a9.2"), ("libwrap0", "7.6.")];
 /// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
 const CONTAINERS: [(&str, &str); 6] = [
     ("runc", "1.1."),
@@ -290,7 +292,11 @@ pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
 /// Fetches Docker and the programs for test images, if they are missing.
 pub fn docker(root: &Path) -> Result<(), String> {
     let dir = create_dir(root)?;
-    DOCKER.iter().chain(&CONTAINERS).try_for_each(|(name, version)| debian(&dir, name, version))?;
+    DOCKER
+        .iter()
+        .chain(&CONTAINERS)
+        .chain(&SSH)
+        .try_for_each(|(name, version)| debian(&dir, name, version))?;
     // Without micromamba or Go, the tests that need these are skipped.
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
     if has("micromamba") {

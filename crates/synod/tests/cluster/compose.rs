@@ -1,7 +1,7 @@
 //! A Compose file with a web service, PostgreSQL and Redis runs on `synod up --jobs`.
 
 mod images;
-mod scripts;
+pub mod scripts;
 
 use crate::common::SYNOD;
 use crate::common::http::try_http;

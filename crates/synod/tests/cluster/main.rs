@@ -65,6 +65,7 @@ mod secure;
 mod secure_bootstrap;
 mod service_series;
 mod services;
+mod setup;
 mod shop;
 mod slow_requests;
 mod snapshots;

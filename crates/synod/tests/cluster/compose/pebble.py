@@ -19,7 +19,7 @@ def point(host: str, address: str) -> bool:
     return True
 
 
-def start_pebble(lifetime_s: int) -> ssl.SSLContext:
+def start_pebble(lifetime_s: int, address: str = "127.0.0.1") -> ssl.SSLContext:
     """Starts the CA and its DNS server. Returns a context that trusts what it issues."""
     key = [
         "-newkey",
@@ -30,10 +30,11 @@ def start_pebble(lifetime_s: int) -> ssl.SSLContext:
         "-keyout",
         "pebble.key",
     ]
-    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:false"]
+    names = f"subjectAltName=IP:127.0.0.1,IP:{address}"
+    extensions = ["-addext", names, "-addext", "basicConstraints=CA:false"]
     run("openssl", "req", "-x509", *key, "-subj", "/CN=pebble", *extensions, "-out", "pebble.pem")
     settings = {
-        "listenAddress": "127.0.0.1:14000",
+        "listenAddress": f"{address}:14000",
         "managementListenAddress": "127.0.0.1:15000",
         "certificate": "pebble.pem",
         "privateKey": "pebble.key",

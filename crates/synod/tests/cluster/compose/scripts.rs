@@ -9,7 +9,7 @@ use synod_testkit::{require_peer, require_program, require_root};
 const COMPOSE: &str = "compose-env/bin/docker-compose";
 
 /// Runs a script that needs these files in `target/peers`.
-fn run(script: &str, needs: &[&str], args: &[String]) {
+pub fn run(script: &str, needs: &[&str], args: &[String]) {
     require_root("create namespaces");
     require_program("ip", "apt-get install iproute2");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -1,0 +1,196 @@
+"""Machines that run systemd, in `systemd-nspawn` containers on the script's bridge.
+
+A machine sees the host's `/usr` and `/etc` through overlays, without the host's services, and has
+its own `/var`. It has no Synod, and apt's only source is a directory with the package of runc.
+"""
+
+import hashlib
+import io
+import json
+import os
+import shutil
+import signal
+import subprocess
+import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from harness import PEERS, SCALE, SYNOD, Machine, packaged, run, start, wait_for
+
+#: The script's own address on the bridge.
+GATEWAY = "198.18.0.100"
+#: Where a machine finds the binary under test, as if it had been downloaded.
+DOWNLOAD = "/opt/synod"
+PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
+HIDDEN = ["etc/systemd/system", "usr/lib/systemd/system-generators", "etc/synod", "etc/ssh"]
+HIDDEN += ["etc/apt/sources.list.d", "etc/apt/apt.conf.d"]
+ABSENT = ["etc/apt/sources.list", "etc/hostname", "etc/machine-id", "etc/fstab", "usr/bin/synod"]
+
+
+def control_groups(name: str) -> list[Path]:
+    """Returns a group in each hierarchy. Those of cgroup v1 stay within this process's limits."""
+    groups, top = [], Path("/sys/fs/cgroup")
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controllers, own = line.split(":", 2)
+        if controllers:
+            groups.append(top / controllers.removeprefix("name=") / own.lstrip("/") / name)
+        else:
+            groups.append((top / "unified" if (top / "unified").exists() else top) / name)
+    return [group for group in groups if (group.parent / "cgroup.procs").exists()]
+
+
+def make_share() -> None:
+    """Creates the directory that all machines have at `/mnt`."""
+    package = next(PEERS.glob("runc_*.deb"))
+    Path("share/apt").mkdir(parents=True)
+    shutil.copy(package, "share/apt/runc.deb")
+    data, fields = package.read_bytes(), run("dpkg-deb", "--field", package)
+    place = f"Filename: ./runc.deb\nSize: {len(data)}\nSHA256: {hashlib.sha256(data).hexdigest()}\n"
+    Path("share/apt/Packages").write_text(fields + place)
+
+
+class Booted(Machine):
+    def __init__(self, number: int, name: str) -> None:
+        super().__init__(number, is_apart=True)
+        run(*self.enter, "ip", "route", "add", "default", "via", GATEWAY)
+        self.host_name, self.root = name, Path(f"machine-{name}").resolve()
+        self.groups = control_groups(f"{Path.cwd().name}-{name}")
+        self.init = 0
+        self.make_root()
+
+    def make_root(self) -> None:
+        for name in ("usr", "etc"):
+            upper, work = (Path(f"{self.root}-{name}-{part}") for part in ("upper", "work"))
+            for directory in (upper, work, self.root / name):
+                directory.mkdir(parents=True)
+            layers = f"lowerdir=/{name},upperdir={upper},workdir={work}"
+            run("mount", "-t", "overlay", "-o", layers, "overlay", self.root / name)
+        for link in (path for path in Path("/").iterdir() if path.is_symlink()):
+            if os.readlink(link).startswith("usr/"):
+                (self.root / link.name).symlink_to(os.readlink(link))
+        for name in HIDDEN:
+            shutil.rmtree(self.root / name, ignore_errors=True)
+        for name in ABSENT:
+            (self.root / name).unlink(missing_ok=True)
+        for name in (
+            "root",
+            "var/log",
+            "var/cache/apt",
+            "var/lib/dpkg/info",
+            "var/lib/dpkg/updates",
+        ):
+            (self.root / name).mkdir(parents=True)
+        shutil.copy("/var/lib/dpkg/status", self.root / "var/lib/dpkg")
+        self.write("/var/lib/dpkg/info/format", "1\n")
+        self.write("/etc/apt/sources.list", "deb [trusted=yes] file:/mnt/apt ./\n")
+        self.write("/etc/hostname", f"{self.host_name}\n")
+        # Without an ID, systemd treats this as the first boot, and enables every service.
+        self.write("/etc/machine-id", f"{os.urandom(16).hex()}\n")
+
+    def write(self, path: str, text: str) -> None:
+        file = self.root / path.lstrip("/")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+
+    def has(self, path: str) -> bool:
+        return (self.root / path.lstrip("/")).exists()
+
+    def boot(self) -> None:
+        for group in self.groups:
+            group.mkdir()
+            # With cgroup v1, a new cpuset is empty, and accepts no process.
+            for file in ("cpuset.cpus", "cpuset.mems") if "cpuset" in group.parts else ():
+                (group / file).write_text((group.parent / file).read_text())
+        enter = "".join(f"echo $$ >{group}/cgroup.procs && " for group in self.groups)
+        options = ["--quiet", "--register=no", "--keep-unit", "--link-journal=no", "--boot"]
+        options += ["--resolv-conf=off", "--timezone=off", f"--machine={self.host_name}"]
+        # The machine runs containers of its own.
+        options += ["--capability=all", "--system-call-filter=@keyring bpf"]
+        options += [f"--bind-ro={SYNOD}:{DOWNLOAD}", f"--bind-ro={Path('share').resolve()}:/mnt"]
+        nspawn = ["sh", "-c", f'{enter} exec systemd-nspawn "$@"', "sh", *options]
+        variables = {"PATH": PATH, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
+        self.container = start(self.host_name, *self.enter, *nspawn, "-D", self.root, env=variables)
+        log = Path(f"{self.host_name}.log")
+        wait_for("the boot", lambda: "multi-user.target" in log.read_text(errors="replace"), 120)
+        pid = self.container.pid
+        self.init = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+        self.run(
+            "for tree in $(findmnt -nt cgroup -o TARGET); do mount -o remount,bind,rw $tree; done"
+        )
+
+    def command(self, script: str) -> list[str]:
+        """Returns the command that runs a script as root on the machine, without any variables."""
+        enter = ["nsenter", "--all", f"--target={self.init}", "env", "-i", "-C", "/root"]
+        return [*enter, f"PATH={PATH}", "HOME=/root", "sh", "-c", script]
+
+    def run(self, script: str) -> str:
+        return run(*self.command(script), stdin=subprocess.DEVNULL, timeout=400 * SCALE)
+
+    def refuses(self, script: str, reason: str) -> None:
+        output = self.run(f"! {{ {script}; }} 2>&1")
+        assert reason in output, f"{script}: {output}"
+
+    def members(self) -> tuple[list[str], int]:
+        """Returns the names of the voters, and the number of learners."""
+        members = list(map(json.loads, self.run("synod member list --output json").splitlines()))
+        voters = sorted(member["name"] for member in members if not member["learner"])
+        return voters, len(members) - len(voters)
+
+    def power_off(self) -> None:
+        run("ip", "link", "set", self.name, "down")
+        if self.init:
+            # The end of its first process ends all of a machine's processes.
+            os.kill(self.init, signal.SIGKILL)
+            self.container.wait()
+            self.init = 0
+
+    def push_busybox(self, name: str, tag: str) -> None:
+        """Stores an image in the cluster's registry. The machine must be a member."""
+        layer = io.BytesIO()
+        with tarfile.open(fileobj=layer, mode="w") as archive:
+            archive.add(packaged("busybox-static", "bin/busybox"), "bin/busybox")
+        keys = json.loads(self.run("synod object key --output json"))
+        curl = "curl --silent --show-error --fail-with-body --cacert /etc/synod/cluster.pem"
+        curl += f" --user {keys['access_key']}:{keys['secret_key']} --data-binary @/mnt/upload"
+        url, kind = f"https://{self.address}:9000/v2/{name}", "application/vnd.oci.image"
+
+        def push(data: bytes, media_type: str) -> dict[str, str | int]:
+            digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+            Path("share/upload").write_bytes(data)
+            self.run(f"{curl} '{url}/blobs/uploads/?digest={digest}'")
+            return {"mediaType": f"{kind}.{media_type}", "digest": digest, "size": len(data)}
+
+        layers = [push(layer.getvalue(), "layer.v1.tar")]
+        architecture = run("dpkg", "--print-architecture").strip()
+        files = {"type": "layers", "diff_ids": [layers[0]["digest"]]}
+        config = {"os": "linux", "architecture": architecture, "rootfs": files, "config": {}}
+        pushed = push(json.dumps(config).encode(), "config.v1+json")
+        manifest = {"schemaVersion": 2, "config": pushed, "layers": layers}
+        Path("share/upload").write_text(json.dumps(manifest))
+        self.run(f"{curl} -X PUT -H 'Content-Type: {kind}.manifest.v1+json' {url}/manifests/{tag}")
+
+
+@contextmanager
+def machines(*names: str) -> Iterator[list[Booted]]:
+    """Boots machines with these host names."""
+    make_share()
+    booted = [Booted(number, name) for number, name in enumerate(names, 1)]
+    try:
+        for machine in booted:
+            machine.boot()
+        yield booted
+    except BaseException:
+        for machine in (one for one in booted if one.init):
+            log = run(
+                *machine.command("journalctl -n 40 -u 'synod*' -u sshd | cut -c-260"), check=False
+            )
+            print(f"--- the log of {machine.host_name}\n{log}")
+        raise
+    finally:
+        for machine in booted:
+            machine.power_off()
+            for top in machine.groups:
+                for group, _, _ in os.walk(top, topdown=False):
+                    with suppress(OSError):
+                        os.rmdir(group)
