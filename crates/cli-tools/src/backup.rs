@@ -232,6 +232,13 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
     })
 }
 
+/// Returns whether volumes that were left out are orphans beside the saved volumes of the same name.
+fn has_saved_namesake(manifest: &Manifest, omitted: &synod_backup::InstanceVolumes) -> bool {
+    manifest.dumps().any(|(saved, _)| {
+        saved.instance == omitted.instance && omitted.names.iter().all(|n| saved.names.contains(n))
+    })
+}
+
 /// Prints warnings about the volumes and objects that are missing from the backup.
 fn report_left_out(manifest: &Manifest) {
     let warn = |subject: &str, reason: &str| {
@@ -239,7 +246,9 @@ fn report_left_out(manifest: &Manifest) {
     };
     for volumes in &manifest.volumes {
         if let Some(reason) = volumes.omission_reason() {
-            warn(&format!("volume {}", volumes.labels().join(", ")), reason);
+            let what =
+                if has_saved_namesake(manifest, volumes) { "another directory of " } else { "" };
+            warn(&format!("{what}volume {}", volumes.labels().join(", ")), reason);
         }
     }
     for blob in manifest.unreadable.iter().take(UNREADABLE_SHOWN) {

@@ -41,5 +41,5 @@ pub use plan::{Action, Step, active_jobs, orphans, plan};
 pub use project::{Input, PathKind, Project, read};
 pub use release::{Source, Upload};
 pub use service::{ImageSource, Service};
-pub use sharing::Group;
+pub use sharing::{Group, check_replicas};
 pub use volumes::add_image_volumes;

@@ -1,7 +1,7 @@
 //! Compares an application with what the cluster runs.
 
 use crate::service::Dependency;
-use crate::{Finding, Project, Service, sharing};
+use crate::{Finding, Project, Service};
 use synod_jobs::{Job, JobRecord, JobSnapshot};
 
 /// The action that a deployment takes for a service.
@@ -81,7 +81,7 @@ pub fn plan<'a>(
                 ));
             }
         }
-        if let Err(reason) = sharing::check_one_node(&service.job, view) {
+        if let Err(reason) = view.check_one_node(&service.job) {
             conflict(reason);
         }
         let (mut action, changes) = match record {

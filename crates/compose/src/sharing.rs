@@ -6,7 +6,7 @@
 use crate::volumes::is_anonymous;
 use crate::{Findings, Project, Service};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::{DUMP_VARIABLE, Job, JobSnapshot, VolumeMount};
+use synod_jobs::{DUMP_VARIABLE, Job, VolumeMount};
 
 /// Services that run on one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
@@ -137,15 +137,14 @@ impl Project {
     }
 }
 
-/// Fails if the volumes that a job needs on one node exist on several.
-pub(crate) fn check_one_node(job: &Job, view: &JobSnapshot) -> Result<(), String> {
-    let place = |key| view.volumes.get_key_value(&key).map(|(key, v)| (&key.0, &v.record.node));
-    let mut places = job.colocated_keys(0).filter_map(place);
-    let Some((first, node)) = places.next() else { return Ok(()) };
-    match places.find(|(_, other_node)| *other_node != node) {
-        Some((other, other_node)) => Err(format!(
-            "volume {first} is on {node} and volume {other} is on {other_node}, but they must be on \
-             one machine: `synod volume move {other} {node}` brings them together"
+/// Fails if giving a deployed service `count` replicas would give each a volume of its own, where Docker
+/// shares one. Only the whole file decides who shares and who owns a volume.
+pub fn check_replicas(job: &Job, count: u32) -> Result<(), String> {
+    let grows = job.isolation.is_some() && job.count == 1 && count > 1;
+    match job.own_volumes().find(|mount| grows && !is_anonymous(job, mount)) {
+        Some(VolumeMount { name, .. }) => Err(format!(
+            "the replicas of {} must share volume {name}: set `scale: {count}` in the Compose file, and deploy it",
+            job.name
         )),
         None => Ok(()),
     }

@@ -125,6 +125,7 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliRe
 
 fn omitted_volumes(manifest: &Manifest) -> Vec<String> {
     let missing = manifest.volumes.iter().filter(|volumes| volumes.omission_reason().is_some());
+    let missing = missing.filter(|volumes| !super::has_saved_namesake(manifest, volumes));
     missing.flat_map(InstanceVolumes::labels).collect()
 }
 

@@ -88,6 +88,7 @@ pub(super) fn apply_scaling(
         (_, Some(scaling)) => scaling.clamp_count(job.count),
         _ => job.count,
     };
+    synod_compose::check_replicas(&job, scaling.as_ref().map_or(count, |scaling| scaling.max))?;
     Ok(Job { count, scaling, ..job })
 }
 

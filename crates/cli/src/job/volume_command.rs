@@ -191,6 +191,9 @@ pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
             line!("  volume {} on {}{remark}", label(key), record.node);
         }
     }
+    if let Some(Err(reason)) = view.jobs.get(job).map(|s| view.check_one_node(&s.record.job)) {
+        line!("  {reason}");
+    }
 }
 
 /// Warns if a job is about to start with an empty volume, although an orphan may have its data.

@@ -57,6 +57,21 @@ fn start(loader: &Loader<'_>, job: &Job) -> CliResult {
     started.map_err(|reason| format!("cannot start {}: {reason}", job.name))
 }
 
+/// Fails if `job` would start beside a service that may be the same program under a new name.
+fn check_not_renamed(job: &Job, saved: &JobSnapshot, live: &JobSnapshot) -> CliResult {
+    let new = live.jobs.keys().filter(|name| active_spec(saved, name).is_none());
+    let services = new.filter_map(|name| active_spec(live, name)).filter(|other| other.is_service);
+    let mut writers = services.filter_map(|o| Some((&o.name, job.volume_written_with(o)?)));
+    match writers.next().filter(|_| active_spec(live, &job.name).is_none()) {
+        Some((other, volume)) => Err(format!(
+            "volume {volume} of {} is in use by service {other}, which was deployed after the backup. \
+             Recover its data with `--service {other}`, or stop it first",
+            job.name
+        )),
+        None => Ok(()),
+    }
+}
+
 /// The routes of the recovered services.
 #[derive(Default)]
 struct Routes {
@@ -116,6 +131,7 @@ pub(super) fn recover(
     let mut jobs = Vec::new();
     for job in selected.map(|record| &record.job) {
         let checked = check_owner(&saved, job, &live, &job.name);
+        let checked = checked.and_then(|()| check_not_renamed(job, &saved, &live));
         checked.map_err(|reason| format!("nothing was recovered: {reason}"))?;
         jobs.push(active_spec(&live, &job.name).unwrap_or(job));
     }

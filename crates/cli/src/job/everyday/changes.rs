@@ -2,7 +2,7 @@
 //!
 //! Each command checks all of its arguments before it changes anything.
 
-use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
+use super::target::{Finder, FoundJob, Intent, ProjectArgs, label, short_name};
 use crate::CliResult;
 use crate::job::deploy::{self, Until, follow_rollout, print_deployed};
 use crate::job::logs::wait_ended;
@@ -127,14 +127,19 @@ pub(super) async fn stop(args: ServicesArgs) -> CliResult {
 pub(super) async fn start(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
     let is_lasting = |job: &FoundJob| job.spec().is_service || job.spec().schedule.is_some();
+    let view = finder.read_records().await?;
+    // A service that was renamed or removed must not come back beside its successor.
+    let successor =
+        |job: &FoundJob| view.successor_of(&job.name).filter(|_| stage_of(&finder, job).is_none());
     let is_implied = |job: &FoundJob| {
-        // A service that was renamed or removed must not come back beside its successor.
-        let is_orphan =
-            finder.project_of(job.application()).is_some() && stage_of(&finder, job).is_none();
+        let is_orphan = match finder.project_of(job.application()) {
+            Some(_) => stage_of(&finder, job).is_none(),
+            None => successor(job).is_some(),
+        };
         if is_lasting(job) && is_orphan && job.record().stopped {
             let name = short_name(job.spec());
             note(&format!(
-                "{name} stays stopped, because the Compose file does not enable it; `synod start {name}` starts it"
+                "{name} stays stopped, because the Compose file does not enable it, or another service has taken its place; `synod start {name}` starts it"
             ));
         }
         is_lasting(job) && !is_orphan
@@ -143,6 +148,17 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
     if let Some(job) = stages.iter().flatten().find(|job| !is_lasting(job)) {
         let label = job.label();
         return Err(format!("{label} runs to completion: `synod restart {label}` runs it again"));
+    }
+    for job in stages.iter().flatten() {
+        let is_starting = |name: &str| stages.iter().flatten().any(|other| other.name == name);
+        if let Some((other, volume)) = successor(job)
+            && (!other.stopped || is_starting(&other.job.name))
+        {
+            let (name, other) = (job.label(), label(&other.job));
+            return Err(format!(
+                "{other} has taken over volume {volume} from {name}. Stop it first, or deploy a Compose file that has both"
+            ));
+        }
     }
     if stages.is_empty() {
         return Err("there is no service to start: `synod deploy` creates one".into());

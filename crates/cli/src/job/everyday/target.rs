@@ -258,6 +258,14 @@ impl Finder {
         Ok(found)
     }
 
+    /// Returns the records of all jobs that the user may see, without their tasks.
+    pub async fn read_records(&self) -> CliResult<JobSnapshot> {
+        let mut view = JobSnapshot::default();
+        let record = |job: FoundJob| (job.name.clone(), job.view.jobs[&job.name].clone());
+        view.jobs.extend(self.read(None).await?.into_iter().map(record));
+        Ok(view)
+    }
+
     /// Returns the Compose file of an application, if it is at hand and has no errors.
     pub fn project_of(&self, application: &str) -> Option<&Project> {
         let is_current = self.application.as_deref() == Some(application);

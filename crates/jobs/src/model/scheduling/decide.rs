@@ -247,12 +247,16 @@ fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
 /// Places the instances whose volumes already exist, before any other task can take their capacity.
 fn return_to_volumes(view: &JobSnapshot, state: &ClusterState) -> Option<Transaction> {
     let returning = state.pending.iter().filter(|request| view.returns_to_volumes(request));
-    let pending: Vec<PlacementRequest> = returning.cloned().collect();
-    if pending.is_empty() {
-        return None;
-    }
-    let state = ClusterState { pending, ..state.clone() };
-    place_tasks(view, &state, &plan(&state, RETURNS_MAX))
+    // Owners go first, because a task that only shares a volume could take their recorded ports.
+    let is_owner = |request: &PlacementRequest| {
+        let runnable = view.jobs.get(&request.job).and_then(|stored| stored.record.runnable());
+        runnable.is_some_and(|(_, job)| job.owns_volumes())
+    };
+    let (owners, others): (Vec<_>, Vec<_>) = returning.cloned().partition(is_owner);
+    [owners, others].into_iter().filter(|pending| !pending.is_empty()).find_map(|pending| {
+        let state = ClusterState { pending, ..state.clone() };
+        place_tasks(view, &state, &plan(&state, RETURNS_MAX))
+    })
 }
 
 fn preempt_victims(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Vec<Transaction> {

@@ -421,8 +421,12 @@ impl Job {
         self.min_healthy_ms.unwrap_or(DEFAULT_MIN_HEALTHY_MS)
     }
 
-    /// Returns this job with the count and autoscaling policy of `other`.
+    /// Returns this job with the count and autoscaling policy of `other`. If only this job owns one of
+    /// its volumes, it keeps its size, because further instances would get empty volumes.
     pub fn with_size_of(&self, other: &Job) -> Job {
+        if self.own_volumes().any(|mount| !other.owns(&mount.name)) {
+            return self.clone();
+        }
         Job { count: other.count, scaling: other.scaling.clone(), ..self.clone() }
     }
 

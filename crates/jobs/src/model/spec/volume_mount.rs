@@ -110,6 +110,15 @@ impl Job {
         mounts.any(|mount| mount.path == volume.path && mount.read_only)
     }
 
+    /// Returns a volume that both jobs can write to.
+    pub fn volume_written_with(&self, other: &Job) -> Option<&str> {
+        let writes = |job: &Job, name: &str| {
+            job.volumes.iter().any(|mount| mount.name == name && !job.is_read_only(mount))
+        };
+        let mut names = self.volumes.iter().map(|mount| mount.name.as_str());
+        names.find(|name| writes(self, name) && writes(other, name))
+    }
+
     pub(crate) fn validate_volumes(&self) -> Result<(), String> {
         if self.owns_volumes() && (!self.is_service || self.scaling.is_some()) {
             return Err("only a service with a fixed number of instances can have volumes".into());

@@ -147,3 +147,63 @@ fn move_needs_room_and_both_nodes() {
     lose(&mut world, &home);
     assert!(refusal(&world).contains("which is down"));
 }
+
+fn stop(world: &mut World, name: &str) {
+    let record = JobRecord { stopped: true, ..world.keys.snapshot().jobs[name].record.clone() };
+    world.keys.put(keys::job(name), encode(&record), 0);
+    run(world, 20);
+}
+
+#[test]
+fn rollback_to_an_owned_volume_makes_no_empty_ones() {
+    let owner = database("v1", 1);
+    let mut record = JobRecord::from_submission(&owner, None, 0);
+    record.rollout.complete(&owner);
+    let shared = record.with_update(&sharer(&owner.name, 2, &["data"], &[]), false, 1);
+    assert_eq!(shared.with_rollback(None, 2).unwrap().job, record.job);
+}
+
+#[test]
+fn owner_gets_its_ports_back_when_the_whole_group_restarts() {
+    for name in ["a-reader", "z-reader"] {
+        let mut world = World::new();
+        submit(&mut world, &database("v1", 1));
+        run(&mut world, 20);
+        submit(&mut world, &sharer(name, 2, &["data"], &[]));
+        run(&mut world, 20);
+        let view = world.keys.snapshot();
+        let record = view.volumes[&data()].record.clone();
+        let (node, jobs) = (record.node.clone(), view.jobs_with([&data()]));
+        let switch = view.plan_switch([(data(), record)].into(), &jobs, &node, world.now).unwrap();
+        advance(&mut world, &switch, false);
+        run(&mut world, 20);
+        assert!(matches!(advance(&mut world, &switch, false), SwitchStep::Commit(_)));
+        run(&mut world, 20);
+        assert_eq!(world.keys.snapshot().grants.len(), 3, "{name}");
+    }
+}
+
+#[test]
+fn removed_service_neither_excludes_nor_ties_a_volume() {
+    let mut world = World::new();
+    let mut side = sharer("side", 1, &["data", "logs"], &[]);
+    side.env.insert("SYNOD_BACKUP_EXCLUDE".into(), "data".into());
+    submit(&mut world, &side);
+    submit(&mut world, &database("v1", 1));
+    run(&mut world, 20);
+    assert_eq!(world.keys.snapshot().volume_group(&data()).len(), 2);
+    stop(&mut world, "side");
+    let view = world.keys.snapshot();
+    assert_eq!(view.volume_group(&data()).len(), 1);
+    assert!(view.dump_targets().iter().all(|t| matches!(t.action, DumpAction::CopyFiles(..))));
+}
+
+#[test]
+fn only_a_later_writer_can_be_a_successor() {
+    let mut world = group();
+    stop(&mut world, "reader");
+    assert_eq!(world.keys.snapshot().successor_of("reader"), None);
+    submit(&mut world, &sharer("renamed", 1, &["logs"], &[]));
+    let view = world.keys.snapshot();
+    assert_eq!(view.successor_of("reader"), Some((&view.jobs["renamed"].record, "logs")));
+}

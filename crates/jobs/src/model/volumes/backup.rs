@@ -66,16 +66,19 @@ impl JobSnapshot {
 
     /// Returns why the files of a volume are not copied, if they are not.
     fn obstacle_to_copy(&self, key: &VolumeKey) -> Option<DumpAction> {
-        let mut jobs = self.jobs.values().map(|stored| &stored.record.job);
-        let skip = |reason: String| Some(DumpAction::Skip(reason));
-        if let Some(job) = jobs.clone().find(|job| job.excludes_from_backups(&key.0)) {
+        let (is_unused, skip) =
+            (self.volume_users(key).is_empty(), |reason| Some(DumpAction::Skip(reason)));
+        // A stopped job has no say over a volume that is in use.
+        let jobs = self.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
+        let mut specs = jobs.clone().map(|stored| &stored.record.job);
+        if let Some(job) = specs.find(|job| job.excludes_from_backups(&key.0)) {
             return skip(format!("{EXCLUDE_VARIABLE} of {} lists it", job.name));
         }
-        let has_dump = |job: &&Job| {
-            job.command_in(DUMP_VARIABLE).is_some() && job.volume_keys(key.1).any(|own| own == *key)
-        };
+        let owners = jobs.filter(|stored| stored.record.job.owns(&key.0));
+        let last_owner = owners.max_by_key(|stored| stored.modified).map(|s| &s.record.job);
         // Its last dump would make way for a copy of a kind that the user has not chosen.
-        if let Some(job) = jobs.find(has_dump).filter(|_| self.volume_users(key).is_empty()) {
+        if let Some(job) = last_owner.filter(|j| is_unused && j.command_in(DUMP_VARIABLE).is_some())
+        {
             return skip(format!("no service uses it, and {} had a dump command", job.name));
         }
         let record = self.volumes.get(key).map(|stored| &stored.record);

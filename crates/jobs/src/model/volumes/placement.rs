@@ -14,7 +14,7 @@ use crate::model::spec::job::is_zero;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::GrantKey;
-use crate::{Grant, Job, JobSnapshot, RunEnd, Stored, TaskState};
+use crate::{Grant, Job, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
@@ -105,7 +105,7 @@ impl Job {
         self.volumes.iter().any(|mount| mount.name == volume)
     }
 
-    fn owns(&self, volume: &str) -> bool {
+    pub(crate) fn owns(&self, volume: &str) -> bool {
         self.own_volumes().any(|mount| mount.name == volume)
     }
 }
@@ -166,6 +166,31 @@ impl JobSnapshot {
         others.extend(sharing.map(|record| record.job.name.as_str()));
         let owner = self.volume_user(key);
         owner.into_iter().chain(others.into_iter().filter(|job| Some(*job) != owner)).collect()
+    }
+
+    /// Returns a job that may be the stopped job `name` under a new name, and the volume that both
+    /// write to. It was created after the stop, so the two have never run together.
+    pub fn successor_of(&self, name: &str) -> Option<(&JobRecord, &str)> {
+        let stopped = self.jobs.get(name).filter(|stored| stored.record.stopped)?;
+        let later = self.jobs.values().filter(|other| other.created > stopped.modified);
+        let services = later.map(|other| &other.record).filter(|other| other.job.is_service);
+        let writers = services
+            .filter_map(|other| Some((other, stopped.record.job.volume_written_with(&other.job)?)));
+        writers.min_by_key(|(other, _)| other.stopped)
+    }
+
+    /// Fails if the volumes that a job needs on one node exist on several.
+    pub fn check_one_node(&self, job: &Job) -> Result<(), String> {
+        let place = |key| self.volumes.get_key_value(&key).map(|(key, v)| (&key.0, &v.record.node));
+        let mut places = job.colocated_keys(0).filter_map(place);
+        let Some((first, node)) = places.next() else { return Ok(()) };
+        match places.find(|(_, other_node)| *other_node != node) {
+            Some((other, other_node)) => Err(format!(
+                "volume {first} is on {node} and volume {other} is on {other_node}, but they must be on \
+                 one machine: `synod volume move {other} {node}` brings them together"
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Returns the job whose placed instance owns the volume.
@@ -335,7 +360,7 @@ impl JobSnapshot {
                 self.volume_user(&key).filter(|user| *user != job.name && !mount.shared)
             {
                 return Err(format!(
-                    "volume {} is in use by service {other:?}, and cannot be shared outside a Compose file",
+                    "volume {} is in use by service {other:?}, and cannot be shared unless one Compose file has both",
                     mount.name
                 ));
             }

@@ -82,9 +82,10 @@ impl JobSnapshot {
             grant.record.extras.volumes.iter().map(move |name| (name.clone(), *task))
         });
         let in_use: BTreeSet<VolumeKey> = in_use.collect();
+        let placed: BTreeSet<(&str, u32)> =
+            self.grants.keys().map(|(_, job, task)| (job.as_str(), *task)).collect();
         // Instances that need no reservation, or have one through another of their volumes.
         let mut covered: BTreeSet<(&str, u32)> = BTreeSet::new();
-        covered.extend(self.grants.keys().map(|(_, job, task)| (job.as_str(), *task)));
         // A node that has just started may lack attributes, such as its container runtime's.
         let has_node = |request: &&PlacementRequest| {
             let fits =
@@ -96,7 +97,11 @@ impl JobSnapshot {
         let mut reservations = Vec::new();
         for (key, volume) in self.volumes.iter().filter(|(key, _)| !in_use.contains(*key)) {
             let (name, task) = (key.0.as_str(), key.1);
-            let (owner, queue, allocation) = match users.get(name).filter(|(_, n)| task < *n) {
+            // An instance that is placed gets this volume, and its ports, with its next version.
+            let user = users.get(name).filter(|(job, count)| {
+                task < *count && !placed.contains(&(job.name.as_str(), task))
+            });
+            let (owner, queue, allocation) = match user {
                 Some((job, _)) if !covered.insert((job.name.as_str(), task)) => continue,
                 Some((job, _)) => {
                     let Requirements { amounts, ports, .. } = self.requirements_of(job, task);

@@ -11,7 +11,9 @@ use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::volumes::load::VOLUME_PREEMPTOR;
-use crate::{Job, JobSnapshot, JobWrite, StopReason, Stored, VolumeId, VolumeKey, VolumeRecord};
+use crate::{
+    Job, JobRecord, JobSnapshot, JobWrite, StopReason, Stored, VolumeId, VolumeKey, VolumeRecord,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
 use synod_jobs_placement::{RunningTask, explain, plan};
@@ -56,11 +58,13 @@ impl JobSnapshot {
     /// Returns a volume, and those on its node that jobs tie to it.
     pub fn volume_group(&self, key: &VolumeKey) -> BTreeSet<VolumeKey> {
         let node_of = |key: &VolumeKey| self.volumes.get(key).map(|stored| &stored.record.node);
-        let jobs = self
-            .jobs
-            .values()
-            .map(|stored| &stored.record.job)
-            .filter(|job| !job.volumes.is_empty());
+        let records = || self.jobs.values().map(|stored| &stored.record);
+        let mounts = records().filter(|r| !r.stopped).flat_map(|r| &r.job.volumes);
+        let in_use: BTreeSet<&String> = mounts.map(|mount| &mount.name).collect();
+        // A stopped job may have left its application, whose other jobs know the current ties.
+        let is_current =
+            |r: &&JobRecord| !r.stopped || r.job.volumes.iter().all(|m| !in_use.contains(&m.name));
+        let jobs = records().filter(is_current).map(|r| &r.job).filter(|j| !j.volumes.is_empty());
         let tasks = jobs.flat_map(|job| (0..job.count).map(move |task| job.colocated_keys(task)));
         let mut ties: Vec<BTreeSet<VolumeKey>> = tasks
             .map(|keys| keys.filter(|other| node_of(other) == node_of(key)).collect())
@@ -173,7 +177,9 @@ impl JobSnapshot {
     fn check_fit(&self, switch: &VolumeSwitch, jobs: &[&Job], now_ms: u64) -> Result<(), String> {
         let (mut after, node) = (self.clone(), &switch.node);
         for (key, record) in &switch.records {
-            let stored = Stored { record: record.clone(), created: 0, modified: 0, session: 0 };
+            // Recorded ports stay reserved, but in one plan another task of the group could take them.
+            let record = VolumeRecord { ports: BTreeMap::new(), ..record.clone() };
+            let stored = Stored { record, created: 0, modified: 0, session: 0 };
             after.volumes.insert(key.clone(), stored);
         }
         let mut state = after.cluster_state(now_ms);

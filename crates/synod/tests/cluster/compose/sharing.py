@@ -70,6 +70,8 @@ def test() -> None:
     deploy("--remove-orphans", writer="web", release=2)
     assert "site-app-1:1" in (before := files()) and "site-web-1:2" in before, before
     assert "in use" in synod("volume", "remove", "site_logs", check=False)
+    assert "site/web has taken over" in synod("start", "site/app", check=False)
+    assert "set `scale: 2`" in synod("scale", "site/cache=2", check=False)
 
     old = home()
     new = next(machine for machine in machines if machine.name != old)
@@ -87,6 +89,11 @@ def test() -> None:
     assert "dumps: 1 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")
     assert home() != new.name and wait_for("the proxy", files, 90) == before
     assert "dumps: 0 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")
+
+    synod("volume", "remove", "site_cache", "--forget", check=False)
+    deploy("--remove-orphans", writer="shop", release=3)
+    recover = ["backup", "recover", "--from", *BACKUP, "--application=site"]
+    assert "deployed after the backup" in synod(*recover, check=False)
 
 
 main(test)
