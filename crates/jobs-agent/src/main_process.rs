@@ -6,7 +6,6 @@
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 use synod_process::{GroupGuard, Program};
@@ -15,25 +14,23 @@ use tokio::time::sleep;
 /// How often the main process is polled. It is the runtime's child, so its exit sends us no signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Kills a container's remaining processes when its main process exits. The runtime keeps running,
-/// to forward the remaining output and the exit code. Does nothing for a task without a `pid_file`.
-pub(crate) async fn watch(runtime: &Program, pid_file: Option<&Path>) -> Infallible {
-    if let Some(file) = pid_file {
-        let main = loop {
-            match read_pid(file) {
-                Some(pid) => break pid,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        };
-        // The main process leads its own session, so the guard on the runtime's process group does
-        // not cover it. This fails if the process has already exited.
-        let _guard = GroupGuard::new(main).ok();
-        while test_kill_process(main) != Err(Errno::SRCH) {
-            sleep(POLL_INTERVAL).await;
+/// Kills a container's remaining processes when its main process exits, and returns. The runtime keeps
+/// running, to forward the remaining output and the exit code. Never returns without a `pid_file`.
+pub(crate) async fn watch(runtime: &Program, pid_file: Option<&Path>) {
+    let Some(file) = pid_file else { return std::future::pending().await };
+    let main = loop {
+        match read_pid(file) {
+            Some(pid) => break pid,
+            None => sleep(POLL_INTERVAL).await,
         }
-        runtime.kill_descendants();
+    };
+    // The main process leads its own session, so the guard on the runtime's process group does not
+    // cover it. This fails if the process has already exited.
+    let _guard = GroupGuard::new(main).ok();
+    while test_kill_process(main) != Err(Errno::SRCH) {
+        sleep(POLL_INTERVAL).await;
     }
-    std::future::pending().await
+    runtime.kill_descendants();
 }
 
 fn read_pid(file: &Path) -> Option<Pid> {
@@ -59,7 +56,7 @@ mod tests {
         let runtime = Program::start(&mut command, Tracking::Group).unwrap();
         let status = tokio::select! {
             status = runtime.wait_for_exit() => status.unwrap(),
-            never = watch(&runtime, Some(&file)) => match never {},
+            never = async { watch(&runtime, Some(&file)).await; std::future::pending().await } => never,
         };
         assert_eq!(status.code(), Some(3));
     }

@@ -353,9 +353,8 @@ async fn run_task(
     tokio::spawn(process_tree::reap_orphans());
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
-        never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
         never = exec::serve(exec_listener, exec_args, spec) => match never {},
-        error = network_failure(&mut network) => Err(error),
+        error = watch_container(&program, spec, &mut network) => Err(error),
     };
     program.kill();
     let _ = program.wait_for_exit().await;
@@ -367,11 +366,17 @@ async fn run_task(
     Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
 }
 
-/// Waits until the task's network stops working, or forever if it has none of its own.
-async fn network_failure(network: &mut Option<Network>) -> io::Error {
-    match network {
-        Some(network) => network.wait_for_failure().await,
-        None => std::future::pending().await,
+/// Cleans up after a container's main process. Returns only if the network fails before that, because
+/// the cleanup also ends slirp4netns.
+async fn watch_container(
+    program: &Program,
+    spec: &LaunchSpec,
+    network: &mut Option<Network>,
+) -> io::Error {
+    let failure = async { Some(network.as_mut()?.wait_for_failure().await) };
+    tokio::select! {
+        Some(error) = failure => error,
+        () = main_process::watch(program, spec.pid_file.as_deref()) => std::future::pending().await,
     }
 }
 

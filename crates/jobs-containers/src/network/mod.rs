@@ -217,7 +217,7 @@ async fn run(
     Relay::start(namespace, spec, connections)?;
     let _ = ready.send(());
     let error = uplink.wait_for_exit().await;
-    // The shim also kills slirp4netns when the container exits, which is not a failure.
+    // The shim also kills slirp4netns when the container exits, and the relay may still have data.
     tokio::time::sleep(2 * FLUSH_TIMEOUT).await;
     Err(error)
 }

@@ -94,7 +94,8 @@ impl Namespace {
     }
 
     /// Redirects TCP connections for virtual addresses to the relay, and rejects other protocols.
-    /// Redirects DNS queries to the name server. With `is_internal`, also rejects all outbound traffic through the uplink.
+    /// Redirects DNS queries to the name server. With `is_internal`, also rejects all outbound traffic
+    /// through the uplink.
     pub async fn redirect_services(
         &self,
         is_internal: bool,
