@@ -46,6 +46,19 @@ struct Exit<'a> {
 }
 
 impl Exit<'_> {
+    /// Counts the consecutive crashes. A restart makes a new version, which does not end a series.
+    fn crashes(&self) -> u32 {
+        let is_recent = |run: &&Attempt| self.run.at_ms.abs_diff(run.at_ms) < CRASH_WINDOW_MS.1;
+        let is_crash = |run: &&Attempt| match run.end {
+            RunEnd::Exited { code } => code != 0,
+            _ => matches!(run.end, RunEnd::Signalled { .. } | RunEnd::OutOfMemory { .. }),
+        };
+        let recent = self.task.attempts.iter().filter(is_recent).filter(is_crash).count();
+        // Slow crashes of one version make no series, because a long run resets the backoff.
+        let was_restarted = self.task.attempts.iter().filter(is_recent).any(|run| !is_crash(&run));
+        self.backoff.exits.max(if was_restarted { recent as u32 } else { 0 })
+    }
+
     /// Returns whether the instance has not yet run for twice the time between its last two exits.
     fn may_recur(&self, now_ms: u64) -> bool {
         let earlier = self.task.attempts.iter().rfind(|run| run.at_ms < self.run.at_ms);
@@ -132,16 +145,12 @@ impl Observation {
 
     /// Reports a crash loop, or else a recent kill for lack of memory.
     fn crashes(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
-        let is_loop = |exit: &Exit<'_>| exit.backoff.exits >= CRASHES_MIN;
+        let is_loop = |exit: &Exit<'_>| exit.crashes() >= CRASHES_MIN;
         if let Some(exit) =
             self.exits(record).find(|exit| is_loop(exit) && exit.may_recur(self.now_ms))
         {
             return Some(Finding {
-                details: vec![format!(
-                    "{} ({} times in a row)",
-                    exit.describe(),
-                    exit.backoff.exits
-                )],
+                details: vec![format!("{} ({} times in a row)", exit.describe(), exit.crashes())],
                 output: exit.backoff.stderr.clone(),
                 ..about(&record.job, "crash loop", "keeps crashing")
             });

@@ -58,6 +58,15 @@ fn slow_crash_loop_lasts_between_its_crashes() {
 }
 
 #[test]
+fn restart_does_not_end_a_crash_loop() {
+    let mut jobs = JobSnapshot::default();
+    add_exits(&mut jobs, "shop", &EXIT, &[14, 28, 42, 50, 64]);
+    let task = &mut jobs.tasks.get_mut(&("shop-web".into(), 0)).unwrap().record;
+    (task.attempts[3].end, task.backoff.as_mut().unwrap().exits) = (RunEnd::Stopped, 1);
+    assert_eq!(causes(&jobs, 70, 0), ["crash loop"]);
+}
+
+#[test]
 fn oom_kill_is_an_event_unless_it_is_part_of_a_loop() {
     let mut jobs = JobSnapshot::default();
     add_exits(&mut jobs, "shop", &OOM, &[50]);
