@@ -236,6 +236,7 @@ impl JobScanner {
             waiting: totals.waiting as u64,
             oldest_wait_s: pending_s(&totals),
             unschedulable: totals.unschedulable,
+            without_volume: totals.without_volume,
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
             overdue_write,

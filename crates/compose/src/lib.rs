@@ -37,7 +37,7 @@ pub use build::Build;
 pub use document::FILE_BYTES_MAX;
 pub use findings::{Finding, Findings};
 pub use interpolate::Variables;
-pub use plan::{Action, Step, active_jobs, orphans, plan};
+pub use plan::{Action, Step, active_jobs, orphans, plan, removed_services};
 pub use project::{Input, PathKind, Project, read};
 pub use release::{Source, Upload};
 pub use service::{ImageSource, Service};

@@ -75,8 +75,11 @@ pub fn plan<'a>(
                 && let Some(volume) = contested_volume(project, &service.job, &other.job)
                 && !view.has_ended(other)
             {
+                let is_renamed =
+                    belongs_to(&other.job, &project.name) && is_orphan(project, &other.job);
+                let how = if is_renamed { ", as --remove-orphans does" } else { "" };
                 conflict(format!(
-                    "job {} is using volume {volume}; stop that job first",
+                    "job {} is using volume {volume}; stop that job first{how}",
                     other.job.name
                 ));
             }
@@ -164,4 +167,12 @@ pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
     let mut names = active_jobs(project, view);
     names.retain(|name| view.jobs.get(name).is_some_and(|s| is_orphan(project, &s.record.job)));
     names
+}
+
+/// Returns the application's services that are no longer in the file, and that are stopped or will be.
+pub fn removed_services(project: &Project, view: &JobSnapshot) -> Vec<String> {
+    let records = view.jobs.values().map(|stored| &stored.record);
+    let jobs = records.filter(|r| r.stopped || project.stops_orphans).map(|record| &record.job);
+    let removed = jobs.filter(|job| belongs_to(job, &project.name) && is_orphan(project, job));
+    removed.map(|job| job.name.clone()).collect()
 }

@@ -142,12 +142,14 @@ impl Audience {
         let mut all = jobs::leader_jobs(nodes).cloned().unwrap_or_default();
         all.unschedulable.retain(|(job, _)| self.own_jobs.contains(job));
         all.crashing.retain(|(job, _)| self.own_jobs.contains(job));
+        all.without_volume.retain(|job| self.own_jobs.contains(job));
         all.down.retain(|job| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
         let jobs = JobSignals {
             nodes: all.nodes,
             has_scheduler: all.has_scheduler,
             unschedulable: all.unschedulable,
+            without_volume: all.without_volume,
             crashing: all.crashing,
             down: all.down,
             failing: all.failing,

@@ -9,6 +9,10 @@ const GRACE_S: u64 = 15;
 /// The pending time that triggers a warning, s.
 const LONG_PENDING_S: u64 = 3_600;
 
+/// The remedy for a job whose volume is on a node that is down.
+const RECOVER_VOLUME: &str = "start that node. If its disk is lost, `synod backup recover --volumes` \
+    restores the volume on another node, without what was written since the last backup";
+
 /// Returns the leader's job signals, since followers may lag.
 pub(crate) fn leader_jobs(nodes: &[Node]) -> Option<&JobSignals> {
     let is_leader = |node: &&Node| {
@@ -68,19 +72,29 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };
     let find_service = |name: &str| registered.iter().find(|service| service.name == name);
     let reasons = jobs.crashing.iter().chain(&jobs.unschedulable);
-    let down = jobs.down.iter().filter(|name| find_service(name).is_none()).map(|name| Incident {
-        cause: Cause::ServiceDown,
-        node: name.clone(),
-        summary: format!("The service {name} has no instance, because none can start"),
-        certainty: Certainty::Certain,
-        impact: "requests to the service are refused".into(),
-        evidence: reasons.clone().filter(|entry| entry.0 == *name).map(|entry| entry.1.clone()).collect(),
-        remedy: format!(
-            "`synod job status {name}` shows the reason and its last output; deploy a version that can \
-             run, or stop it"
-        ),
-        since_ms: None,
-        change: None,
+    let down = jobs.down.iter().filter(|name| find_service(name).is_none()).map(|name| {
+        let (why, remedy) = match jobs.without_volume.contains(name) {
+            true => ("the node with its volume is down", RECOVER_VOLUME.into()),
+            false => (
+                "none can start",
+                format!(
+                    "`synod job status {name}` shows the reason and its last output; deploy a version \
+                     that can run, or stop it"
+                ),
+            ),
+        };
+        let evidence = reasons.clone().filter(|entry| entry.0 == *name);
+        Incident {
+            cause: Cause::ServiceDown,
+            node: name.clone(),
+            summary: format!("The service {name} has no instance, because {why}"),
+            certainty: Certainty::Certain,
+            impact: "requests to the service are refused".into(),
+            evidence: evidence.map(|entry| entry.1.clone()).collect(),
+            remedy,
+            since_ms: None,
+            change: None,
+        }
     });
     let passes_checks = |entry: &&FailingInstance| {
         find_service(&entry.service).is_some_and(|service| service.healthy > 0)
@@ -125,9 +139,12 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     });
     let unschedulable = jobs.unschedulable.iter().map(|(job, shortfall)| Warning {
         summary: format!("No node is able to run job {job}: {shortfall}"),
-        remedy: format!(
-            "request fewer resources, or add a node that has them; see `synod explain job {job}`"
-        ),
+        remedy: match jobs.without_volume.contains(job) {
+            true => RECOVER_VOLUME.into(),
+            false => format!(
+                "request fewer resources, or add a node that has them; see `synod explain job {job}`"
+            ),
+        },
     });
     let long_pending = (jobs.oldest_wait_s >= LONG_PENDING_S && jobs.unschedulable.is_empty())
         .then(|| Warning {

@@ -275,6 +275,9 @@ pub struct JobSignals {
     /// The first few unschedulable jobs, each with the reason.
     #[serde(rename = "hopeless")]
     pub unschedulable: Vec<(String, String)>,
+    /// Those of them that have a volume on a node that is down.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub without_volume: Vec<String>,
     /// Pending tasks in all unschedulable jobs.
     #[serde(rename = "hopeless_tasks")]
     pub unschedulable_tasks: u64,

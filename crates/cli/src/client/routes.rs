@@ -97,11 +97,18 @@ impl RouteCommand {
     }
 }
 
-/// Returns whether a route exists. Fails if it points to another service.
-pub(crate) async fn check_route(client: &Client, route: &str, service: &str) -> CliResult<bool> {
+/// Returns whether a route points to `service`. Fails if it points to another service, unless that is
+/// one of `removed`.
+pub(crate) async fn check_route(
+    client: &Client,
+    route: &str,
+    service: &str,
+    removed: &[String],
+) -> CliResult<bool> {
     let stored = get(client, &route_key(route)?).await?;
     match stored.and_then(|stored| serde_json::from_slice::<RouteTarget>(&stored).ok()) {
         Some(stored) if stored.service == service => Ok(true),
+        Some(stored) if removed.contains(&stored.service) => Ok(false),
         Some(RouteTarget { service: other, .. }) => Err(format!(
             "{route} is routed to service {other:?}; to change the route, run `synod route set {route} {service}`"
         )),
@@ -109,9 +116,14 @@ pub(crate) async fn check_route(client: &Client, route: &str, service: &str) -> 
     }
 }
 
-/// Creates a route if it is missing. Fails if it points to another service.
-pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
-    if !check_route(client, route, service).await? {
+/// Points a route to `service`, if [`check_route`] allows that.
+pub(crate) async fn claim_route(
+    client: &Client,
+    route: &str,
+    service: &str,
+    removed: &[String],
+) -> CliResult {
+    if !check_route(client, route, service, removed).await? {
         set(client, route, service, false).await?;
     }
     Ok(())

@@ -223,7 +223,7 @@ impl DeployArgs {
             ));
         }
         for host in &self.hosts {
-            routes::claim_route(&client, host, &self.name).await?;
+            routes::claim_route(&client, host, &self.name, &[]).await?;
         }
         let version = with_timeout(&self.connect, jobs.deploy(&self.name, false, change)).await?;
         match self.detach {
@@ -522,7 +522,9 @@ impl RolloutProgress {
             return;
         }
         let mut messages = Vec::from_iter(show::describe_release_step(record));
-        if let Some(reason) = view
+        if let Some(reason) = view.describe_lost_volume(name) {
+            messages.push(format!("{name} is pending: {reason}"));
+        } else if let Some(reason) = view
             .explain_pending(stored_job)
             .or_else(|| view.explain_blocked_drain(name, now_ms()))
             .or_else(|| view.explain_blocked_update(name, now_ms()))

@@ -24,6 +24,8 @@ pub(super) struct Pending {
     archives: BTreeMap<String, Archive>,
     /// New values of secrets, by the name of their file.
     secrets: BTreeMap<String, Vec<u8>>,
+    /// The services that have left the file, and whose routes their successors may take.
+    removed: Vec<String>,
 }
 
 fn read_limited(source: &Source) -> CliResult<Vec<u8>> {
@@ -55,11 +57,16 @@ fn pack(upload: &Upload) -> CliResult<Archive> {
     packed.map_err(|e| e.to_string())
 }
 
-async fn check_route(client: &Client, service: &Service, route: &str) -> CliResult {
+async fn check_route(
+    client: &Client,
+    service: &Service,
+    route: &str,
+    removed: &[String],
+) -> CliResult {
     if service.wants_certificates {
         synod_proxy::certificate_key(route)?;
     }
-    routes::check_route(client, route, &service.job.name).await.map(drop)
+    routes::check_route(client, route, &service.job.name, removed).await.map(drop)
 }
 
 impl Pending {
@@ -71,7 +78,10 @@ impl Pending {
         view: &JobSnapshot,
         project: &mut Project,
     ) -> CliResult<Pending> {
-        let mut pending = Pending::default();
+        let mut pending = Pending {
+            removed: synod_compose::removed_services(project, view),
+            ..Pending::default()
+        };
         project.carry_over(view);
         for service in &mut project.services {
             let service_path = format!("services.{}", service.name);
@@ -88,7 +98,7 @@ impl Pending {
                 }
             }
             for route in &service.routes {
-                if let Err(error) = check_route(client, service, route).await {
+                if let Err(error) = check_route(client, service, route, &pending.removed).await {
                     project.findings.refuse(&format!("{service_path}.x-synod.hosts"), error);
                 }
             }
@@ -167,7 +177,7 @@ impl Pending {
         }
         for service in &project.services {
             for route in &service.routes {
-                routes::claim_route(client, route, &service.job.name).await?;
+                routes::claim_route(client, route, &service.job.name, &self.removed).await?;
                 if service.wants_certificates {
                     routes::certificates::request(client, route).await?;
                 }

@@ -82,6 +82,8 @@ pub struct JobTotals {
     pub since_ms: Option<u64>,
     /// The first few unschedulable jobs, services first, each with the reason.
     pub unschedulable: Vec<(String, String)>,
+    /// Those of them that have a volume on a node that is down.
+    pub without_volume: Vec<String>,
     /// Pending tasks in all unschedulable jobs.
     pub unschedulable_tasks: usize,
     /// Services with a crash-looping or unhealthy instance, each with a description.
@@ -263,11 +265,15 @@ impl JobSnapshot {
         let names: BTreeSet<&str> = unplaceable.iter().map(|request| &*request.job).collect();
         let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));
         let describe = |request: &&synod_jobs_placement::PlacementRequest| {
-            let explanation = explain(&state, request)
-                .and_then(|explanation| explanation.to_string().lines().next().map(str::to_owned));
+            let explanation = self.describe_lost_volume(&request.job).or_else(|| {
+                explain(&state, request)?.to_string().lines().next().map(str::to_owned)
+            });
             (request.job.clone(), explanation.unwrap_or_default())
         };
+        let reported = unplaceable.iter().take(UNSCHEDULABLE_MAX);
+        let jobs = reported.clone().map(|request| request.job.clone());
         JobTotals {
+            without_volume: jobs.filter(|job| self.describe_lost_volume(job).is_some()).collect(),
             nodes: state.offers.len(),
             running: self.grants.len() + self.reservations.len(),
             waiting: state.pending.iter().map(|request| request.tasks.len()).sum(),
@@ -277,7 +283,7 @@ impl JobSnapshot {
             failing: self.failing_instances(),
             services: self.service_statuses(),
             schedules: self.schedule_statuses(),
-            unschedulable: unplaceable.iter().take(UNSCHEDULABLE_MAX).map(describe).collect(),
+            unschedulable: reported.map(describe).collect(),
             unschedulable_tasks: blocked.map(|request| request.tasks.len()).sum(),
             total,
             free,

@@ -179,6 +179,16 @@ impl JobSnapshot {
         writers.min_by_key(|(other, _)| other.stopped)
     }
 
+    /// Says which of a job's volumes is on a node that is down, if any.
+    pub fn describe_lost_volume(&self, job: &str) -> Option<String> {
+        let job = &self.jobs.get(job)?.record.job;
+        (0..job.count).flat_map(|task| job.mounted_keys(task)).find_map(|key| {
+            let node = &self.volumes.get(&key)?.record.node;
+            (!self.offers.contains_key(node))
+                .then(|| format!("its volume {} is on {node}, which is down", keys::label(&key)))
+        })
+    }
+
     /// Fails if the volumes that a job needs on one node exist on several.
     pub fn check_one_node(&self, job: &Job) -> Result<(), String> {
         let place = |key| self.volumes.get_key_value(&key).map(|(key, v)| (&key.0, &v.record.node));

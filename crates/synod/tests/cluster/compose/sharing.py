@@ -33,6 +33,7 @@ def deploy(*options: str, writer: str = "app", release: int = 1, **run_options: 
             depends_on=after_setup | {"seed": {"condition": "service_started"}},
         ),
         "cron": service("date >>/logs/cron", "logs:/logs") | {"x-synod": {"schedule": "* * * * *"}},
+        f"{writer}-front": service("exec redis-server", ports=["6379"]) | {"x-synod": {"hosts": ["site.example"]}},
         "cache": service(IDLE, "cache:/cache", environment={"SYNOD_BACKUP_EXCLUDE": "/cache"}),
     }
     project = {"name": "site", "services": services, "volumes": {"html": {}, "logs": {}, "cache": {}}}
@@ -70,6 +71,7 @@ def test() -> None:
     deploy("--remove-orphans", writer="web", release=2)
     assert "site-app-1:1" in (before := files()) and "site-web-1:2" in before, before
     assert "in use" in synod("volume", "remove", "site_logs", check=False)
+    assert "site-web-front" in synod("route", "list")
     assert "site/web has taken over" in synod("start", "site/app", check=False)
     assert "set `scale: 2`" in synod("scale", "site/cache=2", check=False)
 
@@ -86,6 +88,8 @@ def test() -> None:
     assert sorted((len(one["names"]), one["kind"]) for one in saved) == [(1, None), (3, "files")], saved
     new.lose()
     wait_for("the loss", lambda: "node-down" in synod("volume", "list"), 60)
+    advice = f"is on {new.name}, which is down"
+    wait_for("the diagnosis", lambda: advice in (said := synod("explain", check=False)) and "recover --volumes" in said, 90)
     assert "dumps: 1 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")
     assert home() != new.name and wait_for("the proxy", files, 90) == before
     assert "dumps: 0 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")
