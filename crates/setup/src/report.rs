@@ -102,8 +102,8 @@ pub fn closing_advice(machine: &str) -> String {
     format!(
         "Keep a copy of {CLUSTER_FILE} in a safe place outside the cluster. Whoever has it controls\n\
          the cluster, and you cannot restore a backup without it.\n\n\
-         Next, run `synod deploy compose.yaml` as root on {machine}. Nothing is backed up and no alert\n\
-         is sent until you set that up: see docs/operate/backup.md and docs/operate/alerts.md."
+         Next, run `synod deploy compose.yaml` as root on {machine}. Nothing is backed up and nobody is\n\
+         notified until you set that up: see docs/operate/backup.md and `synod notify add --help`."
     )
 }
 

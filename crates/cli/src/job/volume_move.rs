@@ -95,7 +95,14 @@ fn select(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
             "volume {volume} has several instances: move one, such as {}",
             volume_label(key)
         )),
-        (None, _) => Err(format!("volume {volume:?} not found; see `synod volume list`")),
+        (None, _) => {
+            // A Compose file's volumes have the application's name in front.
+            let similar = view.volumes.keys().find(|key| key.0.ends_with(&format!("_{volume}")));
+            Err(match similar {
+                Some((name, _)) => format!("volume {volume:?} not found: did you mean {name}?"),
+                None => format!("volume {volume:?} not found; see `synod volume list`"),
+            })
+        }
     }
 }
 
