@@ -41,7 +41,7 @@ const MANUAL: &str = "wheel::";
 /// Makes the diagnosis tests inject every fault of their catalogue.
 const ALL_FAULTS: (&str, &str) = ("SYNOD_FAULTS", "all");
 /// Selects the cluster tests whose result depends on the consensus protocol.
-const PER_PROTOCOL: [&str; 9] = [
+const PER_PROTOCOL: [&str; 11] = [
     "partitions",
     "faults",
     "members",
@@ -51,6 +51,9 @@ const PER_PROTOCOL: [&str; 9] = [
     "explain",
     "--skip",
     "mapreduce",
+    // The scripts of these tests start their clusters with the default protocol.
+    "--skip",
+    "compose::",
 ];
 
 /// Runs the named parts, or all of them. A part that fails stops no other.

@@ -30,7 +30,8 @@ services:
   prepare:
     image: 127.0.0.1:5000/busybox:1
     command: grep -q planted /seed/file
-    volumes: ["./seed:/seed:ro"]
+    # It shares the probe's volume, so only the second mount makes it run again.
+    volumes: ["./seed:/seed:ro", "./greeting.txt:/greeting:ro"]
   nightly:
     image: 127.0.0.1:5000/busybox:1
     command: "true"
