@@ -1,24 +1,32 @@
 //! Finds the job whose task has opened a connection from this machine.
 //!
 //! The kernel maps the connection to its socket's inode, and `/proc` shows which descendant of a
-//! shim holds that socket. The search is slow compared with a request, so it has a time budget, and
-//! requests beyond the budget have no caller.
+//! shim holds that socket. The search is slow compared with a request, so it has a budget of CPU
+//! time, and requests beyond the budget have no caller.
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
 /// Searches may use at most `1 / BUDGET_DIVISOR` of the elapsed time.
 const BUDGET_DIVISOR: u64 = 50;
 /// How much unused time counts towards the budget, in microseconds.
 const BUDGET_WINDOW_US: u64 = 10_000_000;
-/// Minimum time between two listings of the machine's processes.
+/// Maximum connections that wait for a search, so that a burst of connections is not delayed.
+const QUEUE_MAX: usize = 16;
+/// Minimum time between two listings of the machine's processes, and the same as a multiple of a
+/// listing's CPU time. Clients that are no tasks thus leave most of the budget to those that are.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL_FACTOR: u32 = 200;
+/// The number of file descriptors that are tried first, because they held earlier connections.
+const RECENT_MAX: usize = 32;
 /// The process name of a shim. Its working directory is named `JOB.TASK.TOKEN`.
 const SHIM_NAME: &str = "job-keeper";
 
@@ -62,6 +70,7 @@ pub struct Callers {
     started: Instant,
     /// The time at which the budget allows the next search, on the clock of [`Callers::now_us`].
     next_search_us: AtomicU64,
+    queue: Semaphore,
     tasks: Arc<Mutex<TaskProcesses>>,
 }
 
@@ -70,6 +79,7 @@ impl Default for Callers {
         Callers {
             started: Instant::now(),
             next_search_us: AtomicU64::new(0),
+            queue: Semaphore::new(QUEUE_MAX),
             tasks: Arc::default(),
         }
     }
@@ -95,13 +105,21 @@ impl Callers {
     }
 
     async fn search(&self, connection: LocalConnection) -> Option<String> {
-        let mut tasks = self.tasks.clone().try_lock_owned().ok()?;
-        let started = self.now_us();
-        let found = tokio::task::spawn_blocking(move || tasks.owner_of(connection)).await;
-        let from = self.next_search_us.load(Relaxed).max(started - BUDGET_WINDOW_US);
-        self.next_search_us.store(from + (self.now_us() - started) * BUDGET_DIVISOR, Relaxed);
-        found.ok()?
+        let _place = self.queue.try_acquire().ok()?;
+        let mut tasks = self.tasks.clone().lock_owned().await;
+        let search = move || with_cpu_time(|| tasks.owner_of(connection));
+        let (found, cost) = tokio::task::spawn_blocking(search).await.ok()?;
+        self.next_search_us.fetch_max(self.now_us() - BUDGET_WINDOW_US, Relaxed);
+        self.next_search_us.fetch_add(cost.as_micros() as u64 * BUDGET_DIVISOR, Relaxed);
+        found
     }
+}
+
+/// Measures CPU time, because on a busy machine most of the elapsed time is spent waiting.
+fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let (started, result) = (now(), work());
+    (result, now().saturating_sub(started))
 }
 
 /// The processes of this machine's tasks.
@@ -109,7 +127,11 @@ impl Callers {
 struct TaskProcesses {
     /// Process IDs with their jobs. Recent callers come first.
     processes: Vec<(u32, String)>,
-    scanned_at: Option<Instant>,
+    /// The descriptors of the latest connections, with their jobs. A process gets the lowest free
+    /// number, so its next connection usually has the same one.
+    recent: Vec<(PathBuf, String)>,
+    /// The start and the CPU time of the last listing.
+    last_scan: Option<(Instant, Duration)>,
 }
 
 impl TaskProcesses {
@@ -121,24 +143,41 @@ impl TaskProcesses {
         if let Some(job) = self.holder_of(&link) {
             return Some(job);
         }
-        match self.scanned_at {
-            Some(time) if time > connection.accepted => Some(String::new()),
-            Some(time) if time.elapsed() < SCAN_INTERVAL => None,
+        match self.last_scan {
+            Some((time, _)) if time > connection.accepted => Some(String::new()),
+            Some((time, cost))
+                if time.elapsed() < SCAN_INTERVAL.max(cost * SCAN_INTERVAL_FACTOR) =>
+            {
+                None
+            }
             _ => {
-                *self = TaskProcesses { scanned_at: Some(Instant::now()), processes: scan() };
+                let (started, (processes, cost)) = (Instant::now(), with_cpu_time(scan));
+                // A process ID may have gone to another job.
+                *self = TaskProcesses {
+                    processes,
+                    recent: Vec::new(),
+                    last_scan: Some((started, cost)),
+                };
                 Some(self.holder_of(&link).unwrap_or_default())
             }
         }
     }
 
     fn holder_of(&mut self, link: &str) -> Option<String> {
-        let has_link = |(pid, _): &(u32, String)| {
-            let mut files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            files.any(|file| fs::read_link(file.path()).is_ok_and(|to| to.as_os_str() == link))
-        };
-        let index = self.processes.iter().position(has_link)?;
+        let is_link = |path: &Path| fs::read_link(path).is_ok_and(|to| to.as_os_str() == link);
+        if let Some(index) = self.recent.iter().position(|(path, _)| is_link(path)) {
+            self.recent[..=index].rotate_right(1);
+            return Some(self.recent[0].1.clone());
+        }
+        let (index, path) = self.processes.iter().enumerate().find_map(|(index, (pid, _))| {
+            let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+            Some((index, files.map(|file| file.path()).find(|path| is_link(path))?))
+        })?;
         self.processes[..=index].rotate_right(1);
-        Some(self.processes[0].1.clone())
+        let job = self.processes[0].1.clone();
+        self.recent.truncate(RECENT_MAX - 1);
+        self.recent.insert(0, (path, job.clone()));
+        Some(job)
     }
 }
 
@@ -227,9 +266,11 @@ mod tests {
         let client = stream.local_addr().unwrap();
         let connection = LocalConnection { client, server, accepted: Instant::now() };
         let callers = vec![(u32::MAX, "gone".into()), (std::process::id(), "web".into())];
-        let mut tasks = TaskProcesses { processes: callers, scanned_at: None };
+        let mut tasks = TaskProcesses { processes: callers, ..TaskProcesses::default() };
         assert_eq!(tasks.owner_of(connection).as_deref(), Some("web"));
         assert_eq!(tasks.processes[0].1, "web");
+        tasks.processes.clear();
+        assert_eq!(tasks.owner_of(connection).as_deref(), Some("web"), "the descriptor is known");
         assert_eq!(TaskProcesses::default().owner_of(connection).as_deref(), Some(""));
         assert_eq!(name_and_parent("9 (a) b) S 7 9"), Some(("a) b", 7)));
     }

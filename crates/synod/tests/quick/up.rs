@@ -204,9 +204,23 @@ fn demo_fault_is_diagnosed() {
     demo.run(&["demo", "break", "payment"]);
     synod_testkit::wait_for("a verdict on payment", Duration::from_secs(90), || {
         let report = demo.run(&["explain"]);
-        if report.contains("at payment") { Ok(()) } else { Err(report) }
+        let is_quoted = report.contains("failed: the connection pool is exhausted");
+        if report.contains("at payment") && is_quoted { Ok(()) } else { Err(report) }
     });
-    assert!(demo.run(&["job", "logs", "payment"]).contains("the connection pool is exhausted"));
+    let query = "sum by (caller, service) (synod_service_requests_total)";
+    let requests = demo.run(&["query", query, "--output", "json"]);
+    let requests: serde_json::Value = serde_json::from_str(&requests).unwrap();
+    for (caller, service) in [("shop", "catalog"), ("shop", "checkout"), ("checkout", "payment")] {
+        let rows = requests["result"].as_array().unwrap_or_else(|| panic!("{requests}"));
+        let (mut identified, mut total) = (0.0, 0.0);
+        for row in rows.iter().filter(|row| row["metric"]["service"] == service) {
+            let count: f64 = row["value"][1].as_str().unwrap().parse().unwrap();
+            identified += if row["metric"]["caller"] == caller { count } else { 0.0 };
+            total += count;
+        }
+        println!("{caller} to {service}: {identified} of {total}");
+        assert!(identified > 0.95 * total, "{requests}");
+    }
     demo.run(&["demo", "repair"]);
     demo.end("INT");
 }
