@@ -1,9 +1,6 @@
 //! Counts the requests that a container sends to services, from the bytes that its relay carries.
-//!
-//! A request starts when the container sends data, and ends when the service next responds. An
-//! HTTP/1 response has a status. For other protocols, exchanges are counted but not timed: they may
-//! block by design, as with a queue, so their duration is not a latency.
 
+use super::protocols::{Outcome, Parser};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,6 +31,9 @@ pub struct Calls {
     pub service: String,
     /// The instance that was called, or an empty string for connections that reached none.
     pub instance: String,
+    /// The database protocol of the calls, or an empty string.
+    #[serde(default)]
+    pub protocol: String,
     classes: [u64; CLASSES.len()],
     buckets: [u64; BOUNDS_US.len() + 1],
     sum_us: u64,
@@ -55,24 +55,27 @@ impl Calls {
 /// A job and one of its instances.
 pub(super) type Callee = (String, String);
 
-/// A relay's counts, each with the time of its last call.
+/// Counts by instance and database protocol, each with the time of its last call.
+type Rows = BTreeMap<Callee, (BTreeMap<&'static str, Tally>, Instant)>;
+
+/// A relay's counts.
 #[derive(Default)]
-pub(super) struct CallLog(Mutex<BTreeMap<Callee, (Tally, Instant)>>);
+pub(super) struct CallLog(Mutex<Rows>);
 
 impl CallLog {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Callee, (Tally, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, Rows> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Updates an instance's counts. Skips a callee without a job name, which agents of older
     /// releases omit.
-    pub fn update(&self, callee: &Callee, change: impl FnOnce(&mut Tally)) {
+    pub fn update(&self, callee: &Callee, protocol: &'static str, change: impl FnOnce(&mut Tally)) {
         let (mut rows, now) = (self.lock(), Instant::now());
         if !rows.contains_key(callee) && !callee.0.is_empty() && rows.len() < ROWS_MAX {
-            rows.insert(callee.clone(), (Tally::default(), now));
+            rows.insert(callee.clone(), (BTreeMap::new(), now));
         }
-        if let Some((tally, used)) = rows.get_mut(callee) {
-            change(tally);
+        if let Some((tallies, used)) = rows.get_mut(callee) {
+            change(tallies.entry(protocol).or_default());
             *used = now;
         }
     }
@@ -82,10 +85,12 @@ impl CallLog {
         let mut rows = self.lock();
         rows.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
         let mut calls = Vec::new();
-        for ((service, instance), (tally, _)) in rows.iter() {
-            let Tally { classes, buckets, sum_us } = *tally;
-            let (service, instance) = (service.clone(), instance.clone());
-            calls.push(Calls { service, instance, classes, buckets, sum_us });
+        for ((service, instance), (tallies, _)) in rows.iter() {
+            for (protocol, &Tally { classes, buckets, sum_us }) in tallies {
+                let [service, instance, protocol] =
+                    [&service[..], instance, protocol].map(String::from);
+                calls.push(Calls { service, instance, protocol, classes, buckets, sum_us });
+            }
         }
         calls
     }
@@ -97,67 +102,42 @@ pub(super) fn save(calls: &[Calls], dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(NEW_FILE), dir.join(FILE))
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Protocol {
-    /// The container has sent nothing yet.
-    Unknown,
-    Http,
-    Opaque,
-    /// The connection was upgraded from HTTP to another protocol, so no more requests follow.
-    Upgraded,
-}
-
-/// Detects request boundaries in one connection.
+/// Times the requests of one connection.
 struct Meter<'a> {
     log: &'a CallLog,
     callee: Callee,
-    protocol: Protocol,
+    parser: Parser,
     /// The start time of the request that is awaiting a response.
     pending_since: Option<Instant>,
 }
 
 impl Meter<'_> {
     fn record_sent(&mut self, bytes: &[u8]) {
-        if self.protocol == Protocol::Unknown {
-            let method_len = bytes.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
-            let is_http = method_len >= 3 && bytes[method_len..].starts_with(b" /");
-            self.protocol = if is_http { Protocol::Http } else { Protocol::Opaque };
-        }
-        self.pending_since.get_or_insert_with(Instant::now);
-    }
-
-    fn record_received(&mut self, mut bytes: &[u8]) {
-        if self.protocol == Protocol::Opaque && self.pending_since.take().is_some() {
-            self.log.update(&self.callee, Tally::record_opaque);
-        }
-        while self.protocol == Protocol::Http
-            && let Some(status) = status_of(bytes)
-        {
-            if status >= 200 || status == 101 {
-                self.finish(status);
-                if status == 101 {
-                    self.protocol = Protocol::Upgraded;
-                }
-                return;
-            }
-            // The final response may follow an interim one at once.
-            let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else { return };
-            bytes = &bytes[end + 4..];
+        if self.parser.sent(bytes) {
+            self.pending_since.get_or_insert_with(Instant::now);
         }
     }
 
-    /// Counts the pending HTTP request, if there is one.
-    fn finish(&mut self, status: u16) {
-        if let Some(started) = self.pending_since.take().filter(|_| self.protocol == Protocol::Http)
-        {
-            let us = started.elapsed().as_micros() as u64;
-            self.log.update(&self.callee, |tally| tally.record(status, us));
+    fn record_received(&mut self, bytes: &[u8]) {
+        if let Some(outcome) = self.parser.received(bytes) {
+            self.finish(outcome);
         }
     }
-}
 
-fn status_of(response: &[u8]) -> Option<u16> {
-    std::str::from_utf8(response.strip_prefix(b"HTTP/1.")?.get(2..5)?).ok()?.parse().ok()
+    /// Counts the pending request, if there is one.
+    fn finish(&mut self, outcome: Outcome) {
+        let Some(started) = self.pending_since.take() else { return };
+        self.log.update(&self.callee, self.parser.database(), |tally| match outcome {
+            Outcome::Status(status) => tally.record(status, started.elapsed().as_micros() as u64),
+            Outcome::Untimed => tally.record_opaque(),
+        });
+    }
+
+    fn close(&mut self, status: u16) {
+        if self.parser.needs_response() {
+            self.finish(Outcome::Status(status));
+        }
+    }
 }
 
 /// A connection to a service that counts its requests.
@@ -170,14 +150,14 @@ pub(super) struct MeteredStream<'a> {
 
 impl<'a> MeteredStream<'a> {
     pub fn new(stream: &'a mut TcpStream, log: &'a CallLog, callee: Callee) -> MeteredStream<'a> {
-        let meter = Meter { log, callee, protocol: Protocol::Unknown, pending_since: None };
+        let meter = Meter { log, callee, parser: Parser::default(), pending_since: None };
         MeteredStream { stream, meter, unanswered_status: CLIENT_CLOSED }
     }
 }
 
 impl Drop for MeteredStream<'_> {
     fn drop(&mut self) {
-        self.meter.finish(self.unanswered_status);
+        self.meter.close(self.unanswered_status);
     }
 }
 
@@ -226,15 +206,14 @@ mod tests {
     fn classes(script: &[&str]) -> [u64; CLASSES.len()] {
         let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
         let callee = ("db".to_owned(), "0@n1".to_owned());
-        let mut meter =
-            Meter { log: &log, callee, protocol: Protocol::Unknown, pending_since: None };
+        let mut meter = Meter { log: &log, callee, parser: Parser::default(), pending_since: None };
         for step in script {
             match step.strip_prefix('>') {
                 Some(sent) => meter.record_sent(sent.as_bytes()),
                 None => meter.record_received(step.as_bytes()),
             }
         }
-        meter.finish(BAD_GATEWAY);
+        meter.close(BAD_GATEWAY);
         save(&log.snapshot(), dir.path()).unwrap();
         Calls::load(dir.path())[0].tally().classes
     }

@@ -13,6 +13,7 @@ mod dns;
 mod handoff;
 mod names;
 mod namespace;
+mod protocols;
 mod relay;
 mod udp;
 

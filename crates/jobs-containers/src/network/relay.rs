@@ -312,7 +312,8 @@ impl Relay {
         }
         let service = last_called().get(destination.ip()).cloned().unwrap_or_default();
         let waited_us = INSTANCE_TIMEOUT.as_micros() as u64;
-        self.calls.update(&(service, String::new()), |tally| tally.record(UNAVAILABLE, waited_us));
+        self.calls
+            .update(&(service, String::new()), "", |tally| tally.record(UNAVAILABLE, waited_us));
         Err(ErrorKind::TimedOut.into())
     }
 }
