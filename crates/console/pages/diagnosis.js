@@ -18,7 +18,8 @@ import { abbreviate, bad, definitions, duration, format_time, link_to, make, qui
  *   ended?: {why: string, ago_ms: number} | null}} Member
  * @typedef {{at_ms: number, kind: string, thing: string, what: string, verdict?: string}} Change
  * @typedef {{cause: string, node: string, what: string, certainty: string, harm: string, evidence: string[],
- *   remedy: string, since_ms?: number, change?: Change}} Incident
+ *   remedy: string, since_ms?: number, change?: Change, changes?: Change[], errors?: QuotedError[]}} Incident
+ * @typedef {{service: string, message: string, location: string, count: number, is_new: boolean}} QuotedError
  * @typedef {Incident & {from_ms: number, until_ms: number | null}} IncidentRecord
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
  *   verdicts?: {origin: string, suffering: string[]}[], unusual?: string[], at_ms?: number, events?: [number, string][],
@@ -91,9 +92,16 @@ export function describe_change({ kind, thing, what: summary, verdict }) {
   return make("span", what.slice(0, at), link_to(page, thing, abbreviate(thing)), abbreviate(what.slice(at + thing.length)));
 }
 
+/** @param {QuotedError} error */
+function describe_error({ service, message, location, count, is_new }) {
+  const details = `${location ? `, in ${location}` : ""} (${count === 1 ? "once" : `${count} times`}${is_new ? ", new" : ""})`;
+  return make("div", link_to("services", service, abbreviate(service)), ": ", make("code", message), details);
+}
+
 /** @param {Incident & {from_ms?: number, until_ms?: number | null}} incident */
 export function incident_item(incident) {
-  const { what, certainty, change, until_ms, from_ms = incident.since_ms } = incident;
+  const { what, certainty, change, changes = [], errors = [], until_ms, from_ms = incident.since_ms } = incident;
+  const all_changes = [...(change ? [change] : []), ...changes.filter((other) => other.at_ms !== change?.at_ms || other.what !== change.what)];
   const when = !from_ms ? "" : until_ms ? `, ${format_time(from_ms)} for ${duration(until_ms - from_ms)}` : `, since ${format_time(from_ms)}`;
   const more = [
     SERVICE_CAUSES.includes(incident.cause) ? link_to("services", incident.node, "Service page") : "",
@@ -104,8 +112,9 @@ export function incident_item(incident) {
     make("h3", until_ms ? abbreviate(what) : bad(abbreviate(what)), " ", make("span.sure", `(${certainty}${when})`)),
     definitions([
       ["Impact", abbreviate(incident.harm)],
+      ["Errors", errors.length ? make("span", ...errors.map(describe_error)) : ""],
       ["Evidence", make("span", ...incident.evidence.map((text) => make("div", abbreviate(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"))))],
-      ["After", change ? make("span", `${format_time(change.at_ms)}: `, describe_change(change)) : ""],
+      ["After", all_changes.length ? make("span", ...all_changes.map((one) => make("div", `${format_time(one.at_ms)}: `, describe_change(one)))) : ""],
       ["Action", sentence(incident.remedy)],
       ["See", more.some(Boolean) ? make("span.buttons", ...more) : ""],
     ]),

@@ -193,7 +193,10 @@ impl Recording {
             self.track_writes(&nodes, &mut seen_writes).await;
             let findings = (self.0.findings)();
             self.track_changes(unix_ms(now), tracked, &findings);
-            let diagnosis = analyze_with(nodes, &all_services, &findings);
+            let mut diagnosis = analyze_with(nodes, &all_services, &findings);
+            if !diagnosis.verdicts.is_empty() {
+                self.timeline().attach_suspects(&mut diagnosis, unix_ms(now));
+            }
             let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
             let is_due =
                 !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
@@ -363,7 +366,7 @@ impl Recording {
         let timeline = self.timeline();
         for past in &mut incidents {
             let began_ms = past.incident.since_ms.unwrap_or(past.from_ms);
-            past.incident.change = timeline.find_suspect(&past.incident, began_ms);
+            past.incident.context.change = timeline.find_suspect(&past.incident, began_ms);
         }
         let current_run = incidents.iter().map(|past| serde_json::json!(past));
         let (mut incidents, over): (Vec<Value>, Vec<Value>) = current_run

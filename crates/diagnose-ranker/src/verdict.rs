@@ -40,7 +40,7 @@ pub struct Verdict {
     pub impact: String,
     /// The observations that point to the origin.
     pub evidence: Vec<String>,
-    /// The next candidates, each with its strongest deviation.
+    /// The next candidates that deviate, each with its strongest deviation.
     pub runners_up: Vec<String>,
     /// The blind spots of the ranking.
     pub blind_spots: Vec<String>,
@@ -150,11 +150,9 @@ impl Context<'_> {
         if affected.len() > SHOWN_MAX {
             impact.push(format!("and {} more", affected.len() - SHOWN_MAX));
         }
-        let runner_up =
-            |candidate: &&Candidate<'_>| match self.describe_strongest(candidate).first() {
-                Some(figure) => format!("{}: {figure}", candidate.owner),
-                None => format!("{}: its own metrics look normal", candidate.owner),
-            };
+        let runner_up = |candidate: &&Candidate<'_>| {
+            Some(format!("{}: {}", candidate.owner, self.describe_strongest(candidate).first()?))
+        };
         Some(Verdict {
             origin: origin.into(),
             is_probable,
@@ -163,7 +161,7 @@ impl Context<'_> {
             summary: format!("Requests to {outermost} {symptom}. The problem {verb} at {origin}"),
             impact: impact.join("; "),
             evidence,
-            runners_up: others.iter().take(RUNNERS_UP_MAX).map(runner_up).collect(),
+            runners_up: others.iter().take(RUNNERS_UP_MAX).filter_map(runner_up).collect(),
             blind_spots: self.blind_spots(origin, is_unlinked),
             fingerprint: self.fingerprint(candidates),
             suspects: self.suspects(candidates),

@@ -3,11 +3,13 @@
 //!
 //! **Must not know**: the node's settings, how a task runs.
 
+mod errors;
 mod program_signals;
 pub mod ranking;
 mod service_signals;
 pub mod usage;
 mod zones;
 
+pub use service_signals::LOGGED_ERRORS;
 pub use usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 pub use zones::{ZONES_PATH, ZoneLoss, ZoneReport};

@@ -1,10 +1,11 @@
 //! Feeds the ranker from this node's monitor, and keeps its latest findings for the diagnosis.
 
-use crate::program_signals;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
+use crate::{errors, program_signals};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_console::Viewers;
 use synod_diagnose::{
     INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX, ServiceVerdict,
 };
@@ -12,6 +13,8 @@ use synod_diagnose_ranker::{
     Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,
 };
 use synod_http::Router;
+use synod_jobs::DEFAULT_APPLICATION;
+use synod_jobs::logs::ErrorExample;
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
@@ -24,6 +27,8 @@ const FIRING_ALERTS: &str = r#"count by (alertname) (ALERTS{alertstate="firing"}
 const QUERY_SAMPLES_MAX: usize = 5_000_000;
 /// Maximum bytes of notes that are read for one service.
 const NOTES_BYTES_MAX: usize = 128 << 10;
+/// Maximum jobs of the origin's application whose changes a verdict lists.
+const APPLICATION_JOBS_MAX: usize = 100;
 
 /// The metric families of the ranking.
 pub const METRICS: &[Family] = &[gauge(
@@ -42,7 +47,7 @@ type Calls = Vec<(String, String)>;
 pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
     let Some(monitor) = monitor else { return Arc::new(MonitorFindings::default) };
     let latest = Arc::<Mutex<MonitorFindings>>::default();
-    let weak_latest = Arc::downgrade(&latest);
+    let (weak_latest, viewers) = (Arc::downgrade(&latest), Viewers::new(&handle));
     tokio::spawn(async move {
         let mut state: Option<(Tracker, IncidentMemory)> = None;
         loop {
@@ -52,6 +57,7 @@ pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
                 continue;
             }
             let (monitor, handle, previous) = (monitor.clone(), handle.clone(), state.take());
+            let viewers = viewers.clone();
             let round = tokio::task::spawn_blocking(move || {
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 let now_ms = now.as_millis() as u64;
@@ -63,6 +69,7 @@ pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
                     let notes = notes(&handle, &verdict.origin);
                     memory.recognise(verdict, &notes);
                 }
+                add_context(&mut found, &monitor, &viewers, now_ms);
                 ((tracker, memory), found)
             });
             let found = match round.await {
@@ -76,6 +83,27 @@ pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
         }
     });
     Arc::new(move || latest.lock().unwrap_or_else(PoisonError::into_inner).clone())
+}
+
+/// Adds the origin's application to each verdict's related jobs, and quotes their errors.
+fn add_context(found: &mut MonitorFindings, monitor: &Monitor, viewers: &Viewers, now_ms: u64) {
+    if found.verdicts.is_empty() {
+        return;
+    }
+    let examples = monitor.error_examples();
+    let examples: Vec<ErrorExample> =
+        examples.iter().filter_map(|text| serde_json::from_str(text).ok()).collect();
+    for verdict in &mut found.verdicts {
+        let (application, jobs) = viewers.application_of(&verdict.origin).unwrap_or_default();
+        match errors::quote(monitor, &examples, verdict, &jobs, now_ms as i64) {
+            Ok(errors) => verdict.errors = errors,
+            Err(e) => found.problem = Some(format!("cannot read the logged errors: {e}")),
+        }
+        // The jobs without an application have nothing to do with each other.
+        if application != DEFAULT_APPLICATION {
+            verdict.related.extend(jobs.into_iter().take(APPLICATION_JOBS_MAX));
+        }
+    }
 }
 
 /// Exports the verdicts as a metric, and adds them to the notifications of alerts about services.
@@ -212,6 +240,9 @@ fn run_round(
     });
     let mut verdicts: Vec<ServiceVerdict> = report.verdicts.into_iter().map(to_record).collect();
     for verdict in &mut verdicts {
+        let calls = report.calls.iter().filter(|(caller, _)| verdict.involves(caller));
+        let suspects = verdict.suspects.iter().map(|suspect| &suspect.service);
+        verdict.related = calls.map(|(_, callee)| callee).chain(suspects).cloned().collect();
         for (labels, _) in reader.query(&service_signals::used_resources(&verdict.origin)) {
             let is_key = labels.get("resource") == "key";
             let used = if is_key { &mut verdict.key_prefixes } else { &mut verdict.buckets };
@@ -302,6 +333,18 @@ mod tests {
         assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
         let suspects: Vec<_> = verdict.suspects.iter().map(|one| &*one.service).collect();
         assert_eq!(suspects, ["db", "web"]);
+    }
+
+    #[test]
+    fn database_is_the_origin_by_its_errors_but_rejected_queries_alone_are_no_incident() {
+        let queries = |class, rate| {
+            let (labels, rate) = requests("web", "db", class, rate);
+            (labels.with("protocol", "postgresql"), rate)
+        };
+        let found = findings(vec![requests("", "web", "5xx", 2.0), queries("5xx", 2.0)]);
+        assert_eq!((&*found.verdicts[0].origin, found.verdicts[0].related.len()), ("db", 2));
+        let found = findings(vec![requests("", "web", "2xx", 2.0), queries("4xx", 2.0)]);
+        assert_eq!(found.verdicts, []);
     }
 
     #[test]

@@ -11,6 +11,9 @@ pub(crate) const CALLER: &str = "caller";
 pub(crate) const CALLS: &str =
     r#"sum by (caller, service) (increase(synod_service_requests_total{caller!=""}[2m])) > 0"#;
 
+/// The counter of the errors that services log.
+pub const LOGGED_ERRORS: &str = "synod_service_log_errors_total";
+
 const TASK: &str = "task";
 const REQUESTS: &str = "synod_service_requests_total";
 const RESOURCE_REQUESTS: &str = "synod_resource_requests_total";
@@ -27,6 +30,11 @@ const SERVER_ERRORS: Thresholds =
 const CLIENT_ERRORS: Thresholds =
     Thresholds { impact_threshold: 0.2, resolution: 0.05, ..Thresholds::NONE };
 const LATENCY: Thresholds = Thresholds { impact_threshold: 0.05, ..Thresholds::NONE };
+/// For symptoms that help to find the origin, but start no incident.
+const NO_IMPACT: Thresholds = Thresholds { impact_threshold: f64::INFINITY, ..Thresholds::NONE };
+/// Matchers for the calls of database protocols, and for all others.
+const DATABASES: &str = r#", protocol!="""#;
+const NOT_DATABASES: &str = r#", protocol="""#;
 
 /// Returns a query for a counter's increase, by service or by instance.
 fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) -> String {
@@ -39,22 +47,24 @@ fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) 
 }
 
 /// Returns the signals about requests, either of whole services or of their instances.
-fn request_signals(instance: Option<&'static str>) -> [Signal; 3] {
-    let share = |class: &str| {
+fn request_signals(instance: Option<&'static str>) -> [Signal; 5] {
+    let share = |class: &str, matchers: &str| {
         WINDOWS.map(|window| {
-            let total = increase(REQUESTS, "", instance, window);
-            let of_class =
-                increase(REQUESTS, &format!(r#", code_class="{class}""#), instance, window);
+            let total = increase(REQUESTS, matchers, instance, window);
+            let of_class = format!(r#"{matchers}, code_class="{class}""#);
+            let of_class = increase(REQUESTS, &of_class, instance, window);
             format!(
                 "({of_class} >= {FAILURES_MIN} or 0 * {total}) / ({total} >= {SHARE_REQUESTS_MIN})"
             )
         })
     };
-    let latency = WINDOWS.map(|window| {
-        let sum = increase("synod_service_request_seconds_sum", "", instance, window);
-        let count = increase("synod_service_request_seconds_count", "", instance, window);
-        format!("{sum} / ({count} >= {LATENCY_REQUESTS_MIN})")
-    });
+    let latency = |matchers: &str| {
+        WINDOWS.map(|window| {
+            let sum = increase("synod_service_request_seconds_sum", matchers, instance, window);
+            let count = increase("synod_service_request_seconds_count", matchers, instance, window);
+            format!("{sum} / ({count} >= {LATENCY_REQUESTS_MIN})")
+        })
+    };
     let signal = |name, [short, long]: [String; 2], kind, unit, thresholds| Signal {
         name,
         query: format!("({short}) or ({long})"),
@@ -64,10 +74,26 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 3] {
         unit,
         thresholds,
     };
+    let rejected = Thresholds { resolution: CLIENT_ERRORS.resolution, ..NO_IMPACT };
     [
-        signal("the 5xx share", share("5xx"), Kind::Errors, Unit::Share, SERVER_ERRORS),
-        signal("the 4xx share", share("4xx"), Kind::Errors, Unit::Share, CLIENT_ERRORS),
-        signal("the mean latency", latency, Kind::Latency, Unit::Seconds, LATENCY),
+        signal("the 5xx share", share("5xx", ""), Kind::Errors, Unit::Share, SERVER_ERRORS),
+        signal(
+            "the 4xx share",
+            share("4xx", NOT_DATABASES),
+            Kind::Errors,
+            Unit::Share,
+            CLIENT_ERRORS,
+        ),
+        signal("the mean latency", latency(NOT_DATABASES), Kind::Latency, Unit::Seconds, LATENCY),
+        // A nightly report's slow queries, or an import's duplicate keys, harm no client.
+        signal(
+            "the share of rejected queries",
+            share("4xx", DATABASES),
+            Kind::Errors,
+            Unit::Share,
+            rejected,
+        ),
+        signal("the mean query time", latency(DATABASES), Kind::Latency, Unit::Seconds, NO_IMPACT),
     ]
 }
 
@@ -108,6 +134,21 @@ fn log_signal() -> Signal {
         kind: Kind::Log,
         unit: Unit::Share,
         thresholds: Thresholds { resolution: 0.1, ..Thresholds::NONE },
+    }
+}
+
+/// Returns the signal about logged errors, which is the only symptom of a service whose calls are not
+/// parsed. Every running service has a value, so that the usual one can be zero.
+fn error_signal() -> Signal {
+    let rates = format!("sum by ({SERVICE}) (rate({LOGGED_ERRORS}[20s]))");
+    Signal {
+        name: synod_diagnose::ERROR_SIGNAL,
+        query: format!("{rates} or 0 * count by ({SERVICE}) (synod_task_threads)"),
+        owner_label: SERVICE,
+        instance_label: None,
+        kind: Kind::Errors,
+        unit: Unit::Number("/s"),
+        thresholds: Thresholds { resolution: 0.5, ..NO_IMPACT },
     }
 }
 
@@ -198,7 +239,9 @@ pub(crate) fn all() -> Vec<Signal> {
         thresholds: Thresholds { resolution: 1.0, ..Thresholds::NONE },
     };
     let requests = [None, Some(TASK)].into_iter().flat_map(request_signals);
-    let queried =
-        requests.chain([traffic, log_signal()]).chain(task_signals()).chain(demand_signals());
+    let queried = requests
+        .chain([traffic, log_signal(), error_signal()])
+        .chain(task_signals())
+        .chain(demand_signals());
     program_signals().into_iter().chain(queried).collect()
 }

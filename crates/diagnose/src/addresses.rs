@@ -48,7 +48,7 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
         remedy: "start each node at the address that `synod member list` shows for it, and do not delete any data directory; with a quorum, you can change the address with `synod member update` instead"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 

@@ -6,7 +6,8 @@
 //!   cause stays hidden until it is added here.
 
 use crate::cause::Cause;
-use crate::diagnosis::{Diagnosis, Incident, analyze_with};
+use crate::diagnosis::{Diagnosis, Incident, IncidentContext, analyze_with};
+use crate::quotes::QuotedError;
 use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict, Suspect};
 use crate::timeline::{ChangeEvent, ChangeKind};
@@ -61,6 +62,20 @@ impl Audience {
         }
     }
 
+    /// Removes the errors of the services that the caller may not see, and hides the text of those
+    /// whose output it may not read.
+    fn limit_errors(&self, errors: &[QuotedError]) -> Vec<QuotedError> {
+        let limit = |error: &QuotedError| match self.reads_output(&error.service) {
+            true => error.clone(),
+            false => QuotedError {
+                message: HIDDEN_OUTPUT.into(),
+                location: String::new(),
+                ..error.clone()
+            },
+        };
+        errors.iter().filter(|error| self.sees_service(&error.service)).map(limit).collect()
+    }
+
     /// Removes the output of programs from a node's report.
     pub fn limit_signals(&self, signals: &mut Signals) {
         let crashing = signals.jobs.crashing.iter_mut();
@@ -86,6 +101,7 @@ impl Audience {
         }
         for verdict in &mut findings.verdicts {
             verdict.suspects.clear();
+            verdict.errors = self.limit_errors(&verdict.errors);
             let lines = verdict.evidence.iter_mut().chain(&mut verdict.runners_up);
             lines.for_each(|line| self.hide_statements(line));
         }
@@ -172,6 +188,8 @@ impl Audience {
         let base = ServiceVerdict {
             origin: origin.clone(),
             since_ms: verdict.since_ms,
+            errors: self.limit_errors(&verdict.errors),
+            related: verdict.related.iter().filter(|s| is_own(s)).cloned().collect(),
             ..ServiceVerdict::default()
         };
         if own.len() == verdict.suspects.len() && affected == verdict.affected {
@@ -232,6 +250,12 @@ impl Audience {
     pub fn limit_past_incident(&self, mut incident: Incident) -> Option<Incident> {
         let service = incident.node.clone();
         let is_ranked = incident.cause == Cause::ClientsSuffer;
+        let IncidentContext { change, changes, errors } = incident.context;
+        incident.context = IncidentContext {
+            change: change.and_then(|change| self.limit_change(change)),
+            changes: changes.into_iter().filter_map(|change| self.limit_change(change)).collect(),
+            errors: self.limit_errors(&errors),
+        };
         if self.sees_cluster {
             if is_ranked {
                 incident.evidence.iter_mut().for_each(|line| self.hide_statements(line));
@@ -247,7 +271,6 @@ impl Audience {
             impact: String::new(),
             evidence: Vec::new(),
             remedy: format!("`synod explain service {service} --at TIME` shows the evidence"),
-            change: incident.change.take().and_then(|change| self.limit_change(change)),
             ..incident
         })
     }
@@ -295,6 +318,12 @@ mod tests {
             impact: Some(format!("the 5xx share of {name} is 50 %")),
             evidence: vec![statement(name)],
         };
+        let error = |name: &str| QuotedError {
+            service: name.into(),
+            message: SECRET.into(),
+            location: SECRET.into(),
+            ..QuotedError::default()
+        };
         let verdict = ServiceVerdict {
             origin: "blog-web".into(),
             affected: names.map(String::from).into(),
@@ -302,6 +331,8 @@ mod tests {
             evidence: vec![statement("blog-web")],
             runners_up: vec![format!("shop-web: {}", statement("shop-web"))],
             suspects: names.map(suspect).into(),
+            errors: names.map(error).into(),
+            related: names.map(String::from).into(),
             ..ServiceVerdict::default()
         };
         let findings = MonitorFindings {
@@ -329,6 +360,7 @@ mod tests {
             let causes: Vec<Cause> = found.incidents.iter().map(|one| one.cause).collect();
             assert_eq!(causes, [Cause::ServiceDown, Cause::ClientsSuffer]);
             assert_eq!(found.verdicts[0].evidence, [statement(own)]);
+            assert_eq!(found.incidents[1].context.errors[0].message, SECRET);
             let past = diagnose(&Audience::unrestricted()).incidents.into_iter();
             let past: Vec<_> = past.filter_map(|one| team(own).limit_past_incident(one)).collect();
             assert!(!past.is_empty() && found.warnings.len() == 1);

@@ -47,7 +47,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
             evidence,
             remedy,
             since_ms: None,
-            change: None,
+            context: Default::default(),
         })
     };
     let cell_suffix = cell.map_or(String::new(), |name| format!(" of cell {name}"));
@@ -106,7 +106,7 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
         remedy: "search each node's log for the cell's number (see `synod cell list --output json`); a majority of its replicas must be running"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 

@@ -68,7 +68,7 @@ fn large_reads(
         ),
         node: client,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -84,7 +84,7 @@ fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> I
         ),
         node: client,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -102,7 +102,7 @@ fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incid
         ),
         node: client,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -122,7 +122,7 @@ fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
              close or reuse them; if the program is a proxy, raise max-connections-per-address"
             ),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         },
     )
 }
@@ -149,7 +149,7 @@ fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &Series
             "raise the monitor-series setting, or scrape fewer metrics".into()
         },
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 

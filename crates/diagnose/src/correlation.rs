@@ -5,6 +5,8 @@ use crate::cause::Cause;
 use crate::diagnosis::{Diagnosis, Incident};
 use crate::suffering::ServiceVerdict;
 use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 /// The time a change remains a suspect, ms.
 const SUSPECT_WINDOW_MS: u64 = 15 * 60_000;
@@ -16,6 +18,8 @@ const SHORT_WINDOW_MS: u64 = 2 * 60_000;
 const DETECTION_LAG_MS: u64 = 6_000;
 /// A load that ended this long before an incident is not a suspect, ms.
 const LOAD_GRACE_MS: u64 = 30_000;
+/// Maximum changes listed beside a verdict.
+const LISTED_MAX: usize = 5;
 
 /// Returns the kinds of change that can lead to `cause`: at the same location, and anywhere.
 fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind]) {
@@ -82,7 +86,7 @@ fn matches_location(location: &str, change: &ChangeEvent) -> bool {
 }
 
 impl Timeline {
-    /// Attaches the suspect change to each incident.
+    /// Attaches the suspect change to each incident, and the recent changes to those with a verdict.
     pub fn attach_suspects(&self, diagnosis: &mut Diagnosis, at_ms: u64) {
         for incident in &mut diagnosis.incidents {
             let began_ms = incident.since_ms.unwrap_or(at_ms);
@@ -90,14 +94,36 @@ impl Timeline {
                 matches!(incident.cause, Cause::ClientsSuffer | Cause::ServiceDown)
                     && verdict.origin == incident.node
             };
-            let write = diagnosis
-                .verdicts
-                .iter()
-                .find(matches_incident)
-                .and_then(|verdict| self.find_write(verdict, began_ms));
+            let verdict = diagnosis.verdicts.iter().find(matches_incident);
+            let write = verdict.and_then(|verdict| self.find_write(verdict, began_ms));
             let suspects = self.find_suspect(incident, began_ms).into_iter().chain(write);
-            incident.change = suspects.max_by_key(|change| change.at_ms);
+            incident.context.change = suspects.max_by_key(|change| change.at_ms);
+            incident.context.changes =
+                verdict.map(|verdict| self.recent_changes(verdict, began_ms)).unwrap_or_default();
         }
+    }
+
+    /// Returns the releases and jobs that preceded a verdict, newest first. Rollbacks appear as
+    /// releases, because their own entries quote the program.
+    fn recent_changes(&self, verdict: &ServiceVerdict, began_ms: u64) -> Vec<ChangeEvent> {
+        use ChangeKind::{Deployment, Job, Service};
+        let is_recent = |change: &&ChangeEvent| {
+            let window_ms =
+                if change.is_first_release() { SHORT_WINDOW_MS } else { SUSPECT_WINDOW_MS };
+            (began_ms.saturating_sub(window_ms)..=began_ms).contains(&change.at_ms)
+                && matches!(change.kind, Deployment | Job | Service)
+                && verdict.related.contains(&change.object)
+        };
+        let mut recent: Vec<&ChangeEvent> = self.changes().iter().filter(is_recent).collect();
+        // A deployed service's instances register each release, which would list it again.
+        let deployed = recent.iter().filter(|change| change.kind == Deployment);
+        let deployed: BTreeSet<&String> = deployed.map(|change| &change.object).collect();
+        recent.retain(|change| change.kind != Service || !deployed.contains(&change.object));
+        // The runs of a frequent schedule must not displace a release.
+        recent.sort_by_key(|change| (change.kind == Job, Reverse(change.at_ms)));
+        recent.truncate(LISTED_MAX);
+        recent.sort_by_key(|change| Reverse(change.at_ms));
+        recent.into_iter().cloned().collect()
     }
 
     /// Returns the latest write, shortly before `began_ms`, to a key or bucket that the origin uses.
@@ -237,6 +263,33 @@ mod tests {
         let expected = "A key with the prefix config/web/, which web uses, was changed";
         assert_eq!(blamed(9_000).as_deref(), Some(expected));
         assert_eq!([blamed(500), blamed(200_000)], [None, None]);
+    }
+
+    #[test]
+    fn verdict_lists_each_recent_release_and_job_of_related_services_once() {
+        let mut timeline = Timeline::default();
+        for (minute, kind, object) in [
+            (1, ChangeKind::Deployment, "web"),
+            (20, ChangeKind::Job, "migrate"),
+            (21, ChangeKind::Deployment, "web"),
+            (22, ChangeKind::Service, "web"),
+            (23, ChangeKind::Rollback, "web"),
+            (24, ChangeKind::Deployment, "blog"),
+            (25, ChangeKind::Service, "db"),
+            (31, ChangeKind::Deployment, "web"),
+        ] {
+            timeline.record(minute * 60_000, kind, object, String::new());
+        }
+        let related = ["db", "migrate", "web"].map(String::from).into();
+        let verdict = ServiceVerdict { related, ..ServiceVerdict::default() };
+        let minutes = |timeline: &Timeline| {
+            let changes = timeline.recent_changes(&verdict, 30 * 60_000);
+            Vec::from_iter(changes.iter().map(|change| change.at_ms / 60_000))
+        };
+        assert_eq!(minutes(&timeline), [25, 21, 20]);
+        (0..9)
+            .for_each(|_| timeline.record(26 * 60_000, ChangeKind::Job, "migrate", String::new()));
+        assert_eq!(minutes(&timeline), [26, 26, 26, 25, 21]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Derives incidents and warnings from signals.
 
 use crate::cause::Cause;
+use crate::quotes::QuotedError;
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict};
 use crate::timeline::ChangeEvent;
@@ -70,9 +71,31 @@ pub struct Incident {
     /// The time it was first observed, if known; Unix time, ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_ms: Option<u64>,
+    #[serde(flatten)]
+    pub context: IncidentContext,
+}
+
+/// What happened around an incident.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct IncidentContext {
     /// The latest preceding change that could have caused it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<ChangeEvent>,
+    /// The recent releases and jobs of the services involved, newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<ChangeEvent>,
+    /// The errors that services have logged since it began, those of the origin first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<QuotedError>,
+}
+
+impl IncidentContext {
+    /// Returns the suspect change followed by the others, each once.
+    pub fn all_changes(&self) -> impl Iterator<Item = &ChangeEvent> {
+        let others = self.changes.iter().filter(|other| Some(*other) != self.change.as_ref());
+        self.change.iter().chain(others)
+    }
 }
 
 /// A condition that may become an incident.
@@ -189,7 +212,7 @@ pub fn analyze_with(
     warnings.extend(crate::proxies::warnings(&nodes));
     warnings.extend(crate::certificates::warnings(&nodes));
     warnings.extend(suffering::warning(findings));
-    let (unusual, alerts) = (findings.anomalies.clone(), findings.alerts.clone());
+    let (unusual, alerts) = (suffering::anomalies(findings), findings.alerts.clone());
     let verdicts = findings.verdicts.clone();
     Diagnosis {
         summary,
@@ -347,7 +370,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
         evidence: vec![format!("{responding} of {} nodes answer", nodes.len())],
         remedy,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 
@@ -368,7 +391,7 @@ fn full_disk(node: &Node) -> Option<Incident> {
         remedy: "free space on the disk that holds the data directory, or move the directory to a larger disk"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 
@@ -442,7 +465,7 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence,
         remedy: format!("{transfer_advice}check the device and what else is using it"),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 

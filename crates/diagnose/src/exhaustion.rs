@@ -37,7 +37,7 @@ pub(crate) fn inode_incident(name: &str, summary: String, evidence: String) -> I
              {name}'s data directory; start {name} again if it has exited"
         ),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
         remedy: "replace the files named by cert-file and peer-cert-file; nodes reload them automatically. With a cluster file, restart the node"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
             remedy: "`synod object scrub` lists the objects and the reasons; start the nodes that have other copies, or upload the objects again"
                 .into(),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         }
     };
     lost.map(to_incident).collect()

@@ -126,7 +126,7 @@ mod tests {
             evidence: Vec::new(),
             remedy: String::new(),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         };
         let incidents = nodes.iter().map(incident).collect();
         Diagnosis { incidents, ..analyze(Vec::new(), &[]) }

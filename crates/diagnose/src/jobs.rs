@@ -42,7 +42,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![evidence],
         remedy: remedy.into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     };
     if jobs.nodes == 0 {
         return vec![incident(
@@ -93,7 +93,7 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
             evidence: evidence.map(|entry| entry.1.clone()).collect(),
             remedy,
             since_ms: None,
-            change: None,
+            context: Default::default(),
         }
     });
     let passes_checks = |entry: &&FailingInstance| {
@@ -117,7 +117,7 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
                 "check the log of {instance} to see whether it or one of its dependencies fails"
             ),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         }
     });
     down.chain(failing).collect()

@@ -26,6 +26,7 @@ mod lost_state;
 mod machine;
 mod progress;
 mod proxies;
+mod quotes;
 mod recurrence;
 mod remediation;
 mod restarts;
@@ -43,12 +44,13 @@ pub use backups::BackupProblem;
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{
-    Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
+    Certainty, Diagnosis, GRACEFUL_STOP, Incident, IncidentContext, Warning, analyze, analyze_with,
 };
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use proxies::EXPOSED_PROXIES;
+pub use quotes::{ERROR_SIGNAL, QuotedError};
 pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
 };

@@ -84,7 +84,7 @@ fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<Strin
             .collect(),
         remedy,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -102,7 +102,7 @@ fn rejoin_incident(node: &Node) -> Incident {
             "leave {name} running: it rejoins automatically as soon as the cluster has a quorum without it"
         ),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -190,7 +190,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence,
         remedy,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 
@@ -255,7 +255,7 @@ pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
                  `ping -M do -s 1400` finds the limit"
             ),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         }
     };
     pairs.filter(|(a, b)| is_mtu_black_hole(nodes, a, b)).map(to_incident).collect()
@@ -309,7 +309,7 @@ pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
                     a.name, b.name
                 ),
                 since_ms: None,
-                change: None,
+                context: Default::default(),
             });
         }
     }
@@ -367,7 +367,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             remedy: "check that route; if the latency is expected, raise election-ms on all nodes"
                 .into(),
             since_ms: None,
-            change: None,
+            context: Default::default(),
         });
     }
     found
@@ -423,7 +423,7 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
             evidence,
             remedy,
             since_ms: None,
-            change: None,
+            context: Default::default(),
         };
     if let Some(node) = unhealthy {
         let name = &node.name;

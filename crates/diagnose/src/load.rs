@@ -85,7 +85,7 @@ pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![format!("{streams} of its watch streams have a full send buffer")],
         remedy: format!("check whether {client} hangs, or make it watch fewer keys"),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     };
     stalled.map(to_incident).collect()
 }
@@ -128,7 +128,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             impact,
             certainty,
             since_ms,
-            change: None,
+            context: Default::default(),
         }),
         None => (expired >= EXPIRIES_MIN).then(|| Incident {
             cause: Cause::LeasesEnded,
@@ -140,7 +140,7 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
             impact,
             certainty,
             since_ms,
-            change: None,
+            context: Default::default(),
         }),
     }
 }
@@ -183,7 +183,7 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
                  spread their writes over several keys"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 
@@ -205,7 +205,7 @@ pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
         remedy: "stop one of them, and make all clients acquire these locks in the same order"
             .into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     })
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![signals.rebuild_reason.clone()],
         remedy: REMEDY.into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     };
     learners.map(incident).collect()
 }

@@ -59,7 +59,7 @@ fn incident(cause: Cause, node: &str, summary: String, impact: &str) -> Incident
         evidence: Vec::new(),
         remedy: String::new(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 

@@ -15,7 +15,7 @@ fn stalled(node: &str, summary: String, evidence: String, remedy: String) -> Inc
         evidence: vec![evidence],
         remedy,
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![evidence.clone()],
         remedy: format!("have its team reserve what it uses, or limit it; `synod application show {application}` lists its owners and quotas"),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     });
     scheduler.chain(loops).chain(noisy).collect()
 }

@@ -143,7 +143,7 @@ fn incident(cause: Cause, service: &str, summary: String, impact: String) -> Inc
         evidence: Vec::new(),
         remedy: format!("`synod service list {service}` shows why each instance is unhealthy"),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 

@@ -4,10 +4,12 @@
 //! **Invariant**: a ranked verdict is never certain, and is listed after the rule-based incidents.
 
 use crate::cause::Cause;
-use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::diagnosis::{Certainty, Incident, IncidentContext, Warning};
+use crate::quotes::{self, QuotedError};
 use crate::recurrence::{self, Fingerprint, KnownIncident};
 use crate::signals::ServiceSummary;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Maximum alerts named in the summary.
 const ALERTS_NAMED_MAX: usize = 3;
@@ -73,6 +75,12 @@ pub struct ServiceVerdict {
     /// The services that it names, in rank order, from which a team's part of it is built.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suspects: Vec<Suspect>,
+    /// The errors that services have logged since it began, those of the origin first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<QuotedError>,
+    /// The jobs whose changes may matter: the suspects, what they call, and the origin's application.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub related: BTreeSet<String>,
 }
 
 /// The observations of a verdict about one service.
@@ -140,14 +148,21 @@ fn is_machine_fault(cause: Cause) -> bool {
 
 fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incident {
     let origin = &verdict.origin;
+    let is_told = |line: &str| quotes::is_covered(line, &verdict.errors);
     let mut evidence = verdict.evidence.clone();
-    evidence.extend(verdict.runners_up.iter().map(|other| format!("runner-up {other}")));
+    evidence.retain(|line| !is_told(line) && !verdict.impact.split("; ").any(|harm| harm == line));
+    let runners_up = verdict.runners_up.iter().filter(|line| !is_told(line));
+    evidence.extend(runners_up.map(|other| format!("runner-up {other}")));
     if !verdict.blind_spots.is_empty() {
         evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
     }
     evidence.extend(recurrence::evidence(verdict));
-    let log_hint =
-        format!("read the logs of {origin} (for a deployed service: `synod job logs {origin}`)");
+    let log_hint = match verdict.errors.first() {
+        Some(QuotedError { service, id, .. }) if id.chars().all(|c| c.is_ascii_hexdigit()) => {
+            format!("`synod errors {service} --id {id}` prints the first of these errors in full")
+        }
+        _ => format!("read the logs of {origin} (for a deployed service: `synod logs {origin}`)"),
+    };
     Incident {
         cause: Cause::ClientsSuffer,
         node: origin.clone(),
@@ -166,7 +181,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
             None => log_hint,
         },
         since_ms: Some(verdict.since_ms),
-        change: None,
+        context: IncidentContext { errors: verdict.errors.clone(), ..IncidentContext::default() },
     }
 }
 
@@ -182,6 +197,13 @@ pub(crate) fn merge(rule_incidents: Vec<Incident>, findings: &MonitorFindings) -
     };
     incidents.extend(instances.into_iter().filter(|other| !is_victim(&other.node)));
     incidents
+}
+
+/// Returns the anomalies, without the log lines of services whose errors a verdict quotes.
+pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
+    let is_told =
+        |line: &str| findings.verdicts.iter().any(|v| quotes::is_covered(line, &v.errors));
+    findings.anomalies.iter().filter(|line| !is_told(line)).cloned().collect()
 }
 
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
@@ -258,6 +280,24 @@ mod tests {
             [Certainty::Likely, Certainty::Possible]
         );
         assert!(incidents[1].evidence[0].starts_with("164 of 164 requests"), "{incidents:?}");
+    }
+
+    #[test]
+    fn quoted_errors_replace_the_counts_of_lines_and_evidence_does_not_repeat_the_harm() {
+        let counted = |service: &str| format!("{} of {service} is 2/s", quotes::ERROR_SIGNAL);
+        let error = |service: &str| QuotedError { service: service.into(), ..Default::default() };
+        let mut findings = web_suffers_from_db();
+        findings.anomalies = vec![counted("cache"), counted("cache-2")];
+        findings.verdicts[0] = ServiceVerdict {
+            impact: "web fails; db fails".into(),
+            evidence: vec!["db fails".into(), counted("db"), "db is busy".into()],
+            errors: vec![QuotedError { id: "1f".into(), ..error("db") }, error("cache")],
+            ..ServiceVerdict::default()
+        };
+        let found = analyze_with(cluster(), &[], &findings);
+        assert_eq!(found.incidents[0].evidence, ["db is busy"]);
+        assert!(found.incidents[0].remedy.starts_with("`synod errors db --id 1f`"));
+        assert_eq!(found.anomalies, [counted("cache-2")]);
     }
 
     #[test]

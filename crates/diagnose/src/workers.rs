@@ -90,7 +90,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
              `synod job forget-node {argument}`"
         ),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 
@@ -113,7 +113,7 @@ fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
             "free space on the disk that holds {name}'s data directory; the worker then accepts tasks again automatically"
         ),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     }
 }
 

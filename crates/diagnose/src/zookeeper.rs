@@ -35,7 +35,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![signals.zookeeper.refusal_reason.clone()],
         remedy: "fix the reported error; the clients retry automatically".into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     });
     let losing = count_expiries(nodes).into_iter().filter(|(_, count)| *count >= EXPIRIES_MIN);
     let lost = losing.map(|(client, count)| Incident {
@@ -49,7 +49,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         evidence: vec![format!("it reconnected {count} times after its session had expired")],
         remedy: session_remedy(client),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     });
     refused.chain(lost).collect()
 }

@@ -12,7 +12,7 @@ use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{Job, RunEnd, now_ms};
 use synod_jobs_containers::Calls;
-use synod_jobs_output::{LineCount, LogCounter};
+use synod_jobs_output::{LogCounter, LogCounts};
 
 /// Maximum tasks reported per node. Services come first.
 const TASKS_MAX: usize = 1_000;
@@ -165,7 +165,7 @@ impl TaskUsage {
     }
 
     /// Counts the services' lines. Reads files, so it must not run on an async worker thread.
-    pub fn count_lines(&self, now_ms: u64) -> Vec<LineCount> {
+    pub fn count_lines(&self, now_ms: u64) -> LogCounts {
         let new_logs =
             std::mem::take(&mut *self.new_logs.lock().unwrap_or_else(PoisonError::into_inner));
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);

@@ -11,7 +11,7 @@ mod lines;
 mod segment;
 mod shipper;
 
-pub use counter::{LineCount, LogCounter};
+pub use counter::{ErrorCount, LineCount, LogCounter, LogCounts};
 pub use lines::search_stream;
 pub use segment::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment};
 pub use shipper::{LogShipper, Shipment};

@@ -210,7 +210,7 @@ impl Observation {
     }
 
     fn incident(&self, incident: Incident) -> Option<Finding> {
-        let Incident { cause, node, summary, impact, evidence, remedy, change, .. } = incident;
+        let Incident { cause, node, summary, impact, evidence, remedy, context, .. } = incident;
         let key = match cause {
             _ if cause.is_about_service() => format!("job/{node}"),
             // One outage of a node goes through several of these.
@@ -223,13 +223,14 @@ impl Observation {
             | Cause::WorkerLost => format!("node/{node}"),
             _ => format!("{cause}/{node}"),
         };
-        let change = change.map(|change| format!("last change: {}", change.summary));
-        let details = Some(impact).filter(|text| !text.is_empty()).into_iter().chain(evidence);
+        let changes = context.all_changes().map(|change| format!("after: {}", change.summary));
+        let errors = context.errors.iter().map(ToString::to_string);
+        let details = Some(impact).filter(|text| !text.is_empty()).into_iter();
         let mut finding = Finding {
             key,
             cause: cause.to_string(),
             title: summary,
-            details: details.chain(change).collect(),
+            details: details.chain(errors).chain(changes).chain(evidence).collect(),
             remedy,
             page: "incidents".into(),
             delay_ms: INCIDENT_DELAY_MS,

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_api_jobs::tickets::query_param;
 use synod_client::{Access, address_of};
+use synod_diagnose_services::LOGGED_ERRORS;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_jobs::api::ARCHIVE_PATH;
 use synod_jobs::now_ms;
 use synod_jobs_agent::{TaskResources, TaskSample, TaskUsage};
-use synod_jobs_output::{LineCount, LogShipper};
+use synod_jobs_output::{ErrorCount, LineCount, LogCounts, LogShipper};
 use synod_kv_coordination::{RequiredAccess, worker_user};
 use synod_metrics::{Family, Format, MetricsPage, counter, gauge, requests};
-use synod_monitor::{Monitor, REPORT_BYTES_MAX, ReportKind};
+use synod_monitor::{EXAMPLE_PREFIX, EXAMPLES_MAX, Monitor, REPORT_BYTES_MAX, ReportKind};
 use synod_promql::quoted;
 use synod_proxy::Catalog;
 use tokio::time::MissedTickBehavior;
@@ -38,8 +39,10 @@ const CALL_ROWS_MAX: usize = 1_000;
 
 const EXIT_CODE: &str = "synod_task_last_exit_code";
 const LOG_LINES: &str = "synod_service_log_lines_total";
-const LOG_METRICS: &[Family] =
-    &[counter(LOG_LINES, "Lines that a service has logged, by template.")];
+const LOG_METRICS: &[Family] = &[
+    counter(LOG_LINES, "Lines that a service has logged, by template."),
+    counter(LOGGED_ERRORS, "Errors that a service has logged, by the ID of their group."),
+];
 /// The families of [`machine_values`], in the same order.
 const MACHINE_METRICS: &[Family] = &[
     gauge("synod_worker_cpus", "CPUs that a worker may use."),
@@ -163,7 +166,7 @@ impl Reporter {
     pub(crate) async fn report_tasks(self, usage: Arc<TaskUsage>, node: String, dir: PathBuf) {
         let (counted, shipper) = (usage.clone(), LogShipper::new(&dir));
         let tasks = move || render_machine(&dir) + &render_tasks(&usage.sample(now_ms()));
-        let lines = move || render_lines(&counted.count_lines(now_ms()));
+        let lines = move || render_logs(counted.count_lines(now_ms()));
         tokio::join!(
             self.clone().run(ReportKind::Tasks, node.clone(), tasks),
             self.clone().run(ReportKind::Logs, node, lines),
@@ -292,17 +295,26 @@ fn render_machine(dir: &Path) -> String {
     page.into_text()
 }
 
-fn render_lines(counts: &[LineCount]) -> String {
-    if counts.is_empty() {
+/// Renders the counts, followed by examples of the latest errors.
+fn render_logs(LogCounts { lines, mut errors }: LogCounts) -> String {
+    if lines.is_empty() {
         return String::new();
     }
-    let labels = |count: &LineCount| {
+    let line_labels = |count: &LineCount| {
         format!("service={},template={}", quoted(&count.service), quoted(&count.template))
+    };
+    let error_labels = |ErrorCount { latest, .. }: &ErrorCount| {
+        format!("service={},error={}", quoted(&latest.service), quoted(&latest.id))
     };
     let mut page = MetricsPage::new(Format::Text);
     page.describe(LOG_METRICS);
-    page.samples(LOG_LINES, counts.iter().map(|count| (labels(count), count.lines)));
-    page.into_text()
+    page.samples(LOG_LINES, lines.iter().map(|count| (line_labels(count), count.lines)));
+    page.samples(LOGGED_ERRORS, errors.iter().map(|group| (error_labels(group), group.count)));
+    errors.sort_by_key(|group| std::cmp::Reverse(group.last_ms));
+    let examples = errors.iter().take(EXAMPLES_MAX);
+    examples.fold(page.into_text(), |text, group| {
+        text + EXAMPLE_PREFIX + &serde_json::json!(group.latest).to_string() + "\n"
+    })
 }
 
 /// Renders the requests that containers have sent.
@@ -313,8 +325,11 @@ fn render_calls(samples: &[TaskSample]) -> String {
     {
         let names = [&calls.service, &calls.instance, &sample.job, &sample.instance];
         let [service, task, caller, caller_task] = names.map(|name| quoted(name));
-        let labels =
+        let mut labels =
             format!("service={service},task={task},caller={caller},caller_task={caller_task}");
+        if !calls.protocol.is_empty() {
+            labels += &format!(",protocol={}", quoted(&calls.protocol));
+        }
         rows.push((labels, calls.tally()));
     }
     rows.truncate(CALL_ROWS_MAX);

@@ -26,7 +26,17 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
-        &["explain", "doctor", "top", "dashboard", "alerts", "notify", "query", "targets"],
+        &[
+            "explain",
+            "errors",
+            "doctor",
+            "top",
+            "dashboard",
+            "alerts",
+            "notify",
+            "query",
+            "targets",
+        ],
     ),
     ("Store data", &["get", "list", "put", "del", "txn", "watch", "file", "object"]),
     ("Coordinate processes", &["lock", "elect", "lease", "session"]),

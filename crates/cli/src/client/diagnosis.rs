@@ -7,7 +7,7 @@
 use crate::CliResult;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use synod_diagnose::{Cause, ReportedCause};
+use synod_diagnose::{Cause, QuotedError, ReportedCause};
 
 /// A [`synod_diagnose::Diagnosis`], with the fields that a recording adds.
 #[derive(Default, Deserialize)]
@@ -65,6 +65,8 @@ pub(super) struct IncidentView {
     pub remedy: String,
     pub since_ms: Option<u64>,
     pub change: Option<ChangeView>,
+    pub changes: Vec<ChangeView>,
+    pub errors: Vec<QuotedError>,
 }
 
 /// A [`synod_diagnose::Warning`].

@@ -6,7 +6,7 @@ use super::{ConnectArgs, OutputFormat, explain_service};
 use crate::CliResult;
 use clap::Args;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
@@ -328,6 +328,12 @@ fn format_timeline(changes: Value) -> CliResult<String> {
     Ok(if lines.is_empty() { "no changes were recorded\n".into() } else { lines })
 }
 
+/// Indents lines, and puts a label before the first.
+fn labelled(label: &str, lines: impl IntoIterator<Item = String>) -> String {
+    let labels = std::iter::once(label).chain(std::iter::repeat(""));
+    labels.zip(lines).fold(String::new(), |out, (label, line)| format!("{out}  {label:5} {line}\n"))
+}
+
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
 pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
     let mut out = String::new();
@@ -363,12 +369,12 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         let (summary, certainty) = (printable(&incident.summary), printable(&incident.certainty));
         out += &format!("\n{summary} ({certainty}{since})\n");
         out += &format!("  harm  {}\n", printable(&incident.impact));
-        for (i, reason) in incident.evidence.iter().enumerate() {
-            out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, printable(reason));
-        }
-        if let Some(change) = incident.change.as_ref().and_then(format_change) {
-            out += &format!("  after {change}\n");
-        }
+        let errors = incident.errors.iter().map(|error| printable(&error.to_string()));
+        out += &labelled("error", errors);
+        out += &labelled("why", incident.evidence.iter().map(|reason| printable(reason)));
+        let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
+        // A line begins with its time, so the set also sorts them.
+        out += &labelled("after", changes.collect::<BTreeSet<_>>());
         out += &format!("  do    {}\n", printable(&incident.remedy));
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {

@@ -1,9 +1,10 @@
 //! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `restart`,
-//! `scale`, `rollback`, `releases`, `stop` and `start`.
+//! `scale`, `rollback`, `releases`, `stop` and `start`, and also `errors`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
 mod changes;
+mod errors;
 mod logs;
 mod ps;
 mod releases;
@@ -23,6 +24,8 @@ pub enum EverydayCommand {
     Ps(ps::PsArgs),
     /// Print the output of an application, a service or an instance
     Logs(logs::LogsArgs),
+    /// List the errors and exceptions that services have logged
+    Errors(errors::ErrorsArgs),
     /// Run a command, or a shell, in an instance of a service
     Exec(ServiceExecArgs),
     /// Restart services, one instance at a time
@@ -50,6 +53,7 @@ impl EverydayCommand {
             match self {
                 EverydayCommand::Ps(args) => args.run().await,
                 EverydayCommand::Logs(args) => args.run().await,
+                EverydayCommand::Errors(args) => args.run().await,
                 EverydayCommand::Exec(args) => args.run().await,
                 EverydayCommand::Restart(args) => changes::restart(args).await,
                 EverydayCommand::Scale(args) => args.run().await,

@@ -1,11 +1,13 @@
-//! Task output as lines with times: searching it, and grouping it by template.
+//! Task output as lines with times: searching it, grouping it by template, and finding its errors.
 //!
 //! A line is identified by its run, stream and offset. It may be read from its node and from the
 //! archive, and be archived twice, so readers remove duplicates by that identity.
 
+mod errors;
 mod filter;
 mod templates;
 
+pub use errors::{ErrorExample, ErrorParser, LoggedError, ParsedLine};
 pub use filter::{LINES_MAX, LogFilter, LogLine, LogPage, Matches};
 pub use templates::Templates;
 

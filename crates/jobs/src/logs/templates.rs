@@ -27,7 +27,7 @@ fn is_secret_name(word: &str) -> bool {
 }
 
 /// Returns a line's first words, with one wildcard for each run of data.
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     let line = &line[..line.floor_char_boundary(LINE_BYTES_MAX)];
     let (mut tokens, mut is_secret) = (Vec::new(), false);
     for token in line.split(|c: char| c.is_whitespace() || ",;:=\"'{}[]()".contains(c)) {

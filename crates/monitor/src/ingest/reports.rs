@@ -4,6 +4,9 @@
 //! A sender posts all its current values to one node, which stores them and relays them to the
 //! others. Every node thus has the same label sets, which a query merges instead of summing. A
 //! series goes stale when a report omits it, or when its sender stops reporting.
+//!
+//! A report of logs may quote errors in comments, which older releases ignore. The quotes are a
+//! program's output, so they stay in memory and never enter a series.
 
 use crate::api::json::text_response;
 use crate::monitor::{Monitor, lock_ignoring_poison, now_ms};
@@ -20,6 +23,11 @@ use synod_tsdb::SeriesId;
 
 /// Maximum size of a report in bytes.
 pub const REPORT_BYTES_MAX: usize = 8 << 20;
+/// Begins a comment that holds an example of a logged error.
+pub const EXAMPLE_PREFIX: &str = "# EXAMPLE ";
+/// Maximum examples in a report, and maximum bytes of each.
+pub const EXAMPLES_MAX: usize = 500;
+const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 /// Maximum samples in a report.
 const SAMPLES_MAX: usize = 35_000;
 /// Maximum distinct series of each kind within `SERIES_WINDOW`, which is about as long as a series
@@ -157,6 +165,7 @@ struct Report<'a> {
     samples: Vec<(Labels, f64)>,
     /// Keyword, family and text of each metadata comment.
     metadata: Vec<(&'a str, &'a str, &'a str)>,
+    examples: Vec<String>,
 }
 
 impl<'a> Report<'a> {
@@ -184,7 +193,10 @@ impl<'a> Report<'a> {
         };
         parse(page, false, on_sample, on_metadata)
             .map_err(|e| ReportError::Malformed(e.to_string()))?;
-        Ok(Report { samples, metadata })
+        let lines = if kind == ReportKind::Logs { page } else { "" }.lines();
+        let examples = lines.filter_map(|line| line.strip_prefix(EXAMPLE_PREFIX));
+        let examples = examples.filter(|text| text.len() <= EXAMPLE_BYTES_MAX).take(EXAMPLES_MAX);
+        Ok(Report { samples, metadata, examples: examples.map(str::to_owned).collect() })
     }
 }
 
@@ -197,6 +209,7 @@ struct Sender {
     series: HashSet<SeriesId>,
     /// The services for which the report counts at least one request.
     called_services: BTreeSet<String>,
+    examples: Vec<String>,
 }
 
 /// The senders and series of one kind of report.
@@ -341,6 +354,7 @@ impl Monitor {
             stored_ms,
             series,
             called_services: called,
+            examples: report.examples,
         };
         samples.extend(ledger.replace(&envelope.sender, sender).into_iter().map(|id| (id, STALE)));
         self.append(stored_ms, &samples);
@@ -353,6 +367,13 @@ impl Monitor {
             0 => Ok(()),
             count => Err(ReportError::TooManySeries(count)),
         }
+    }
+
+    /// Returns the examples of errors in the senders' last reports. Only callers that may read a job
+    /// may see its examples.
+    pub fn error_examples(&self) -> Vec<String> {
+        let ledger = lock_ignoring_poison(&self.0.reports.0[ReportKind::Logs as usize]);
+        ledger.senders.values().flat_map(|sender| sender.examples.iter().cloned()).collect()
     }
 
     /// Returns the services with requests reported by a balancer or a container's relay.
@@ -441,6 +462,7 @@ mod tests {
             received: now,
             stored_ms: 0,
             called_services: BTreeSet::new(),
+            examples: Vec::new(),
             series: series.iter().copied().collect(),
         };
         assert!(ledger.replace("n1", sender(&[a, b])).is_empty());

@@ -106,7 +106,7 @@ fn team_hears_nothing_of_the_cluster_or_its_neighbours() {
         evidence: vec!["shop-eu's error".into()],
         remedy: "see shop-eu-web".into(),
         since_ms: None,
-        change: None,
+        context: Default::default(),
     };
     let alert = |name, service| json!({ "labels": { "alertname": name, "service": service }, "state": "firing" });
     let observation = Observation {

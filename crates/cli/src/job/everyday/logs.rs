@@ -73,7 +73,7 @@ struct Source {
 }
 
 /// The jobs of one selection, including those that start later, such as the runs of a schedule.
-struct Feed {
+pub(super) struct Feed {
     views: watch::Receiver<JobSnapshot>,
     application: String,
     filter: LogFilter,
@@ -83,7 +83,11 @@ struct Feed {
 }
 
 impl Feed {
-    async fn open(finder: &Finder, selection: &Selection, filter: &LogFilter) -> CliResult<Feed> {
+    pub async fn open(
+        finder: &Finder,
+        selection: &Selection,
+        filter: &LogFilter,
+    ) -> CliResult<Feed> {
         let first = &selection.jobs[0];
         let application = first.application().to_owned();
         let scope = match selection.is_application {
@@ -95,8 +99,18 @@ impl Feed {
         Ok(Feed { views, application, filter, sources: BTreeMap::new(), is_active: true })
     }
 
+    /// Returns the spec of a job whose lines were read.
+    pub fn job(&self, name: &str) -> &Job {
+        &self.sources[name].spec
+    }
+
+    /// Returns whether a node could not be searched.
+    pub fn is_incomplete(&self) -> bool {
+        self.sources.values().any(|source| source.search.is_incomplete())
+    }
+
     /// Returns the lines that were not returned before, each with its job's name.
-    async fn read(
+    pub async fn read(
         &mut self,
         selection: &Selection,
         outputs: &OutputClient,
@@ -174,10 +188,12 @@ impl LogsArgs {
             }
             let mut lines: Vec<(&Job, LogLine)> = Vec::new();
             for ((feed, _), batch) in feeds.iter().zip(batches) {
-                lines.extend(batch.into_iter().map(|(job, line)| (&feed.sources[&job].spec, line)));
+                lines.extend(batch.into_iter().map(|(job, line)| (feed.job(&job), line)));
             }
-            let mut sources = feeds.iter().flat_map(|(feed, _)| feed.sources.values());
-            if lines.is_empty() && !self.follow && sources.any(|s| s.search.is_incomplete()) {
+            if lines.is_empty()
+                && !self.follow
+                && feeds.iter().any(|(feed, _)| feed.is_incomplete())
+            {
                 return Err("no line could be read".into());
             }
             printer.print(lines);

@@ -99,6 +99,13 @@ fn reference_application_is_unharmed_by_a_careless_team() {
 }
 
 #[test]
+fn verdict_names_the_database_and_quotes_the_exception_and_the_release() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("causes.py", &["deb/runc"], &[]);
+}
+
+#[test]
 fn team_uses_the_everyday_commands_for_two_days() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");

@@ -1,0 +1,175 @@
+//! Selects the logged errors that a verdict quotes: those that began or surged with the incident.
+
+use crate::service_signals::{LOGGED_ERRORS, SERVICE};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_diagnose::{QuotedError, ServiceVerdict};
+use synod_jobs::logs::ErrorExample;
+use synod_promql::{Matcher, NAME, Sample, SeriesSource};
+
+/// The ranker notices harm up to this long after it has begun, ms.
+const LEAD_MS: i64 = 60_000;
+/// The period before an incident in which an error must be absent to be new, and the most of an
+/// incident that is examined, ms.
+const HISTORY_MS: i64 = 3_600_000;
+/// The part of the history from which an error's usual rate is taken, ms.
+const USUAL_MS: i64 = 600_000;
+/// An error that is not new is quoted if its rate has grown by this factor.
+const SURGE_FACTOR: f64 = 3.0;
+/// A longer gap in a counter means that its group has expired, and has begun again at zero, ms.
+const GAP_MS_MAX: i64 = 60_000;
+/// Maximum errors quoted of one service, and in one verdict.
+const SERVICE_QUOTES_MAX: usize = 2;
+const QUOTES_MAX: usize = 6;
+
+/// The occurrences of one group of errors.
+#[derive(Default)]
+struct Occurrences {
+    during: f64,
+    /// In the `USUAL_MS` before the incident.
+    usual: f64,
+    is_known: bool,
+}
+
+impl Occurrences {
+    fn add(&mut self, samples: &[Sample], onset_ms: i64) {
+        let mut previous: Option<&Sample> = None;
+        for sample in samples.iter().filter(|sample| sample.value.is_finite()) {
+            let is_continued = |before: &&Sample| {
+                before.value <= sample.value
+                    && sample.timestamp_ms - before.timestamp_ms <= GAP_MS_MAX
+            };
+            let before = previous.replace(sample).filter(is_continued);
+            let increase = sample.value - before.map_or(0.0, |before| before.value);
+            if sample.timestamp_ms >= onset_ms {
+                self.during += increase;
+            } else if sample.value > 0.0 {
+                self.is_known = true;
+                if sample.timestamp_ms >= onset_ms - USUAL_MS {
+                    self.usual += increase;
+                }
+            }
+        }
+    }
+
+    fn has_surged(&self, during_ms: i64) -> bool {
+        let expected = self.usual * during_ms as f64 / USUAL_MS as f64;
+        self.during > SURGE_FACTOR * expected
+    }
+}
+
+/// Returns the errors to quote, those of the likeliest origin first. Of `bystanders`, which no known
+/// call links to the incident, only new errors count.
+pub(crate) fn quote(
+    source: &dyn SeriesSource,
+    examples: &[ErrorExample],
+    verdict: &ServiceVerdict,
+    bystanders: &BTreeSet<String>,
+    now_ms: i64,
+) -> Result<Vec<QuotedError>, String> {
+    let onset_ms = (verdict.since_ms as i64 - LEAD_MS).max(now_ms - HISTORY_MS);
+    let ranked = || verdict.suspects.iter().map(|suspect| &suspect.service);
+    let is_linked = |service: &String| verdict.related.contains(service);
+    let services: BTreeSet<&String> = examples.iter().map(|example| &example.service).collect();
+    let mut quotes = Vec::new();
+    for service in services.into_iter().filter(|s| is_linked(s) || bystanders.contains(*s)) {
+        let matchers =
+            [Matcher::new(NAME, "=", LOGGED_ERRORS)?, Matcher::new(SERVICE, "=", service)?];
+        let mut groups = BTreeMap::<String, Occurrences>::new();
+        for series in source.select(&matchers, onset_ms - HISTORY_MS, now_ms)? {
+            let group = groups.entry(series.labels.get("error").to_owned()).or_default();
+            group.add(&series.samples, onset_ms);
+        }
+        groups.retain(|_, group| {
+            group.has_surged(now_ms - onset_ms) && (!group.is_known || is_linked(service))
+        });
+        let quote = |(id, group): (String, Occurrences)| {
+            let ErrorExample { service, id, message, location } =
+                examples.iter().find(|one| one.service == *service && one.id == id)?.clone();
+            let (count, is_new) = (group.during as u64, !group.is_known);
+            Some(QuotedError { service, id, message, location, count, is_new })
+        };
+        let mut own: Vec<QuotedError> = groups.into_iter().filter_map(quote).collect();
+        own.sort_by_key(|quote| Reverse((quote.is_new, quote.count)));
+        quotes.extend(own.into_iter().take(SERVICE_QUOTES_MAX));
+    }
+    quotes.sort_by_key(|quote| {
+        let rank = ranked().position(|service| *service == quote.service);
+        (rank.unwrap_or(usize::MAX), !verdict.related.contains(&quote.service))
+    });
+    quotes.truncate(QUOTES_MAX);
+    Ok(quotes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_diagnose::Suspect;
+    use synod_promql::{Labels, Series, all_match};
+
+    const SINCE_MS: i64 = 10_000_000;
+    const NOW_MS: i64 = SINCE_MS + 30_000;
+
+    /// Each group's service and ID, and its errors per sample before and during the incident.
+    struct Groups(Vec<(&'static str, &'static str, f64, f64)>);
+
+    impl SeriesSource for Groups {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+            let series = |&(service, id, before, during): &(&str, &str, f64, f64)| {
+                let mut value = 0.0;
+                let samples = (0..=to).step_by(5_000).map(|timestamp_ms| {
+                    value += if timestamp_ms > SINCE_MS - 20_000 { during } else { before };
+                    Sample { timestamp_ms, value }
+                });
+                let samples = samples.filter(|s| s.timestamp_ms >= from && s.value > 0.0);
+                let labels = [(NAME, LOGGED_ERRORS), (SERVICE, service), ("error", id)];
+                Series::new(Labels::new(labels), samples.collect())
+            };
+            Ok(self.0.iter().map(series).filter(|one| all_match(matchers, &one.labels)).collect())
+        }
+    }
+
+    #[test]
+    fn new_errors_come_first_and_routine_ones_are_left_out() {
+        let groups = Groups(vec![
+            ("web", "routine", 50.0, 50.0),
+            ("web", "surged", 1.0, 30.0),
+            ("web", "new", 0.0, 2.0),
+            ("db", "full", 0.0, 1.0),
+            ("cache", "surged", 1.0, 30.0),
+            ("cache", "new", 0.0, 9.0),
+            ("stranger", "new", 0.0, 9.0),
+        ]);
+        let example = |&(service, id, ..): &(&str, &str, f64, f64)| ErrorExample {
+            service: service.into(),
+            id: id.into(),
+            message: id.into(),
+            location: String::new(),
+        };
+        let suspect = |name: &str| Suspect { service: name.into(), ..Suspect::default() };
+        let verdict = ServiceVerdict {
+            since_ms: SINCE_MS as u64,
+            suspects: ["db", "web"].map(suspect).into(),
+            related: ["db", "web"].map(String::from).into(),
+            ..ServiceVerdict::default()
+        };
+        let examples: Vec<_> = groups.0.iter().map(example).collect();
+        let quotes = quote(&groups, &examples, &verdict, &["cache".into()].into(), NOW_MS).unwrap();
+        let expected = [
+            "db: full (10 times, new)",
+            "web: new (20 times, new)",
+            "web: surged (309 times)",
+            "cache: new (90 times, new)",
+        ];
+        assert_eq!(Vec::from_iter(quotes.iter().map(ToString::to_string)), expected);
+    }
+
+    #[test]
+    fn counter_that_restarts_after_a_gap_counts_again() {
+        let samples = [(0, 1.0), (4, 1.0), (8, f64::NAN), (900, 1.0), (904, 3.0), (908, 1.0)];
+        let samples = samples.map(|(s, value)| Sample { timestamp_ms: s * 1_000, value });
+        let mut group = Occurrences::default();
+        group.add(&samples, 800_000);
+        assert_eq!((group.during, group.usual, group.is_known), (4.0, 0.0, true));
+    }
+}

@@ -1,0 +1,120 @@
+//! Decides whether one line reports an error, and extracts its message.
+
+use serde_json::Value;
+
+const ERROR_LEVELS: [&str; 9] =
+    ["ERROR", "ERR", "FATAL", "PANIC", "CRITICAL", "CRIT", "SEVERE", "ALERT", "EMERG"];
+const OTHER_LEVELS: [&str; 7] = ["TRACE", "DEBUG", "INFO", "NOTICE", "LOG", "WARN", "WARNING"];
+/// Words that make a line without a level an error.
+const ERROR_WORDS: [&str; 5] = ["error", "fatal", "failed", "exception", "panic"];
+/// A level follows a timestamp and a logger's name, so it is sought only in this many bytes.
+const PREFIX_BYTES_MAX: usize = 160;
+const LEVEL_FIELDS: [&str; 5] = ["level", "severity", "levelname", "log.level", "lvl"];
+const MESSAGE_FIELDS: [&str; 2] = ["/msg", "/message"];
+const CAUSE_FIELDS: [&str; 4] = ["/err/message", "/error/message", "/err", "/error"];
+const STACK_FIELDS: [&str; 6] =
+    ["/err/stack", "/stack", "/stack_trace", "/stacktrace", "/exc_info", "/exception"];
+/// The number that pino and Bunyan write for the level `error`.
+const NUMERIC_ERROR_LEVEL: u64 = 50;
+
+/// The error that a line reports.
+pub(super) struct ErrorLine {
+    pub message: String,
+    /// The stack trace in a field of a JSON line.
+    pub stack: Option<String>,
+}
+
+fn is_error_level(level: &str) -> bool {
+    ERROR_LEVELS.iter().any(|known| level.eq_ignore_ascii_case(known))
+}
+
+/// Returns the type of the exception with which a text begins, as in `TypeError: x is undefined`.
+pub(super) fn exception_type(text: &str) -> Option<&str> {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "._$\\".contains(c);
+    let (name, rest) = text.split_at(text.find(|c| !is_name(c)).unwrap_or(text.len()));
+    let is_exception = name.ends_with("Error") || name.ends_with("Exception");
+    let is_complete = rest.is_empty() || [":", " [", " ("].iter().any(|s| rest.starts_with(s));
+    (is_exception && is_complete).then_some(name)
+}
+
+pub(super) fn parse(line: &str) -> Option<ErrorLine> {
+    if line.starts_with('{')
+        && let Ok(object) = serde_json::from_str::<Value>(line)
+    {
+        return parse_json(&object);
+    }
+    let message = match logfmt_value(line, "level") {
+        Some(level) if !is_error_level(level) => return None,
+        Some(_) => {
+            let field = |names: [&str; 2]| names.iter().find_map(|name| logfmt_value(line, name));
+            join(field(["msg", "message"]), field(["err", "error"])).unwrap_or(line.to_owned())
+        }
+        None => parse_text(line)?.to_owned(),
+    };
+    Some(ErrorLine { message, stack: None })
+}
+
+fn join(message: Option<&str>, cause: Option<&str>) -> Option<String> {
+    match (message, cause) {
+        (Some(message), Some(cause)) if !message.contains(cause) => {
+            Some(format!("{message}: {cause}"))
+        }
+        _ => message.or(cause).map(str::to_owned),
+    }
+}
+
+fn parse_json(object: &Value) -> Option<ErrorLine> {
+    let level = LEVEL_FIELDS.iter().find_map(|name| object.get(name))?;
+    let is_error = level.as_str().is_some_and(is_error_level)
+        || level.as_u64().is_some_and(|number| number >= NUMERIC_ERROR_LEVEL);
+    let text = |paths: &[&str]| paths.iter().find_map(|path| object.pointer(path)?.as_str());
+    is_error.then(|| ErrorLine {
+        message: join(text(&MESSAGE_FIELDS), text(&CAUSE_FIELDS))
+            .unwrap_or_else(|| object.to_string()),
+        stack: text(&STACK_FIELDS).map(str::to_owned),
+    })
+}
+
+/// Returns the value of `name=VALUE` or `name="VALUE"`.
+fn logfmt_value<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let value = line.match_indices(name).find_map(|(start, _)| {
+        let is_key = start == 0 || line[..start].ends_with(' ');
+        line[start + name.len()..].strip_prefix('=').filter(|_| is_key)
+    })?;
+    let Some(quoted) = value.strip_prefix('"') else { return value.split(' ').next() };
+    let end = quoted.match_indices('"').find(|(end, _)| !quoted[..*end].ends_with('\\'));
+    Some(&quoted[..end.map_or(quoted.len(), |(end, _)| end)])
+}
+
+/// Returns the line from its level on. The first level decides, so that an access log's URL or a
+/// debug message that mentions an error is none.
+fn parse_text(line: &str) -> Option<&str> {
+    if exception_type(line).is_some() {
+        return Some(line);
+    }
+    let mut start = 0;
+    for word in line.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_') {
+        if start > PREFIX_BYTES_MAX {
+            break;
+        }
+        let (before, after) = (&line[..start], &line[start + word.len()..]);
+        let is_bracketed = before.ends_with('[') && after.starts_with(']');
+        let is_level = |levels: &[&str]| {
+            levels.iter().any(|l| word == *l || is_bracketed && word.eq_ignore_ascii_case(l))
+        };
+        if !before.ends_with(['/', '=', '?']) {
+            if is_level(&ERROR_LEVELS) {
+                return Some(&line[start - usize::from(is_bracketed)..]);
+            } else if is_level(&OTHER_LEVELS) {
+                return None;
+            }
+        }
+        start += word.len() + 1;
+    }
+    let words = || line.split_whitespace().map(|word| word.trim_end_matches([':', ',', '.', '!']));
+    let is_error = |(before, word): (&str, &str)| {
+        !matches!(before, "0" | "no" | "without")
+            && ERROR_WORDS.iter().any(|known| word.eq_ignore_ascii_case(known))
+    };
+    std::iter::once("").chain(words()).zip(words()).any(is_error).then_some(line)
+}

@@ -1,0 +1,266 @@
+//! Finds the errors in a stream of log lines. A stack trace of Python, Java, Go, Node.js, Ruby, PHP
+//! or Rust is one error, whose message is its exception.
+//!
+//! **Invariant**: an error's ID depends only on its text, so that all nodes and commands agree on
+//! it. Numbers and quoted values are left out, so that it survives a release.
+
+mod frame;
+mod line;
+
+use super::templates::words;
+use serde::{Deserialize, Serialize};
+
+const MESSAGE_BYTES_MAX: usize = 300;
+/// Further lines of an error are parsed, but not kept.
+const TEXT_BYTES_MAX: usize = 32 << 10;
+const PYTHON_TRACEBACK: &str = "Traceback (most recent call last):";
+/// The lines between the tracebacks of chained Python exceptions.
+const PYTHON_CHAINS: [&str; 2] =
+    ["The above exception was the direct cause", "During handling of the above exception"];
+/// The beginnings of lines that belong to the preceding error, although they are not indented.
+const CONTINUATIONS: [&str; 11] = [
+    "LINE ",
+    "DETAIL:",
+    "HINT:",
+    "Stack trace:",
+    "PHP Stack trace:",
+    "stack backtrace:",
+    "note: ",
+    "[signal ",
+    "created by ",
+    "#",
+    "}",
+];
+/// The parts of a PostgreSQL error, each on a line with a prefix of its own. They hold the values of
+/// the statement, so they are never the message.
+const POSTGRES_DETAILS: [&str; 5] =
+    [" STATEMENT:  ", " DETAIL:  ", " HINT:  ", " CONTEXT:  ", " QUERY:  "];
+
+/// An error that a program has logged.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LoggedError {
+    /// The exception, or the line without its timestamp.
+    pub message: String,
+    /// The innermost place in the application's own code, or an empty string.
+    pub location: String,
+    /// All its lines.
+    pub text: String,
+}
+
+impl LoggedError {
+    /// Returns the ID of the group of errors that differ from this one only in their data.
+    pub fn id(&self) -> String {
+        let file = self.location.rsplit_once(':').map_or("", |(file, _)| file);
+        let kind = self.message.split([':', ' ']).next().filter(|word| is_type_name(word));
+        let masked = without_quoted(&self.message);
+        let parts = [file, kind.unwrap_or_default()].into_iter().chain(words(&masked));
+        let parts: Vec<&[u8]> = parts.map(str::as_bytes).collect();
+        format!("{:08x}", synod_base::hash64(&parts) as u32)
+    }
+}
+
+/// The latest occurrence of a group of errors, which a node reports with the group's count.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ErrorExample {
+    pub service: String,
+    pub id: String,
+    pub message: String,
+    pub location: String,
+}
+
+fn is_type_name(word: &str) -> bool {
+    word.starts_with(char::is_alphabetic) && word.chars().all(|c| c.is_alphabetic() || c == '.')
+}
+
+fn without_quoted(text: &str) -> String {
+    let (mut kept, mut open) = (String::new(), None);
+    for c in text.chars() {
+        match open {
+            Some(quote) if c == quote => open = None,
+            Some(_) => {}
+            // The apostrophe of "can't" opens nothing.
+            None if "\"'".contains(c) && !kept.ends_with(char::is_alphanumeric) => open = Some(c),
+            None => kept.push(c),
+        }
+    }
+    kept
+}
+
+/// Removes colour codes and a carriage return.
+fn without_colours(line: &str) -> String {
+    let mut parts = line.trim_end().split("\x1b[");
+    let first = parts.next();
+    let rest = parts.map(|part| part.split_once(char::is_alphabetic).map_or("", |(_, text)| text));
+    first.into_iter().chain(rest).collect()
+}
+
+/// What an open error accepts besides indented lines.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Expects {
+    /// The error is a message so far, which an exception may follow.
+    Exception,
+    /// The next line that is not indented is the exception of a Python traceback.
+    PythonException,
+    /// The next line is the message of a Rust panic.
+    PanicMessage,
+    /// The names of Go functions, which are not indented.
+    GoFrames,
+    Frames,
+}
+
+#[derive(Debug)]
+struct OpenError {
+    error: LoggedError,
+    expects: Expects,
+    /// Whether its first lines were not seen, so that its ID would be wrong.
+    is_partial: bool,
+}
+
+impl OpenError {
+    fn new(message: &str, expects: Expects) -> OpenError {
+        let error = LoggedError { message: message.into(), ..LoggedError::default() };
+        OpenError { error, expects, is_partial: false }
+    }
+
+    /// Opens an error if `line` begins one.
+    fn start(line: &str) -> Option<OpenError> {
+        if line == PYTHON_TRACEBACK {
+            return Some(OpenError::new(line, Expects::PythonException));
+        }
+        let after = |prefix: &str, marker: &str| {
+            line.split_once(prefix)?.1.split_once(marker).map(|(_, rest)| rest)
+        };
+        let mut open = if let Some(exception) = after("Exception in thread \"", "\" ") {
+            OpenError::new(exception, Expects::Frames)
+        } else if let Some(exception) = after("Fatal error", "Uncaught ") {
+            OpenError::new(exception, Expects::Frames)
+        } else if let Some(rest) = after("thread '", " panicked at ") {
+            let expects = if rest.ends_with(':') { Expects::PanicMessage } else { Expects::Frames };
+            OpenError::new(line, expects)
+        } else if let Some(message) = after(".rb:", "': ") {
+            OpenError::new(message, Expects::Frames)
+        } else {
+            let line::ErrorLine { message, stack } = line::parse(line)?;
+            let is_exception = line::exception_type(line).is_some();
+            let expects = if is_exception { Expects::Frames } else { Expects::Exception };
+            let mut open = OpenError::new(&message, expects);
+            stack.iter().flat_map(|stack| stack.lines()).for_each(|line| _ = open.extend(line));
+            open
+        };
+        open.note_frame(line);
+        Some(open)
+    }
+
+    fn note_frame(&mut self, line: &str) {
+        // Python prints the innermost frame last, and the other languages first.
+        let is_innermost = match self.expects {
+            Expects::PythonException => line.starts_with("  File \""),
+            _ => self.error.location.is_empty(),
+        };
+        if is_innermost && let Some(location) = frame::location(line) {
+            self.error.location = location;
+        }
+    }
+
+    /// Returns whether `line` belongs to this error.
+    fn extend(&mut self, line: &str) -> bool {
+        let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|text| line.starts_with(text));
+        let expects = self.expects;
+        let mut set = |message: &str, expects| {
+            (self.error.message, self.expects) = (message.to_owned(), expects);
+        };
+        match expects {
+            _ if line.is_empty() => {}
+            Expects::PanicMessage => set(&format!("panic: {line}"), Expects::Frames),
+            _ if line.starts_with([' ', '\t']) => self.note_frame(line),
+            Expects::PythonException => set(line, Expects::Frames),
+            Expects::Exception if line == PYTHON_TRACEBACK => {
+                (self.expects, self.is_partial) = (Expects::PythonException, false);
+            }
+            Expects::Exception if line::exception_type(line).is_some() => {
+                set(line, Expects::Frames)
+            }
+            _ if has_prefix(&PYTHON_CHAINS) => self.expects = Expects::Exception,
+            _ if line.starts_with("Caused by: ") => {
+                set(line.trim_start_matches("Caused by: "), Expects::Frames);
+            }
+            _ if line.starts_with("goroutine ") => self.expects = Expects::GoFrames,
+            Expects::GoFrames if is_go_function(line) => {}
+            // Rails does not indent its frames.
+            _ if has_prefix(&CONTINUATIONS) || line.contains(".rb:") && line.ends_with('\'') => {
+                self.note_frame(line);
+            }
+            _ => return is_postgres_detail(line),
+        }
+        true
+    }
+
+    fn keep(&mut self, line: &str) {
+        if self.error.text.len() + line.len() < TEXT_BYTES_MAX {
+            self.error.text.extend([line, "\n"]);
+        }
+    }
+
+    fn close(self) -> Option<LoggedError> {
+        let words: Vec<&str> = self.error.message.split_whitespace().collect();
+        let mut message = words.join(" ");
+        if message.len() > MESSAGE_BYTES_MAX {
+            message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+            message.push('…');
+        }
+        (!self.is_partial).then_some(LoggedError { message, ..self.error })
+    }
+}
+
+fn is_go_function(line: &str) -> bool {
+    line.ends_with(')') && line.split('(').next().is_some_and(|name| !name.contains(' '))
+}
+
+fn is_postgres_detail(line: &str) -> bool {
+    POSTGRES_DETAILS.iter().any(|marker| line.contains(marker))
+}
+
+/// The result of [`ErrorParser::push`].
+#[derive(Debug)]
+pub struct ParsedLine {
+    /// The error that ended before this line.
+    pub ended: Option<LoggedError>,
+    /// Whether the line is a further line of an error.
+    pub is_continuation: bool,
+}
+
+/// Parses one stream.
+#[derive(Default, Debug)]
+pub struct ErrorParser {
+    open: Option<OpenError>,
+}
+
+impl ErrorParser {
+    /// Takes the next line.
+    pub fn push(&mut self, line: &str) -> ParsedLine {
+        let line = without_colours(line);
+        let is_continuation = self.open.as_mut().is_some_and(|open| open.extend(&line));
+        let mut ended = None;
+        if !is_continuation {
+            ended = self.finish();
+            self.open = if line.starts_with("  File \"") {
+                Some(OpenError { is_partial: true, ..OpenError::new("", Expects::PythonException) })
+            } else if line.starts_with([' ', '\t']) || is_postgres_detail(&line) {
+                None
+            } else {
+                OpenError::start(&line)
+            };
+        }
+        self.open.iter_mut().for_each(|open| open.keep(&line));
+        ParsedLine { ended, is_continuation }
+    }
+
+    /// Ends the open error, because the stream has paused or ended, or lines will be skipped.
+    pub fn finish(&mut self) -> Option<LoggedError> {
+        self.open.take()?.close()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,168 @@
+use super::*;
+
+fn parse(log: &str) -> Vec<LoggedError> {
+    let mut parser = ErrorParser::default();
+    let ended: Vec<_> = log.lines().filter_map(|line| parser.push(line).ended).collect();
+    ended.into_iter().chain(parser.finish()).collect()
+}
+
+const DJANGO: &str = r#"Internal Server Error: /orders
+Traceback (most recent call last):
+  File "/usr/lib/python3/dist-packages/django/db/backends/utils.py", line 89, in _execute
+    return self.cursor.execute(sql, params)
+           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
+psycopg2.errors.UndefinedColumn: column "note" does not exist
+LINE 1: INSERT INTO "orders_order" ("shipped", "note") VALUES (false, NULL)
+                                               ^
+
+
+The above exception was the direct cause of the following exception:
+
+Traceback (most recent call last):
+  File "/app/orders/middleware.py", line 7, in __call__
+    return self.next(request)
+  File "/app/orders/views.py", line 41, in place_order
+    order = Order.objects.create()
+  File "/usr/lib/python3/dist-packages/django/db/utils.py", line 91, in __exit__
+    raise dj_exc_value.with_traceback(traceback) from exc_value
+django.db.utils.ProgrammingError: column "note" does not exist
+LINE 1: INSERT INTO "orders_order" ("shipped", "note") VALUES (false, NULL)
+"#;
+
+/// Each trace, with its message and location.
+const TRACES: [(&str, &str, &str); 9] = [
+    (
+        DJANGO,
+        "django.db.utils.ProgrammingError: column \"note\" does not exist",
+        "orders/views.py:41",
+    ),
+    (
+        "12:00:01.000 [http-1] ERROR c.s.Api - request failed\n\
+         java.lang.IllegalStateException: no cart\n\
+         \tat org.hibernate.Session.get(Session.java:9)\n\
+         \tat com.shop.Cart.load(Cart.java:12)\n\
+         Caused by: java.net.ConnectException: Connection refused\n\
+         \t... 7 more\n",
+        "java.net.ConnectException: Connection refused",
+        "Cart.java:12",
+    ),
+    (
+        "Exception in thread \"main\" java.lang.OutOfMemoryError: Java heap space\n\
+         \tat Main.main(Main.java:3)\n",
+        "java.lang.OutOfMemoryError: Java heap space",
+        "Main.java:3",
+    ),
+    (
+        "TypeError: Cannot read properties of undefined (reading 'id')\n\
+         \x20   at Layer.handle (/app/node_modules/express/lib/layer.js:95:5)\n\
+         \x20   at price (/app/src/cart.js:8:21) {\n  code: 'E1'\n}\n",
+        "TypeError: Cannot read properties of undefined (reading 'id')",
+        "src/cart.js:8",
+    ),
+    (
+        "panic: runtime error: index out of range [3] with length 1\n\n\
+         goroutine 1 [running]:\n\
+         panic({0x4a, 0xc0})\n\t/usr/local/go/src/runtime/panic.go:770 +0x132\n\
+         main.(*Cart).Price(...)\n\t/src/shop/cart.go:9 +0x1d\n\
+         created by main.main in goroutine 1\n\t/src/shop/main.go:4 +0x1a\n",
+        "panic: runtime error: index out of range [3] with length 1",
+        "shop/cart.go:9",
+    ),
+    (
+        "/app/cart.rb:2:in `/': divided by 0 (ZeroDivisionError)\n\tfrom /app/main.rb:5:in `<main>'\n",
+        "divided by 0 (ZeroDivisionError)",
+        "app/cart.rb:2",
+    ),
+    (
+        "PHP Fatal error:  Uncaught PDOException: no route in /srv/www/db.php:3\n\
+         Stack trace:\n#0 /srv/www/index.php(7): open()\n#1 {main}\n  thrown in /srv/www/db.php on line 3\n",
+        "PDOException: no route in /srv/www/db.php:3",
+        "www/db.php:3",
+    ),
+    (
+        "thread 'main' (7) panicked at src/main.rs:2:5:\nthe cart is empty\n\
+         note: run with `RUST_BACKTRACE=1` environment variable to display a backtrace\n",
+        "panic: the cart is empty",
+        "src/main.rs:2",
+    ),
+    (
+        "2026-01-01 08:00:00.000 UTC [61] ERROR:  duplicate key value violates unique constraint \"u\"\n\
+         2026-01-01 08:00:00.000 UTC [61] DETAIL:  Key (mail)=(a@b.c) already exists.\n\
+         2026-01-01 08:00:00.000 UTC [61] STATEMENT:  INSERT INTO t\n\tVALUES ('ERROR')\n",
+        "ERROR: duplicate key value violates unique constraint \"u\"",
+        "",
+    ),
+];
+
+#[test]
+fn stack_trace_is_one_error_also_with_colours_and_crlf() {
+    for (trace, message, location) in TRACES {
+        let coloured: String = trace.lines().map(|l| format!("\x1b[1;31m{l}\x1b[0m\r\n")).collect();
+        let errors = parse(&format!("starting\n{trace}{coloured}GET / 200\n"));
+        let found: Vec<_> = errors.iter().map(|e| (&*e.message, &*e.location, &*e.text)).collect();
+        assert_eq!(found, [(message, location, trace); 2]);
+    }
+}
+
+#[test]
+fn line_is_an_error_by_its_level_or_else_by_its_words() {
+    for (line, message) in [
+        (r#"{"level":"error","msg":"cannot pay","error":"EOF"}"#, Some("cannot pay: EOF")),
+        (
+            r#"{"level":50,"msg":"x","err":{"stack":"Error: gone\n  at a.js:1:2"}}"#,
+            Some("Error: gone"),
+        ),
+        (r#"{"level":"info","msg":"the error is gone"}"#, None),
+        (r#"ts=1 level=error msg="no \"db\"" err=EOF"#, Some(r#"no \"db\": EOF"#)),
+        ("ts=1 level=warn msg=failed", None),
+        (
+            "2026/01/01 08:00:00 [error] 29#29: no live upstreams",
+            Some("[error] 29#29: no live upstreams"),
+        ),
+        ("2026/01/01 08:00:00 [notice] 1#1: worker failed", None),
+        ("[08:00:00: ERROR/MainProcess] no broker", Some("ERROR/MainProcess] no broker")),
+        ("INFO retrying after ERROR 5", None),
+        (r#"10.0.0.1 - - "GET /ERROR?level=error&x=FATAL HTTP/1.1" 404"#, None),
+        ("request 3 failed: no pool", Some("request 3 failed: no pool")),
+        ("12 sent, 0 failed", None),
+        ("08:00:00 UTC [61] STATEMENT:  SELECT 'ERROR'", None),
+        ("ErrorBoundary mounted ✓", None),
+    ] {
+        assert_eq!(parse(line).first().map(|error| &*error.message), message, "{line}");
+    }
+}
+
+#[test]
+fn id_ignores_data_and_line_numbers_but_not_the_type_or_the_file() {
+    let id = |log: &str| parse(log)[0].id();
+    let variant = |from, to| id(&DJANGO.replace(from, to));
+    assert_eq!([variant("note", "price"), variant("line 41", "line 44")], [id(DJANGO), id(DJANGO)]);
+    for (from, to) in [("ProgrammingError", "DataError"), ("views", "api"), ("exist", "fit")] {
+        assert_ne!(variant(from, to), id(DJANGO), "{from}");
+    }
+    assert_eq!(id("ERROR can't find 'ann' after 3 s"), id("ERROR can't find 'bob' after 12 s"));
+    assert_ne!(id("ERROR can't find 'ann'"), id("ERROR can't delete 'ann'"));
+}
+
+#[test]
+fn trace_that_is_read_from_its_middle_makes_no_group_of_its_own() {
+    let from = |marker| parse(&DJANGO[DJANGO.find(marker).unwrap()..]);
+    assert_eq!(from("  File \"/usr")[0].id(), parse(DJANGO)[0].id());
+    assert_eq!(from("  File \"/app"), []);
+}
+
+#[test]
+fn any_mix_of_lines_gives_bounded_errors() {
+    let all: String = TRACES.iter().map(|(trace, ..)| *trace).collect::<String>() + "é:(ü\x1b[";
+    let (pieces, mut rng) =
+        (Vec::from_iter(all.split_inclusive([' ', '\n'])), synod_base::Rng::new(1));
+    let noise: String =
+        (0..50_000).map(|_| pieces[rng.below(pieces.len() as u64) as usize]).collect();
+    let endless = format!("ERROR {}\n{}", "é".repeat(9_000), "  at x\n".repeat(9_000));
+    let errors = parse(&format!("{noise}\n.\n.\n{endless}"));
+    assert!(errors.len() > 100 && errors.last().unwrap().message.ends_with("é…"));
+    for error in errors {
+        assert!(error.message.len() <= MESSAGE_BYTES_MAX + 3 && error.text.len() <= TEXT_BYTES_MAX);
+        assert_eq!(error.id().len(), 8);
+    }
+}
