@@ -1,9 +1,9 @@
 //! The list of benchmarks, and the command that runs one or all of them.
 
 use super::{
-    baseline, consul, dashboards, deletion, deploys, etcd, etcd_extras, idle, locks, mapreduce,
-    objects, outages, protocols, proxies, recording, restic, scheduler, series, sizes, standby,
-    summary, takeover, word_count, zookeeper,
+    baseline, consul, containers, dashboards, deletion, deploys, etcd, etcd_extras, idle, locks,
+    mapreduce, objects, outages, protocols, proxies, recording, restic, scheduler, series, sizes,
+    standby, summary, takeover, word_count, zookeeper,
 };
 use Runner::{Plain, WithArgs};
 use std::path::Path;
@@ -35,7 +35,8 @@ const BENCHMARKS: &[Benchmark] = &[
     ("objects", "objects vs. MinIO", Plain(objects::objects)),
     ("restic", "backups vs. restic", WithArgs(RESTIC, restic::restic)),
     ("proxies", "load balancing vs. HAProxy and nginx", Plain(proxies::proxies)),
-    ("containers", "container calls vs. HAProxy (needs root)", Plain(deploys::containers)),
+    ("docker", "an application and Redis vs. Docker (needs root)", Plain(containers::docker)),
+    ("containers", "container calls vs. HAProxy (needs root)", Plain(containers::containers)),
     ("deploys", "updates and faults vs. Docker Swarm (needs root)", Plain(deploys::deploys)),
     ("outages", "load balancing while an instance fails", Plain(outages::outages)),
     ("standby", "failover of an active/passive service", Plain(standby::standby)),

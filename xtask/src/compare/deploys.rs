@@ -96,24 +96,3 @@ pub fn deploys(root: &Path) -> Result<(), String> {
     }
     publish(root, "deploys", &text)
 }
-
-/// `cargo xtask compare containers`.
-pub fn containers(root: &Path) -> Result<(), String> {
-    peers::docker(root)?;
-    peers::balancers(root)?;
-    let (synod, peers) = (build(root)?, peers::dir(root));
-    let script = "crates/synod/tests/cluster/compose/latency.py";
-    let mut command = Command::new("python3");
-    command.args(["-B", script]).arg(synod).arg(peers).current_dir(root);
-    let output = command.output().map_err(|e| format!("cannot run python3: {e}"))?;
-    let table = String::from_utf8_lossy(&output.stdout);
-    if !output.status.success() {
-        return Err(format!("{script} failed: {table}{}", String::from_utf8_lossy(&output.stderr)));
-    }
-    let text = format!(
-        "Machine: {}. The two machines in the table are network namespaces on this host.\n\n{table}",
-        describe_machine()
-    );
-    eprint!("{text}");
-    publish(root, "containers", &text)
-}

@@ -4,6 +4,7 @@
 mod baseline;
 mod catalog;
 mod consul;
+mod containers;
 mod cores;
 mod dashboards;
 mod deletion;

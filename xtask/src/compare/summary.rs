@@ -50,7 +50,7 @@ const COMPARISONS: [(&str, &str, Source); 15] = [
     ("backups vs. restic", "restic", Bold(Lower)),
     ("load balancing vs. HAProxy", "proxies", Columns("| HAProxy", PROXY_COLUMNS)),
     ("load balancing vs. nginx", "proxies", Columns("| nginx", &[("requests/s", Higher)])),
-    ("container calls vs. HAProxy", "containers", Bold(Lower)),
+    ("containers vs. Docker", "docker", Bold(Higher)),
     ("monitoring vs. Prometheus", "series", Columns("| Prometheus", SERIES_COLUMNS)),
     ("monitoring vs. VictoriaMetrics", "series", Columns("| VictoriaMetrics", SERIES_COLUMNS)),
     ("MapReduce vs. sort", "sort", Bold(Lower)),

@@ -137,11 +137,11 @@ def key_pair() -> tuple[str, str]:
     return pair["access_key"], pair["secret_key"]
 
 
-def start_docker(*options: str) -> None:
+def start_docker(*options: str, enter: Sequence[str] = ()) -> None:
     """Starts an engine at the socket in DOCKER_HOST."""
     dirs = [f"--data-root={Path('docker').resolve()}", "--storage-driver=vfs"]
     host = f"--host={os.environ['DOCKER_HOST']}"
-    STOP_AT_EXIT.append(start("dockerd", "dockerd", host, *dirs, *options))
+    STOP_AT_EXIT.append(start("dockerd", *enter, "dockerd", host, *dirs, *options))
     wait_for("Docker", lambda: run("docker", "version"))
 
 

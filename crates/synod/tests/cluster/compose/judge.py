@@ -14,6 +14,7 @@ from harness import (
     HERE,
     PEERS,
     SCALE,
+    Machine,
     get,
     main,
     run,
@@ -33,6 +34,7 @@ class Site(ABC):
     """The reference application on one engine, with a provider of its own."""
 
     def __init__(self, host: str, provider_port: int) -> None:
+        self.name, self.directory = "shop", REFERENCE
         self.address = f"{host}:8080"
         self.provider = f"{OUTSIDE}:{provider_port}"
         self.environment = {"PROVIDER_URL": f"http://{self.provider}"}
@@ -74,16 +76,16 @@ class Site(ABC):
 
 
 class Docker(Site):
-    def __init__(self, archives: list[str]) -> None:
-        super().__init__("127.0.0.1", 7001)
+    def __init__(self, archives: list[str], machine: Machine | None = None) -> None:
+        super().__init__(machine.address if machine else "127.0.0.1", 7001)
         # The `vfs` driver copies an image twice for each container, which takes minutes.
         run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", "docker")
-        start_docker("--storage-driver=overlay2")
+        start_docker("--storage-driver=overlay2", enter=machine.enter if machine else [])
         for archive in archives:
             run("docker", "load", "--input", archive)
 
     def compose(self, *args: str) -> str:
-        return run(COMPOSE, *args, cwd=REFERENCE, env=os.environ | self.environment)
+        return run(COMPOSE, *args, cwd=self.directory, env=os.environ | self.environment)
 
     def apply(self) -> None:
         self.compose("up", "--detach")
@@ -106,7 +108,7 @@ class Synod(Site):
 
     def compose(self, *args: str) -> str:
         environment = os.environ | self.environment
-        return synod("deploy", "compose.yaml", *args, cwd=REFERENCE, env=environment)
+        return synod("deploy", "compose.yaml", *args, cwd=self.directory, env=environment)
 
     def apply(self) -> None:
         self.compose()
@@ -115,7 +117,7 @@ class Synod(Site):
         self.compose("--down")
 
     def exec(self, service: str, script: str) -> str:
-        return synod("job", "exec", f"shop-{service}", "--", "sh", "-c", script, input="")
+        return synod("job", "exec", f"{self.name}-{service}", "--", "sh", "-c", script, input="")
 
     def logs(self) -> str:
         return "".join(

@@ -1,0 +1,33 @@
+//! Compares the network of containers with Docker's, and with a call through HAProxy.
+
+use super::{build, describe_machine, publish};
+use crate::peers;
+use std::path::Path;
+use std::process::Command;
+
+/// `cargo xtask compare docker`.
+pub fn docker(root: &Path) -> Result<(), String> {
+    run(root, "docker", "throughput.py")
+}
+
+/// `cargo xtask compare containers`.
+pub fn containers(root: &Path) -> Result<(), String> {
+    run(root, "containers", "latency.py")
+}
+
+/// Runs a script of the Compose tests that prints a table, and publishes the table.
+fn run(root: &Path, benchmark: &str, script: &str) -> Result<(), String> {
+    peers::docker(root)?;
+    peers::balancers(root)?;
+    let path = Path::new("crates/synod/tests/cluster/compose").join(script);
+    let mut command = Command::new("python3");
+    command.arg("-B").args([path, build(root)?, peers::dir(root)]).current_dir(root);
+    let output = command.output().map_err(|e| format!("cannot run python3: {e}"))?;
+    let table = String::from_utf8_lossy(&output.stdout);
+    if !output.status.success() {
+        return Err(format!("{script} failed: {table}{}", String::from_utf8_lossy(&output.stderr)));
+    }
+    let text = format!("Machine: {}.\n\n{table}", describe_machine());
+    eprint!("{text}");
+    publish(root, benchmark, &text)
+}
