@@ -38,6 +38,7 @@ jobs:
           - cluster-4
           - diagnosis
           - manual
+          - manual-long
           - packages
           - debian
           - peers

@@ -12,7 +12,7 @@ use std::time::Instant;
 type Part = (&'static str, fn() -> Result<(), String>);
 
 /// `.github/workflows/nightly.yml` has a job for each name.
-const PARTS: [Part; 17] = [
+const PARTS: [Part; 18] = [
     // Streams 10 GiB through the HTTP server.
     ("quick", || run_quick(strict(&[("SYNOD_STREAM_MIB", "10240")]), &[])),
     ("cluster-1", || cluster_shard(0)),
@@ -20,7 +20,8 @@ const PARTS: [Part; 17] = [
     ("cluster-3", || cluster_shard(2)),
     ("cluster-4", || cluster_shard(3)),
     ("diagnosis", || run_cluster(strict(&[ALL_FAULTS]), &cluster_tests(&[DIAGNOSIS])?)),
-    ("manual", manual),
+    ("manual", || manual(&[("TEST_PAGES", "-README -install -internals/")])),
+    ("manual-long", || manual(&[("TEST_PAGES", "README install internals/"), ("TEST_LONG", "1")])),
     ("packages", || run_packages(strict(&[]), &[])),
     ("debian", || run_debian(strict(&[]), &[])),
     ("peers", peers),
@@ -90,9 +91,9 @@ fn shard(tests: Vec<Test>, index: usize) -> Vec<Test> {
     tests.into_iter().skip(index).step_by(SHARDS).collect()
 }
 
-fn manual() -> Result<(), String> {
+fn manual(pages: &[(&str, &str)]) -> Result<(), String> {
     let program = static_binary(&root())?.display().to_string();
-    run_cluster(strict(&[(PROGRAM_ENV, &program), ("TEST_LONG", "1")]), &cluster_tests(&[MANUAL])?)
+    run_cluster(strict(&[&[(PROGRAM_ENV, &*program)], pages].concat()), &cluster_tests(&[MANUAL])?)
 }
 
 fn peers() -> Result<(), String> {

@@ -1,6 +1,7 @@
 """Runs the manual's examples exactly as written, and compares their output.
 
 run.py RELEASE [WORD...] runs the pages that have one of the words in their path, or all pages.
+A word that begins with `-` leaves pages out.
 RELEASE is a directory with the packages. It needs root, and a Python environment with the wheel.
 
 Each page gets its own directory, processes and loopback network, so the default ports are free and
@@ -141,6 +142,9 @@ class Page:
 
     def with_hooks(self, example: Example, since: int) -> list[str]:
         text = example.text
+        if part := self.stage.says("elsewhere", text):
+            self.counts[f"left to the part {part.argument}"] += 1
+            return []
         before, after = (self.stage.says(kind, text) for kind in ("before", "after"))
         if why := self.why_skipped(example):
             self.counts[f"skipped ({why})"] += 1
@@ -255,6 +259,12 @@ def inside(release: str, page: Path) -> None:
         print(", ".join(f"{count} {what}" for what, count in sorted(played.counts.items())))
 
 
+def is_chosen(path: str, words: list[str]) -> bool:
+    wanted = [word for word in words if not word.startswith("-")] or [""]
+    unwanted = [word[1:] for word in words if word.startswith("-")]
+    return any(word in path for word in wanted) and not any(word in path for word in unwanted)
+
+
 def main(release: str, words: list[str]) -> None:
     def play(page: Path) -> bool:
         # A shell is process 1 in the namespace, and reaps orphans.
@@ -276,10 +286,10 @@ def main(release: str, words: list[str]) -> None:
 
     pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     for page in sorted((ROOT / "docs/use").glob("*.md")):
-        if "```python" not in page.read_text() and not words:
+        if "```python" not in page.read_text():
             sys.exit(f"{page.relative_to(ROOT)} shows no example in Python")
     pages = [page for page in pages if blocks(page.read_text(), stage_of(page))]
-    chosen = [p for p in pages if not words or any(w in str(p.relative_to(ROOT)) for w in words)]
+    chosen = [page for page in pages if is_chosen(str(page.relative_to(ROOT)), words)]
     with ThreadPoolExecutor(PAGES_AT_ONCE) as pool:
         verdicts = list(pool.map(play, chosen))
     sys.exit(0 if verdicts and all(verdicts) else 1)

@@ -1,3 +1,4 @@
+## elsewhere quick: cargo xtask test
 ## long: cargo
 ## before: cargo run
 with_rust

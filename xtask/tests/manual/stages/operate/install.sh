@@ -1,4 +1,5 @@
 cp "$RELEASE"/*.whl .
+## elsewhere packages: cargo xtask package
 ## long: cargo
 ## before: cargo install
 with_rust
