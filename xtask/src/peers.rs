@@ -105,8 +105,9 @@ const KAZOO: [&str; 6] = [
     "pyjks==20.0.0",
 ];
 /// OpenTelemetry's Python SDK, in its own virtual environment.
-const OPENTELEMETRY: [&str; 4] = [
+const OPENTELEMETRY: [&str; 5] = [
     "opentelemetry-sdk==1.45.1",
+    "opentelemetry-exporter-otlp-proto-grpc==1.45.1",
     "opentelemetry-exporter-otlp-proto-http==1.45.1",
     "opentelemetry-instrumentation-urllib==0.66b1",
     "opentelemetry-instrumentation-wsgi==0.66b1",

@@ -39,6 +39,7 @@ mod transport;
 pub use api::fanout::Peer;
 pub use api::scope::{SeriesScope, is_scoped_path};
 pub use ingest::gateway::validate_push;
+pub use ingest::otlp_grpc::OTLP_GRPC_PATHS;
 pub use ingest::reports::{EXAMPLE_PREFIX, EXAMPLES_MAX, REPORT_BYTES_MAX, ReportKind};
 pub use metrics::METRICS;
 pub use monitor::{Monitor, Settings, StartError};

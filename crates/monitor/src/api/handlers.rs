@@ -35,8 +35,8 @@ pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
 impl Monitor {
     /// Path prefixes served by the monitoring API.
-    pub const PATHS: [&str; 6] =
-        ["/api/v1/", "/v1/traces", "/-/", "/federate", "/graph", "/metrics/job"];
+    pub const PATHS: [&str; 7] =
+        ["/api/v1/", "/v1/metrics", "/v1/traces", "/-/", "/federate", "/graph", "/metrics/job"];
 
     /// Handles a request to the monitoring API. The work runs on the blocking thread pool because
     /// queries can be slow.
@@ -139,7 +139,9 @@ impl Monitor {
             }
             "/api/v1/write" => return ingest::write(self, request),
             "/api/v1/read" => return remote_read::handle(self, request),
-            "/api/v1/otlp/v1/metrics" => return ingest::otlp::handle(self, request),
+            "/v1/metrics" | "/api/v1/otlp/v1/metrics" => {
+                return ingest::otlp::handle(self, request);
+            }
             "/v1/traces" | "/api/v1/otlp/v1/traces" => return self.receive_traces(request),
             // Alerts link to Prometheus's graph page, so redirect it to the query API.
             "/graph" => {

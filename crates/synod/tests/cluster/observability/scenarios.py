@@ -160,6 +160,15 @@ def traces() -> None:
     slowest = max(kept, key=lambda example: example["seconds"])
     assert [span["service"] for span in slowest["spans"]] == ["web", "web", "cart", "cart"], slowest
 
+    exporter = str(Path(__file__).with_name("exporter.py"))
+    for protocol, name, extra in [("http", "sdk-a", {}), ("grpc", "sdk-b", {}), ("grpc", "sdk-c", {"OTEL_EXPORTER_OTLP_COMPRESSION": "gzip"})]:
+        variables = os.environ | extra | {"OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{NODES[2]}"}
+        done = subprocess.run([PEER, exporter, protocol, name], env=variables, capture_output=True, timeout=TIMEOUT, check=True)
+        assert not done.stderr, done.stderr
+    names = ["sdk-a", "sdk-b", "sdk-c"]
+    expect("sum by (job) (orders_total)", dict.fromkeys(names, 7))
+    expect(f"sum by (service) ({REQUESTS}{{service=~'sdk.*'}})", dict.fromkeys(names, 1))
+
 
 def series() -> None:
     start_worker("w1")
