@@ -47,7 +47,7 @@ cargo xtask <command>
   peers            fetch the real clients and servers that the tests use into target/peers
   consul-api       run the tests of Consul's Go API package against Synod
   compare [NAME]   run a benchmark and rewrite its table in the manual; without a name, list the benchmarks
-  bench cores      measure the protocols' cores and others' in one process; writes docs/internals/cores.md
+  bench cores      measure the protocols' cores and others' in one process; writes benches/cores/README.md
 ";
 
 fn main() -> ExitCode {

@@ -23,6 +23,8 @@ pub fn cores(root: &Path, args: &[&str]) -> Result<(), String> {
     }
     let text =
         format!("Machine: {}. {}\n", describe_machine(), String::from_utf8_lossy(&out.stdout));
-    let part = if args.contains(&"--elections") { "bench elections" } else { "bench cores" };
-    write_section(&root.join("docs/internals/cores.md"), part, &text)
+    match args.contains(&"--elections") {
+        true => write_section(&root.join("docs/internals/cores.md"), "bench elections", &text),
+        false => write_section(&root.join("benches/cores/README.md"), "bench cores", &text),
+    }
 }
