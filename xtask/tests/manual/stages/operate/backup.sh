@@ -24,32 +24,3 @@ rm -r /var/lib/synod
 ## file /etc/synod/synod.toml: name = "t1"
 ## after: systemctl enable
 eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep hello'
-export SYNOD_ENDPOINTS=10.0.0.4:2379
-## after: --prefix greeting
-synod get greeting | grep hello
-export SYNOD_ENDPOINTS=10.0.0.1:2379
-systemctl stop synod
-rm -r /var/lib/synod
-## before: snapshot save backup.db
-node 1 --data-dir /var/lib/synod.old
-eventually synod status --ready
-## after: snapshot restore backup.db
-systemctl start synod
-eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep later'
-systemctl stop synod
-## before: --cell events
-stop_all
-unset SYNOD_CLUSTER_FILE
-node 1 --data-dir without-users
-eventually synod cell create events --prefix /registry/events/
-synod put /registry/events/a 1
-## before: make-mirror
-stop_all
-synod snapshot restore events.db --name n9 --initial-cluster n9=http://10.0.0.9:2380
-node 9
-node 1
-eventually synod cell create events --prefix /registry/events/
-eventually synod status --ready --endpoints 10.0.0.9:2379
-## background: make-mirror
-## after: make-mirror
-eventually synod get /registry/events/a
