@@ -119,8 +119,8 @@ impl Timeline {
         let deployed = recent.iter().filter(|change| change.kind == Deployment);
         let deployed: BTreeSet<&String> = deployed.map(|change| &change.object).collect();
         recent.retain(|change| change.kind != Service || !deployed.contains(&change.object));
-        // The runs of a frequent schedule must not displace a release.
-        recent.sort_by_key(|change| (change.kind == Job, Reverse(change.at_ms)));
+        // Neither an application's first start nor a frequent schedule may displace a release.
+        recent.sort_by_key(|c| (c.is_first_release(), c.kind == Job, Reverse(c.at_ms)));
         recent.truncate(LISTED_MAX);
         recent.sort_by_key(|change| Reverse(change.at_ms));
         recent.into_iter().cloned().collect()

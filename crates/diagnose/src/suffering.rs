@@ -149,10 +149,14 @@ fn is_machine_fault(cause: Cause) -> bool {
 fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incident {
     let origin = &verdict.origin;
     let is_told = |line: &str| quotes::is_covered(line, &verdict.errors);
+    let is_repeat =
+        |line: &str| is_told(line) || verdict.impact.split("; ").any(|harm| harm == line);
     let mut evidence = verdict.evidence.clone();
-    evidence.retain(|line| !is_told(line) && !verdict.impact.split("; ").any(|harm| harm == line));
-    let runners_up = verdict.runners_up.iter().filter(|line| !is_told(line));
-    evidence.extend(runners_up.map(|other| format!("runner-up {other}")));
+    evidence.retain(|line| !is_repeat(line));
+    evidence.extend(verdict.runners_up.iter().map(|line| match line.split_once(": ") {
+        Some((service, figure)) if is_repeat(figure) => format!("runner-up {service}"),
+        _ => format!("runner-up {line}"),
+    }));
     if !verdict.blind_spots.is_empty() {
         evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
     }
@@ -291,11 +295,12 @@ mod tests {
         findings.verdicts[0] = ServiceVerdict {
             impact: "web fails; db fails".into(),
             evidence: vec!["db fails".into(), counted("db"), "db is busy".into()],
+            runners_up: vec!["web: web fails".into()],
             errors: vec![QuotedError { id: "1f".into(), ..error("db") }, error("cache")],
             ..ServiceVerdict::default()
         };
         let found = analyze_with(cluster(), &[], &findings);
-        assert_eq!(found.incidents[0].evidence, ["db is busy"]);
+        assert_eq!(found.incidents[0].evidence, ["db is busy", "runner-up web"]);
         assert!(found.incidents[0].remedy.starts_with("`synod errors db --id 1f`"));
         assert_eq!(found.anomalies, [counted("cache-2")]);
     }

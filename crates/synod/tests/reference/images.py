@@ -29,7 +29,7 @@ SKIPPED_FILES = (
     "usr/lib/*/gconv",
     "usr/lib/postgresql/*/lib/bitcode",
     "usr/lib/postgresql/*/lib/llvmjit*",
-    "opt/python/django/contrib",
+    "usr/local/lib/site-packages/django/contrib",
 )
 UID = 999
 
@@ -68,7 +68,7 @@ IMAGES = (
         ("python3", "-m", "gunicorn", "django.core.wsgi:get_wsgi_application()"),
         8000,
         environment=(
-            "PYTHONPATH=/app:/opt/python",
+            "PYTHONPATH=/app:/usr/local/lib/site-packages",
             "PYTHONUNBUFFERED=1",
             "DJANGO_SETTINGS_MODULE=orders.settings",
         ),
@@ -151,7 +151,7 @@ def install_sources(image: Image, sources: Path, root: Path) -> None:
         shutil.copyfile(file, target)
     version = run("chroot", root, "python3", "--version").split()[1]
     wheels = [f"--python-version={version}", "--only-binary=:all:", "--no-compile"]
-    paths = [f"--target={root}/opt/python", f"--requirement={sources}/requirements.txt"]
+    paths = [f"--target={root}/usr/local/lib/site-packages", f"--requirement={sources}/requirements.txt"]
     run(sys.executable, "-m", "pip", "install", *wheels, *paths)
 
 
@@ -195,7 +195,7 @@ def build(image: Image, archive: Path) -> None:
         run("rm", "-rf", *(path for pattern in SKIPPED_FILES for path in root.glob(pattern)))
         if image.sources:
             # The application's user cannot write bytecode, so every start would compile it again.
-            directories = ["/opt/python", *(f"/usr/lib/{d.name}" for d in root.glob("lib/python3.*"))]
+            directories = ["/usr/local/lib/site-packages", *(f"/usr/lib/{d.name}" for d in root.glob("lib/python3.*"))]
             run("chroot", root, "python3", "-m", "compileall", "-q", *directories)
         write_archive(image, root, archive)
 
