@@ -7,8 +7,6 @@ use serde_json::Value;
 use std::path::Path;
 
 const KEYS: &str = "1000000";
-/// The most memory that a node may take for the deletion, in MiB.
-const MEMORY_TARGET_MIB: u64 = 256;
 
 /// `cargo xtask compare deletion`.
 pub fn deletion(root: &Path) -> Result<(), String> {
@@ -19,8 +17,8 @@ pub fn deletion(root: &Path) -> Result<(), String> {
          - Extra memory is the largest increase on any one node during the deletion, excluding mapped files.\n\
          - During the workload, other clients send reads (serializable), writes and lease renewals to each \
          node. The table shows their longest waits.\n\n\
-         | product | time, s | extra memory, MiB (target: ≤ {MEMORY_TARGET_MIB}) | longest read, ms | longest \
-         write, ms (target: ≤ etcd's) | longest renewal, ms | elections |\n\
+         | product | time, s | extra memory, MiB | longest read, ms | longest write, ms | longest \
+         renewal, ms | elections |\n\
          |---|---|---|---|---|---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD

@@ -10,24 +10,24 @@ const NODES: usize = 3;
 /// The default duration of a row, which keeps the whole table under five minutes.
 const SECONDS: &str = "3";
 
-/// A table row: its name, the arguments of `synod bench`, and its targets.
-type Row = (&'static str, &'static str, &'static str);
+/// A table row: its name and the arguments of `synod bench`.
+type Row = (&'static str, &'static str);
 
 const PLAIN_ROWS: [Row; 8] = [
-    ("linearizable get, 64 clients", "get --filled", "≥ 3, p99 ≤ 0.5"),
-    ("linearizable get, 256 clients", "get --filled --clients 256", "≥ 3, p99 ≤ 0.5"),
-    ("range of 100 keys, 16 clients", "range --filled --clients 16", "≥ 3"),
-    ("put, 64 clients", "put", "≥ 3, p99 ≤ 0.5"),
-    ("put, 256 clients", "put --clients 256", "≥ 3, p99 ≤ 0.5"),
-    ("lease grant and revoke, 64 clients", "lease", "≥ 3"),
-    ("watch events, 100 watchers per put", "watch", "≥ 2"),
-    ("lock and unlock, 64 clients on one lock", "lock --keys 1", "≥ 3"),
+    ("linearizable get, 64 clients", "get --filled"),
+    ("linearizable get, 256 clients", "get --filled --clients 256"),
+    ("range of 100 keys, 16 clients", "range --filled --clients 16"),
+    ("put, 64 clients", "put"),
+    ("put, 256 clients", "put --clients 256"),
+    ("lease grant and revoke, 64 clients", "lease"),
+    ("watch events, 100 watchers per put", "watch"),
+    ("lock and unlock, 64 clients on one lock", "lock --keys 1"),
 ];
 const SECURE_ROWS: [Row; 4] = [
-    ("TLS and users: linearizable get, 64 clients", "get --filled", "≥ 2.5"),
-    ("TLS and users: linearizable get, 256 clients", "get --filled --clients 256", "≥ 2.5"),
-    ("TLS and users: put, 64 clients", "put", "≥ 2.5"),
-    ("TLS and users: put, 256 clients", "put --clients 256", "≥ 2.5"),
+    ("TLS and users: linearizable get, 64 clients", "get --filled"),
+    ("TLS and users: linearizable get, 256 clients", "get --filled --clients 256"),
+    ("TLS and users: put, 64 clients", "put"),
+    ("TLS and users: put, 256 clients", "put --clients 256"),
 ];
 
 /// The etcdctl commands that create the load's user. It is not root, so its rights are checked.
@@ -102,7 +102,7 @@ impl Comparison<'_> {
         };
         bench(self.synod, &args("batch --fill --clients 4 --keys 100"), NODES)?;
         let mut samples = Vec::new();
-        for &(name, line, _) in rows {
+        for &(name, line) in rows {
             let sample = load(self.synod, &args(line), NODES, self.seconds, &servers)?;
             if sample.failed > 0.0 || sample.per_second <= 0.0 {
                 return Err(format!("{name}: {} requests failed", sample.failed));
@@ -121,22 +121,21 @@ impl Comparison<'_> {
             samples.iter_mut().zip(run).for_each(|(row, sample)| row[which].push(sample));
         }
         let rows = rows.iter().zip(&samples);
-        let lines: String =
-            rows.map(|((name, _, targets), row)| table_row(name, row, targets)).collect();
+        let lines: String = rows.map(|((name, _), row)| table_row(name, row)).collect();
         eprint!("{lines}");
         Ok(lines)
     }
 }
 
 /// Formats the rates, latencies and CPU times of Synod's runs and the peer's.
-pub(super) fn table_row(name: &str, [own, peer]: &[Vec<Sample>; 2], targets: &str) -> String {
+pub(super) fn table_row(name: &str, [own, peer]: &[Vec<Sample>; 2]) -> String {
     let means = |of: fn(&Sample) -> f64| [mean(own, of), mean(peer, of)];
     let [own_rate, peer_rate] = means(|s| s.per_second);
     let [own_p99, peer_p99] = means(|s| s.p99_ms);
     let [own_cpu, peer_cpu] = means(|s| s.cpu_s_per_1000);
     format!(
         "| {name} | {own_rate:.0} | {peer_rate:.0} | {} | {own_p99:.1}, {peer_p99:.1} | {:.2} | \
-         {own_cpu:.3}, {peer_cpu:.3} | {targets} |\n",
+         {own_cpu:.3}, {peer_cpu:.3} |\n",
         ratio(own, peer),
         own_p99 / peer_p99,
     )
@@ -159,8 +158,8 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
          - In the \"TLS and users\" rows, all connections use TLS. Clients log in with a password, as a user \
          who can read and write one prefix.\n\n\
          | workload | Synod ops/s | etcd ops/s | ratio (spread) | p99 ms: Synod, etcd | p99 ratio | server \
-         CPU s per 1,000 requests: Synod, etcd | target ratio |\n\
-         |---|---|---|---|---|---|---|---|\n",
+         CPU s per 1,000 requests: Synod, etcd |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine(),
         peers::NEWEST_ETCD
     );

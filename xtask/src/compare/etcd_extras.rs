@@ -46,8 +46,7 @@ fn measure_million_keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<
 /// Measures single-node throughput with random access to few and to many keys.
 fn measure_key_spread(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     let mut text = String::from(
-        "\n**Many keys.** 64 clients read or write random keys on one Synod node. The target is that the rates \
-         in the two rows differ by at most 15 %.\n\n\
+        "\n**Many keys.** 64 clients read or write random keys on one Synod node.\n\n\
          | keys | puts/s | gets/s | memory, MiB |\n\
          |---|---|---|---|\n",
     );

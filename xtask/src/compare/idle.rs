@@ -17,8 +17,8 @@ pub fn sessions(root: &Path) -> Result<(), String> {
          - `synod bench session` opens 10,000 sessions with a TTL of 12 s on a three-node cluster.\n\
          - The cluster is measured for 48 s without the sessions, and for 48 s after each has been renewed once.\n\
          - The table shows the increase, summed over all nodes. Memory excludes mapped files.\n\n\
-         | sessions | CPU, % of one core | memory, MiB | target |\n\
-         |---|---|---|---|\n",
+         | sessions | CPU, % of one core | memory, MiB |\n\
+         |---|---|---|\n",
         describe_machine()
     );
     for (name, connections) in [("on 12 connections", "4"), ("with one connection each", "3334")] {
@@ -30,11 +30,8 @@ pub fn sessions(root: &Path) -> Result<(), String> {
         if number("unsafe_sessions") != 0.0 {
             return Err(format!("some sessions were not renewed in time: {report}"));
         }
-        text += &format!(
-            "| {name} | {:.1} | {:.0} | ≤ 5 %, ≤ 95 MiB (100 MB) |\n",
-            number("cpu_percent"),
-            number("memory_mib")
-        );
+        text +=
+            &format!("| {name} | {:.1} | {:.0} |\n", number("cpu_percent"), number("memory_mib"));
     }
     eprint!("{text}");
     publish(root, "sessions", &text)
@@ -76,8 +73,8 @@ pub fn idle(root: &Path) -> Result<(), String> {
          - `synod up` runs once, with default options and no clients.\n\
          - CPU use is measured for one minute, after 45 s of settling. Memory is measured at the end, and \
          excludes mapped files.\n\n\
-         | process | CPU, % of one core | memory, MiB | target |\n\
-         |---|---|---|---|\n",
+         | process | CPU, % of one core | memory, MiB |\n\
+         |---|---|---|\n",
         describe_machine()
     );
     for (at, (pid, before)) in pids.iter().copied().zip(before).enumerate() {
@@ -87,9 +84,9 @@ pub fn idle(root: &Path) -> Result<(), String> {
             return Err(format!("a process has ended:\n{}", output()));
         }
         text += &if at < nodes.len() {
-            format!("| node {} | {cpu:.1} | {mib:.0} | ≤ 2 %, ≤ 32 MiB |\n", at + 1)
+            format!("| node {} | {cpu:.1} | {mib:.0} |\n", at + 1)
         } else {
-            format!("| load balancer | {cpu:.1} | {mib:.0} | |\n")
+            format!("| load balancer | {cpu:.1} | {mib:.0} |\n")
         };
     }
     eprint!("{text}");

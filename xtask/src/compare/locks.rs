@@ -49,13 +49,11 @@ pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
          - `synod bench` uses Synod's lock API, and ZooKeeper's lock recipe: create a sequential znode, list \
          the znodes, watch the predecessor, and delete.\n\n\
          | locks | Synod cycles/s | ZooKeeper cycles/s | ratio (spread) | p99 ms: Synod, ZooKeeper | \
-         p99 ratio | server CPU s per 1,000 cycles: Synod, ZooKeeper | target ratio |\n\
-         |---|---|---|---|---|---|---|---|\n",
+         p99 ratio | server CPU s per 1,000 cycles: Synod, ZooKeeper |\n\
+         |---|---|---|---|---|---|---|\n",
         describe_machine()
     );
-    text.extend(
-        LOCKS.iter().zip(&samples).map(|(locks, row)| table_row(locks, row, "≥ 3, p99 ≤ 0.5")),
-    );
+    text.extend(LOCKS.iter().zip(&samples).map(|(locks, row)| table_row(locks, row)));
     eprint!("{text}");
     publish(root, "locks", &text)
 }

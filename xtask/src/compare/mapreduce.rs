@@ -126,9 +126,9 @@ pub fn sort(root: &Path, args: &[&str]) -> Result<(), String> {
          mapper or reducer, and the peer is `LC_ALL=C sort --parallel=2`.\n\
          - Both sort with a buffer of {SORT_MIB} MiB, and their outputs are identical. Each runs twice, in \
          the order A B B A.\n\n\
-         | input, MiB | Synod's runs, s | sort's runs, s | ratio | target ratio |\n\
-         |---|---|---|---|---|\n\
-         | {mib} | {first:.1}, {second:.1} | {peer_first:.1}, {peer_second:.1} | **{:.2}** | ≤ 1.2 |\n",
+         | input, MiB | Synod's runs, s | sort's runs, s | ratio |\n\
+         |---|---|---|---|\n\
+         | {mib} | {first:.1}, {second:.1} | {peer_first:.1}, {peer_second:.1} | **{:.2}** |\n",
         describe_machine(),
         (first + second) / (peer_first + peer_second)
     );

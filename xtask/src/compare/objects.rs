@@ -22,12 +22,12 @@ const CREDENTIALS: [(&str, &str); 2] =
 /// MinIO's default erasure coding on four nodes: data and parity shards.
 const MINIO_ERASURE: &str = "2+2";
 const SECONDS: &str = "5";
-/// Name, operation, object size, clients, object count, and target multiple of MinIO's rate.
-const LOADS: [(&str, &str, &str, &str, &str, f64); 4] = [
-    ("put 4 KiB", "put", "4096", "32", "2000", 2.0),
-    ("get 4 KiB", "get", "4096", "32", "2000", 2.0),
-    ("put 64 MiB", "put", "67108864", "4", "8", 1.0),
-    ("get 64 MiB", "get", "67108864", "4", "8", 1.0),
+/// Name, operation, object size, clients and object count.
+const LOADS: [(&str, &str, &str, &str, &str); 4] = [
+    ("put 4 KiB", "put", "4096", "32", "2000"),
+    ("get 4 KiB", "get", "4096", "32", "2000"),
+    ("put 64 MiB", "put", "67108864", "4", "8"),
+    ("get 64 MiB", "get", "67108864", "4", "8"),
 ];
 const LISTED_OBJECTS: u64 = 1_000_000;
 /// Small writes per second during the large uploads.
@@ -202,7 +202,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
          copies.\n\
          - A run lasts {SECONDS} s. Each product runs twice, in the order A B B A.\n\
          - Memory is the highest total of all nodes at the end of a run, excluding mapped files.\n\n\
-         | nodes | workload | Synod ops/s | MinIO ops/s | ratio (minimum target) | p99 ms: Synod, MinIO | \
+         | nodes | workload | Synod ops/s | MinIO ops/s | ratio | p99 ms: Synod, MinIO | \
          server CPU ms per request: Synod, MinIO |\n\
          |---|---|---|---|---|---|---|\n",
         describe_machine(),
@@ -213,7 +213,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
         let dir = fresh_dir(root, "objects")?;
         let sides = [Store::synod(&synod, &dir, nodes)?, Store::minio(&minio, &dir, nodes)?];
         let mut peak_memory = [0.0_f64; 2];
-        for (name, what, bytes, clients, keys, target) in LOADS {
+        for (name, what, bytes, clients, keys) in LOADS {
             let mut seen = [[0.0; 3]; 2];
             let base_args = [what, "--bytes", bytes, "--clients", clients, "--keys", keys];
             for side in &sides {
@@ -235,7 +235,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
             let [own, peer] = seen;
             let _ = writeln!(
                 text,
-                "| {nodes} | {name} | {:.1} | {:.1} | **{:.2}** ({target}) | {:.1}, {:.1} | {:.1}, {:.1} |",
+                "| {nodes} | {name} | {:.1} | {:.1} | **{:.2}** | {:.1}, {:.1} | {:.1}, {:.1} |",
                 own[0],
                 peer[0],
                 own[0] / peer[0],
@@ -247,8 +247,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
         }
         let _ = writeln!(
             memory,
-            "- Memory of the {nodes}-node cluster: Synod {:.0} MiB, MinIO {:.0} MiB, ratio {:.2} (target: ≤ \
-             0.5).",
+            "- Memory of the {nodes}-node cluster: Synod {:.0} MiB, MinIO {:.0} MiB, ratio {:.2}.",
             peak_memory[0],
             peak_memory[1],
             peak_memory[0] / peak_memory[1]
@@ -289,7 +288,7 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
         seen.flatten().fold(0.0, f64::max)
     };
     let (before, idle) = (leaders(), writes()?);
-    let (_, _, bytes, clients, keys, _) = LOADS[2];
+    let (_, _, bytes, clients, keys) = LOADS[2];
     let bulk_args = ["put", "--bytes", bytes, "--clients", clients, "--keys", keys];
     let bulk_args = [&bulk_args[..], &["--seconds", "20"]].concat();
     let (busy, objects) = std::thread::scope(|scope| {
@@ -307,8 +306,7 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     Ok(format!(
         "- To measure how uploads affect key writes, three nodes handle {WRITES_PER_SECOND} small writes per \
          second, first alone and then during uploads of 64 MiB objects.\n\
-         - The p99 of journal syncs is at most {:.0} ms alone, and at most {:.0} ms during uploads (target: \
-         no more than double).\n\
+         - The p99 of journal syncs is at most {:.0} ms alone, and at most {:.0} ms during uploads.\n\
          - The p99 of the small writes is {:.1} ms alone, and {:.1} ms during uploads. There were \
          {elections:.0} elections.\n\
          - Without Synod, the p99 of a small synced write to this disk is {:.1} ms. It is {:.1} ms while \
@@ -367,7 +365,7 @@ fn listings(root: &Path, synod: &Path) -> Result<String, String> {
     }
     Ok(format!(
         "- In a bucket of {LISTED_OBJECTS} objects, listing 1,000 has a p99 of {:.1} ms, or {:.1} ms with a \
-         delimiter (target: ≤ 20 ms). With four concurrent clients, the figures are {:.1} and {:.1} ms.\n",
+         delimiter. With four concurrent clients, the figures are {:.1} and {:.1} ms.\n",
         p99[0], p99[1], p99[2], p99[3]
     ))
 }

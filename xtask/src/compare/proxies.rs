@@ -251,8 +251,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
     let (own, peer) = (medians["Synod"], medians["HAProxy 2.6"]);
     let _ = writeln!(
         text,
-        "\nThe ratio of Synod to HAProxy is {:.2} for requests per CPU second (target: ≥ 0.9), {:.2} for p99 \
-         latency (target: ≤ 1), and {:.2} for throughput (target: ≥ 0.95).",
+        "\nThe ratio of Synod to HAProxy is {:.2} for requests per CPU second, {:.2} for p99 \
+         latency, and {:.2} for throughput.",
         own[1] / peer[1],
         own[2] / peer[2],
         own[3] / peer[3]

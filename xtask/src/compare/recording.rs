@@ -188,20 +188,20 @@ pub fn recording(root: &Path, args: &[&str]) -> Result<(), String> {
          - The requests match a route and come from the same machine, so the load balancer also looks up \
          which task sent them.\n\
          - On the worker, each task logs ten lines per second. The worker counts and archives these lines.\n\n\
-         | measurement | cost | target |\n\
-         |---|---|---|\n",
+         | measurement | cost |\n\
+         |---|---|\n",
         describe_machine()
     );
     for (name, connection) in LOADS {
         let cost = bench.compare(&sides, connection, seconds)?;
         let _ = writeln!(
             text,
-            "| drop in the load balancer's requests per CPU second, {name} | {cost} | ≤ 5 % |"
+            "| drop in the load balancer's requests per CPU second, {name} | {cost} |"
         );
     }
     let _ = writeln!(
         text,
-        "| CPU use of a worker with {TASKS} tasks, including work other than recording | {worker:.2} % of a core | ≤ 1 % |"
+        "| CPU use of a worker with {TASKS} tasks, including work other than recording | {worker:.2} % of a core |"
     );
     print!("{text}");
     publish(root, "recording", &text)

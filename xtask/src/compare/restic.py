@@ -309,21 +309,20 @@ def measure_restic(objects: Objects, args: argparse.Namespace) -> tuple[Result, 
 
 def print_table(ours: Result, theirs: Result, peer: str, objects_mib: float) -> None:
     """Prints each side's costs, and their ratios."""
-    rows: list[tuple[str, Callable[[Result], float], str]] = [
-        ("first backup, s", Result.seconds, "ratio ≤ 1"),
-        ("size of the first backup, MiB", lambda side: side.first_mib, "ratio ≤ 1"),
-        ("peak memory, MiB", Result.memory_mib, "≤ 256 MiB"),
-        ("second backup, s", lambda side: side.second.seconds, ""),
+    rows: list[tuple[str, Callable[[Result], float]]] = [
+        ("first backup, s", Result.seconds),
+        ("size of the first backup, MiB", lambda side: side.first_mib),
+        ("peak memory, MiB", Result.memory_mib),
+        ("second backup, s", lambda side: side.second.seconds),
         (
             "size of the second backup, % of the objects' size",
             lambda side: 100 * side.second_mib / objects_mib,
-            "≤ 3 %",
         ),
     ]
-    print(f"| | Synod | {peer} | ratio | target |\n|---|---|---|---|---|")
-    for name, figure, target in rows:
+    print(f"| | Synod | {peer} | ratio |\n|---|---|---|---|")
+    for name, figure in rows:
         own, other = figure(ours), figure(theirs)
-        print(f"| {name} | {own:.1f} | {other:.1f} | **{own / other:.2f}** | {target} |")
+        print(f"| {name} | {own:.1f} | {other:.1f} | **{own / other:.2f}** |")
 
 
 def main() -> None:

@@ -138,12 +138,12 @@ pub fn series(root: &Path) -> Result<(), String> {
     let _ = writeln!(
         text,
         "\nThe ratios of Synod's figures to Prometheus's are:\n\n\
-         - samples ingested per CPU second: {:.2} (target: ≥ 2)\n\
-         - memory per series: {:.2} (target: ≤ 0.5)\n\
-         - bytes per sample: {:.2} (target: ≤ 1); the ratio to VictoriaMetrics is {:.2} (target: ≤ 1.5)\n\
-         - query time: {:.2} (target: ≤ 0.5)\n\
-         - restart time: {:.2} (target: ≤ 0.5)\n\
-         - samples scraped per CPU second: {:.2} (target: ≥ 2)",
+         - samples ingested per CPU second: {:.2}\n\
+         - memory per series: {:.2}\n\
+         - bytes per sample: {:.2}; the ratio to VictoriaMetrics is {:.2}\n\
+         - query time: {:.2}\n\
+         - restart time: {:.2}\n\
+         - samples scraped per CPU second: {:.2}",
         ours.per_cpu_second / theirs.per_cpu_second,
         ours.kib_per_series / theirs.kib_per_series,
         ours.bytes_per_sample / theirs.bytes_per_sample,

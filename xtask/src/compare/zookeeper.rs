@@ -63,8 +63,8 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
          s. Each product runs twice, in the order A B B A.\n\
          - Both products sync their logs to disk before they acknowledge a write.\n\n\
          | workload | Synod ops/s | ZooKeeper ops/s | ratio (spread) | p99 ms: Synod, ZooKeeper | server CPU \
-         s per 1,000 requests: Synod, ZooKeeper | target ratio |\n\
-         |---|---|---|---|---|---|---|\n",
+         s per 1,000 requests: Synod, ZooKeeper |\n\
+         |---|---|---|---|---|---|\n",
         describe_machine()
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
@@ -73,7 +73,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
             (means(|s| s.per_second), means(|s| s.p99_ms), means(|s| s.cpu_s_per_1000));
         let _ = writeln!(
             text,
-            "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} | ≥ 2 |",
+            "| {name} | {:.0} | {:.0} | {} | {:.1}, {:.1} | {:.3}, {:.3} |",
             rate.0,
             rate.1,
             ratio(own, peer),
@@ -87,7 +87,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
     let _ = writeln!(
         text,
         "\nAt the end of a run, the three servers use {own:.0} MiB with Synod and {peer:.0} MiB with ZooKeeper, \
-         excluding mapped files. The ratio is {:.2} (target: ≤ 0.5).",
+         excluding mapped files. The ratio is {:.2}.",
         own / peer
     );
     eprint!("{text}");

@@ -85,11 +85,11 @@ def test() -> None:
         ratios = [(one - direct) / (other - direct) for _, other, one in rounds]
         print(
             f"| {place} | {direct:.0f} | {proxied - direct:.0f} | {relayed - direct:.0f} "
-            f"| **{ratio:.2f}** ({min(ratios):.2f} to {max(ratios):.2f}) | ≤ 2 |"
+            f"| **{ratio:.2f}** ({min(ratios):.2f} to {max(ratios):.2f}) |"
         )
 
-    print("| client | direct call, µs | added by HAProxy, µs | added by Synod, µs | ratio (spread) | target ratio |")
-    print("|---|---|---|---|---|---|")
+    print("| client | direct call, µs | added by HAProxy, µs | added by Synod, µs | ratio (spread) |")
+    print("|---|---|---|---|---|")
     measure("on the server's machine", machines[0])
     measure("on another machine", machines[1])
 
