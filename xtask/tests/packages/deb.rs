@@ -81,7 +81,7 @@ fn deb_cluster_is_installed_upgraded_and_restored() {
     machines[0].run("synod put greeting last");
 }
 
-/// Restores a snapshot into a new cluster on the same machines, following `docs/operate/backup.md`.
+/// Restores a snapshot into a new cluster on the same machines, following `docs/reference/backup.md`.
 fn restore(machines: &[Machine]) {
     let members = settings();
     let members = members.lines().find_map(|line| line.strip_prefix("initial-cluster = "));
