@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import ssl
+import weakref
 from typing import Any, NoReturn, Optional
 
 from .. import _errors
@@ -26,6 +28,22 @@ QUIET = 3.0
 _TLS_ADVICE = "if it uses TLS, pass ca= (`synod certificate USER` writes the files)"
 
 
+def _drop(idle: dict[Connection, asyncio.TimerHandle], connection: Connection) -> None:
+    timer = idle.pop(connection, None)
+    if timer is not None and connection.loop is asyncio.get_running_loop():
+        timer.cancel()
+        connection.close()
+
+
+def _drop_soon(idle: dict[Connection, asyncio.TimerHandle], owner_pid: int) -> None:
+    """Closes a discarded client's connections. The garbage collector calls it on any thread."""
+    # A forked child must not wake its parent's loop.
+    for connection in list(idle) if os.getpid() == owner_pid else []:
+        # The loop may have been closed.
+        with contextlib.suppress(RuntimeError):
+            connection.loop.call_soon_threadsafe(_drop, idle, connection)
+
+
 class Node:
     def __init__(self, endpoint: Endpoint, tls: Optional[ssl.SSLContext], trusted: bool) -> None:
         self.endpoint = endpoint
@@ -36,6 +54,7 @@ class Node:
         self._tls = tls
         self._idle: dict[Connection, asyncio.TimerHandle] = {}
         self._probe: Optional[asyncio.Task[bool]] = None
+        weakref.finalize(self, _drop_soon, self._idle, os.getpid())
 
     async def connection(self) -> Connection:
         while self._idle:
@@ -51,19 +70,16 @@ class Node:
 
     def give_back(self, connection: Connection) -> None:
         if connection.reusable and len(self._idle) < IDLE_MAX:
-            self._idle[connection] = connection.loop.call_later(IDLE_FOR, self._drop, connection)
+            # The timer must not refer to this object, or it would keep a discarded client alive.
+            self._idle[connection] = connection.loop.call_later(
+                IDLE_FOR, _drop, self._idle, connection
+            )
         else:
-            connection.close()
-
-    def _drop(self, connection: Connection) -> None:
-        timer = self._idle.pop(connection, None)
-        if timer is not None and connection.loop is asyncio.get_running_loop():
-            timer.cancel()
             connection.close()
 
     def close(self) -> None:
         for connection in list(self._idle):
-            self._drop(connection)
+            _drop(self._idle, connection)
 
     async def falls_silent(self) -> NoReturn:
         """Raises if the node hangs, since its kernel would keep the connections open forever."""
