@@ -9,6 +9,9 @@ use synod_promql::{Matcher, NAME, Sample, SeriesSource};
 
 /// The ranker notices harm up to this long after it has begun, ms.
 const LEAD_MS: i64 = 60_000;
+/// An error that is not new, and has stopped this long before the harm was noticed, belongs to an
+/// earlier fault, ms.
+const STOPPED_MS: i64 = 20_000;
 /// The period before an incident in which an error must be absent to be new, and the most of an
 /// incident that is examined, ms.
 const HISTORY_MS: i64 = 3_600_000;
@@ -29,6 +32,7 @@ struct Occurrences {
     /// In the `USUAL_MS` before the incident.
     usual: f64,
     is_known: bool,
+    last_ms: i64,
 }
 
 impl Occurrences {
@@ -41,6 +45,9 @@ impl Occurrences {
             };
             let before = previous.replace(sample).filter(is_continued);
             let increase = sample.value - before.map_or(0.0, |before| before.value);
+            if increase > 0.0 {
+                self.last_ms = self.last_ms.max(sample.timestamp_ms);
+            }
             if sample.timestamp_ms >= onset_ms {
                 self.during += increase;
             } else if sample.value > 0.0 {
@@ -81,7 +88,9 @@ pub(crate) fn quote(
             group.add(&series.samples, onset_ms);
         }
         groups.retain(|_, group| {
-            group.has_surged(now_ms - onset_ms) && (!group.is_known || is_linked(service))
+            let continues = group.last_ms >= verdict.since_ms as i64 - STOPPED_MS;
+            group.has_surged(now_ms - onset_ms)
+                && (!group.is_known || continues && is_linked(service))
         });
         let quote = |(id, group): (String, Occurrences)| {
             let ErrorExample { service, id, message, location } =

@@ -23,6 +23,9 @@ use synod_monitor::Monitor;
 use synod_promql::{Labels, Limits, QueryRange, QueryValue, SeriesSource};
 
 const FIRING_ALERTS: &str = r#"count by (alertname) (ALERTS{alertstate="firing"})"#;
+/// The first round runs as soon as the monitor is ready, so that a node that restarts during an
+/// incident does not report that all is well.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum samples that one query may hold in memory.
 const QUERY_SAMPLES_MAX: usize = 5_000_000;
 /// Maximum bytes of notes that are read for one service.
@@ -50,12 +53,14 @@ pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
     let (weak_latest, viewers) = (Arc::downgrade(&latest), Viewers::new(&handle));
     tokio::spawn(async move {
         let mut state: Option<(Tracker, IncidentMemory)> = None;
+        let mut pause = START_POLL_INTERVAL;
         loop {
-            tokio::time::sleep(Duration::from_millis(ROUND_MS)).await;
+            tokio::time::sleep(pause).await;
             let Some(latest) = weak_latest.upgrade() else { return };
             if !monitor.is_ready() {
                 continue;
             }
+            pause = Duration::from_millis(ROUND_MS);
             let (monitor, handle, previous) = (monitor.clone(), handle.clone(), state.take());
             let viewers = viewers.clone();
             let round = tokio::task::spawn_blocking(move || {
@@ -65,11 +70,11 @@ pub fn watch(monitor: Option<Monitor>, handle: MemberHandle) -> FindingsFn {
                     .unwrap_or_else(|| (replay(&monitor, now_ms), IncidentMemory::default()));
                 let mut found =
                     run_round(&mut tracker, &monitor, now_ms, || declared_calls(&handle));
+                add_context(&mut found, &monitor, &viewers, now_ms);
                 for verdict in &mut found.verdicts {
                     let notes = notes(&handle, &verdict.origin);
                     memory.recognise(verdict, &notes);
                 }
-                add_context(&mut found, &monitor, &viewers, now_ms);
                 ((tracker, memory), found)
             });
             let found = match round.await {

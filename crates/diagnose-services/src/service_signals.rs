@@ -2,6 +2,7 @@
 
 use crate::program_signals::Derived;
 use synod_diagnose_ranker::{Kind, Signal, Thresholds, Unit};
+use synod_jobs::logs::STACK_TRACE;
 
 /// The label that names the service in every signal.
 pub(crate) const SERVICE: &str = "service";
@@ -124,7 +125,8 @@ fn task_signals() -> [Signal; 7] {
 /// Returns the signal about log statements. Each is compared with the service's most frequent one,
 /// or with one line a second if that is more, so that rare lines of a quiet service count little.
 fn log_signal() -> Signal {
-    let rates = format!("sum by ({SERVICE}, template) (rate(synod_service_log_lines_total[20s]))");
+    let lines = format!(r#"synod_service_log_lines_total{{template!="{STACK_TRACE}"}}"#);
+    let rates = format!("sum by ({SERVICE}, template) (rate({lines}[20s]))");
     let max_rate = format!("clamp_min(max by ({SERVICE}) ({rates}), 1)");
     Signal {
         name: synod_diagnose::LOG_SIGNAL,
@@ -176,9 +178,9 @@ fn detail_signal(name: &'static str, query: String, unit: Unit, resolution: f64)
 /// Returns the signals about a service's requests to other services and to Synod.
 fn demand_signals() -> [Signal; 3] {
     let served = format!("sum by ({SERVICE}) (rate({REQUESTS}[20s])) >= 1");
-    let calls = format!(
-        r#"sum by ({CALLER}, {SERVICE}) (rate({REQUESTS}{{{CALLER}!="", code_class="2xx"}}[20s]))"#
-    );
+    // A database's clients react to its faults by reconnecting, and the logins succeed.
+    let successes = format!(r#"{REQUESTS}{{{CALLER}!="", code_class="2xx"{NOT_DATABASES}}}"#);
+    let calls = format!("sum by ({CALLER}, {SERVICE}) (rate({successes}[20s]))");
     let calls = format!(r#"label_join({calls}, "thing", "", "{SERVICE}")"#);
     let calls = format!(r#"label_join({calls}, "{SERVICE}", "", "{CALLER}")"#);
     let by_resource = |metric: &str| {

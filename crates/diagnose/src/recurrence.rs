@@ -2,7 +2,7 @@
 
 use crate::suffering::ServiceVerdict;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The key prefix of notes, which are stored as `SERVICE/SINCE_MS`.
 pub const INCIDENT_NOTES: &str = "synod/incident-note/";
@@ -30,6 +30,9 @@ pub struct KnownIncident {
     pub since_ms: u64,
     /// Its deviations.
     pub fingerprint: Fingerprint,
+    /// The IDs of the errors that its verdict quoted.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub errors: BTreeSet<String>,
     /// An operator's note about it; empty if there is none.
     pub note: String,
 }
@@ -38,7 +41,8 @@ impl KnownIncident {
     /// Describes the incident of a verdict.
     pub fn new(verdict: &ServiceVerdict, note: &str) -> KnownIncident {
         let (origin, fingerprint) = (verdict.origin.clone(), verdict.fingerprint.clone());
-        KnownIncident { origin, since_ms: verdict.since_ms, fingerprint, note: note.into() }
+        let errors = verdict.errors.iter().map(|error| error.id.clone()).collect();
+        KnownIncident { origin, since_ms: verdict.since_ms, fingerprint, errors, note: note.into() }
     }
 
     fn is_same(&self, verdict: &ServiceVerdict) -> bool {
@@ -46,7 +50,10 @@ impl KnownIncident {
     }
 
     fn precedes(&self, verdict: &ServiceVerdict) -> bool {
+        let has_other_errors = !self.errors.is_empty()
+            && verdict.errors.first().is_some_and(|first| !self.errors.contains(&first.id));
         self.origin == verdict.origin
+            && !has_other_errors
             && self.since_ms.saturating_add(SAME_INCIDENT_MS) <= verdict.since_ms
             && similarity(&self.fingerprint, &verdict.fingerprint) >= SIMILARITY_MIN
     }
@@ -76,9 +83,13 @@ impl IncidentMemory {
         verdict.precedent = precedent;
         let strength = |fingerprint: &Fingerprint| dot(fingerprint, fingerprint);
         match self.0.iter_mut().find(|known| known.is_same(verdict)) {
-            // Deviations fade towards an incident's end.
-            Some(known) if strength(&known.fingerprint) >= strength(&verdict.fingerprint) => {}
-            Some(known) => known.fingerprint.clone_from(&verdict.fingerprint),
+            Some(known) => {
+                // Deviations fade towards an incident's end.
+                if strength(&known.fingerprint) < strength(&verdict.fingerprint) {
+                    known.fingerprint.clone_from(&verdict.fingerprint);
+                }
+                known.errors.extend(verdict.errors.first().map(|error| error.id.clone()));
+            }
             None => self.0.push(KnownIncident::new(verdict, "")),
         }
         if self.0.len() > REMEMBERED_MAX {
@@ -135,5 +146,17 @@ mod tests {
         let repeated = verdict(180, &[("latency", 400), ("CPU", 450), ("threads", 100)]);
         let expected = "a similar incident began 3 h earlier, with the note: add an index";
         assert_eq!(lines(repeated, &notes), [expected]);
+    }
+
+    #[test]
+    fn incident_with_another_error_is_not_similar() {
+        let mut memory = IncidentMemory::default();
+        let precedents = [(1, "a"), (10, "b"), (20, "a")].map(|(minute, id)| {
+            let errors = vec![crate::QuotedError { id: id.into(), ..Default::default() }];
+            let mut verdict = ServiceVerdict { errors, ..verdict(minute, &[("5xx", 600)]) };
+            memory.recognise(&mut verdict, &[]);
+            verdict.precedent.map(|known| known.since_ms / 60_000)
+        });
+        assert_eq!(precedents, [None, None, Some(1)]);
     }
 }

@@ -207,7 +207,11 @@ pub(crate) fn merge(rule_incidents: Vec<Incident>, findings: &MonitorFindings) -
 pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
     let is_told =
         |line: &str| findings.verdicts.iter().any(|v| quotes::is_covered(line, &v.errors));
-    findings.anomalies.iter().filter(|line| !is_told(line)).cloned().collect()
+    let with_hint = |line: &String| match line.starts_with(quotes::ERROR_SIGNAL) {
+        true => format!("{line}; `synod errors` lists them"),
+        false => line.clone(),
+    };
+    findings.anomalies.iter().filter(|line| !is_told(line)).map(with_hint).collect()
 }
 
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
@@ -302,7 +306,7 @@ mod tests {
         let found = analyze_with(cluster(), &[], &findings);
         assert_eq!(found.incidents[0].evidence, ["db is busy", "runner-up web"]);
         assert!(found.incidents[0].remedy.starts_with("`synod errors db --id 1f`"));
-        assert_eq!(found.anomalies, [counted("cache-2")]);
+        assert_eq!(found.anomalies, [counted("cache-2") + "; `synod errors` lists them"]);
     }
 
     #[test]

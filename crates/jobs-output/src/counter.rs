@@ -4,15 +4,15 @@ use crate::files::{length, may_be_running};
 use crate::lines::Chunk;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use synod_jobs::logs::{ErrorExample, ErrorParser, LoggedError, OutputStream, Templates};
+use synod_jobs::logs::{
+    ErrorExample, ErrorParser, LoggedError, OutputStream, STACK_TRACE, Templates,
+};
 
 /// Maximum services, and maximum templates and errors of each. Further ones count as [`OTHER`].
 const SERVICES_MAX: usize = 200;
 const TEMPLATES_MAX: usize = 30;
 const ERRORS_MAX: usize = 30;
 const OTHER: &str = "(other)";
-/// The template of an error's further lines, which would otherwise use up all templates.
-const STACK_TRACE: &str = "(stack trace)";
 /// How long a template or an error is retained after its last line.
 const RETENTION_MS: u64 = 600_000;
 /// The maximum bytes read from a stream per round. The line count of the rest is extrapolated from

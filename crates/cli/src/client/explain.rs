@@ -175,12 +175,16 @@ impl ExplainArgs {
                 return Err(format!("--at and --note cannot be used with `synod explain {kind}`"));
             }
             return match kind.as_str() {
-                "service" => match &self.note {
-                    Some(note) => {
-                        explain_service::add_note(connect, name("NAME")?, self.at, note).await
+                "service" => {
+                    // `synod ps` and `synod errors` print the job `shop-web` as `shop/web`.
+                    let service = name("NAME")?.trim_start_matches("default/").replace('/', "-");
+                    match &self.note {
+                        Some(note) => {
+                            explain_service::add_note(connect, &service, self.at, note).await
+                        }
+                        None => explain_service::explain(connect, &service, self.at).await,
                     }
-                    None => explain_service::explain(connect, name("NAME")?, self.at).await,
-                },
+                }
                 "job" => crate::job::explain(connect, name("NAME")?).await,
                 "object" => crate::object::explain(connect, name("BUCKET/KEY")?).await,
                 "request" => {

@@ -33,9 +33,12 @@ const REDIS_FAILURES: [&str; 8] = [
 ];
 /// Errors that clients handle by repeating the command in another form.
 const REDIS_REDIRECTS: [&str; 3] = ["-MOVED ", "-ASK ", "-NOSCRIPT "];
-/// The prefixes of the commands that block by design.
-const REDIS_BLOCKING: [&str; 9] =
-    ["BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZ", "XREAD", "WAIT", "PSYNC", "REPLCONF"];
+/// The prefixes of the commands that block by design, and of those that clients try on each
+/// connection and that older servers reject.
+const REDIS_UNTIMED: [&str; 11] = [
+    "BLPOP", "BRPOP", "BLMOVE", "BLMPOP", "BZ", "XREAD", "WAIT", "PSYNC", "REPLCONF", "CLIENT",
+    "HELLO",
+];
 
 /// How a request ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +59,7 @@ pub(super) enum Parser {
     PostgresEncryption,
     Postgres(PostgresResponses),
     Redis {
-        is_blocking: bool,
+        is_untimed: bool,
     },
     Opaque,
     /// The connection has become a stream, so no more requests follow.
@@ -91,7 +94,7 @@ impl Parser {
 
     /// Returns whether a request that gets no response has failed.
     pub fn needs_response(&self) -> bool {
-        matches!(self, Parser::Http | Parser::Postgres(_) | Parser::Redis { is_blocking: false })
+        matches!(self, Parser::Http | Parser::Postgres(_) | Parser::Redis { is_untimed: false })
     }
 
     fn detect(bytes: &[u8]) -> Parser {
@@ -104,7 +107,7 @@ impl Parser {
         } else if POSTGRES_ENCRYPTION.contains(&postgres) {
             Parser::PostgresEncryption
         } else if redis_command(bytes).is_some() {
-            Parser::Redis { is_blocking: false }
+            Parser::Redis { is_untimed: false }
         } else {
             Parser::Opaque
         }
@@ -116,9 +119,9 @@ impl Parser {
             *self = Parser::detect(bytes);
         }
         match self {
-            Parser::Redis { is_blocking } => {
+            Parser::Redis { is_untimed } => {
                 if let Some(command) = redis_command(bytes) {
-                    *is_blocking = has_prefix(command, &REDIS_BLOCKING);
+                    *is_untimed = has_prefix(command, &REDIS_UNTIMED);
                 }
                 true
             }
@@ -151,8 +154,8 @@ impl Parser {
                 }
                 status.map(Outcome::Status)
             }
-            Parser::Redis { is_blocking } => match redis_status(bytes) {
-                OK if *is_blocking => Some(Outcome::Untimed),
+            Parser::Redis { is_untimed } => match redis_status(bytes) {
+                OK | REJECTED if *is_untimed => Some(Outcome::Untimed),
                 status => Some(Outcome::Status(status)),
             },
         }
@@ -301,6 +304,7 @@ mod tests {
             ("MULTI", "+OK\r\n-OOM command not allowed\r\n", Outcome::Status(FAILED)),
             ("LPUSH", "-WRONGTYPE Operation\r\n", Outcome::Status(REJECTED)),
             ("EVALSHA", "-NOSCRIPT No matching script\r\n", Outcome::Status(REDIRECTED)),
+            ("CLIENT", "-ERR unknown subcommand 'SETINFO'\r\n", Outcome::Untimed),
             ("brpop", "*-1\r\n", Outcome::Untimed),
             ("BRPOP", "-LOADING Redis is loading\r\n", Outcome::Status(FAILED)),
         ] {

@@ -7,7 +7,7 @@ mod errors;
 mod filter;
 mod templates;
 
-pub use errors::{ErrorExample, ErrorParser, LoggedError, ParsedLine};
+pub use errors::{ErrorExample, ErrorParser, LoggedError, ParsedLine, STACK_TRACE};
 pub use filter::{LINES_MAX, LogFilter, LogLine, LogPage, Matches};
 pub use templates::Templates;
 

@@ -82,14 +82,14 @@ impl ErrorsArgs {
             is_incomplete |= feed.is_incomplete();
         }
         let mut groups = Vec::from_iter(group(lines));
-        groups.retain(|((_, id), _)| self.id.as_ref().is_none_or(|wanted| wanted == id));
+        groups.retain(|((_, id), _)| self.id.as_ref().is_none_or(|wanted| id.starts_with(wanted)));
         // The newest kind of error comes last, where it stays visible in a terminal.
         groups.sort_by_key(|(_, group)| group.first_ms);
         let since = format_time(self.since);
         match &self.id {
             _ if !groups.is_empty() => self.print(groups, finder.connect.is_json()),
             _ if is_incomplete => return Err("found no error, but some logs are missing".into()),
-            Some(id) => return Err(format!("no error {id} was logged since {since}; try --since")),
+            Some(id) => return Err(format!("no error with the ID {id} was logged since {since}")),
             None => note(&format!("no errors were logged since {since}")),
         }
         Ok(())

@@ -31,7 +31,7 @@ pub(super) fn location(line: &str) -> Option<String> {
     if LIBRARIES.iter().any(|library| line.contains(library)) {
         return None;
     }
-    let (path, rest) = match line.trim_start().strip_prefix("File \"") {
+    let (path, rest) = match line.trim_start_matches([' ', '|']).strip_prefix("File \"") {
         Some(python) => python.split_once("\", line ")?,
         None => line.match_indices([':', '(']).find_map(|(end, _)| {
             // Bounded, so that a long line with many colons costs linear time.

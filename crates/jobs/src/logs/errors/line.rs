@@ -92,6 +92,12 @@ fn parse_text(line: &str) -> Option<&str> {
     if exception_type(line).is_some() {
         return Some(line);
     }
+    // klog and glog begin with a letter for the level, and the month and day.
+    if let [level @ (b'I' | b'W' | b'E' | b'F'), a, b, c, d, b' ', ..] = *line.as_bytes()
+        && [a, b, c, d].iter().all(u8::is_ascii_digit)
+    {
+        return line.split_once("] ").map(|(_, text)| text).filter(|_| b"EF".contains(&level));
+    }
     let mut start = 0;
     for word in line.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric() && c != '_') {
         if start > PREFIX_BYTES_MAX {

@@ -7,13 +7,18 @@
 mod frame;
 mod line;
 
-use super::templates::words;
+use super::templates::{is_secret_name, words};
 use serde::{Deserialize, Serialize};
+
+/// The template of an error's further lines, which would otherwise use up a service's templates.
+pub const STACK_TRACE: &str = "(stack trace)";
 
 const MESSAGE_BYTES_MAX: usize = 300;
 /// Further lines of an error are parsed, but not kept.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 const PYTHON_TRACEBACK: &str = "Traceback (most recent call last):";
+/// Begins a group of Python exceptions, whose lines are indented and start with `|`.
+const PYTHON_GROUP: &str = "  + Exception Group Traceback";
 /// The lines between the tracebacks of chained Python exceptions.
 const PYTHON_CHAINS: [&str; 2] =
     ["The above exception was the direct cause", "During handling of the above exception"];
@@ -95,6 +100,20 @@ fn without_colours(line: &str) -> String {
     first.into_iter().chain(rest).collect()
 }
 
+/// Masks a URL's password, or the value of `password=`, because a message may be sent to a chat.
+fn without_password(word: &str) -> String {
+    if let Some((scheme, rest)) = word.split_once("://")
+        && let Some((credentials, host)) = rest.rsplit_once('@')
+        && let Some((user, _)) = credentials.split_once(':')
+    {
+        return format!("{scheme}://{user}:***@{host}");
+    }
+    match word.match_indices('=').find(|(end, _)| is_secret_name(&word[..*end])) {
+        Some((end, _)) => format!("{}=***", &word[..end]),
+        None => word.to_owned(),
+    }
+}
+
 /// What an open error accepts besides indented lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Expects {
@@ -172,8 +191,14 @@ impl OpenError {
         };
         match expects {
             _ if line.is_empty() => {}
+            Expects::Frames if line.starts_with(PYTHON_GROUP) => return false,
             Expects::PanicMessage => set(&format!("panic: {line}"), Expects::Frames),
-            _ if line.starts_with([' ', '\t']) => self.note_frame(line),
+            _ if line.starts_with([' ', '\t']) => match line.trim_start().strip_prefix("| ") {
+                Some(member) if line::exception_type(member).is_some() => {
+                    set(member, Expects::Frames)
+                }
+                _ => self.note_frame(line),
+            },
             Expects::PythonException => set(line, Expects::Frames),
             Expects::Exception if line == PYTHON_TRACEBACK => {
                 (self.expects, self.is_partial) = (Expects::PythonException, false);
@@ -203,7 +228,8 @@ impl OpenError {
     }
 
     fn close(self) -> Option<LoggedError> {
-        let words: Vec<&str> = self.error.message.split_whitespace().collect();
+        let plain = without_colours(&self.error.message);
+        let words: Vec<String> = plain.split_whitespace().map(without_password).collect();
         let mut message = words.join(" ");
         if message.len() > MESSAGE_BYTES_MAX {
             message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
@@ -246,6 +272,8 @@ impl ErrorParser {
             ended = self.finish();
             self.open = if line.starts_with("  File \"") {
                 Some(OpenError { is_partial: true, ..OpenError::new("", Expects::PythonException) })
+            } else if line.starts_with(PYTHON_GROUP) {
+                Some(OpenError::new("ExceptionGroup", Expects::Frames))
             } else if line.starts_with([' ', '\t']) || is_postgres_detail(&line) {
                 None
             } else {

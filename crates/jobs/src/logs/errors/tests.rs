@@ -30,11 +30,20 @@ LINE 1: INSERT INTO "orders_order" ("shipped", "note") VALUES (false, NULL)
 "#;
 
 /// Each trace, with its message and location.
-const TRACES: [(&str, &str, &str); 9] = [
+const TRACES: [(&str, &str, &str); 10] = [
     (
         DJANGO,
         "django.db.utils.ProgrammingError: column \"note\" does not exist",
         "orders/views.py:41",
+    ),
+    (
+        "  + Exception Group Traceback (most recent call last):\n\
+         \x20 |   File \"/app/sync.py\", line 4, in main\n\
+         \x20 | ExceptionGroup: 1 sub-exception\n\
+         \x20 +-+---- 1 ----\n\
+         \x20   | OSError: [Errno 28] No space left on device\n",
+        "OSError: [Errno 28] No space left on device",
+        "app/sync.py:4",
     ),
     (
         "12:00:01.000 [http-1] ERROR c.s.Api - request failed\n\
@@ -124,6 +133,12 @@ fn line_is_an_error_by_its_level_or_else_by_its_words() {
         ("INFO retrying after ERROR 5", None),
         (r#"10.0.0.1 - - "GET /ERROR?level=error&x=FATAL HTTP/1.1" 404"#, None),
         ("request 3 failed: no pool", Some("request 3 failed: no pool")),
+        ("E1229 09:00:00.123456 1 main.go:12] cannot list", Some("cannot list")),
+        ("I1229 09:00:00.123456 1 main.go:12] a probe failed", None),
+        (
+            "ERROR at pg://a:p@ss@db/x db_password=pw",
+            Some("ERROR at pg://a:***@db/x db_password=***"),
+        ),
         ("12 sent, 0 failed", None),
         ("08:00:00 UTC [61] STATEMENT:  SELECT 'ERROR'", None),
         ("ErrorBoundary mounted ✓", None),
