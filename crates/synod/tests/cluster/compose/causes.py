@@ -57,7 +57,7 @@ def test() -> None:
     set_read_only(site, "on")
     message = "cannot execute INSERT in a read-only transaction"
     incident = verdict("shop-db", ("shop-db", f"ERROR: {message}"), ("shop-web", f"InternalError: {message}"))
-    [exception] = [one for one in incident["errors"] if "InternalError" in one["message"]]
+    [exception] = [one for one in incident["errors"] if f"InternalError: {message}" in one["message"]]
     assert exception["is_new"] and exception["location"].startswith("orders/views.py:"), exception
     changes = [one["what"] for one in incident["changes"]]
     assert any(what.startswith("Deployment shop-web: version 2") for what in changes), changes
