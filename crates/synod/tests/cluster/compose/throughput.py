@@ -54,7 +54,8 @@ def http_rate(site: Site, path: str, seconds: int) -> float:
 
 
 def redis_rate(site: Site, host: str, load: str) -> float:
-    output = site.exec("client", f"redis-benchmark -h {host} {load} --csv")
+    # All loads use one key, which an earlier load may have left with a large value.
+    output = site.exec("client", f"redis-cli -h {host} flushall && redis-benchmark -h {host} {load} --csv")
     rates = [float(rate) for rate in re.findall(r'^"[GS]ET","([\d.]+)"', output, re.MULTILINE)]
     assert rates, output
     return statistics.harmonic_mean(rates)
