@@ -14,7 +14,7 @@ const UNLIMITED_MEMORY: u64 = 1 << 40;
 const DEFAULT_GRACE_MS: u64 = 10_000;
 
 /// Unsupported settings of a service that affect neither data nor exposure.
-const HARMLESS: [&str; 21] = [
+const HARMLESS: [&str; 18] = [
     "annotations",
     "attach",
     "blkio_config",
@@ -29,13 +29,10 @@ const HARMLESS: [&str; 21] = [
     "dns_opt",
     "dns_search",
     "domainname",
-    "init",
     "labels",
     "logging",
     "memswap_limit",
     "oom_score_adj",
-    "stdin_open",
-    "tty",
 ];
 
 /// Where a service's image comes from if the cluster's registry lacks it.
@@ -59,6 +56,8 @@ pub struct Service {
     pub job: Job,
     /// Where its image comes from.
     pub source: ImageSource,
+    /// Whether each deployment pulls the image, even if the cluster has a copy.
+    pub pulls_always: bool,
     /// How its image is built, if it has a `build` section.
     pub build: Option<Build>,
     /// The mounts whose content has yet to be packed.
@@ -205,9 +204,15 @@ fn apply_image(
     let name = image.unwrap_or_else(|| service.job.name.to_ascii_lowercase());
     service.job.image = Some(PinnedImage { name, digest: None });
     let policy = section.parse("pull_policy", findings, scalar);
-    if !matches!(policy.as_deref(), None | Some("missing" | "if_not_present" | "never" | "build")) {
-        let message = "the image is not pulled again if it is already in the cluster's registry";
-        findings.ignore(&section.path_of("pull_policy"), message);
+    match policy.as_deref() {
+        None | Some("missing" | "if_not_present" | "never" | "build") => {}
+        // Pulling an unchanged image costs a few small requests, so an interval would save little.
+        Some("always" | "refresh" | "daily" | "weekly") => service.pulls_always = true,
+        Some(interval) if interval.starts_with("every_") => service.pulls_always = true,
+        Some(_) => findings.refuse(
+            &section.path_of("pull_policy"),
+            "expected always, missing, never, build, daily, weekly or every_DURATION",
+        ),
     }
     service.source = match policy.as_deref() {
         _ if service.build.is_some() => ImageSource::Build,

@@ -157,11 +157,11 @@ fn settings_that_affect_data_or_exposure_are_refused() {
 
 #[test]
 fn all_findings_are_listed_together() {
-    let text = "services:\n  a: { image: a$NOPE, tty: true, restart: on-failure, pid: host }\n  \
+    let text = "services:\n  a: { image: a$NOPE, cpuset: 1, restart: on-failure, pid: host }\n  \
                 b: { image: b, devices: [/dev/kvm], privileged: false, x-note: 1 }\n";
     let findings = read(text).findings;
     assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.devices"]);
-    assert_eq!(paths(&findings.ignored), ["services.a.tty", "$NOPE", "services.a.restart"]);
+    assert_eq!(paths(&findings.ignored), ["services.a.cpuset", "$NOPE", "services.a.restart"]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::cgroups::{Cgroup, ParentCgroup};
 use crate::directory::Directory;
 use crate::isolated::IsolatedTask;
 use crate::load_gate;
-use crate::shim::LaunchSpec;
+use crate::shim::{LaunchSpec, Stdin};
 use crate::task_runner::{AgentContext, TaskCommand};
 use crate::volumes::DATA_DIR;
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,6 +190,11 @@ impl Container {
         }
         let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
         let options = options.unwrap_or_default();
+        spec.stdin = match options {
+            ContainerOptions { tty: true, .. } => Stdin::Terminal,
+            ContainerOptions { stdin_open: true, .. } => Stdin::Pipe,
+            _ => Stdin::Null,
+        };
         let mut registry = None;
         if options.mounts.iter().any(|mount| mount.content().is_some()) {
             registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
@@ -220,7 +225,7 @@ impl Container {
         let _names = containers.publish_names(&shared.client, job, &dir);
         let path_string = |path: &Path| path.display().to_string();
         let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
-        let paths = [path_string(&cached_image.root), path_string(&dir), "--".into()];
+        let paths = [path_string(&cached_image.dir), path_string(&dir), "--".into()];
         spec.command = contain.chain(paths).chain(start).collect();
         spec.env = env;
         if containers.runtime.joins_cgroup() {

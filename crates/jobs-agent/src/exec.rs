@@ -263,6 +263,11 @@ fn attach_terminal(command: &mut Command, size: (u16, u16)) -> io::Result<OwnedF
     Ok(master)
 }
 
+/// Connects a command to a new pseudoterminal, and returns its output.
+pub(crate) fn output_terminal(command: &mut Command) -> io::Result<pipe::Receiver> {
+    pipe::Receiver::from_owned_fd_unchecked(nonblocking(attach_terminal(command, (24, 80))?)?)
+}
+
 /// Unlocks a pseudoterminal, and returns its number.
 #[allow(unsafe_code)]
 fn unlock(master: &OwnedFd) -> io::Result<libc::c_uint> {

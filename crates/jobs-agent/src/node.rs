@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client, Error, Session, SessionOptions};
 use synod_jobs::NodeOffer;
-use synod_jobs_placement::{CONTAINER_ERROR_ATTRIBUTE, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
+use synod_jobs_placement::{
+    CONTAINER_ERROR_ATTRIBUTE, IMAGES_ATTRIBUTE, INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE,
+};
 use tokio::task::JoinSet;
 
 /// The default and the allowed range of [`NodeSettings::session_ttl`], in seconds.
@@ -201,6 +203,9 @@ async fn detect_machine(
     match &containers {
         Ok(_) => {
             advertise(IMAGES_ATTRIBUTE);
+            if synod_jobs_containers::find_init().is_some() {
+                advertise(INIT_ATTRIBUTE);
+            }
             match ContainerSupport::detect_isolation(dir).await {
                 Ok(()) => advertise(ISOLATION_ATTRIBUTE),
                 Err(e) => {

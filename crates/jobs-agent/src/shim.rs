@@ -108,6 +108,20 @@ pub struct LaunchSpec {
     /// the container's name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub container_exec: Vec<String>,
+    /// The task's stdin, to which nothing is ever written.
+    #[serde(default)]
+    pub stdin: Stdin,
+}
+
+/// The kind of a task's stdin.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub enum Stdin {
+    #[default]
+    Null,
+    Pipe,
+    /// A terminal, which is also the task's stdout and stderr.
+    Terminal,
 }
 
 impl LaunchSpec {
@@ -338,8 +352,13 @@ async fn run_task(
     // A task runs even if its socket cannot be created.
     let exec_listener = exec::listen(&spec.dir).ok();
     let mut command = spec.command_for(exec_args, &spec.command)?;
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let stdin = if spec.stdin == Stdin::Null { Stdio::null() } else { Stdio::piped() };
+    command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let terminal = (spec.stdin == Stdin::Terminal).then(|| exec::output_terminal(&mut command));
+    let terminal = terminal.transpose()?;
     let mut program = Program::start(&mut command, Tracking::All)?;
+    // The terminal reports its end only when this process's copies of the other side are closed.
+    drop(command);
     // If the shim is killed, the parent-death signal reaches only the task's first process.
     let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let (gap, gaps) = mpsc::channel(1);
@@ -347,8 +366,15 @@ async fn run_task(
     let stdout =
         copy_output(stdout, OutputWriter::new(&spec.dir, OutputStream::Stdout), gap.clone());
     let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
-    let stderr = copy_output(stderr, OutputWriter::new(&spec.dir, OutputStream::Stderr), gap);
-    let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
+    let stderr =
+        copy_output(stderr, OutputWriter::new(&spec.dir, OutputStream::Stderr), gap.clone());
+    let copied = match terminal {
+        Some(terminal) => {
+            let writer = OutputWriter::new(&spec.dir, OutputStream::Stdout);
+            tokio::spawn(copy_output(Some(terminal), writer, gap))
+        }
+        None => tokio::spawn(async { tokio::join!(stdout, stderr).1 }),
+    };
     agent.send(&ShimReport::Started).await;
     tokio::spawn(process_tree::reap_orphans());
     let end = tokio::select! {

@@ -364,6 +364,7 @@ impl TaskRunner {
             run_as: None,
             pid_file: None,
             container_exec: Vec::new(),
+            stdin: Default::default(),
         }
     }
 

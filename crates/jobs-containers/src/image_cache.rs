@@ -1,11 +1,13 @@
 //! A node's cache of unpacked images.
 
 use crate::Registry;
-use crate::unpack::{self, BYTES_MAX};
+use crate::layer_store::{LayerStore, PARTIAL_PREFIX, create_root, remove_partial};
+use crate::rootfs::ROOT;
+use crate::unpack::{self, BYTES_MAX, Target};
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use std::time::SystemTime;
@@ -15,17 +17,14 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// The number of unused images kept so that later tasks start immediately.
 const UNUSED_MAX: usize = 10;
-/// The entries of an image's directory.
-const ROOT_DIR: &str = "root";
+/// The image's configuration, in its directory.
 const CONFIG_FILE: &str = "config.json";
-/// The prefix of directories that are being unpacked or deleted.
-const PARTIAL_PREFIX: &str = "partial-";
 
 /// An unpacked image, which is not evicted while a reference exists.
 #[derive(Debug)]
 pub struct Image {
-    /// The read-only root file system.
-    pub root: PathBuf,
+    /// Its directory in the cache.
+    pub dir: PathBuf,
     /// The image configuration.
     pub config: ImageConfig,
 }
@@ -37,12 +36,15 @@ type Slot = Arc<Mutex<Option<Arc<Image>>>>;
 pub struct ImageCache {
     dir: PathBuf,
     unpacked: Arc<UnpackedImages>,
+    /// Whether images share layers. Otherwise each image is one tree.
+    shares_layers: bool,
 }
 
 /// The images in a directory. Unused ones are evicted when the disk is nearly full.
 struct UnpackedImages {
     dir: PathBuf,
     slots: Lock<BTreeMap<Digest, Slot>>,
+    layers: LayerStore,
 }
 
 impl ImageCache {
@@ -50,15 +52,12 @@ impl ImageCache {
     pub fn open(dir: &Path) -> io::Result<ImageCache> {
         // Mode 0700 keeps other host users away from the images' setuid programs.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            if entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX) {
-                fs::remove_dir_all(entry.path())?;
-            }
-        }
-        let unpacked = Arc::new(UnpackedImages { dir: dir.to_owned(), slots: Lock::default() });
+        remove_partial(dir)?;
+        let (slots, layers) = (Lock::default(), LayerStore::open(dir)?);
+        let shares_layers = layers.supports_overlays();
+        let unpacked = Arc::new(UnpackedImages { dir: dir.to_owned(), slots, layers });
         synod_disk::register(&unpacked);
-        Ok(ImageCache { dir: dir.to_owned(), unpacked })
+        Ok(ImageCache { dir: dir.to_owned(), unpacked, shares_layers })
     }
 
     /// Returns an image, pulling it if it is not cached. Concurrent callers share one pull.
@@ -96,7 +95,7 @@ impl ImageCache {
             ImageConfig::parse(&fs::read(dir.join(CONFIG_FILE))?).map_err(io::Error::other)?;
         // The modification time records the last use.
         fs::File::open(&dir)?.set_modified(SystemTime::now())?;
-        Ok(Image { root: dir.join(ROOT_DIR), config })
+        Ok(Image { dir, config })
     }
 
     fn pull(&self, registry: &Registry, digest: &Digest) -> io::Result<Image> {
@@ -104,24 +103,28 @@ impl ImageCache {
         let pulled = self.unpack(registry, digest, &partial);
         if pulled.is_err() {
             let _ = fs::remove_dir_all(&partial);
+            let _ = self.unpacked.layers.remove_unused();
         }
         pulled?;
-        fs::rename(&partial, self.dir.join(digest.hex()))?;
+        self.unpacked.layers.rename_image(&partial, &self.dir.join(digest.hex()))?;
         self.load(digest)
     }
 
     fn unpack(&self, registry: &Registry, digest: &Digest, dir: &Path) -> io::Result<()> {
         let (config, layers) = registry.manifest(digest)?;
-        let root = dir.join(ROOT_DIR);
-        fs::create_dir_all(&root)?;
-        // The image's programs may run as any user.
-        fs::set_permissions(&root, Permissions::from_mode(0o755))?;
+        fs::create_dir_all(dir)?;
         fs::write(dir.join(CONFIG_FILE), config)?;
-        let mut budget = BYTES_MAX;
-        for layer in &layers {
-            unpack::apply_layer(&root, layer, registry.layer(layer), &mut budget)?;
+        if self.shares_layers && !layers.is_empty() {
+            self.unpacked.layers.add(dir, &layers, |layer| registry.layer(layer))?;
+        } else {
+            let (root, mut budget) = (dir.join(ROOT), BYTES_MAX);
+            create_root(&root)?;
+            for layer in &layers {
+                unpack::apply_layer(Target::dir(&root), layer, registry.layer(layer), &mut budget)?;
+            }
         }
-        Ok(())
+        // After a power loss, the image must be complete or absent.
+        Ok(rustix::fs::syncfs(fs::File::open(dir)?)?)
     }
 
     /// Evicts the least recently used images beyond `UNUSED_MAX`.
@@ -183,8 +186,11 @@ impl EvictableCache for UnpackedImages {
             return Ok(false);
         }
         let trash = self.dir.join(format!("{PARTIAL_PREFIX}{name}"));
-        fs::rename(entry, &trash)?;
-        fs::remove_dir_all(&trash).map(|()| true)
+        self.layers.rename_image(entry, &trash)?;
+        // The image must not come back after a power loss, without its layers.
+        fs::File::open(&self.dir)?.sync_all()?;
+        fs::remove_dir_all(&trash)?;
+        self.layers.remove_unused().map(|()| true)
     }
 }
 
@@ -199,7 +205,7 @@ mod tests {
         let image_dir = |number: u8| dir.path().join(digest(number).hex());
         let count = UNUSED_MAX as u8 + 3;
         for number in 0..count {
-            fs::create_dir_all(image_dir(number).join(ROOT_DIR)).unwrap();
+            fs::create_dir_all(image_dir(number).join(ROOT)).unwrap();
             fs::write(image_dir(number).join(CONFIG_FILE), "{}").unwrap();
             let used =
                 SystemTime::now() - std::time::Duration::from_secs(1_000 - u64::from(number));
@@ -226,7 +232,7 @@ mod tests {
             budget,
             (0..count).filter(|number| ![2, 3].contains(number)).collect::<Vec<_>>()
         );
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), budget.len());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), budget.len() + 1, "and the layers");
         drop(cached_image);
     }
 }

@@ -1,6 +1,6 @@
 //! Runs tasks in container images from Synod's object store.
 //!
-//! Each image is unpacked once per node and shared by its tasks. Each task gets its own writable
+//! Each layer is unpacked once per node and shared by its images. Each task gets its own writable
 //! overlay, and is started by runc or crun.
 //!
 //! **Invariants**
@@ -14,11 +14,13 @@
 mod content;
 mod health_command;
 mod image_cache;
+mod layer_store;
 mod mounts;
 mod network;
 mod registry;
 mod rootfs;
 mod runtime;
+mod tar_reader;
 mod unpack;
 mod volumes;
 
@@ -27,6 +29,6 @@ pub use image_cache::{Image, ImageCache};
 pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};
-pub use runtime::{ContainerRuntime, ContainerTask};
+pub use runtime::{ContainerRuntime, ContainerTask, find_init};
 pub use synod_s3_client::{PullEvent, RegistryLogin};
 pub use volumes::expose_dirs;

@@ -3,11 +3,12 @@
 //! **Invariant**: a volume is filled only while it is empty, and then completely or not at all.
 //! Its directory is never replaced, because another container may have it mounted.
 
-use crate::{ContainerTask, unpack};
+use crate::ContainerTask;
+use crate::rootfs::OpenDir;
+use crate::unpack::{self, Target};
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, syncfs};
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -42,8 +43,15 @@ pub(crate) fn prepare(
             _ => &VolumeSeed::Image,
         };
         let read_only = options.is_some_and(|mount| mount.read_only);
-        fill_if_empty(dir, (seed, read_only), image_dir(image, path).as_deref(), task, user)
-            .map_err(|e| format!("volume at {path}: {e}"))?;
+        let in_image = image_dir(image, path);
+        fill_if_empty(
+            dir,
+            (seed, read_only),
+            in_image.as_ref().map(OpenDir::path).as_deref(),
+            task,
+            user,
+        )
+        .map_err(|e| format!("volume at {path}: {e}"))?;
         mounts.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));
     }
     for (index, Mount { path, read_only, source }) in task.options.mounts.iter().enumerate() {
@@ -84,7 +92,7 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
     let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
     fs::create_dir_all(dir)?;
     let mut budget = CONTENT_BYTES_MAX;
-    unpack::apply_layer(dir, &blob, registry.layer(&blob), &mut budget)?;
+    unpack::apply_layer(Target::dir(dir), &blob, registry.layer(&blob), &mut budget)?;
     let entry = dir.join(CONTENT_ENTRY);
     // Reject symlinks, which the runtime would follow to the host's files.
     let kind = fs::symlink_metadata(&entry)?.file_type();
@@ -94,12 +102,12 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
     Ok(entry)
 }
 
-/// Returns the host path of a directory in the image. Symlinks are resolved inside the image.
-fn image_dir(image: &Path, path: &str) -> Option<PathBuf> {
+/// Opens a directory of the image. Symlinks are resolved inside the image.
+fn image_dir(image: &Path, path: &str) -> Option<OpenDir> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     let root = File::open(image).ok()?;
     let dir = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
-    fs::read_link(format!("/proc/self/fd/{}", dir.as_raw_fd())).ok()
+    Some(OpenDir(dir.into()))
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of an image configuration, in bytes.
 const CONFIG_MAX: u64 = 8 << 20;
 /// The maximum number of layers per image. Docker builds at most about 125.
-const LAYERS_MAX: usize = 500;
+pub(crate) const LAYERS_MAX: usize = 500;
 /// The path at which a node serves a user's own key pair.
 const OWN_KEY_PAIR_PATH: &str = "/synod/objects/key";
 const REGION: &str = "us-east-1";

@@ -2,14 +2,14 @@
 
 use crate::mounts;
 use crate::network::{self, NAMESPACE_LINK};
-use crate::rootfs::{ROOT, UPPER, WORK};
+use crate::rootfs::{ROOT, Stack};
 use crate::unpack::read_in_image;
 use crate::{Image, Registry};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -24,6 +24,9 @@ const EXTRA_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bi
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The host's name resolution files, which are mounted into each container.
 const HOST_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+/// Statically linked programs that can be a container's process 1, and their path in the container.
+const INIT_PROGRAMS: [&str; 3] = ["tini-static", "catatonit", "docker-init"];
+const INIT_PATH: &str = "/sbin/docker-init";
 const LOG_FILE: &str = "log";
 const PID_FILE: &str = "pid";
 const PROBE: &str = "probe";
@@ -65,6 +68,15 @@ pub struct ContainerTask {
 pub(crate) fn search_path() -> String {
     let own_path = std::env::var("PATH").unwrap_or_default();
     if own_path.is_empty() { EXTRA_PATH.into() } else { format!("{own_path}:{EXTRA_PATH}") }
+}
+
+/// Returns the program for containers that ask for an init process, if the machine has one.
+pub fn find_init() -> Option<PathBuf> {
+    let path = format!("{}:/usr/libexec/docker:/usr/libexec/podman", search_path());
+    let in_path = |name: &str| {
+        std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
+    };
+    INIT_PROGRAMS.into_iter().find_map(in_path)?.canonicalize().ok()
 }
 
 /// Returns whether the machine uses cgroup v2 alone.
@@ -211,12 +223,24 @@ impl ContainerRuntime {
         task: &ContainerTask,
     ) -> Result<(Vec<String>, BTreeMap<String, String>), String> {
         let (config, options, bundle) = (&image.config, &task.options, &task.bundle_dir);
-        let user = resolve_user(image, task)?;
-        let command = config.command(options.entrypoint.as_deref(), &task.command)?;
+        let unreadable = |e: io::Error| format!("cannot read the image's files: {e}");
+        let stack = Stack::of_image(&image.dir).map_err(unreadable)?;
+        let files = stack.open(None).map_err(unreadable)?;
+        let user = resolve_user(image, &files.path(), task)?;
+        let mut command = config.command(options.entrypoint.as_deref(), &task.command)?;
         let failed = |e: io::Error| format!("{}: {e}", bundle.display());
-        create_bundle(bundle, &image.root).map_err(failed)?;
+        create_bundle(bundle, &stack).map_err(failed)?;
         let mut mounts = name_resolution_mounts(task);
-        mounts.extend(mounts::prepare(&image.root, task, &user)?);
+        mounts.extend(mounts::prepare(&files.path(), task, &user)?);
+        // The deployment has reported the nodes that have no such program.
+        if let Some(init) = options.init.then(find_init).flatten() {
+            mounts.push(RuntimeMount::bind(init.display().to_string(), INIT_PATH, true));
+            command.splice(..0, [INIT_PATH.to_owned(), "--".to_owned()]);
+        }
+        let mut env = config.env(&task.env, &user.home);
+        if options.tty {
+            env.entry("TERM".into()).or_insert("xterm".into());
+        }
         let namespaces = task.hostname.clone().map(|hostname| Namespaces {
             hostname,
             network: bundle.join(NAMESPACE_LINK).display().to_string(),
@@ -225,7 +249,7 @@ impl ContainerRuntime {
             root: ROOT.into(),
             command,
             namespaces,
-            env: config.env(&task.env, &user.home),
+            env,
             working_dir: options.working_dir.clone().unwrap_or_else(|| config.working_dir()),
             user,
             cgroup: self.joins_cgroup().then(|| task.cgroup.display().to_string()),
@@ -279,8 +303,8 @@ impl ContainerRuntime {
     }
 }
 
-fn resolve_user(image: &Image, task: &ContainerTask) -> Result<User, String> {
-    let read_image_file = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
+fn resolve_user(image: &Image, root: &Path, task: &ContainerTask) -> Result<User, String> {
+    let read_image_file = |path: &str| read_in_image(root, path).unwrap_or_default();
     let (passwd, groups) = (read_image_file("etc/passwd"), read_image_file("etc/group"));
     let name = task.user.clone().unwrap_or_else(|| image.config.user());
     let resolve = |name: &str| User::resolve(name, &passwd, &groups).map_err(|e| e.to_string());
@@ -291,23 +315,20 @@ fn resolve_user(image: &Image, task: &ContainerTask) -> Result<User, String> {
     Ok(user)
 }
 
-fn create_bundle(bundle: &Path, image: &Path) -> io::Result<()> {
+fn create_bundle(bundle: &Path, image: &Stack) -> io::Result<()> {
     // Mode 0700 keeps other host users away from the container's secrets and setuid programs.
     DirBuilder::new().recursive(true).mode(0o700).create(bundle)?;
-    for dir in [ROOT, UPPER, WORK] {
-        fs::create_dir(bundle.join(dir))?;
-    }
-    // The overlay's root directory takes its owner and mode from the upper directory.
-    let (root, upper) = (fs::metadata(image)?, bundle.join(UPPER));
-    chown(&upper, Some(root.uid()), Some(root.gid()))?;
-    fs::set_permissions(&upper, root.permissions())
+    fs::create_dir(bundle.join(ROOT))?;
+    image.create_upper(bundle)
 }
 
 /// Returns the mounts of the name resolution files: the bundle's for an isolated container, and
 /// otherwise the machine's.
 fn name_resolution_mounts(task: &ContainerTask) -> Vec<RuntimeMount> {
+    // As under Docker, an isolated container may edit its own files.
+    let read_only = task.hostname.is_none() || task.options.read_only;
     let bind =
-        |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, true);
+        |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, read_only);
     if task.hostname.is_some() {
         let bind_etc_file = |name: &str| bind(task.bundle_dir.join(name), &format!("/etc/{name}"));
         network::ETC_FILES.map(bind_etc_file).into()

@@ -6,12 +6,12 @@
 //! - A layer that does not match its digest is an error, and the caller then discards the
 //!   directory.
 
+use crate::tar_reader::{Entry, TarReader, invalid};
 use ring::digest::{Context, SHA256};
 use rustix::fs::{
     self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
 };
 use rustix::io::Errno;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -21,15 +21,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use synod_disk::{SpaceClaim, WriteClass};
 use synod_oci::{Descriptor, Digest};
-use tar::{Archive, Entry, EntryType};
+use tar::EntryType;
 
 /// The limits on entries per layer and on unpacked bytes per image.
 const ENTRIES_MAX: usize = 1_000_000;
 pub const BYTES_MAX: u64 = 64 << 30;
-/// The longest file name or link target, in bytes: Linux's `PATH_MAX`.
-const PATH_MAX: usize = 4_096;
-/// The maximum size of one entry's metadata: long names, extended attributes and the sparse map.
-const HEADERS_MAX: u64 = 1 << 20;
 /// The maximum total length of a layer's paths, which stay in memory during unpacking.
 const PATHS_MAX: usize = 256 << 20;
 /// The number of archive bytes between disk space checks. They can take eight times as much space
@@ -46,7 +42,6 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
 /// The extended attributes to preserve: file capabilities and user attributes.
 const KEPT_XATTRS: [&str; 2] = ["security.capability", "user."];
-const PAX_XATTR_PREFIX: &str = "SCHILY.xattr.";
 
 /// Confines path resolution to the image's root.
 const IN_ROOT: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
@@ -68,25 +63,6 @@ impl<R: Read> Read for HashingReader<R> {
         let count = self.source.read(buffer)?;
         self.hasher.update(&buffer[..count]);
         self.size += count as u64;
-        Ok(count)
-    }
-}
-
-/// A reader that fails when its allowance is exhausted. The `tar` crate reads headers of any size
-/// into memory.
-struct LimitedReader<'a, R> {
-    source: R,
-    allowance: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for LimitedReader<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.source.read(buffer)?;
-        let left = self.allowance.get().checked_sub(count as u64).ok_or_else(|| {
-            let max = HEADERS_MAX >> 20;
-            invalid(format!("the name and attributes of a file exceed {max} MiB"))
-        })?;
-        self.allowance.set(left);
         Ok(count)
     }
 }
@@ -136,13 +112,24 @@ fn compare_digest(expected: &Digest, hasher: Context) -> io::Result<()> {
     }
 }
 
-fn invalid(reason: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, reason.into())
+/// Where a layer is unpacked.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// The tree of the layers below.
+    pub root: &'a Path,
+    /// A directory on the disk that takes the files, since `root` may be an overlay.
+    pub disk: &'a Path,
 }
 
-/// Unpacks a layer on top of those in `root`. `remaining` is the image's remaining size budget in bytes.
+impl<'a> Target<'a> {
+    pub fn dir(dir: &'a Path) -> Target<'a> {
+        Target { root: dir, disk: dir }
+    }
+}
+
+/// Unpacks a layer. `remaining` is the image's remaining size budget in bytes.
 pub fn apply_layer(
-    root: &Path,
+    Target { root, disk }: Target<'_>,
     descriptor: &Descriptor,
     source: impl Read,
     remaining: &mut u64,
@@ -150,8 +137,8 @@ pub fn apply_layer(
     let mut reader = HashingReader { source, hasher: Context::new(&SHA256), size: 0 };
     let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     let mut layer =
-        Layer { root: fd, dir: root, added: BTreeSet::new(), added_bytes: 0, remaining };
-    layer.unpack(ClaimingReader::new(decompress(&mut reader)?, root))?;
+        Layer { root: fd, dir: disk, added: BTreeSet::new(), added_bytes: 0, remaining };
+    layer.unpack(ClaimingReader::new(decompress(&mut reader)?, disk))?;
     // Read the bytes after the end of the archive, so that the digest covers them.
     io::copy(&mut reader, &mut io::sink())?;
     if reader.size != descriptor.size {
@@ -192,7 +179,7 @@ fn decompress<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
 /// A layer that is being unpacked.
 struct Layer<'a> {
     root: OwnedFd,
-    /// The path of `root`, for claiming space.
+    /// The directory for claiming space.
     dir: &'a Path,
     /// The paths that this layer has added, with their ancestors.
     added: BTreeSet<PathBuf>,
@@ -247,33 +234,22 @@ fn normalize(path: &Path) -> io::Result<PathBuf> {
 
 impl Layer<'_> {
     fn unpack(&mut self, source: impl Read) -> io::Result<()> {
-        let allowance = Cell::new(HEADERS_MAX);
-        let mut archive = Archive::new(LimitedReader { source, allowance: &allowance });
+        let mut archive = TarReader::new(source);
         // Adding an entry changes its directory's time, so those times are set last.
-        let mut dir_times = BTreeMap::new();
-        for (number, entry) in archive.entries()?.enumerate() {
-            let mut entry = entry?;
-            let link_length = entry.link_name_bytes().map_or(0, |target| target.len());
-            if entry.path_bytes().len().max(link_length) > PATH_MAX {
-                return Err(invalid(format!("a file name has more than {PATH_MAX} bytes")));
-            }
-            let path = normalize(&entry.path()?)?;
-            if number >= ENTRIES_MAX || self.added.len() > ENTRIES_MAX {
+        let (mut dir_times, mut count) = (BTreeMap::new(), 0);
+        while let Some(entry) = archive.next_entry()? {
+            let path = normalize(&entry.path)?;
+            count += 1;
+            if count > ENTRIES_MAX || self.added.len() > ENTRIES_MAX {
                 return Err(invalid(format!("a layer has more than {ENTRIES_MAX} files")));
             }
             if self.added_bytes > PATHS_MAX {
                 let max = PATHS_MAX >> 20;
                 return Err(invalid(format!("the file names in a layer exceed {max} MiB")));
             }
-            let kind = entry.header().entry_type();
-            if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {
-                // Contents go to disk, and count against the image's size budget instead.
-                allowance.set(u64::MAX);
-            }
-            let result = self.apply_entry(&path, &mut entry);
-            allowance.set(HEADERS_MAX);
+            let result = self.apply_entry(&path, &entry, &mut archive);
             result.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
-            if kind == EntryType::Directory && self.added.contains(&path) {
+            if entry.kind == EntryType::Directory && self.added.contains(&path) {
                 dir_times.insert(path, times(&entry));
             } else {
                 dir_times.remove(&path);
@@ -318,16 +294,13 @@ impl Layer<'_> {
         }
     }
 
-    fn apply_entry(&mut self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let kind = entry.header().entry_type();
+    fn apply_entry(&mut self, path: &Path, entry: &Entry, contents: impl Read) -> io::Result<()> {
+        let kind = entry.kind;
         let parent = path.parent().unwrap_or(Path::new(""));
         let Some(name) = path.file_name() else {
             // The entry is the image's root directory.
-            return self.apply_metadata(&self.open(path)?, entry);
+            return apply_metadata(&self.open(path)?, entry);
         };
-        if kind == EntryType::XGlobalHeader {
-            return Ok(());
-        }
         if name.as_bytes().starts_with(WHITEOUT) {
             return self.apply_whiteout(parent, name);
         }
@@ -349,20 +322,14 @@ impl Layer<'_> {
                 }
                 let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
                 let dir = fs::openat(&location.dir, name, flags, Mode::empty())?;
-                self.apply_metadata(&dir, entry)
+                apply_metadata(&dir, entry)
             }
             EntryType::Symlink => {
-                let target = entry
-                    .link_name()?
-                    .ok_or_else(|| invalid("a link in the archive has no target"))?;
-                fs::symlinkat(&*target, &location.dir, name)?;
+                fs::symlinkat(&entry.link, &location.dir, name)?;
                 set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
-                let to = entry
-                    .link_name()?
-                    .ok_or_else(|| invalid("a link in the archive has no target"))?;
-                let to = normalize(&to)?;
+                let to = normalize(&entry.link)?;
                 let dir = self.open(to.parent().unwrap_or(Path::new("")))?;
                 let file = to.file_name().unwrap_or(OsStr::new("."));
                 Ok(fs::linkat(dir, file, &location.dir, name, AtFlags::empty())?)
@@ -370,9 +337,7 @@ impl Layer<'_> {
             EntryType::Char | EntryType::Block | EntryType::Fifo => {
                 create_special(&location, entry)
             }
-            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-                self.write_file(&location, entry)
-            }
+            EntryType::Regular => self.write_file(&location, entry, contents),
             other => Err(invalid(format!("unsupported file type {other:?} in a layer"))),
         }
     }
@@ -380,16 +345,16 @@ impl Layer<'_> {
     fn write_file(
         &mut self,
         location: &EntryLocation,
-        entry: &mut Entry<'_, impl Read>,
+        entry: &Entry,
+        contents: impl Read,
     ) -> io::Result<()> {
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW;
         let mode = Mode::from_raw_mode(0o600);
         let file = fs::openat(&location.dir, &location.name, flags | OFlags::CLOEXEC, mode)?;
         let mut file = File::from(file);
-        let is_sparse = entry.header().entry_type() == EntryType::GNUSparse;
-        let mut content = entry.take(*self.remaining + 1);
+        let mut content = contents.take(*self.remaining + 1);
         // The holes are written as zeros, but are not among the archive's bytes.
-        let size = if is_sparse {
+        let size = if entry.is_sparse {
             io::copy(&mut ClaimingReader::new(content, self.dir), &mut file)?
         } else {
             io::copy(&mut content, &mut file)?
@@ -399,28 +364,7 @@ impl Layer<'_> {
             invalid(format!("the unpacked image is larger than {max} GiB"))
         })?;
         fs::futimens(&file, &times(entry))?;
-        self.apply_metadata(&file, entry)
-    }
-
-    /// Applies an entry's owner, mode and extended attributes.
-    fn apply_metadata(&self, file: &impl AsFd, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-        let (uid, gid) = owner(entry)?;
-        fs::fchown(file, Some(uid), Some(gid))?;
-        // Set the mode second, since `chown` clears the setuid and setgid bits.
-        fs::fchmod(file, Mode::from_raw_mode(entry.header().mode()? & 0o7777))?;
-        for attribute in entry.pax_extensions()?.into_iter().flatten() {
-            let attribute = attribute?;
-            let name = attribute.key().ok().and_then(|key| key.strip_prefix(PAX_XATTR_PREFIX));
-            let name = name.filter(|name| KEPT_XATTRS.iter().any(|known| name.starts_with(known)));
-            let Some(name) = name else { continue };
-            let flags = fs::XattrFlags::empty();
-            match fs::fsetxattr(file, name, attribute.value_bytes(), flags) {
-                // The file system may not support extended attributes.
-                Ok(()) | Err(Errno::NOTSUP) => {}
-                Err(e) => return Err(e.into()),
-            }
-        }
-        Ok(())
+        apply_metadata(&file, entry)
     }
 
     /// Applies a whiteout, which removes one entry or all lower-layer contents of a directory.
@@ -470,20 +414,37 @@ impl Layer<'_> {
     }
 }
 
-fn owner(entry: &Entry<'_, impl Read>) -> io::Result<(Uid, Gid)> {
-    let header = entry.header();
-    let number = |id: u64| u32::try_from(id).map_err(|_| invalid(format!("owner {id}")));
-    Ok((Uid::from_raw(number(header.uid()?)?), Gid::from_raw(number(header.gid()?)?)))
+/// Applies an entry's owner, mode and extended attributes.
+fn apply_metadata(file: &impl AsFd, entry: &Entry) -> io::Result<()> {
+    let (uid, gid) = owner(entry)?;
+    fs::fchown(file, Some(uid), Some(gid))?;
+    // Set the mode second, since `chown` clears the setuid and setgid bits.
+    fs::fchmod(file, Mode::from_raw_mode(entry.mode))?;
+    let is_kept = |name: &str| KEPT_XATTRS.iter().any(|known| name.starts_with(known));
+    for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_kept(name)) {
+        match fs::fsetxattr(file, name.as_str(), value, fs::XattrFlags::empty()) {
+            // The file system may not support extended attributes.
+            Ok(()) | Err(Errno::NOTSUP) => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
+    Ok(())
+}
+
+fn owner(entry: &Entry) -> io::Result<(Uid, Gid)> {
+    if entry.uid.max(entry.gid) == u32::MAX {
+        return Err(invalid(format!("owner {}", u32::MAX)));
+    }
+    Ok((Uid::from_raw(entry.uid), Gid::from_raw(entry.gid)))
 }
 
 /// Returns an entry's modification time, which also serves as its access time.
-fn times(entry: &Entry<'_, impl Read>) -> Timestamps {
-    let seconds = entry.header().mtime().ok().and_then(|seconds| i64::try_from(seconds).ok());
-    let time = Timespec { tv_sec: seconds.unwrap_or(0), tv_nsec: 0 };
+fn times(entry: &Entry) -> Timestamps {
+    let time = Timespec { tv_sec: entry.mtime, tv_nsec: 0 };
     Timestamps { last_access: time, last_modification: time }
 }
 
-fn set_owner_and_times(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
+fn set_owner_and_times(location: &EntryLocation, entry: &Entry) -> io::Result<()> {
     let (uid, gid) = owner(entry)?;
     let flags = AtFlags::SYMLINK_NOFOLLOW;
     fs::chownat(&location.dir, &location.name, Some(uid), Some(gid), flags)?;
@@ -491,20 +452,14 @@ fn set_owner_and_times(location: &EntryLocation, entry: &Entry<'_, impl Read>) -
 }
 
 /// Creates a FIFO or a device node.
-fn create_special(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
-    let header = entry.header();
-    let kind = match header.entry_type() {
+fn create_special(location: &EntryLocation, entry: &Entry) -> io::Result<()> {
+    let kind = match entry.kind {
         EntryType::Char => FileType::CharacterDevice,
         EntryType::Block => FileType::BlockDevice,
         _ => FileType::Fifo,
     };
-    let number = |number: io::Result<Option<u32>>| Ok::<_, io::Error>(number?.unwrap_or(0));
-    let device = match kind {
-        // Archivers may leave a FIFO's device numbers blank.
-        FileType::Fifo => 0,
-        _ => fs::makedev(number(header.device_major())?, number(header.device_minor())?),
-    };
-    let mode = Mode::from_raw_mode(header.mode()? & 0o7777);
+    let device = fs::makedev(entry.device.0, entry.device.1);
+    let mode = Mode::from_raw_mode(entry.mode);
     match fs::mknodat(&location.dir, &location.name, kind, mode, device) {
         Ok(()) => {
             set_owner_and_times(location, entry)?;
@@ -518,4 +473,4 @@ fn create_special(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io:
 
 #[cfg(test)]
 #[path = "unpack_tests.rs"]
-mod tests;
+pub(crate) mod tests;

@@ -1,13 +1,15 @@
 use super::*;
+use crate::tar_reader::PATH_MAX;
 use flate2::write::GzEncoder;
 use std::os::unix::fs::MetadataExt;
+use synod_testkit::require_root;
 use tar::{Builder, Header};
 
 /// The modification time of every entry.
 const MODIFIED: u64 = 1_600_000_000;
 
 /// Builds a layer from entries of path, type, and content or link target.
-fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
+pub(crate) fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
     for (path, kind, content) in files {
         let mut header = Header::new_gnu();
@@ -31,7 +33,7 @@ fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-fn descriptor(file: &[u8]) -> Descriptor {
+pub(crate) fn descriptor(file: &[u8]) -> Descriptor {
     let mut sum = Context::new(&SHA256);
     sum.update(file);
     let (digest, size) = (Digest::from_sha256(sum.finish().as_ref()), file.len() as u64);
@@ -39,7 +41,7 @@ fn descriptor(file: &[u8]) -> Descriptor {
 }
 
 fn unpack(root: &Path, file: &[u8]) -> io::Result<()> {
-    apply_layer(root, &descriptor(file), file, &mut 1_000_000)
+    apply_layer(Target::dir(root), &descriptor(file), file, &mut 1_000_000)
 }
 
 /// Returns whether the test runs as root, which `chown` requires.
@@ -51,9 +53,7 @@ use EntryType::{Directory, Link, Regular, Symlink};
 
 #[test]
 fn upper_layers_override_lower_layers() {
-    if !is_root() {
-        return;
-    }
+    require_root("give files to their owners");
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name);
     let text = |name: &str| std::fs::read_to_string(path(name)).ok();
@@ -93,9 +93,7 @@ fn upper_layers_override_lower_layers() {
 
 #[test]
 fn unpacking_never_writes_outside_the_root() {
-    if !is_root() {
-        return;
-    }
+    require_root("give files to their owners");
     let temp_dir = tempfile::tempdir().unwrap();
     let (root, outside) = (temp_dir.path().join("image"), temp_dir.path().join("outside"));
     std::fs::create_dir_all(&outside).unwrap();
@@ -126,19 +124,18 @@ fn unpacking_never_writes_outside_the_root() {
 
 #[test]
 fn corrupt_oversized_or_truncated_layers_are_rejected() {
-    if !is_root() {
-        return;
-    }
+    require_root("give files to their owners");
     let root = tempfile::tempdir().unwrap();
     let file = archive_of(&[("a", Regular, "12345")]);
     let mut other = descriptor(&file);
     other.digest = Digest::from_sha256(&[0; 32]);
-    let error = apply_layer(root.path(), &other, &*file, &mut 100).expect_err("other bytes");
-    assert!(error.to_string().contains("digest mismatch"), "{error}");
     let error =
-        apply_layer(root.path(), &descriptor(&file), &*file, &mut 4).expect_err("too large");
+        apply_layer(Target::dir(root.path()), &other, &*file, &mut 100).expect_err("other bytes");
+    assert!(error.to_string().contains("digest mismatch"), "{error}");
+    let error = apply_layer(Target::dir(root.path()), &descriptor(&file), &*file, &mut 4)
+        .expect_err("too large");
     assert!(error.to_string().contains("GiB"), "{error}");
-    let truncated = &file[..600];
+    let truncated = &file[..514];
     assert!(unpack(root.path(), truncated).is_err());
 }
 
@@ -163,7 +160,7 @@ fn file_contents_do_not_count_as_headers() {
     let root = tempfile::tempdir().unwrap();
     let content = "x".repeat(2 << 20);
     let file = archive_of(&[("a", Regular, content.as_str()), ("b", Regular, "b")]);
-    let done = apply_layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
+    let done = apply_layer(Target::dir(root.path()), &descriptor(&file), &*file, &mut (4 << 20));
     // Only root can give the file to its owner, which happens after it is written.
     assert_eq!(done.is_ok(), is_root(), "{done:?}");
     assert_eq!(std::fs::metadata(root.path().join("a")).unwrap().len(), 2 << 20);
@@ -171,9 +168,7 @@ fn file_contents_do_not_count_as_headers() {
 
 #[test]
 fn files_links_fifos_and_directories_keep_their_times() {
-    if !is_root() {
-        return;
-    }
+    require_root("give files to their owners");
     let root = tempfile::tempdir().unwrap();
     // The FIFO's device numbers are blank.
     let entries = [
@@ -191,9 +186,7 @@ fn files_links_fifos_and_directories_keep_their_times() {
 
 #[test]
 fn whiteouts_spare_their_own_layer() {
-    if !is_root() {
-        return;
-    }
+    require_root("give files to their owners");
     let root = tempfile::tempdir().unwrap();
     unpack(root.path(), &archive_of(&[("d/old", Regular, "")])).unwrap();
     let upper = archive_of(&[

@@ -16,6 +16,8 @@ use std::fmt;
 pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
 /// The attribute by which a node advertises that it can isolate containers.
 pub const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
+/// The attribute by which a node advertises that it can give a container an init process.
+pub const INIT_ATTRIBUTE: (&str, &str) = ("synod.init", "1");
 /// The attribute in which a node says why it cannot run or isolate containers.
 pub const CONTAINER_ERROR_ATTRIBUTE: &str = "synod.container-error";
 /// Maximum distinct container errors listed.

@@ -34,7 +34,8 @@ mod state;
 pub use capacity::{ClusterCapacity, NodeCapacity, free_capacity, unschedulable};
 pub use explain::{
     CONTAINER_ERROR_ATTRIBUTE, ClosestNode, ContainerError, Explanation, Holder, IMAGES_ATTRIBUTE,
-    ISOLATION_ATTRIBUTE, Pacing, QueueFull, RejectReason, Resource, Shortfall, explain,
+    INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE, Pacing, QueueFull, RejectReason, Resource, Shortfall,
+    explain,
 };
 pub use fair_share::QueueShare;
 pub use health::{DISK_FULL_ATTRIBUTE, RECOVERING_ATTRIBUTE, disk_not_full};

@@ -89,6 +89,15 @@ pub struct ContainerOptions {
     /// The limit on processes and threads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pids_limit: Option<u64>,
+    /// Whether process 1 is an init process, which forwards signals and reaps orphans.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub init: bool,
+    /// Whether the program's standard streams are a terminal.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tty: bool,
+    /// Whether reading stdin waits, instead of finding its end.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stdin_open: bool,
 }
 
 /// A resource limit. A negative value means no limit.

@@ -176,7 +176,7 @@ impl RuntimeSpec {
         let mut document = json!({
             "ociVersion": "1.0.2",
             "process": {
-                "terminal": false,
+                "terminal": self.options.tty,
                 "user": { "uid": uid, "gid": gid, "additionalGids": groups },
                 "args": self.command,
                 "env": env.collect::<Vec<_>>(),
@@ -207,8 +207,9 @@ impl RuntimeSpec {
         if let Some(Namespaces { hostname, .. }) = &self.namespaces {
             document["hostname"] = json!(hostname);
             let mut sysctls = self.options.sysctls.clone();
-            // Images whose user is not root expect to listen on port 80, as under Docker.
+            // Images whose user is not root expect to listen on port 80 and to ping, as under Docker.
             sysctls.entry("net.ipv4.ip_unprivileged_port_start".into()).or_insert("0".into());
+            sysctls.entry("net.ipv4.ping_group_range".into()).or_insert("0 2147483647".into());
             document["linux"]["sysctl"] = json!(sysctls);
         }
         document

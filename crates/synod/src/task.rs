@@ -5,6 +5,11 @@ use synod_jobs_agent::{exec_in_rootfs, shim};
 use synod_supervisor::{CliResult, note};
 
 pub fn run(command: &InternalCommand) -> CliResult {
+    // A task must not inherit this binary's preference for small pages.
+    #[cfg(target_os = "linux")]
+    if !matches!(command, InternalCommand::Keep) {
+        let _ = rustix::thread::disable_transparent_huge_pages(false);
+    }
     let (code, reason) = match command {
         InternalCommand::Keep => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

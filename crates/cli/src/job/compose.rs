@@ -8,6 +8,7 @@ mod logins;
 mod options;
 mod release;
 
+pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
 use super::deploy::{Until, follow_rollout, print_deployed};
@@ -21,6 +22,7 @@ use std::path::Path;
 use std::time::Duration;
 use synod_compose::{Action, Finding, Findings, Project, Step};
 use synod_jobs::{Job, JobClient, JobSnapshot, TaskState, now_ms};
+use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_supervisor::{line, note, printable};
 
 /// Delay before reporting why a one-off service has not finished.
@@ -33,6 +35,8 @@ pub(super) struct DeployOptions {
     pub take_over: bool,
     /// The value for the services that set none.
     pub min_healthy_ms: Option<u64>,
+    /// Replaces each service's `pull_policy`.
+    pub pull: Option<PullPolicy>,
 }
 
 /// Deploys or stops an application.
@@ -40,7 +44,7 @@ pub(super) async fn run(
     file: &Path,
     args: &ComposeArgs,
     connect: &ConnectArgs,
-    DeployOptions { allow_unplaceable, take_over, min_healthy_ms }: DeployOptions,
+    DeployOptions { allow_unplaceable, take_over, min_healthy_ms, pull }: DeployOptions,
 ) -> CliResult {
     let (mut project, outside_files) = load::load(file, args)?;
     project.stops_orphans = args.remove_orphans;
@@ -73,6 +77,7 @@ pub(super) async fn run(
     for service in &project.services {
         super::volume_command::warn_about_orphans(&view, &service.job);
     }
+    report_missing_init(&mut project, &view);
     if !allow_unplaceable {
         refuse_unplaceable(&mut project, &view);
     }
@@ -83,7 +88,7 @@ pub(super) async fn run(
         note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
-    let missing = images::pin(connect, &jobs, &view, &mut project, args).await?;
+    let missing = images::pin(connect, &jobs, &view, &mut project, args, pull).await?;
     if !project.findings.refused.is_empty() {
         return Err(refusal(connect, &project));
     }
@@ -157,6 +162,22 @@ fn print_config(project: &Project) -> CliResult {
         Ok(())
     } else {
         Err("some settings are not supported".into())
+    }
+}
+
+fn report_missing_init(project: &mut Project, view: &JobSnapshot) {
+    let lacking = view.offers.iter().filter(|(_, offer)| {
+        let has = |(name, _): (&str, &str)| offer.record.attributes.contains_key(name);
+        has(ISOLATION_ATTRIBUTE) && !has(INIT_ATTRIBUTE)
+    });
+    let nodes = Vec::from_iter(lacking.map(|(node, _)| node.as_str())).join(", ");
+    for service in project.services.iter().filter(|_| !nodes.is_empty()) {
+        if service.job.isolation.as_ref().is_some_and(|isolation| isolation.container.init) {
+            let message = format!(
+                "there is no init program on {nodes}: run `apt install tini` there, and restart Synod"
+            );
+            project.findings.ignore(&format!("services.{}.init", service.name), message);
+        }
     }
 }
 

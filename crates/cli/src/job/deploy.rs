@@ -1,6 +1,6 @@
 //! `synod deploy`: creates or updates a long-running service.
 
-use super::compose::{self, ComposeArgs, ServiceOptions};
+use super::compose::{self, ComposeArgs, PullPolicy, ServiceOptions};
 use super::jobspec_blocks::scaling_metric;
 use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::watch_views;
@@ -68,9 +68,15 @@ pub struct DeployArgs {
     /// two never run at once. By default, it keeps running
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     once: Option<bool>,
-    /// Container image from Synod's registry, such as shop:1.8
+    /// Container image, such as shop:1.8. It is pulled if Synod's registry lacks it
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
+    /// When to pull images [default: missing, or a Compose service's pull_policy]
+    #[arg(long, value_name = "POLICY")]
+    pull: Option<PullPolicy>,
+    /// Give each container its own network, process IDs and host name, as a Compose service has
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    isolate: Option<bool>,
     #[command(flatten)]
     resources: ResourceArgs,
     #[command(flatten)]
@@ -148,6 +154,7 @@ pub fn run(mut args: DeployArgs) -> CliResult {
             allow_unplaceable: args.anyway,
             take_over: args.take_over,
             min_healthy_ms: args.min_healthy_time,
+            pull: args.pull,
         };
         return runtime.block_on(compose::run(file, &args.compose, &args.connect, options));
     }
@@ -201,10 +208,9 @@ impl DeployArgs {
         let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let jobs =
             JobClient::new(client.clone()).for_job(&self.name).with_take_over(self.take_over);
-        let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
-        let job = change(current.filter(|job| job.is_service))?;
+        let mut job = self.job(file.as_ref(), current.filter(|job| job.is_service))?;
         if !self.take_over {
             view.check_namesakes(&job)?;
         }
@@ -214,6 +220,19 @@ impl DeployArgs {
         {
             return Err(show::unplaceable_message(&job, &reason));
         }
+        let policy = self.pull.unwrap_or(PullPolicy::Missing);
+        let is_open =
+            |image: &&mut PinnedImage| image.digest.is_none() || policy == PullPolicy::Always;
+        let mut pinned = None;
+        if let Some(image) = job.image.as_mut().filter(is_open) {
+            image.digest =
+                compose::find_or_pull(&self.connect, &jobs, &view, &image.name, policy).await?;
+            pinned = Some(image.clone());
+        }
+        let change = |current: Option<&Job>| {
+            let job = self.job(file.as_ref(), current)?;
+            Ok(Job { image: pinned.clone().or(job.image.clone()), ..job })
+        };
         volumes::warn_of_older_nodes(&view, &job);
         volumes::warn_of_unmounted_volumes(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
@@ -257,8 +276,13 @@ impl DeployArgs {
             job.set_application(&application);
         }
         job.name.clone_from(&self.name);
-        if current.is_none_or(|current| current.image.is_none()) {
-            job.isolate_in_application();
+        match self.isolate {
+            Some(true) => job.isolate(),
+            Some(false) => job.isolation = None,
+            None if current.is_none_or(|current| current.image.is_none()) => {
+                job.isolate_in_application();
+            }
+            None => {}
         }
     }
 
@@ -311,6 +335,9 @@ impl DeployArgs {
             let in_image = job.image.is_some();
             job.command =
                 if in_image { self.command.clone() } else { absolute_command(&self.command)? };
+        }
+        if self.isolate == Some(true) && job.image.is_none() {
+            return Err("--isolate needs a container image: pass --image IMAGE".into());
         }
         self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {

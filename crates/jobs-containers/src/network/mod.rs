@@ -3,7 +3,7 @@
 //! The container has a network namespace that is connected to nothing. slirp4netns carries its
 //! outbound traffic. Each service name has a virtual address, which an nftables rule in the
 //! namespace redirects to the relay. The relay also brings in the connections to published ports,
-//! and those from other containers' relays. The names are in `/etc/hosts` and in DNS.
+//! and those from other containers' relays. The names are in DNS.
 //!
 //! The task's shim runs the [`Network`], so it keeps working while the agent is down. The agent
 //! passes it the service endpoints through the files of a [`NameTable`].
@@ -52,6 +52,9 @@ const FIRST_VIRTUAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
 /// The loopback port in the container to which virtual addresses are redirected. It belongs to the
 /// obsolete TCPMUX protocol.
 const REDIRECT_PORT: u16 = 1;
+
+/// The packet mark of the relay's connections to published ports. See [`Namespace::aim`].
+const CLIENT_MARK: u32 = 0x5359_4e44;
 
 /// Maximum connections that one container's relay carries at once.
 const CONNECTIONS_MAX: u32 = 8_192;

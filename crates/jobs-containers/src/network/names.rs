@@ -34,6 +34,10 @@ pub struct NameTable {
     /// Names with fixed addresses, as (name, address).
     #[serde(default)]
     extra_hosts: Vec<(String, String)>,
+    /// Whether the container has a name server. One that release 0.2 started has none, and finds the
+    /// services in its `/etc/hosts`. Any other container may edit that file.
+    #[serde(default)]
+    has_dns: bool,
 }
 
 impl NameTable {
@@ -48,8 +52,9 @@ impl NameTable {
         write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&host_conf))?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own_names = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
-        let table =
-            NameTable { own_names, services: Vec::new(), extra_hosts: extra_hosts.to_vec() };
+        let (services, extra_hosts) = (Vec::new(), extra_hosts.to_vec());
+        let table = NameTable { own_names, services, extra_hosts, has_dns: true };
+        write_in_place(dir.join(HOSTS), &table.hosts())?;
         table.save(dir)?;
         Ok(table)
     }
@@ -59,12 +64,12 @@ impl NameTable {
         Ok(serde_json::from_slice(&fs::read(dir.join(TABLE))?)?)
     }
 
-    /// Writes the table and the container's `/etc/hosts`.
+    /// Writes the table.
     pub fn save(&self, dir: &Path) -> io::Result<()> {
         // The relay must know an address before the container can resolve a name to it.
         fs::write(dir.join(NEW_TABLE), serde_json::to_vec(self)?)?;
         fs::rename(dir.join(NEW_TABLE), dir.join(TABLE))?;
-        write_in_place(dir.join(HOSTS), &self.hosts())
+        if self.has_dns { Ok(()) } else { write_in_place(dir.join(HOSTS), &self.hosts()) }
     }
 
     /// Returns this table with the instances of `services`, and with any new names.
@@ -76,7 +81,7 @@ impl NameTable {
         let names = existing_names().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
         let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
-        NameTable { own_names, services: names.map(entry).collect(), extra_hosts }
+        NameTable { own_names, services: names.map(entry).collect(), extra_hosts, ..*self }
     }
 
     /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
@@ -135,7 +140,7 @@ mod tests {
     fn name_keeps_its_address_when_others_are_added_or_removed() {
         let dir = tempfile::tempdir().unwrap();
         let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[]).unwrap();
-        let first = table.with_services(&services(&["db", "web"]));
+        let first = NameTable { has_dns: false, ..table }.with_services(&services(&["db", "web"]));
         first.with_services(&services(&["cache"])).save(dir.path()).unwrap();
         let second = NameTable::load(dir.path()).unwrap();
         let hosts = fs::read_to_string(dir.path().join(HOSTS)).unwrap();
@@ -146,6 +151,15 @@ mod tests {
         );
         let count = |last: u8| second.instances(Ipv4Addr::new(198, 19, 0, last)).map(<[_]>::len);
         assert_eq!([0, 1, 2, 3].map(count), [None, Some(0), Some(1), None]);
+    }
+
+    #[test]
+    fn container_with_a_name_server_keeps_its_own_hosts_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let table = NameTable::create(dir.path(), "web-0", &[], &[]).unwrap();
+        fs::write(dir.path().join(HOSTS), "edited").unwrap();
+        table.with_services(&services(&["db"])).save(dir.path()).unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join(HOSTS)).unwrap(), "edited");
     }
 
     #[test]

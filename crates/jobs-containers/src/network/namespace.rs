@@ -2,13 +2,14 @@
 
 use super::dns::Ports;
 use super::{
-    DNS_ADDRESS, FIRST_VIRTUAL_ADDRESS, LINK_RANGE, OWN_ADDRESS, REDIRECT_PORT, VIRTUAL_RANGE,
+    CLIENT_MARK, DNS_ADDRESS, FIRST_VIRTUAL_ADDRESS, LINK_RANGE, OWN_ADDRESS, REDIRECT_PORT,
+    VIRTUAL_RANGE,
 };
 use crate::runtime::search_path;
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::process::Stdio;
 use std::time::Duration;
@@ -64,6 +65,15 @@ impl Namespace {
         result
     }
 
+    /// Prepares a socket of this namespace to reach the container on behalf of a client, and returns
+    /// the address to send to. That is the client's own address: a rule swaps it with the container's
+    /// in marked packets, so the container sees the client as their source.
+    pub fn aim(socket: &impl AsFd, client: IpAddr) -> io::Result<Ipv4Addr> {
+        let Some(client) = visible_address(client) else { return Ok(OWN_ADDRESS) };
+        socket2::SockRef::from(socket).set_mark(CLIENT_MARK)?;
+        Ok(client)
+    }
+
     /// Starts slirp4netns, and waits until it has configured the namespace.
     pub async fn connect_uplink(&self) -> io::Result<Uplink> {
         let mut command = Command::new("slirp4netns");
@@ -94,7 +104,7 @@ impl Namespace {
     }
 
     /// Redirects TCP connections for virtual addresses to the relay, and rejects other protocols.
-    /// Redirects DNS queries to the name server. With `is_internal`, also rejects all outbound traffic
+    /// Redirects DNS queries to the name server, and swaps the addresses of marked packets. With `is_internal`, also rejects all outbound traffic
     /// through the uplink.
     pub async fn redirect_services(
         &self,
@@ -111,9 +121,12 @@ impl Namespace {
         let rules = format!(
             "table ip synod {{ \
              chain services {{ type nat hook output priority -100; \
+             meta mark {CLIENT_MARK} dnat to {OWN_ADDRESS}; \
              ip daddr {DNS_ADDRESS} udp dport 53 dnat to {DNS_ADDRESS}:{udp}; \
              ip daddr {DNS_ADDRESS} tcp dport 53 dnat to {DNS_ADDRESS}:{tcp}; \
              {virtual_address} tcp redirect to :{REDIRECT_PORT}; }}; \
+             chain clients {{ type nat hook postrouting priority 100; \
+             meta mark {CLIENT_MARK} snat to ct original ip daddr; }}; \
              chain others {{ type filter hook output priority 0; \
              {virtual_address} != tcp reject; {outbound} }}; }}"
         );
@@ -134,6 +147,13 @@ impl Namespace {
     }
 }
 
+/// Returns a client's address, if the container can be shown it. Servers such as PostgreSQL trust
+/// loopback addresses, and the container's own network gives its addresses another meaning.
+fn visible_address(client: IpAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V4(address) = client.to_canonical() else { return None };
+    (!matches!(address.octets(), [0 | 127 | 224.., ..] | [198, 19, ..])).then_some(address)
+}
+
 /// A running slirp4netns, which exits when this is dropped.
 pub(super) struct Uplink(Child);
 
@@ -151,5 +171,20 @@ impl Uplink {
             }
         }
         io::Error::other(format!("slirp4netns has exited: {}", messages.join("; ")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_client_appears_to_be_inside_the_container() {
+        let visible = |text: &str| visible_address(text.parse().unwrap());
+        assert_eq!(visible("::ffff:203.0.113.9"), Some(Ipv4Addr::new(203, 0, 113, 9)));
+        for hidden in ["127.0.0.2", "::ffff:127.0.0.1", "0.0.0.0", "::1", "198.19.0.1", "224.0.0.1"]
+        {
+            assert_eq!(visible(hidden), None, "{hidden}");
+        }
     }
 }

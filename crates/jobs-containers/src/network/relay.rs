@@ -12,7 +12,7 @@ use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -248,7 +248,7 @@ impl Relay {
             Source::Published(_) if self.spec.closed_while.as_ref().is_some_and(|f| f.exists()) => {
                 return Err(ErrorKind::ConnectionRefused.into());
             }
-            Source::Published(port) => self.connect_to_container(port).await?,
+            Source::Published(port) => self.connect_for(client.peer_addr()?.ip(), port).await?,
             Source::Relay => {
                 let key = self.spec.current_key();
                 let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
@@ -283,8 +283,14 @@ impl Relay {
     /// Connects to the container's own address. Its loopback address stays private, since servers
     /// such as PostgreSQL trust the clients there.
     async fn connect_to_container(&self, port: u16) -> io::Result<TcpStream> {
+        self.connect_for(OWN_ADDRESS.into(), port).await
+    }
+
+    /// Connects to the container, which sees `client` as the connection's source.
+    async fn connect_for(&self, client: IpAddr, port: u16) -> io::Result<TcpStream> {
         let socket = self.namespace.enter(TcpSocket::new_v4)?;
-        timeout(CONNECT_TIMEOUT, socket.connect((OWN_ADDRESS, port).into())).await?
+        let address = Namespace::aim(&socket, client)?;
+        timeout(CONNECT_TIMEOUT, socket.connect((address, port).into())).await?
     }
 
     /// Connects to a healthy instance of the service that the container called.

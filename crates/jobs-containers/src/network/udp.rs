@@ -1,6 +1,5 @@
 //! Carries the datagrams of a published UDP port into a container, and its replies back.
 
-use super::OWN_ADDRESS;
 use super::namespace::Namespace;
 use std::collections::BTreeMap;
 use std::io;
@@ -19,6 +18,8 @@ const DATAGRAM_MAX: usize = 65_535;
 /// A per-client socket in the container, which identifies the replies for that client.
 struct Flow {
     socket: Arc<UdpSocket>,
+    /// The address at which the socket reaches the container.
+    container: Ipv4Addr,
     last_used: Instant,
     /// Forwards the replies until it is dropped.
     _replies: tokio::task::JoinSet<()>,
@@ -61,7 +62,7 @@ async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u
             continue;
         };
         // Like the network, this drops what cannot be delivered.
-        let _ = flow.socket.send_to(&buffer[..length], (OWN_ADDRESS, target)).await;
+        let _ = flow.socket.send_to(&buffer[..length], (flow.container, target)).await;
         if flows.len() >= CLIENTS_MAX {
             let oldest = flows.values().map(|flow| flow.last_used).min();
             flows.retain(|_, flow| Some(flow.last_used) != oldest);
@@ -76,6 +77,7 @@ fn open_flow(
     client: SocketAddr,
 ) -> io::Result<Flow> {
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
+    let container = Namespace::aim(&*socket, client.ip())?;
     let (inside, host_socket) = (socket.clone(), host_socket.clone());
     let mut replies = tokio::task::JoinSet::new();
     replies.spawn(async move {
@@ -85,5 +87,5 @@ fn open_flow(
             buffer.clear();
         }
     });
-    Ok(Flow { socket, last_used: Instant::now(), _replies: replies })
+    Ok(Flow { socket, container, last_used: Instant::now(), _replies: replies })
 }

@@ -31,8 +31,7 @@ const SERVER: &str = "trap 'busybox wget -qO- $GOODBYE; exit' TERM; \
     > /www/index.html; \
     busybox httpd -p 5432 -h /www; busybox httpd -p 80 -h /www; busybox sleep 600 & wait";
 /// CGI programs through which the test acts from inside a container.
-const PROGRAMS: [(&str, &str); 2] =
-    [("get", "busybox wget -qO- http://$QUERY_STRING/ 2>&1"), ("hosts", "busybox cat /etc/hosts")];
+const PROGRAMS: [(&str, &str); 1] = [("get", "busybox wget -qO- http://$QUERY_STRING/ 2>&1")];
 
 fn peer(path: &str) -> PathBuf {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb").join(path);
@@ -284,8 +283,8 @@ fn run_applications(mut cluster: Cluster) {
 
     // The published port leads to the image's EXPOSE.
     let identity = wait_for_page(&web, "/", &format!("shop-web-0 pid=1 time={MODIFIED} "));
-    let hosts = wait_for_page(&web, "/cgi-bin/hosts", " db\n");
-    assert!(!hosts.contains("wiki"), "{hosts}");
+    wait_for_page(&web, "/cgi-bin/get?shop-db-0", "shop-db-0 ");
+    wait_for_page(&web, "/cgi-bin/get?wiki", "bad address");
     // Every call reaches the one healthy instance of this application's db, on any port.
     for port in [5432, 5432, 80, 80] {
         let answer = page(&web, &format!("/cgi-bin/get?db:{port}"));
@@ -296,7 +295,7 @@ fn run_applications(mut cluster: Cluster) {
     let exec_output = run(&endpoints, &["job", "exec", "shop-web", "--", "sh", "-c", script]);
     assert!(text(&exec_output.stdout).starts_with("33\nshop-db-0 "), "{exec_output:?}");
     let calls = "synod_service_requests_total%7Bcaller=%22shop-web%22,service=%22shop-db%22,\
-                 task=%220@n0%22,code_class=%222xx%22%7D==5";
+                 task=%220@n0%22,code_class=%222xx%22%7D==6";
     wait_for_page(&cluster.endpoint(0), &format!("/api/v1/query?query={calls}"), "shop-db");
     assert_eq!(page(&web, &format!("/cgi-bin/get?{outside}")), "outside\n");
     let get = ["busybox", "wget", "-qO-", "http://db:5432/"];
@@ -313,7 +312,6 @@ fn run_applications(mut cluster: Cluster) {
     cluster.spawn(1);
     until("the adoption", || cluster.log(1).contains("continues on n1"));
     deploy(&cluster, &service("shop", "cache", "plain", "n0"));
-    wait_for_page(&web, "/cgi-bin/hosts", " cache\n");
     wait_for_page(&web, "/cgi-bin/get?cache:80", "shop-cache-0 ");
     replace_relay_secret(&cluster);
     wait_for_page(&web, "/cgi-bin/get?db:5432", "shop-db-0 ");

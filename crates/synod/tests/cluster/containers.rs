@@ -207,8 +207,11 @@ fn image_runs_as_service_and_is_updated() {
         let error = text(&run(&at, args).stderr);
         assert!(error.contains(says), "{args:?}: {error}");
     };
-    refused(&["deploy", "shop", "--image", "shop:1"], "docker push");
-    refused(&["deploy", "shop", "--image", "docker.io/library/nginx"], "another registry");
+    refused(&["deploy", "shop", "--pull=never", "--image", "shop:1"], "docker push");
+    refused(
+        &["deploy", "shop", "--pull=never", "--image", "docker.io/library/nginx"],
+        "another registry",
+    );
     web("1");
     let printed = run_ok(&["deploy", "shop", "--image", "shop:1", "--count", "3"]);
     assert_eq!(printed, "shop: 3 instances are healthy, at n0, n1, n2\n");

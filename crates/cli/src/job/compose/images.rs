@@ -6,12 +6,24 @@ use crate::client::ConnectArgs;
 use crate::job::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod_compose::{Build, ImageSource, Project};
+use synod_compose::{Build, ImageSource, Project, Service};
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_jobs_containers::PullEvent;
 use synod_jobs_containers::Registry;
 use synod_jobs_placement::format_bytes;
+use synod_oci::Digest;
 use synod_supervisor::{note, printable};
+
+/// When to copy an image from the registry that its name refers to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub(in crate::job) enum PullPolicy {
+    Always,
+    Missing,
+    Never,
+}
+
+const NEEDS_RIGHT_TO_PULL: &str =
+    "pulling needs access to the whole registry: push the image instead";
 
 /// The images that the cluster lacks.
 pub(super) struct Missing {
@@ -29,24 +41,33 @@ pub(super) async fn pin(
     view: &JobSnapshot,
     project: &mut Project,
     args: &ComposeArgs,
+    policy: Option<PullPolicy>,
 ) -> CliResult<Missing> {
     if !with_timeout(connect, jobs.reads_all_images()).await? {
+        if policy == Some(PullPolicy::Always) {
+            return Err(format!("nothing was deployed: {NEEDS_RIGHT_TO_PULL}"));
+        }
+        for service in project.services.iter().filter(|one| one.pulls_always && policy.is_none()) {
+            let path = format!("services.{}.pull_policy", service.name);
+            project.findings.ignore(&path, NEEDS_RIGHT_TO_PULL);
+        }
         return pin_through_node(connect, jobs, view, project).await;
     }
     let dry_run = args.dry_run;
     let timeout = Duration::from_secs(connect.timeout);
-    let timed_out =
-        |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
-    let client = jobs.client();
-    let registry = tokio::time::timeout(timeout, Registry::discover(&client, ""));
-    let registry = registry.await.map_err(timed_out)??;
+    let registry = discover(jobs, timeout).await?;
     let architectures = architectures(view);
     let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
     for (name, source) in sources(project) {
-        let (finder, wanted) = (registry.clone(), name.clone());
-        let found = tokio::task::spawn_blocking(move || finder.find_copy(&wanted));
-        let found = tokio::time::timeout(timeout, found).await.map_err(timed_out)?;
-        let mut digest = found.map_err(|e| e.to_string())??;
+        let mut digest = find_copy(&registry, &name, timeout).await?;
+        let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
+        let always = project.services.iter().filter(is_user).any(|service| service.pulls_always);
+        let may_pull = match policy {
+            None => source == ImageSource::Registry,
+            Some(policy) => policy != PullPolicy::Never && source != ImageSource::Build,
+        };
+        let origin = registry.origin_host(&name)?.filter(|_| may_pull);
+        let refreshes = policy.map_or(always, |policy| policy == PullPolicy::Always);
         let mut failure = None;
         if let Some((engine, settings)) = builder(project, &name, args) {
             if dry_run {
@@ -57,22 +78,18 @@ pub(super) async fn pin(
                     built.map_err(|reason| format!("nothing was deployed: {name}: {reason}"))?,
                 );
             }
-        } else if digest.is_none() {
-            match registry.origin_host(&name)?.filter(|_| source == ImageSource::Registry) {
+        } else if digest.is_none() || refreshes && origin.is_some() {
+            match origin {
                 None => failure = Some("not in the cluster's registry".to_owned()),
                 Some(host) if dry_run => note(&format!("{name} would be pulled from {host}")),
-                Some(host) => {
-                    note(&format!("pulling {name} from {host}"));
-                    let progress = |event: PullEvent<'_>| note(&describe_pull(&name, event));
-                    let login = logins::find(&host).unwrap_or_else(|reason| {
-                        note(&format!("pulling without a login: {reason}"));
-                        None
-                    });
-                    match registry.pull(&name, &architectures, login, &progress).await {
-                        Ok(pulled) => digest = Some(pulled),
-                        Err(error) => failure = Some(format!("cannot pull the image: {error}")),
-                    }
-                }
+                Some(host) => match pull(&registry, &name, &host, &architectures).await {
+                    Ok(pulled) => digest = Some(pulled),
+                    // Someone may have pushed the copy because its registry is out of reach.
+                    Err(error) if digest.is_some() && policy.is_none() => note(&printable(
+                        &format!("warning: using the cluster's copy of {name}: {error}"),
+                    )),
+                    Err(error) => failure = Some(error),
+                },
             }
         }
         if let Some(failure) = failure {
@@ -101,6 +118,74 @@ pub(super) async fn pin(
         )
     });
     Ok(Missing { names, advice })
+}
+
+/// Returns the digest of a single service's image, which is pulled if the policy asks for that.
+/// Returns `None` to leave the lookup, and its errors, to the node.
+pub(in crate::job) async fn find_or_pull(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    name: &str,
+    policy: PullPolicy,
+) -> CliResult<Option<Digest>> {
+    let (timeout, always) = (Duration::from_secs(connect.timeout), policy == PullPolicy::Always);
+    let look_up = async {
+        if !with_timeout(connect, jobs.reads_all_images()).await? {
+            return Err(NEEDS_RIGHT_TO_PULL.to_owned());
+        }
+        let registry = discover(jobs, timeout).await?;
+        Ok((find_copy(&registry, name, timeout).await?, registry))
+    };
+    let (copy, registry) = match look_up.await {
+        Err(error) if always => return Err(error),
+        Err(_) => return Ok(None),
+        Ok(found) => found,
+    };
+    let is_wanted = always || policy == PullPolicy::Missing && copy.is_none();
+    let Some(host) = registry.origin_host(name)?.filter(|_| is_wanted) else { return Ok(copy) };
+    let error = match pull(&registry, name, &host, &architectures(view)).await {
+        Ok(digest) => return Ok(Some(digest)),
+        Err(error) => printable(&format!("{name}: {error}")),
+    };
+    let push = push_commands(name, ImageSource::Local, &registry.push_target(name)?).join("\n  ");
+    Err(format!("{error}\nif the image is on this machine, push it:\n  {push}"))
+}
+
+fn timed_out(timeout: Duration) -> String {
+    format!("the cluster's registry did not answer within {} s", timeout.as_secs())
+}
+
+async fn discover(jobs: &JobClient, timeout: Duration) -> CliResult<Registry> {
+    let registry = tokio::time::timeout(timeout, Registry::discover(&jobs.client(), "")).await;
+    registry.map_err(|_| timed_out(timeout))?
+}
+
+async fn find_copy(
+    registry: &Registry,
+    name: &str,
+    timeout: Duration,
+) -> CliResult<Option<Digest>> {
+    let (registry, name) = (registry.clone(), name.to_owned());
+    let found = tokio::task::spawn_blocking(move || registry.find_copy(&name));
+    let found = tokio::time::timeout(timeout, found).await.map_err(|_| timed_out(timeout))?;
+    found.map_err(|e| e.to_string())?
+}
+
+async fn pull(
+    registry: &Registry,
+    name: &str,
+    host: &str,
+    architectures: &[String],
+) -> CliResult<Digest> {
+    note(&format!("pulling {name} from {host}"));
+    let progress = |event: PullEvent<'_>| note(&describe_pull(name, event));
+    let login = logins::find(host).unwrap_or_else(|reason| {
+        note(&format!("pulling without a login: {reason}"));
+        None
+    });
+    let pulled = registry.pull(name, architectures, login, &progress).await;
+    pulled.map_err(|error| format!("cannot pull the image: {error}"))
 }
 
 /// Like [`pin`], for a user who may read only some repositories. It pulls and builds nothing.

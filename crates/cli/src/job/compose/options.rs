@@ -52,7 +52,7 @@ impl FromArgMatches for ServiceOptions {
         let shared = ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")));
         let explicit_args = deploy_command.get_arguments().filter(|argument| {
             let id = argument.get_id();
-            !["anyway", "take_over", "min_healthy_time"].contains(&id.as_str())
+            !["anyway", "take_over", "min_healthy_time", "pull"].contains(&id.as_str())
                 && shared.get_arguments().all(|other| other.get_id() != id)
                 && matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)
         });

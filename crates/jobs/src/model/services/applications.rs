@@ -1,6 +1,7 @@
 //! Isolation between applications: the resources that one may not take from another, and the
 //! instances that each network's service names resolve to.
 
+use crate::model::spec::isolation::instance_host;
 use crate::{Isolation, Job, JobRecord, JobSnapshot};
 use std::collections::BTreeMap;
 use synod_jobs_containers::{Endpoint, NetworkSpec, Services};
@@ -10,6 +11,9 @@ use synod_kv_coordination::InstanceRecord;
 /// relay's key is derived from the ID and a secret.
 const RELAY_TAG: &str = "synod-relay=";
 
+/// The number of a service's instances that have a name of their own.
+const NAMED_INSTANCES_MAX: u32 = 128;
+
 /// The services on each application network, by network ID.
 pub type Applications = BTreeMap<String, Services>;
 
@@ -18,15 +22,8 @@ pub fn relay_tag(port: u16, id: &str) -> String {
     format!("{RELAY_TAG}{port}/{id}")
 }
 
-/// Returns an instance's relay, if it has one and takes new connections.
-fn endpoint(
-    job: &str,
-    (name, instance): (String, InstanceRecord),
-    secret: &str,
-) -> Option<Endpoint> {
-    if !instance.active || instance.weight == Some(0) {
-        return None;
-    }
+/// Returns an instance's relay, if it has one.
+fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> Option<Endpoint> {
     let (host, _) = instance.address.rsplit_once(':')?;
     let tag = instance.tags.iter().find_map(|tag| tag.strip_prefix(RELAY_TAG))?;
     let (port, id) = tag.split_once('/')?;
@@ -34,8 +31,26 @@ fn endpoint(
         address: format!("{host}:{port}"),
         key: NetworkSpec::derive_key(secret, id),
         service: job.to_owned(),
-        instance: name,
+        instance: name.to_owned(),
     })
+}
+
+/// Returns a name for each of a job's tasks. It leads to the task whether or not that is healthy.
+fn instance_names(job: &Job, endpoints: Vec<Endpoint>) -> Services {
+    let mut tasks: BTreeMap<u32, Vec<Endpoint>> =
+        (0..job.count.min(NAMED_INSTANCES_MAX)).map(|task| (task, Vec::new())).collect();
+    for endpoint in endpoints {
+        let task = endpoint.instance.split('@').next().and_then(|task| task.parse().ok());
+        if let Some(task) = task.filter(|task| *task < NAMED_INSTANCES_MAX) {
+            tasks.entry(task).or_default().push(endpoint);
+        }
+    }
+    // Docker Compose counts from 1. With this, each of its names leads to another task.
+    let first = tasks.get(&0).cloned().unwrap_or_default();
+    tasks.entry(job.count).or_insert(first);
+    let named =
+        |(task, endpoints): (u32, _)| (instance_host(&job.name, &task.to_string()), endpoints);
+    tasks.into_iter().map(named).collect()
 }
 
 /// Lists the names of the isolated services among `jobs`. `instances` returns a job's instances,
@@ -45,21 +60,29 @@ pub fn applications(
     secret: &str,
     instances: impl Fn(&str) -> Vec<(String, InstanceRecord)>,
 ) -> Applications {
-    let mut by_network = Applications::new();
+    let (mut by_network, mut all_names) = (Applications::new(), Applications::new());
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
-        let healthy: Vec<Endpoint> = instances(&job.name)
-            .into_iter()
-            .filter_map(|instance| endpoint(&job.name, instance, secret))
-            .collect();
+        let (mut healthy, mut all) = (Vec::new(), Vec::new());
+        for (name, instance) in instances(&job.name) {
+            let found = endpoint(&job.name, &name, &instance, secret);
+            healthy.extend(found.clone().filter(|_| instance.active && instance.weight != Some(0)));
+            all.extend(found);
+        }
+        let by_instance = instance_names(job, all);
         for (network, aliases) in isolation.network_ids() {
+            all_names.entry(network.clone()).or_default().extend(by_instance.clone());
             let services = by_network.entry(network).or_default();
             for name in isolation.names.iter().chain(aliases) {
                 services.entry(name.clone()).or_default().extend_from_slice(&healthy);
             }
         }
     }
-    by_network
+    // A name that a service has chosen takes precedence over an instance's.
+    for (network, services) in by_network {
+        all_names.entry(network).or_default().extend(services);
+    }
+    all_names
 }
 
 /// Returns the services that a container can reach: those on any of its networks. A name on one of
@@ -261,7 +284,8 @@ mod tests {
         };
         let by_name = applications(&[&db, &web, &other].map(job), "secret", |_| Vec::new());
         let names = |settings: &Isolation| {
-            reachable(&by_name, settings).into_keys().collect::<Vec<_>>().join(" ")
+            let names = reachable(&by_name, settings).into_keys();
+            names.filter(|name| !name.contains('-')).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(names(&db), "db db.back web web.back");
         assert_eq!(names(&other), "cache cache.back cache.edge web web.edge");
@@ -272,6 +296,7 @@ mod tests {
         let job = |application: &str, name: &str| Job {
             name: format!("{application}-{name}"),
             is_service: true,
+            count: 3,
             isolation: Some(Isolation {
                 application: application.into(),
                 names: vec![name.into()],
@@ -291,7 +316,7 @@ mod tests {
             "shop-db" => {
                 let records =
                     [instance(1, false, None), instance(2, true, Some(0)), instance(3, true, None)];
-                records.map(|record| ("0@n1".to_owned(), record)).into()
+                ["1@n1", "2@n1", "0@n1"].map(str::to_owned).into_iter().zip(records).collect()
             }
             _ => Vec::new(),
         });
@@ -303,11 +328,15 @@ mod tests {
             service: "shop-db".into(),
             instance: "0@n1".into(),
         };
-        assert_eq!(summaries["shop/default"], Services::from([("db".into(), vec![healthy])]));
+        let (shop, blog) = (&summaries["shop/default"], &summaries["blog/default"]);
+        assert_eq!(shop["db"], [healthy]);
+        let by_instance = shop.iter().skip(1).map(|(name, at)| format!("{name} {}", at[0].address));
         assert_eq!(
-            summaries["blog/default"],
-            Services::from([("db".into(), vec![]), ("web".into(), vec![])])
+            by_instance.collect::<Vec<_>>(),
+            ["shop-db-0 [::1]:3", "shop-db-1 [::1]:1", "shop-db-2 [::1]:2", "shop-db-3 [::1]:3"]
         );
+        assert!(blog.contains_key("web") && blog.contains_key("blog-db-2"));
+        assert!(blog.values().all(Vec::is_empty) && !blog.contains_key("shop-db-0"));
         assert_eq!(summaries.len(), 2);
     }
 }

@@ -129,6 +129,12 @@ impl CommandCheck {
     }
 }
 
+/// Returns the name that resolves to one instance of a service.
+pub(crate) fn instance_host(job: &str, task: &str) -> String {
+    let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
+    format!("{job:.max_len$}-{task}")
+}
+
 impl Isolation {
     /// Returns the cluster-wide ID of each of the container's networks, with its aliases there.
     pub(crate) fn network_ids(&self) -> Vec<(String, &[String])> {
@@ -160,6 +166,8 @@ impl Isolation {
             ..membership.clone()
         };
         let mut container = self.container.clone();
+        // Nobody could type into the job, so a program that reads its input would wait for ever.
+        (container.tty, container.stdin_open) = (false, false);
         container.mounts.retain(|mount| !matches!(mount.source, MountSource::Volume(_)));
         Isolation {
             application: self.application.clone(),
@@ -187,8 +195,7 @@ impl Isolation {
 
     /// Returns the host name of one of the job's tasks.
     pub fn hostname_of(&self, job: &str, task: &str) -> String {
-        let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
-        self.hostname.clone().unwrap_or_else(|| format!("{job:.max_len$}-{task}"))
+        self.hostname.clone().unwrap_or_else(|| instance_host(job, task))
     }
 
     /// Validates these settings as part of `job`.

@@ -56,10 +56,17 @@ impl Job {
     /// Isolates a job with an image in its application's network, where a service is reachable by
     /// its short name.
     pub fn isolate_in_application(&mut self) {
-        let application = self.stored_application();
-        if self.image.is_none() || self.isolation.is_some() || application.is_empty() {
+        if !self.stored_application().is_empty() {
+            self.isolate();
+        }
+    }
+
+    /// Like [`Job::isolate_in_application`], also in the default application.
+    pub fn isolate(&mut self) {
+        if self.image.is_none() || self.isolation.is_some() {
             return;
         }
+        let application = self.application_name().to_owned();
         let short_name = self.name.strip_prefix(&format!("{application}-")).unwrap_or(&self.name);
         let names = if self.is_service { vec![short_name.to_owned()] } else { Vec::new() };
         self.isolation = Some(Isolation { application, names, ..Isolation::default() });
