@@ -141,6 +141,7 @@ pub fn run_debian(runner: Runner, filters: &[&str]) -> Result<(), String> {
         None => debug_binary(&root)?,
     };
     package::run(&root, &["deb", "--binary", &program.to_string_lossy()])?;
+    peers::quick(&root)?;
     runner.run(&tests_of("debian", filters)?)
 }
 

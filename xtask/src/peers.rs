@@ -76,7 +76,8 @@ const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
 const OCI_CONFORMANCE: &str =
     "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
 /// Docker and its registry, the second runtime crun, and Let's Encrypt's test server.
-const DOCKER: [(&str, &str); 6] = [
+const DOCKER: [(&str, &str); 7] = [
+    ("tini", "0.19."),
     ("crun", "1.8."),
     ("libyajl2", "2.1."),
     ("docker-registry", "2.8."),

@@ -13,9 +13,9 @@ PACKAGES = [
     "linux-image-cloud-amd64", "initramfs-tools", "systemd-sysv", "udev", "dbus", "libpam-systemd",
     "login",
     # What Synod's package depends on, recommends and suggests.
-    "passwd", "ca-certificates", "nftables", "runc", "slirp4netns",
+    "passwd", "ca-certificates", "nftables", "runc", "slirp4netns", "tini",
     # What the scenarios use.
-    "busybox-static", "curl", "iproute2", "jq", "procps",
+    "busybox-static", "curl", "docker-cli", "docker-compose", "docker.io", "iproute2", "jq", "procps",
 ]
 
 FILES = {
@@ -64,6 +64,7 @@ def build(into: Path) -> None:
             "--dpkgopt=force-confold",
             f'--essential-hook=cp -r "{overlay}/." "$1"',
             '--customize-hook=chroot "$1" systemctl add-wants multi-user.target scenario.service',
+            '--customize-hook=chroot "$1" systemctl disable containerd docker docker.socket',
             SUITE, str(root), f"deb {mirror()} {SUITE} main",
         ],
         check=True,

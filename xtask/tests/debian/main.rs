@@ -44,3 +44,9 @@ fn reference_application_runs_from_a_root_shell() {
 fn reference_application_runs_under_the_units() {
     play("reference-units");
 }
+
+#[test]
+fn containers_see_what_they_see_under_docker() {
+    require_program("jlink", "apt install default-jdk-headless");
+    play("probes");
+}

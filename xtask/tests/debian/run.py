@@ -19,6 +19,7 @@ import disk
 
 HERE = Path(__file__).resolve().parent
 REFERENCE = HERE.parents[2] / "crates/synod/tests/reference"
+PROBES = REFERENCE.with_name("probes")
 SCENARIOS = sorted(file.stem for file in (HERE / "scenarios").glob("*.sh"))
 PROGRAMS = {"mmdebstrap": "mmdebstrap", "mke2fs": "e2fsprogs", "qemu-system-x86_64": "qemu-system-x86"}
 
@@ -50,6 +51,10 @@ def pack(deb: Path, scenario: str, scratch: Path, images: Path) -> Path:
     shutil.copy(deb, files / "synod.deb")
     if scenario.startswith("reference-"):
         add_reference(files / "reference", images)
+    if scenario == "probes":
+        shutil.copytree(PROBES, files / "probes")
+        busybox = images.parent / "peers/deb/busybox-static/bin/busybox"
+        subprocess.run([PROBES / "image.sh", busybox, files / "probes/image"], check=True)
     disk.make_ext4(files, image, 4 << 30)
     return image
 

@@ -76,6 +76,7 @@ services:
         && pg_dump -U postgres --clean --if-exists postgres
       SYNOD_BACKUP_RESTORE: psql -U postgres -v ON_ERROR_STOP=1 -1 postgres
     volumes: ["db:/var/lib/postgresql/data"]
+    mem_limit: 768m
     healthcheck:
       <<: *check
       test: [CMD, pg_isready, --host=127.0.0.1, --username=postgres]

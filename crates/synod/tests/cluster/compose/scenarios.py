@@ -39,6 +39,8 @@ def limits(site: Site) -> Iterator[object]:
         limit = site.exec("web", f"cd /sys/fs/cgroup; cat {files} 2>/dev/null || true")
         assert limit.split()[:1] == [str(wanted)], f"{files}: the container sees {limit!r}"
         yield limit
+    buffers = site.exec("db", "psql -U postgres -Atc 'SHOW shared_buffers'")
+    assert buffers == "192MB\n", buffers
     yield from names(site)
 
 

@@ -62,6 +62,23 @@ fn reference_application_sees_its_limits_and_names_as_under_docker() {
 }
 
 #[test]
+fn containers_see_what_they_see_under_docker() {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    require_program("curl", "apt-get install curl");
+    require_program("jlink", "apt-get install default-jdk-headless");
+    run("probes.py", &[COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/tini"], &[]);
+}
+
+#[test]
+fn images_share_layers_and_are_pulled_by_deploy() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("layers.py", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
+}
+
+#[test]
 fn shared_volumes_survive_updates_moves_and_a_lost_machine() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");

@@ -15,4 +15,9 @@ if [ ! -f "$PGDATA/PG_VERSION" ]; then
     echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
     echo "listen_addresses = '*'" >>"$PGDATA/postgresql.conf"
 fi
+# PostgreSQL reads no limit itself. Images that tune it, such as Spilo, do this in their entrypoint.
+limit=$(cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || true)
+if [ "$1" = postgres ] && [ "$limit" -le $((8 << 30)) ] 2>/dev/null; then
+    exec "$@" -c "shared_buffers=$((limit / 4 >> 20))MB"
+fi
 exec "$@"
