@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -291,6 +292,8 @@ impl ParentCgroup {
         let group = Cgroup { enforcement: self.enforcement, dirs };
         for dir in &group.dirs {
             std::fs::create_dir_all(dir)?;
+            // The node's umask would hide the limits from a container whose user is not root.
+            std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755))?;
         }
         match self.enforcement {
             Enforcement::CgroupV2 => set_limits_v2(&group.dirs[0], limits)?,

@@ -167,6 +167,8 @@ impl RuntimeSpec {
     pub fn to_json(&self) -> Value {
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
+        // Otherwise a setgid program could shed the primary group, and with it a denial for that group.
+        let groups: BTreeSet<&u32> = groups.iter().chain([gid]).collect();
         let capabilities = self.capabilities();
         let rlimit_value = |limit: i64| u64::try_from(limit).unwrap_or(u64::MAX);
         let rlimits = self.options.ulimits.iter().map(|(name, limit)| {
@@ -241,7 +243,7 @@ mod tests {
         let namespaces = document["linux"]["namespaces"].to_string();
         assert!(!namespaces.contains("network") && !namespaces.contains("pid"), "{namespaces}");
         assert_eq!(document["process"]["env"], json!(["PORT=80"]));
-        assert_eq!(document["process"]["user"]["additionalGids"], json!([40]));
+        assert_eq!(document["process"]["user"]["additionalGids"], json!([34, 40]));
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");
 
         let namespaces = Some(Namespaces { hostname: "web-0".into(), network: "/b/netns".into() });

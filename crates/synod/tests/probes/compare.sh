@@ -24,7 +24,7 @@ diff --label Docker --label Synod -U0 <(echo "$docker") <(echo "$synod")
 # Two engines that fail alike must not pass.
 for line in \
     "plain memory-limit: $((512 << 20))" "plain jvm-heap: $((128 << 20))" "plain client: $client" \
-    "plain fork-past-limit-fails: 1" "plain instances-by-name: 2" "plain disk-is-readable: no" \
-    "tuned is-process-1: no" "tuned zombies: 0" "tuned standard-streams: /dev/pts/ /dev/pts/ /dev/pts/"; do
+    "plain fork-past-limit-fails: 1" "plain instances-by-name: 2" "plain other-device-opens: no" \
+    "tuned is-process-1: no" "tuned zombies: 0" "tuned terminals: 3" "piped stdin-ends: no"; do
     grep -qxF "$line" <<<"$synod" || { echo "expected $line"; exit 1; }
 done

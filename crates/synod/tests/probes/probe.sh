@@ -8,15 +8,18 @@ can() { if "$@" >/dev/null 2>&1; then echo yes; else echo no; fi; }
 status() { grep -E "^($1):" /proc/$$/status; }
 cgroup() { (cd /sys/fs/cgroup && cat "$@" 2>/dev/null); }
 mounted() { awk -v path="$1" '$2 == path { split($4, options, ","); print $3, options[1] }' /proc/mounts; }
-append() { echo '# edited' >>"$1"; }
+append() { test -e "$1" && echo "$2" >>"$1"; }
 
-is_terminal() { for fd in 0 1 2; do readlink /proc/$$/fd/$fd | tr -d '0-9'; done; }
+terminals() { for fd in 0 1 2; do readlink /proc/$$/fd/$fd; done | grep -c /dev/pts/; }
+# The C library reserves the first signals above these.
+standard_signals() { awk '/^Sig(Blk|Ign)/ { print substr($2, 10) }' /proc/self/status; }
+raise_limit() { append /sys/fs/cgroup/pids.max 61 || append /sys/fs/cgroup/pids/pids.max 61; }
 orphans() {
     sh -c 'sleep 0.1 &'
     sleep 1
     cat /proc/[0-9]*/stat | grep -c ' Z '
 }
-read_disk() { mknod /dev/disk b 254 0 && head -c 1 /dev/disk; }
+open_other_device() { mknod /dev/loop-control c 10 237 && head -c 0 /dev/loop-control; }
 instances() {
     for number in 1 2; do
         until wget -qO- "probes-peer-$number" 2>/dev/null; do sleep 1; done
@@ -28,7 +31,7 @@ say memory-limit cgroup memory.max memory/memory.limit_in_bytes
 say cpu-limit cgroup cpu.max cpu/cpu.cfs_quota_us
 say process-limit cgroup pids.max pids/pids.max
 say cgroup-is-root can grep -qx 0::/ /proc/self/cgroup
-say cgroup-is-writable can mkdir /sys/fs/cgroup/child
+say may-raise-limit can raise_limit
 say open-files sh -c 'ulimit -Sn; ulimit -Hn'
 say huge-pages status THP_enabled
 
@@ -37,23 +40,24 @@ say service-name can nslookup -type=a peer 127.0.0.11
 say instances-by-name instances
 say own-name can sh -c 'nslookup -type=a "$(hostname)" 127.0.0.11 | grep "$(hostname -i)"'
 say hostname-file can test "$(cat /etc/hostname)" = "$HOSTNAME"
-say hosts-file-is-writable can append /etc/hosts
+say hosts-file-is-writable can append /etc/hosts '# edited'
 say network-sysctls cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/sys/net/ipv4/ping_group_range
 
 say is-process-1 can test $$ = 1
 say process-1 cat /proc/1/comm
 say zombies orphans
-say blocked-and-ignored-signals grep -E '^Sig(Blk|Ign)' /proc/self/status
-say standard-streams is_terminal
-say terminal-type printenv TERM
+say blocked-and-ignored-signals standard_signals
+say terminals terminals
+say stdin-ends can timeout 2 cat
+say terminal-type echo "$TERM"
 
 say user id
-say home printenv HOME
+say home echo "$HOME"
 say umask umask
 say privileges status 'CapEff|CapBnd|NoNewPrivs|Seccomp'
 
 say devices ls /dev
-say disk-is-readable can read_disk
+say other-device-opens can open_other_device
 say shared-memory stat -f -c '%b %S %T' /dev/shm
 say shared-memory-mode stat -c %a /dev/shm
 say root-is-writable can touch /tmp/file
