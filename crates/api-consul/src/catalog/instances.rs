@@ -1,11 +1,12 @@
 //! Translates between the catalog and Synod's service registry, in both directions.
 
 use super::{
-    Catalog, Check, Indexes, Node, NodeInfo, SERVER_SERVICE, Service, Status, join_host_port,
-    split_host_port,
+    Catalog, Check, Indexes, Node, NodeInfo, SERVER_SERVICE, Schedule, Service, Status,
+    join_host_port, split_host_port,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use synod_health::CheckFailure;
 use synod_kv_coordination::txn::{change_if, compare_eq, delete, put, single_key};
 use synod_kv_coordination::{
     Instance, InstanceRecord, ServiceMode, WARNING_PREFIX, check_service_name, instance_key,
@@ -109,9 +110,18 @@ fn health_of(instance: &Instance, is_routable: bool) -> (Status, &str) {
     }
 }
 
+/// Returns the failure of a check whose probe has timed out.
+fn timeout_of(check: &Check) -> Option<CheckFailure> {
+    let Some(Schedule::Probe(probe)) = &check.schedule else { return None };
+    let failure = CheckFailure::TimedOut(probe.timeout);
+    check.output.ends_with(&failure.to_string()).then_some(failure)
+}
+
 /// Returns the record under which the registry lists a service of an agent.
 fn record_of(node: &Node, service: &Service) -> InstanceRecord {
-    let worst = node.health_of(&service.id).max_by_key(|check| check.status);
+    // Balancers let an instance finish its requests if its checks only time out.
+    let severity = |check: &&Check| (check.status, timeout_of(check).is_none());
+    let worst = node.health_of(&service.id).max_by_key(severity);
     let status = worst.map_or(Status::Passing, |check| check.status);
     let check_name = worst.map_or("", |check| check.name.as_str()).escape_debug().take(100);
     let (reason, weight) = match status {
@@ -120,7 +130,9 @@ fn record_of(node: &Node, service: &Service) -> InstanceRecord {
             (WARNING_PREFIX.chars().chain(check_name).collect(), service.warning_weight)
         }
         Status::Critical => {
-            ("critical: ".chars().chain(check_name).collect(), service.passing_weight)
+            let mut reason: String = "critical: ".chars().chain(check_name).collect();
+            reason.extend(worst.and_then(timeout_of).map(|failure| format!(": {failure}")));
+            (reason, service.passing_weight)
         }
     };
     let host = if service.address.is_empty() { &node.info.address } else { &service.address };
@@ -180,6 +192,7 @@ pub fn copy_txn(catalog: &Catalog, node: &Node, now_ms: u64) -> Option<TxnReques
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalog::{Probe, Target};
     use synod_kv_state::Op;
 
     fn agent() -> Node {
@@ -211,6 +224,34 @@ mod tests {
         assert!(matches!(txn.success[..], [Op::Delete(_)]));
         catalog.nodes.insert("n1".into(), Arc::new(node));
         assert!(catalog.with_hosts(|_| Indexes::default()).hosts.is_empty());
+    }
+
+    #[test]
+    fn copy_says_whether_the_checks_have_only_timed_out() {
+        let timeout = std::time::Duration::from_secs(2);
+        let probe = Probe {
+            target: Target::Tcp("[::1]:80".into()),
+            interval: timeout,
+            timeout,
+            successes_before_passing: 0,
+            failures_before_warning: 0,
+            failures_before_critical: 0,
+        };
+        let late = format!("TCP connect [::1]:80: {}", CheckFailure::TimedOut(timeout));
+        let refused = "TCP connect [::1]:80: Connection refused";
+        for (outputs, has_timed_out) in
+            [([&*late, &late], true), ([&late, refused], false), ([refused, &late], false)]
+        {
+            let mut node = agent();
+            for (id, output) in ["a", "b"].into_iter().zip(outputs) {
+                let schedule = Some(Schedule::Probe(Box::new(probe.clone())));
+                let (service, status, output) = ("a/b".into(), Status::Critical, output.into());
+                let check = Check { service, status, output, schedule, ..Check::default() };
+                node.checks.insert(id.into(), Arc::new(check));
+            }
+            let record = record_of(&node, &node.services["a/b"]);
+            assert_eq!((record.active, record.check_timed_out()), (false, has_timed_out));
+        }
     }
 
     #[test]
