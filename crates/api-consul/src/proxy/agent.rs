@@ -331,6 +331,14 @@ impl Registrar for ConsulRegistrar {
     fn registrations(&self) -> Vec<Registration> {
         self.lock().entries.values().map(|entry| entry.registration.clone()).collect()
     }
+
+    fn meta(&self) -> BTreeMap<String, BTreeMap<String, String>> {
+        let pair = |Entry { registration, .. }: &Entry| {
+            let key = format!("{}/{}", registration.service, self.instance(&registration.id));
+            (key, registration.meta.clone())
+        };
+        self.lock().entries.values().map(pair).collect()
+    }
 }
 
 /// Runs all agents on one thread, since they are mostly idle.

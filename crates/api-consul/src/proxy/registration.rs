@@ -7,6 +7,7 @@ use http::{Method, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +51,9 @@ pub struct Registration {
     pub tags: Vec<String>,
     /// Version, from `Meta.version`.
     pub version: String,
+    /// All of `Meta`. The cluster's registry has no place for it.
+    #[serde(default)]
+    pub meta: BTreeMap<String, String>,
     /// Health checks, in the `--check` syntax of `synod service register`.
     pub checks: Vec<String>,
     /// Check IDs, used in TTL updates.
@@ -84,6 +88,8 @@ pub trait Registrar: Send + Sync {
     fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture;
     /// Returns all registrations.
     fn registrations(&self) -> Vec<Registration>;
+    /// Returns the `Meta` of each registration, by `SERVICE/INSTANCE` as the cluster lists it.
+    fn meta(&self) -> BTreeMap<String, BTreeMap<String, String>>;
 }
 
 /// Returns whether a request is for the registration API.
@@ -221,9 +227,11 @@ fn list_response(registrations: &[Registration]) -> Response {
     let to_entry = |registration: &Registration| {
         let (host, port) =
             registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
+        let mut meta = registration.meta.clone();
+        meta.insert("version".into(), registration.version.clone());
         let entry = json!({
             "ID": registration.id, "Service": registration.service, "Tags": registration.tags, "Address": host,
-            "Port": port.parse::<u16>().unwrap_or(0), "Meta": {"version": registration.version},
+            "Port": port.parse::<u16>().unwrap_or(0), "Meta": meta,
             "Weights": {"Passing": registration.weight.unwrap_or(1), "Warning": 1},
         });
         (registration.id.clone(), entry)
@@ -273,11 +281,14 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
         elements.filter_map(Value::as_str).map(str::to_owned).collect()
     };
     let weight = field(json, "weights").and_then(|w| field(w, "passing")).and_then(Value::as_u64);
+    let pairs = field(json, "meta").and_then(Value::as_object).into_iter().flatten();
+    let meta = pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
     let mut registration = Registration {
         address: format!("{host}:{port}"),
         weight: weight.map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
         tags: strings("tags"),
         version: field(json, "meta").and_then(|meta| text(meta, "version")).unwrap_or_default(),
+        meta: meta.collect(),
         checks: Vec::new(),
         check_ids: Vec::new(),
         no_redirects: false,
@@ -360,6 +371,7 @@ mod tests {
             weight: None,
             tags: vec!["blue".into()],
             version: "1.8".into(),
+            meta: [("version".into(), "1.8".into())].into(),
             checks: vec!["http://10.0.0.7:80/health".into()],
             check_ids: vec!["service:web-1".into()],
             no_redirects: false,

@@ -211,7 +211,7 @@ fn services_register_through_consul_agent_api() {
     let program = r#"{"Name": "x", "Port": 1, "Check": {"HTTP": "exec:true"}}"#;
     assert_eq!(put("service/register", program).ok(), Some(400));
     // Registering again with a different definition replaces the previous one.
-    let tagged = checked.replacen('{', r#"{"Tags": ["blue"], "#, 1);
+    let tagged = checked.replacen('{', r#"{"Tags": ["blue"], "Meta": {"team": "red"}, "#, 1);
     assert_eq!(put("service/register", &tagged).ok(), Some(200));
     let list = ["service", "list", "web", "--output", "json"];
     until("the tag", || text(&run(&at, &list).stdout).contains("blue"));
@@ -227,6 +227,10 @@ fn services_register_through_consul_agent_api() {
     until("its sessions to end", || !text(&run(&at, &list).stdout).contains("blue") && !active());
     let _proxy = start();
     until("the service again", served);
+    for path in ["/v1/health/service/web", "/v1/catalog/service/web", "/v1/agent/services"] {
+        let body = http(&pages, "GET", path, "").1;
+        assert!(body.contains(r#""team":"red""#), "{path}: {body}");
+    }
     // So does a TTL check's status, until it expires.
     status_is("job", "warning");
     assert!(health("job").contains("before"));
