@@ -261,9 +261,10 @@ fn exposed_proxies(handle: &MemberHandle) -> Vec<String> {
 }
 
 /// Describes the first certificates that are not being obtained or renewed, if this is the leader.
-fn certificate_problems(handle: &MemberHandle) -> Vec<String> {
+/// The second list repeats those for which the CA has asked to wait.
+fn certificate_problems(handle: &MemberHandle) -> (Vec<String>, Vec<String>) {
     if !handle.is_leader() {
-        return Vec::new();
+        return Default::default();
     }
     let end = format!("{}0", CERTIFICATES.trim_end_matches('/'));
     let range = KeyRange { key: CERTIFICATES.into(), end: end.into() };
@@ -272,9 +273,14 @@ fn certificate_problems(handle: &MemberHandle) -> Vec<String> {
     let reports = pairs.iter().filter_map(|kv| {
         let record: CertificateRecord = serde_json::from_slice(&kv.value).ok()?;
         let report = record.report(&String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]), now)?;
-        Some(report.replace(char::is_control, " "))
+        Some((report.replace(char::is_control, " "), record.throttled_until.is_some()))
     });
-    reports.take(PROXIES_MAX).collect()
+    let (mut problems, mut throttled) = (Vec::new(), Vec::new());
+    for (report, is_throttled) in reports.take(PROXIES_MAX) {
+        throttled.extend(is_throttled.then(|| report.clone()));
+        problems.push(report);
+    }
+    (problems, throttled)
 }
 
 /// Converts a client's request statistics to the signal type.
@@ -382,6 +388,7 @@ impl SignalSampler {
         let (futile, ..) = self.config.clients.ineffective().heaviest(TOP_REQUESTS);
         let slow_watchers = self.config.clients.load().stalled_clients();
         let (clock, up) = (SystemTime::now(), self.started.elapsed());
+        let (certificate_problems, throttled_certificates) = certificate_problems(handle);
         let mut signals = Signals {
             id: format_id(Some(handle.id())),
             files: synod_kv_runtime::machine::file_descriptors(),
@@ -433,7 +440,8 @@ impl SignalSampler {
             open_addresses: (self.config.open_addresses)(),
             image_bucket_roles: crate::image_grants::image_bucket_roles(published.users()),
             exposed_proxies: exposed_proxies(handle),
-            certificate_problems: certificate_problems(handle),
+            certificate_problems,
+            throttled_certificates,
             deadlock: history.deadlock.clone(),
             previous_exit: self.previous_exit.get().cloned().unwrap_or_default(),
             exit_reason: self.exit_reason.get().cloned().unwrap_or_default(),

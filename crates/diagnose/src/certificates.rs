@@ -30,24 +30,78 @@ pub struct CertificateRecord {
     pub error: String,
     /// The earliest time of the next order.
     pub retry_at: i64,
+    /// The end of the wait that the CA has asked for, if that is why the last order failed.
+    pub throttled_until: Option<i64>,
+    /// The ID of the CA at which the last order failed, or empty.
+    pub failed_authority: String,
+    /// The ID of the CA that has issued the certificate, or empty if unknown.
+    pub authority: String,
+    /// The time at which the certificate was obtained, or 0 if unknown. CAs backdate `not_before`.
+    pub issued_at: i64,
+    /// The time of renewal, if the CA has suggested one.
+    pub renew_at: Option<i64>,
+    /// The time of the next request for such a suggestion.
+    pub poll_at: i64,
 }
 
 impl CertificateRecord {
-    /// Returns when the next order is due: when two thirds of the certificate's lifetime have passed.
+    /// Returns when the next order is due: when the CA suggests, or else after two thirds of the
+    /// certificate's lifetime.
     pub fn due_at(&self) -> i64 {
         let lifetime = self.not_after.saturating_sub(self.not_before);
-        self.not_after.saturating_sub(lifetime / 3).max(self.retry_at)
+        self.renew_at.unwrap_or(self.not_after.saturating_sub(lifetime / 3)).max(self.retry_at)
     }
 
     /// Returns the record after an order has failed. The delay doubles, since CAs limit failures.
-    pub fn after_failure(&self, error: String, now: i64) -> CertificateRecord {
+    pub fn after_failure(&self, authority: &str, error: String, now: i64) -> CertificateRecord {
         let retry_at = now + (RETRY_S << self.failures.min(16)).min(RETRY_S_MAX);
         CertificateRecord {
             failures: self.failures.saturating_add(1),
             error,
             retry_at,
+            throttled_until: None,
+            failed_authority: authority.to_owned(),
             ..self.clone()
         }
+    }
+
+    /// Adds the CA's request to wait to the record of a failure.
+    pub fn throttled(self, delay_s: i64, now: i64) -> CertificateRecord {
+        let until = now.saturating_add(delay_s);
+        CertificateRecord {
+            retry_at: self.retry_at.max(until),
+            throttled_until: Some(until),
+            ..self
+        }
+    }
+
+    /// Skips the backoff, but not a wait that the CA has asked for.
+    pub fn without_backoff(self, now: i64) -> CertificateRecord {
+        CertificateRecord { retry_at: self.throttled_until.unwrap_or(now).max(now), ..self }
+    }
+
+    /// Returns the record after the certificate's file has been deleted.
+    pub fn without_certificate(self, now: i64) -> CertificateRecord {
+        let CertificateRecord { failures, error, throttled_until, failed_authority, .. } = self;
+        CertificateRecord {
+            failures,
+            error,
+            throttled_until,
+            failed_authority,
+            ..CertificateRecord::default()
+        }
+        .without_backoff(now)
+    }
+
+    /// Describes the time until the next order, if the CA has asked to wait.
+    pub fn describe_wait(&self, now: i64) -> Option<String> {
+        self.throttled_until?;
+        let minutes = (self.retry_at.saturating_sub(now).max(0) as u64).div_ceil(60);
+        Some(match minutes {
+            0 => "the next order is due".into(),
+            1..60 => format!("the next order is in {minutes} min"),
+            _ => format!("the next order is in {} h {} min", minutes / 60, minutes % 60),
+        })
     }
 
     /// Describes the certificate's validity, such as `expires in 60 days`.
@@ -64,7 +118,8 @@ impl CertificateRecord {
     /// problem.
     pub fn problem(&self, now: i64) -> Option<String> {
         if !self.error.is_empty() {
-            Some(format!("the last ACME order failed: {}", self.error))
+            let wait = self.describe_wait(now).map(|wait| format!("; {wait}")).unwrap_or_default();
+            Some(format!("the last ACME order failed: {}{wait}", self.error))
         } else {
             let is_overdue = now > self.due_at().saturating_add(OVERDUE_S);
             is_overdue
@@ -82,12 +137,19 @@ impl CertificateRecord {
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let reports: BTreeSet<&String> =
         reporting(nodes).flat_map(|(_, signals)| &signals.certificate_problems).collect();
-    let remedy = "check that the host name points to port 80 of a `synod proxy --public-listen` with \
+    let throttled: BTreeSet<&String> =
+        reporting(nodes).flat_map(|(_, signals)| &signals.throttled_certificates).collect();
+    let wait = "wait: the certificate authority has asked for a pause, and the balancers order again when \
+         it ends. To stay within its rate limits, experiment with its staging directory";
+    let check = "check that the host name points to port 80 of a `synod proxy --public-listen` with \
          `--https-listen`; `synod route set HOST SERVICE --certificate auto` then retries at \
          once";
     reports
         .into_iter()
-        .map(|summary| Warning { summary: summary.clone(), remedy: remedy.into() })
+        .map(|summary| {
+            let remedy = if throttled.contains(summary) { wait } else { check };
+            Warning { summary: summary.clone(), remedy: remedy.into() }
+        })
         .collect()
 }
 
@@ -109,8 +171,21 @@ mod tests {
                 .report("a", due + DAY_S)
                 .is_some_and(|text| text.contains("29 days, and no `synod proxy`"))
         );
-        let fail = |record: CertificateRecord, _: u32| record.after_failure("refused".into(), due);
+        let fail =
+            |record: CertificateRecord, _: u32| record.after_failure("ca", "refused".into(), due);
         let delay = |times: u32| (0..times).fold(issued.clone(), fail).due_at() - due;
         assert_eq!([1, 2, 3, 100].map(delay), [60, 120, 240, RETRY_S_MAX]);
+    }
+
+    #[test]
+    fn wait_that_the_ca_asks_for_cannot_be_skipped() {
+        let failed = CertificateRecord::default().after_failure("ca", "limit".into(), 0);
+        assert_eq!(failed.clone().without_backoff(5).due_at(), 5);
+        assert_eq!(failed.clone().throttled(1, 0).due_at(), RETRY_S);
+        let limited = failed.throttled(12_000, 0);
+        assert!(limited.problem(0).unwrap().ends_with("limit; the next order is in 3 h 20 min"));
+        assert_eq!(limited.clone().without_backoff(5).due_at(), 12_000);
+        assert_eq!(limited.clone().without_certificate(5).due_at(), 12_000);
+        assert_eq!(limited.after_failure("ca", "refused".into(), 12_000).describe_wait(0), None);
     }
 }

@@ -147,6 +147,9 @@ pub struct Signals {
     /// A sentence for each certificate that is not being obtained or renewed, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificate_problems: Vec<String>,
+    /// Those of these sentences in which the certificate authority has asked to wait.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub throttled_certificates: Vec<String>,
     /// Snapshots of the first cell that it is sending.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub snapshots: Vec<SnapshotTransfer>,

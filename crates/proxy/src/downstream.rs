@@ -19,6 +19,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) struct ClientConnection {
     /// Client address, as forwarded to instances.
     pub name: String,
+    /// The same address, if it is that of a trusted proxy.
+    pub trusted_proxy: Option<IpAddr>,
     pub caller: CallerSlot,
     clock: Clock,
     /// HTTP/2 multiplexes requests and has its own pings.
@@ -42,6 +44,7 @@ pub(crate) struct ClientConnection {
 impl ClientConnection {
     pub fn new(
         address: IpAddr,
+        is_trusted: bool,
         http2: bool,
         secure: bool,
         audience: Audience,
@@ -49,6 +52,7 @@ impl ClientConnection {
     ) -> Arc<ClientConnection> {
         Arc::new(ClientConnection {
             name: address.to_canonical().to_string(),
+            trusted_proxy: is_trusted.then_some(address),
             scheme: if secure { "https" } else { "http" },
             clock,
             http2,
@@ -82,7 +86,7 @@ impl ClientConnection {
         Some(Duration::from_millis(left)).filter(|left| !left.is_zero())
     }
 
-    /// Returns the fallback key for the `hash` policy.
+    /// Returns a TCP connection's key for the `hash` policy.
     pub fn hash_key(&self) -> u64 {
         synod_base::hash64(&[self.name.as_bytes()])
     }

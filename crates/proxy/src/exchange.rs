@@ -5,6 +5,7 @@ use crate::catalog::{Catalog, RegistryState, Resolved};
 use crate::downstream::ClientConnection;
 use crate::error::ProxyError;
 use crate::fields::Name;
+use crate::forwarding::{self, Peer};
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
@@ -35,8 +36,8 @@ pub(crate) async fn exchange(
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
     if client.audience == Audience::Public
-        && client.scheme == "http"
-        && let Some((response, body)) = catalog.certificates.intercept(&request)
+        && let Some((response, body)) =
+            catalog.certificates.intercept(&request, is_secure(client, &request))
     {
         catalog.frontend.responses.add(response.status);
         return (response, body);
@@ -85,6 +86,12 @@ pub(crate) async fn exchange(
         service.latency.observe_us(elapsed.as_micros() as u64);
     }
     (response, body)
+}
+
+/// Returns whether this proxy, or a trusted one in front, has received the request over TLS.
+fn is_secure(client: &ClientConnection, request: &Request) -> bool {
+    client.scheme == "https"
+        || (client.trusted_proxy.is_some() && forwarding::was_secure(&request.fields) == Some(true))
 }
 
 /// Builds a proxy-generated response.
@@ -144,20 +151,19 @@ impl Destination<'_> {
         if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
             return Err(ProxyError::redirect(pick));
         }
+        let trusted = &catalog.settings.trusted_proxies;
+        let origin =
+            client.trusted_proxy.map(|peer| trusted.client_of(peer, &request.fields).to_string());
+        let peer = Peer { address: &client.name, scheme: client.scheme, client: origin.as_deref() };
         let key = match catalog.settings.balance.policy {
-            Policy::Hash => hash_key(&catalog.settings.hash_by, client, request),
+            Policy::Hash => hash_key(&catalog.settings.hash_by, peer, request),
             _ => 0,
         };
         if headers::count_passes(&request.fields, &catalog.loop_token) >= PASSES_MAX {
             return Err(ProxyError::looped(&service.name, PASSES_MAX));
         }
         request.fields.add(Name::CdnLoop, &catalog.loop_token);
-        headers::rewrite_request(
-            request,
-            (&client.name, client.scheme),
-            prefix,
-            interim_to.is_some(),
-        );
+        headers::rewrite_request(request, peer, prefix, interim_to.is_some());
         if request.fields.has(Name::Upgrade) && request.has_body() {
             // The boundary between body and tunnel would be ambiguous.
             return Err(ProxyError::malformed("an upgrade request cannot have a body"));
@@ -204,13 +210,13 @@ pub(crate) async fn find_service(
 }
 
 /// Computes the key for the `hash` policy.
-fn hash_key(hash_by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
+fn hash_key(hash_by: &HashBy, peer: Peer<'_>, request: &Request) -> u64 {
     let text = match hash_by {
         HashBy::Address => None,
         HashBy::Header(name) => request.fields.get_by_name(name),
         HashBy::Cookie(name) => headers::cookie(&request.fields, name).map(str::as_bytes),
     };
-    text.map_or_else(|| client.hash_key(), |text| synod_base::hash64(&[text]))
+    synod_base::hash64(&[text.unwrap_or(peer.client.unwrap_or(peer.address).as_bytes())])
 }
 
 pub(crate) fn pick_error(service: &Service, error: PickError) -> ProxyError {

@@ -2,6 +2,7 @@
 
 use crate::error::ProxyError;
 use crate::fields::{Fields, Name, NameSet};
+use crate::forwarding::{self, Peer};
 use crate::message::{Request, Response};
 use http::{Method, StatusCode, Version};
 
@@ -123,7 +124,7 @@ fn drop_hop_by_hop(fields: &mut Fields) {
 /// instance can answer `Expect: 100-continue`.
 pub(crate) fn rewrite_request(
     request: &mut Request,
-    (client, scheme): (&str, &str),
+    peer: Peer<'_>,
     prefix: usize,
     accepts_interim: bool,
 ) {
@@ -133,13 +134,11 @@ pub(crate) fn rewrite_request(
     let trailers = fields.has_token(Name::Te, "trailers");
     drop_hop_by_hop(fields);
     // `Content-Length` is regenerated from the body.
-    fields.remove(FORWARDING_HEADERS.union(Name::ContentLength.into()));
+    fields.remove(Name::ContentLength);
     if !expects_continue {
         fields.remove(Name::Expect);
     }
-    fields.add(Name::ForwardedFor, client);
-    fields.add(Name::ForwardedProto, scheme);
-    fields.copy(Name::Host, Name::ForwardedHost);
+    forwarding::write_headers(fields, peer);
     if let Some((taken, rest)) = target.split_at_checked(prefix).filter(|_| prefix > 0) {
         fields.add(Name::ForwardedPrefix, taken);
         *target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
@@ -239,7 +238,8 @@ mod tests {
     fn rewritten(uri: &str, headers: &[(&str, &str)], prefix: usize) -> (String, Vec<String>) {
         let mut request = make_request(uri, headers);
         validate(&mut request).unwrap();
-        rewrite_request(&mut request, ("10.0.0.9", "http"), prefix, true);
+        let peer = Peer { address: "10.0.0.9", scheme: "http", client: None };
+        rewrite_request(&mut request, peer, prefix, true);
         let mut lines: Vec<_> = request.fields.written().lines().map(str::to_owned).collect();
         lines.sort();
         (request.target, lines)

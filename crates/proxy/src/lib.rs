@@ -23,6 +23,7 @@ mod downstream;
 mod error;
 mod exchange;
 mod fields;
+mod forwarding;
 mod headers;
 mod http1;
 mod http2;
@@ -45,6 +46,7 @@ pub use acme::{
 };
 pub use catalog::Catalog;
 pub use dns::server::DnsServer;
+pub use forwarding::TrustedProxies;
 pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use route_table::{ROUTES, RouteTarget, route_key};

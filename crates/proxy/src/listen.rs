@@ -4,7 +4,7 @@ use crate::admin::{status, targets};
 use crate::catalog::Catalog;
 use crate::downstream::{ClientConnection, ClientStream};
 use crate::headers::check_hosts;
-use crate::proxy_protocol;
+use crate::proxy_protocol::{self, ProxyHeader};
 use crate::settings::Timeouts;
 use crate::tunnel::proxy_tcp;
 use http::{Request, Response, StatusCode, header};
@@ -185,17 +185,18 @@ async fn serve(
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
-    let identifies_caller = catalog.settings.record && !catalog.settings.proxy_protocol;
+    let has_header = catalog.settings.expects_proxy_header(from.ip());
+    let identifies_caller = catalog.settings.record && !has_header;
     let own_address = identifies_caller.then(|| stream.local_addr().ok()).flatten();
     let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
     counters.connections.inc();
     let task_counters = counters.clone();
     let _open = task_counters.open.track();
-    let mut from = from;
+    let mut header = ProxyHeader::default();
     let established = async {
         let mut stream = stream;
-        if catalog.settings.proxy_protocol {
-            from = proxy_protocol::read(&mut stream, from).await.ok()?;
+        if has_header {
+            header = read_proxy_header(&mut stream, from, timeouts.head).await?;
         }
         if let Some(acceptor) = &sni_acceptor {
             let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
@@ -222,8 +223,13 @@ async fn serve(
         () = tokio::time::sleep(timeouts.idle) => return,
     };
     let Some((stream, http2)) = established else { return counters.malformed.inc() };
-    let secure = sni_acceptor.is_some() || catalog.settings.tls.is_some();
-    let client = ClientConnection::new(from.ip(), http2, secure, audience, catalog.clock);
+    let secure = sni_acceptor.is_some() || catalog.settings.tls.is_some() || header.is_secure;
+    // A sender of PROXY headers relays its client's bytes, so the HTTP headers are that client's.
+    let sender = if has_header { header.client } else { Some(from) };
+    let is_trusted =
+        sender.is_some_and(|sender| catalog.settings.trusted_proxies.contains(sender.ip()));
+    let address = sender.unwrap_or(from).ip();
+    let client = ClientConnection::new(address, is_trusted, http2, secure, audience, catalog.clock);
     if catalog.settings.tcp {
         return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
     }
@@ -242,6 +248,19 @@ async fn serve(
         // Tunnels have their own timeout, and shutdown does not wait for them.
         tokio::spawn(tunnel);
     }
+}
+
+async fn read_proxy_header(
+    stream: &mut TcpStream,
+    peer: SocketAddr,
+    limit: Duration,
+) -> Option<ProxyHeader> {
+    let read = tokio::time::timeout(limit, proxy_protocol::read(stream)).await;
+    let header = read.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    if let Err(e) = &header {
+        tracing::debug!(target: "synod::proxy", %peer, error = %e, "closing a connection without a valid PROXY protocol header");
+    }
+    header.ok()
 }
 
 /// Returns whether the client starts with the HTTP/2 preface (RFC 9113, section 3.4).

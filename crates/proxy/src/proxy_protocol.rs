@@ -1,6 +1,6 @@
 //! The PROXY protocol, versions 1 and 2, by which a load balancer in front passes on the client's
-//! address. A listener requires it on all connections or none. Auto-detection would let clients
-//! spoof their address.
+//! address. A peer must send it on all connections or none. Auto-detection would let the clients of
+//! a balancer that does not send it spoof their address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,16 +13,27 @@ const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_HEADER_BYTES: usize = 16;
 /// Maximum version 1 line length, including CRLF.
 const LINE_MAX: usize = 107;
-/// Maximum version 2 payload in bytes: addresses and ignored extensions.
+/// Maximum version 2 payload in bytes: addresses and extensions.
 const V2_PAYLOAD_MAX: usize = 4 << 10;
+/// The extension that describes the client's TLS connection, and its flag that there is one.
+const PP2_TYPE_SSL: u8 = 0x20;
+const PP2_CLIENT_SSL: u8 = 0x01;
+
+/// The content of a PROXY header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct ProxyHeader {
+    /// `None` for the sender's own connection, such as a health check, and for an unknown client.
+    pub client: Option<SocketAddr>,
+    /// Whether the sender has terminated the client's TLS.
+    pub is_secure: bool,
+}
 
 fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("no PROXY protocol: {reason}"))
 }
 
-/// Consumes the PROXY header and returns the client's address, or `direct` if the header names no
-/// client.
-pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Result<SocketAddr> {
+/// Consumes the PROXY header.
+pub(crate) async fn read(stream: &mut TcpStream) -> io::Result<ProxyHeader> {
     let mut first = [0; SIGNATURE.len()];
     stream.read_exact(&mut first).await?;
     if first != *SIGNATURE {
@@ -34,9 +45,8 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
             // Read byte by byte so as not to consume the data after the header.
             line.push(stream.read_u8().await?);
         }
-        return Ok(parse_v1(&line)
-            .ok_or_else(|| invalid("cannot parse the header line"))?
-            .unwrap_or(direct));
+        let client = parse_v1(&line).ok_or_else(|| invalid("cannot parse the header line"))?;
+        return Ok(ProxyHeader { client, is_secure: false });
     }
     let mut head = [0; V2_HEADER_BYTES - SIGNATURE.len()];
     stream.read_exact(&mut head).await?;
@@ -47,7 +57,22 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
     let mut rest = vec![0; length];
     stream.read_exact(&mut rest).await?;
     let client = parse_v2(head[0], head[1], &rest);
-    Ok(client.ok_or_else(|| invalid("cannot parse the addresses in the header"))?.unwrap_or(direct))
+    let client = client.ok_or_else(|| invalid("cannot parse the addresses in the header"))?;
+    let extensions = client.and_then(|client| rest.get(if client.is_ipv4() { 12 } else { 36 }..));
+    Ok(ProxyHeader { client, is_secure: extensions.is_some_and(reports_tls) })
+}
+
+/// Returns whether the extensions of a version 2 header say that the client uses TLS.
+fn reports_tls(mut extensions: &[u8]) -> bool {
+    while let [kind, high, low, rest @ ..] = extensions {
+        let length = usize::from(u16::from_be_bytes([*high, *low]));
+        let Some((value, later)) = rest.split_at_checked(length) else { break };
+        if *kind == PP2_TYPE_SSL {
+            return value.first().is_some_and(|flags| flags & PP2_CLIENT_SSL != 0);
+        }
+        extensions = later;
+    }
+    false
 }
 
 /// Parses `PROXY TCP4 CLIENT SERVER PORT PORT`. Returns `None` if invalid, `Some(None)` if the
@@ -92,13 +117,13 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
 
-    async fn parse_header(bytes: &[u8]) -> io::Result<(SocketAddr, Vec<u8>)> {
+    async fn parse_header(bytes: &[u8]) -> io::Result<(ProxyHeader, Vec<u8>)> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let mut client = TcpStream::connect(listener.local_addr()?).await?;
         client.write_all(&[bytes, b"rest"].concat()).await?;
         drop(client);
         let (mut stream, _) = listener.accept().await?;
-        let found = read(&mut stream, "9.9.9.9:9".parse().unwrap()).await?;
+        let found = read(&mut stream).await?;
         let mut rest = Vec::new();
         stream.read_to_end(&mut rest).await?;
         Ok((found, rest))
@@ -115,13 +140,19 @@ mod tests {
         for (bytes, client) in [
             (b"PROXY TCP4 10.0.0.1 10.0.0.2 80 81\r\n".to_vec(), "10.0.0.1:80"),
             (b"PROXY TCP6 ::1 ::2 80 81\r\n".to_vec(), "[::1]:80"),
-            (b"PROXY UNKNOWN\r\n".to_vec(), "9.9.9.9:9"),
+            (b"PROXY UNKNOWN\r\n".to_vec(), ""),
             (v2(0x21, 0x11, &v4), "10.0.0.1:80"),
             (v2(0x21, 0x21, &v6), "[::1]:80"),
-            (v2(0x20, 0, &[]), "9.9.9.9:9"),
+            (v2(0x20, 0, &[]), ""),
         ] {
             let (found, rest) = parse_header(&bytes).await.unwrap();
-            assert_eq!((found.to_string().as_str(), &rest[..]), (client, &b"rest"[..]));
+            assert_eq!(found, ProxyHeader { client: client.parse().ok(), is_secure: false });
+            assert_eq!(rest, b"rest");
+        }
+        for flags in [0, PP2_CLIENT_SSL] {
+            let extensions = [1, 0, 2, b'h', b'2', PP2_TYPE_SSL, 0, 5, flags, 0, 0, 0, 0];
+            let bytes = v2(0x21, 0x21, &[&v6[..], &extensions].concat());
+            assert_eq!(parse_header(&bytes).await.unwrap().0.is_secure, flags != 0);
         }
         for bad in [
             b"GET / HTTP/1.1\r\n\r\n".to_vec(),
@@ -129,6 +160,7 @@ mod tests {
             [b"PROXY TCP4 ".to_vec(), vec![b'1'; 200]].concat(),
             v2(0x21, 0x11, &[1, 2]),
             v2(0x31, 0x11, &v4),
+            v2(0x21, 0x11, &[0; V2_PAYLOAD_MAX + 1]),
         ] {
             assert!(parse_header(&bad).await.is_err(), "{bad:?}");
         }

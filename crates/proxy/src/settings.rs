@@ -1,6 +1,8 @@
 //! Proxy settings.
 
+use crate::forwarding::TrustedProxies;
 use http::HeaderName;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,8 +24,10 @@ pub struct Settings {
     pub timeouts: Timeouts,
     /// TLS configuration for clients; `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
-    /// Requires a PROXY protocol header from another load balancer on each connection.
+    /// Requires a PROXY protocol header from the trusted proxies, or from everyone if there are none.
     pub proxy_protocol: bool,
+    /// The peers that may name the client.
+    pub trusted_proxies: TrustedProxies,
     /// Records the request series of services.
     pub record: bool,
     /// DNS domain, as in `web.service.DOMAIN`.
@@ -33,6 +37,12 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns whether a connection from `peer` begins with a PROXY protocol header.
+    pub(crate) fn expects_proxy_header(&self, peer: IpAddr) -> bool {
+        self.proxy_protocol
+            && (self.trusted_proxies.is_empty() || self.trusted_proxies.contains(peer))
+    }
+
     /// Returns whether `datacenter` names this cluster.
     pub(crate) fn is_own_datacenter(&self, datacenter: &str) -> bool {
         self.datacenters.iter().any(|known| known.eq_ignore_ascii_case(datacenter))
@@ -49,6 +59,7 @@ impl Default for Settings {
             timeouts: Timeouts::default(),
             tls: None,
             proxy_protocol: false,
+            trusted_proxies: TrustedProxies::default(),
             record: true,
             domain: "synod".into(),
             // `dc1` is Consul's default.
@@ -90,7 +101,7 @@ impl FromStr for HashBy {
 pub struct Timeouts {
     /// For an instance to accept a connection.
     pub connect: Duration,
-    /// For the rest of a request's head, from its first byte.
+    /// For the rest of a request's head, from its first byte, and for a PROXY protocol header.
     pub head: Duration,
     /// For an instance to start its response, from the last upload progress.
     pub first_byte: Duration,

@@ -14,7 +14,7 @@ use synod_api_consul::Registrar;
 use synod_join::identity::{Holder, Identity, Interruption};
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,
-    maintain_certificates,
+    TrustedProxies, maintain_certificates,
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_supervisor::access::{MembersArgs, access, connect};
@@ -93,9 +93,13 @@ pub struct ProxyArgs {
     /// Private key for --tls-cert (PEM)
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Require a PROXY protocol header (version 1 or 2) on every connection, in which an upstream
-    /// load balancer passes the client's address
-    #[arg(long)]
+    /// Addresses or CIDR blocks of the load balancers in front, separated by commas. Their
+    /// X-Forwarded-* and Forwarded headers are kept, and name the client
+    #[arg(long, env = "SYNOD_TRUSTED_PROXIES", value_name = "CIDRS")]
+    trusted_proxies: Option<TrustedProxies>,
+    /// Require a PROXY protocol header (version 1 or 2), in which a load balancer in front passes the
+    /// client's address: from --trusted-proxies only or, without that option, on every connection
+    #[arg(long, env = "SYNOD_PROXY_PROTOCOL", value_parser = clap::builder::BoolishValueParser::new())]
     proxy_protocol: bool,
     /// Do not record the requests and latency of services in the cluster's series
     #[arg(long)]
@@ -168,6 +172,15 @@ fn raise_file_limit() {
 }
 
 fn settings(args: &ProxyArgs) -> CliResult<Settings> {
+    let trusted_proxies = args.trusted_proxies.clone().unwrap_or_default();
+    if args.proxy_protocol && trusted_proxies.is_empty() {
+        tracing::warn!(
+            "any peer can choose its address with a PROXY protocol header; name the load balancers in front with --trusted-proxies"
+        );
+    }
+    if args.tcp && !args.proxy_protocol && !trusted_proxies.is_empty() {
+        tracing::warn!("with --tcp, --trusted-proxies has no effect without --proxy-protocol");
+    }
     let tls_options =
         args.tls_cert.clone().zip(args.tls_key.clone()).map(|(cert, key)| TlsOptions {
             cert,
@@ -187,6 +200,7 @@ fn settings(args: &ProxyArgs) -> CliResult<Settings> {
         timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
         tls: tls_options.map(Tls::open).transpose()?,
         proxy_protocol: args.proxy_protocol,
+        trusted_proxies,
         record: !args.no_record,
         domain: args.dns_domain.clone(),
         datacenters: args

@@ -160,6 +160,9 @@ pub fn balancer_settings() -> String {
 OPTIONS="--data-dir {BALANCER_DIR} --listen {BALANCER_INTERNAL} --public-listen 0.0.0.0:80 --https-listen 0.0.0.0:443"
 # The contact address for the Let's Encrypt account.
 #SYNOD_ACME_EMAIL=ops@example.com
+# The load balancers in front of this one, and whether they send the PROXY protocol.
+#SYNOD_TRUSTED_PROXIES=192.0.2.0/24
+#SYNOD_PROXY_PROTOCOL=true
 "#
     )
 }

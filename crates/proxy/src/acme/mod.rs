@@ -5,6 +5,7 @@
 //! | key `synod/acme/host/HOST` | a [`CertificateRecord`]; its existence asks for a certificate |
 //! | key `synod/acme/order/HOST` | nothing; bound to the session of the balancer that is ordering |
 //! | key `synod/acme/challenge/TOKEN` | the answer to an HTTP challenge; bound to the same session |
+//! | key `synod/acme/balancer/SESSION` | the ID of a running balancer's authority |
 //! | secret file `.acme/account` | the private key of the cluster's account |
 //! | secret file `.acme/certificate/HOST` | the certificate chain and its private key, as PEM |
 //!
@@ -12,8 +13,11 @@
 //! - A certificate stays in use until its successor has been stored, whatever else fails.
 //! - Every balancer answers every challenge, since the CA may ask any of them.
 
+mod advice;
+mod agreement;
 mod protocol;
 mod renewal;
+mod schedule;
 
 pub use renewal::{AcmeSettings, maintain_certificates};
 
@@ -23,6 +27,7 @@ use crate::message::{Request, Response};
 use crate::route::without_port;
 use bytes::Bytes;
 use http::StatusCode;
+use instant_acme::CertificateIdentifier;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -68,6 +73,10 @@ struct Loaded {
     key: Arc<CertifiedKey>,
     not_before: i64,
     not_after: i64,
+    /// Its name in renewal information. A certificate without an authority key identifier has none.
+    id: Option<CertificateIdentifier<'static>>,
+    /// Whether Let's Encrypt's test service has signed it.
+    is_staging: bool,
 }
 
 impl Loaded {
@@ -75,14 +84,22 @@ impl Loaded {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let chain = chain.map_err(|e| format!("invalid certificate: {e}"))?;
         let leaf = chain.first().ok_or("no certificate found")?;
+        let id = CertificateIdentifier::try_from(leaf).ok().map(CertificateIdentifier::into_owned);
         let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
             .map_err(|e| format!("invalid certificate: {e}"))?;
+        let is_staging = leaf.issuer().to_string().contains("(STAGING)");
         let validity = leaf.validity();
         let (not_before, not_after) =
             (validity.not_before.timestamp(), validity.not_after.timestamp());
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "no private key found")?;
         let key = CertifiedKey::from_der(chain.clone(), key, &synod_tls::provider());
-        Ok(Loaded { key: Arc::new(key.map_err(|e| e.to_string())?), not_before, not_after })
+        Ok(Loaded {
+            key: Arc::new(key.map_err(|e| e.to_string())?),
+            not_before,
+            not_after,
+            id,
+            is_staging,
+        })
     }
 }
 
@@ -117,6 +134,18 @@ impl Certificates {
         self.read().records.clone()
     }
 
+    /// Reads the certificate that a record describes, if it is loaded.
+    fn inspect<T>(
+        &self,
+        host: &str,
+        record: &CertificateRecord,
+        read: impl FnOnce(&Loaded) -> T,
+    ) -> Option<T> {
+        let state = self.read();
+        let (generation, loaded) = state.loaded.get(host)?;
+        (*generation == record.generation).then(|| read(loaded))
+    }
+
     /// Returns an acceptor that selects the certificate by the client's SNI.
     pub fn acceptor(self: &Arc<Self>) -> io::Result<TlsAcceptor> {
         let mut config = ServerConfig::builder_with_provider(Arc::new(synod_tls::provider()))
@@ -128,16 +157,24 @@ impl Certificates {
         Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
-    /// Answers a plain HTTP request if it is a challenge, or if its host has a certificate.
-    pub fn intercept(&self, request: &Request) -> Option<(Response, ResponseBody)> {
-        let (https_port, state) = (self.https_port.get()?, self.read());
+    /// Answers a challenge, or redirects a request without TLS whose host has a certificate. A
+    /// challenge can arrive over TLS, since the CA follows the redirect of a balancer in front.
+    pub fn intercept(
+        &self,
+        request: &Request,
+        is_secure: bool,
+    ) -> Option<(Response, ResponseBody)> {
         let token = request.path().strip_prefix(CHALLENGE_PATH);
+        if is_secure && token.is_none() {
+            return None;
+        }
+        let (https_port, state) = (self.https_port.get()?, self.read());
         if let Some(answer) = token.and_then(|token| state.challenges.get(token)) {
             return Some((Response::new(StatusCode::OK), ResponseBody::Text(answer.clone())));
         }
         let authority = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
         let host = without_port(authority).to_ascii_lowercase();
-        if !state.loaded.contains_key(&host) || !request.target.starts_with('/') {
+        if is_secure || !state.loaded.contains_key(&host) || !request.target.starts_with('/') {
             return None;
         }
         // A client that uses HTTP's default port can use HTTPS's default port too, even through

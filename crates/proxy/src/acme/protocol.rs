@@ -1,15 +1,19 @@
 //! Obtains a certificate for one name by an HTTP challenge. `instant-acme` speaks the protocol.
 
+use super::schedule::RenewalAdvice;
 use bytes::Bytes;
-use http::Request;
+use http::header::RETRY_AFTER;
+use http::response::Parts;
+use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{
-    Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeStatus, ChallengeType,
-    Error, HttpClient, Identifier, Key, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier,
+    ChallengeStatus, ChallengeType, Error, HttpClient, Identifier, Key, NewOrder, Order,
+    OrderStatus, Problem, RetryPolicy,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -17,12 +21,96 @@ use rustls::{ClientConfig, RootCertStore};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 128 << 10;
 /// The retry policy for polling a pending order.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(90));
+
+/// The longest `Retry-After` that is obeyed, s. Let's Encrypt's limits last up to a week.
+const RETRY_AFTER_S_MAX: u32 = 8 * 86_400;
+/// The interval between requests for renewal information if the CA names none, s.
+const DEFAULT_POLL_S: u32 = 6 * 3_600;
+
+/// A CA's request to come back later.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Throttle {
+    /// The time to wait, or 0 if the CA names none.
+    pub delay_s: i64,
+    reason: String,
+}
+
+impl std::fmt::Display for Throttle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl std::error::Error for Throttle {}
+
+impl Throttle {
+    /// Recognises a rate limit, or an outage whose end the CA announces.
+    fn of(status: StatusCode, delay_s: Option<u32>, body: &[u8]) -> Option<Throttle> {
+        if status.is_success() {
+            return None;
+        }
+        let problem = serde_json::from_slice::<Problem>(body).ok();
+        let (kind, detail) =
+            problem.map_or((None, None), |problem| (problem.r#type, problem.detail));
+        let is_limit = kind.is_some_and(|kind| kind.ends_with(":rateLimited"));
+        let cause = match status {
+            StatusCode::SERVICE_UNAVAILABLE if delay_s.is_some() => "the CA is unavailable",
+            _ if is_limit || status == StatusCode::TOO_MANY_REQUESTS => {
+                "the CA's rate limit is reached"
+            }
+            _ => return None,
+        };
+        let detail = detail.unwrap_or_else(|| format!("status {}", status.as_u16()));
+        Some(Throttle {
+            delay_s: delay_s.unwrap_or(0).into(),
+            reason: format!("{cause}: {detail}"),
+        })
+    }
+}
+
+/// Returns the CA's request to wait, if that caused the error.
+pub(super) fn as_throttle(error: &Error) -> Option<Throttle> {
+    match error {
+        Error::Other(cause) => cause.downcast_ref().cloned(),
+        Error::Timeout(Some(next_poll)) => Some(Throttle {
+            delay_s: next_poll.saturating_duration_since(Instant::now()).as_secs() as i64,
+            reason: "the CA has postponed the order".into(),
+        }),
+        _ => None,
+    }
+}
+
+/// Parses a `Retry-After` value, which is a number of seconds or a date, into seconds from `now`.
+fn parse_retry_after(text: &str, now: SystemTime) -> Option<u32> {
+    let seconds = if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        text.parse().unwrap_or(u64::MAX)
+    } else {
+        let left = httpdate::parse_http_date(text).ok()?.duration_since(now);
+        left.map_or(0, |left| left.as_secs() + u64::from(left.subsec_nanos() > 0))
+    };
+    Some(u32::try_from(seconds).unwrap_or(u32::MAX).min(RETRY_AFTER_S_MAX))
+}
+
+/// Prepares a response for `instant-acme`. Its errors omit `Retry-After`, it overflows on a huge
+/// value, and it rejects renewal information without one.
+fn screen(mut parts: Parts, body: Bytes, is_get: bool) -> Result<BytesResponse, Error> {
+    let header = parts.headers.remove(RETRY_AFTER);
+    let text = header.as_ref().and_then(|value| value.to_str().ok());
+    let delay_s = text.and_then(|text| parse_retry_after(text.trim(), SystemTime::now()));
+    if let Some(throttle) = Throttle::of(parts.status, delay_s, &body) {
+        return Err(Error::Other(Box::new(throttle)));
+    }
+    if let Some(delay_s) = delay_s.or(is_get.then_some(DEFAULT_POLL_S)) {
+        parts.headers.insert(RETRY_AFTER, delay_s.into());
+    }
+    Ok(BytesResponse { parts, body: Box::new(body) })
+}
 
 /// An HTTPS client for a certificate authority.
 #[derive(Clone)]
@@ -65,17 +153,20 @@ impl HttpClient for Http {
         request: Request<BodyWrapper<Bytes>>,
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let host = request.uri().host().unwrap_or_default().to_owned();
+        let is_get = request.method() == Method::GET;
         let response = self.0.request(request);
         let exchange = async move {
             let (parts, body) = response.await.map_err(|e| root_cause(&e))?.into_parts();
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|e| e.to_string())?.to_bytes();
-            Ok::<_, String>(BytesResponse { parts, body: Box::new(body) })
+            Ok::<_, String>((parts, body))
         };
         Box::pin(async move {
             let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
             let response = response.unwrap_or_else(|_| Err("timed out".into()));
-            response.map_err(|error| other(format!("cannot reach the CA at {host}: {error}")))
+            let (parts, body) = response
+                .map_err(|error| other(format!("cannot reach the CA at {host}: {error}")))?;
+            screen(parts, body, is_get)
         })
     }
 }
@@ -119,15 +210,56 @@ pub(super) async fn open_account(
     Ok(account)
 }
 
+/// Returns when the CA wants a certificate renewed and the URL of its explanation, or `None` if the
+/// CA offers no renewal information.
+pub(super) async fn renewal_advice(
+    http: Http,
+    directory: &str,
+    id: &CertificateIdentifier<'_>,
+) -> Result<Option<(RenewalAdvice, Option<String>)>, Error> {
+    // The request is not signed, so it needs no real account.
+    let (builder, key) = (Account::builder_with_http(Box::new(http)), Key::generate_pkcs8()?.1);
+    let anonymous = builder.from_parts(String::new(), key, directory.to_owned()).await?;
+    let (info, delay) = match anonymous.renewal_info(id).await {
+        Err(Error::Unsupported(_)) => return Ok(None),
+        result => result?,
+    };
+    let window = info.suggested_window;
+    if window.end <= window.start {
+        return Err(other("the CA suggests a window that ends before it starts"));
+    }
+    let (start, end) = (window.start.unix_timestamp(), window.end.unix_timestamp());
+    Ok(Some((RenewalAdvice { start, end, poll_s: delay.as_secs() as i64 }, info.explanation_url)))
+}
+
+/// Creates an order. Naming the certificate that it `replaces` exempts it from rate limits.
+async fn create_order(
+    account: &Account,
+    host: &str,
+    replaces: Option<CertificateIdentifier<'_>>,
+) -> Result<Order, Error> {
+    let names = [Identifier::Dns(host.to_owned())];
+    if let Some(id) = replaces {
+        match account.new_order(&NewOrder::new(&names).replaces(id)).await {
+            // The CA may lack the extension, or count an interrupted order as the replacement.
+            Err(error) if as_throttle(&error).is_none() => {
+                tracing::debug!(target: "synod::proxy", host, error = describe(error), "ordering without naming the old certificate");
+            }
+            result => return result,
+        }
+    }
+    account.new_order(&NewOrder::new(&names)).await
+}
+
 /// Orders a certificate with a new key, and returns the chain and that key as PEM. `serve` receives
 /// a challenge's token and response, and returns once the response is being served.
 pub(super) async fn obtain(
     account: &Account,
     host: &str,
+    replaces: Option<CertificateIdentifier<'_>>,
     serve: impl AsyncFn(&str, &str) -> Result<(), String>,
 ) -> Result<String, Error> {
-    let names = [Identifier::Dns(host.to_owned())];
-    let mut order = account.new_order(&NewOrder::new(&names)).await?;
+    let mut order = create_order(account, host, replaces).await?;
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization?;
@@ -144,7 +276,10 @@ pub(super) async fn obtain(
             challenge.set_ready().await?;
         }
     }
-    let status = order.poll_ready(&POLLING).await;
+    let status = match order.poll_ready(&POLLING).await {
+        Err(error) if as_throttle(&error).is_some() => return Err(error),
+        status => status,
+    };
     if !matches!(status, Ok(OrderStatus::Ready)) {
         let reason = failed_challenge(&mut order).await.or(status.err());
         return Err(reason.unwrap_or_else(|| other("the CA has rejected the order")));
@@ -164,4 +299,42 @@ async fn failed_challenge(order: &mut Order) -> Option<Error> {
     let mut authorization = authorizations.next().await?.ok()?;
     let state = authorization.refresh().await.ok()?;
     state.challenges.iter().find_map(|challenge| challenge.error.clone()).map(Error::Api)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
+        for (text, seconds) in [
+            ("12000", Some(12_000)),
+            ("Sun, 06 Nov 1994 09:49:37 GMT", Some(3_600)),
+            ("Sat, 05 Nov 1994 09:49:37 GMT", Some(0)),
+            ("99999999999999999999999", Some(RETRY_AFTER_S_MAX)),
+            ("-1", None),
+            ("", None),
+        ] {
+            assert_eq!(parse_retry_after(text, now), seconds, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_limits_and_announced_outages_throttle() {
+        let limit = r#"{"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}"#;
+        let nonce = r#"{"type": "urn:ietf:params:acme:error:badNonce"}"#;
+        for (status, delay_s, body, reason) in [
+            (429, None, "<html>", Some("the CA's rate limit is reached: status 429")),
+            (403, Some(9), limit, Some("the CA's rate limit is reached: too many")),
+            (503, Some(9), "", Some("the CA is unavailable: status 503")),
+            (503, None, "", None),
+            (400, Some(9), nonce, None),
+            (200, Some(9), "{}", None),
+        ] {
+            let found =
+                Throttle::of(StatusCode::from_u16(status).unwrap(), delay_s, body.as_bytes());
+            assert_eq!(found.map(|throttle| throttle.reason).as_deref(), reason, "{status}");
+        }
+    }
 }

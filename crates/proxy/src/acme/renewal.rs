@@ -1,11 +1,16 @@
 //! Watches the cluster's certificates, and orders those that are due.
 
-use super::protocol::{Http, describe, generate_account_key, obtain, open_account};
+use super::advice::poll_forever;
+use super::agreement::{announce_forever, compare_forever};
+use super::protocol::{Http, as_throttle, describe, generate_account_key, obtain, open_account};
+use super::schedule::Authority;
 use super::{Certificates, Loaded, certificate_file};
 use crate::Catalog;
 use bytes::Bytes;
+use instant_acme::CertificateIdentifier;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_client::{Change, Client, Condition, Entry, Error, Session, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
@@ -19,9 +24,9 @@ const ACCOUNT_FILE: &str = ".acme/account";
 
 /// The session TTL: the time until another balancer takes over a dead balancer's order.
 const SESSION_TTL: Duration = Duration::from_secs(5);
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after the cluster has refused or not answered a request.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The time allowed for a challenge response to reach the other balancers.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const ORDER_TIMEOUT: Duration = Duration::from_secs(180);
@@ -30,13 +35,38 @@ const STORE_ATTEMPTS: usize = 5;
 /// Maximum length of a stored error, in characters.
 const ERROR_MAX: usize = 500;
 
-type Entries = BTreeMap<Bytes, Entry>;
+pub(super) type Entries = BTreeMap<Bytes, Entry>;
 
 /// The certificate authority that a balancer orders from.
 pub struct AcmeSettings {
-    directory: String,
+    pub(super) directory: String,
+    pub(super) authority: Authority,
     email: Option<String>,
-    http: Http,
+    pub(super) http: Http,
+}
+
+/// The reason why an order has failed.
+struct OrderFailure {
+    reason: String,
+    /// The time to wait, if the CA has asked to come back later.
+    throttle_s: Option<i64>,
+}
+
+impl From<String> for OrderFailure {
+    fn from(reason: String) -> OrderFailure {
+        OrderFailure { reason, throttle_s: None }
+    }
+}
+
+impl From<instant_acme::Error> for OrderFailure {
+    fn from(error: instant_acme::Error) -> OrderFailure {
+        match as_throttle(&error) {
+            Some(throttle) => {
+                OrderFailure { reason: throttle.to_string(), throttle_s: Some(throttle.delay_s) }
+            }
+            None => describe(error).into(),
+        }
+    }
 }
 
 impl AcmeSettings {
@@ -50,16 +80,20 @@ impl AcmeSettings {
         if !directory.starts_with("https://") {
             return Err(format!("the ACME directory {directory:?} must begin with https://"));
         }
-        Ok(AcmeSettings { directory, email, http: Http::new(ca_file)? })
+        let authority = Authority::new(&directory);
+        if authority.is_staging {
+            tracing::warn!(target: "synod::proxy", "the ACME directory is a staging service, whose certificates clients do not trust; those of other authorities stay until they are due");
+        }
+        Ok(AcmeSettings { directory, authority, email, http: Http::new(ca_file)? })
     }
 }
 
-fn now() -> i64 {
+pub(super) fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64
 }
 
 /// Returns the entries under a prefix, with the prefix stripped from their keys.
-fn entries_under<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a Entry)> {
+pub(super) fn entries_under<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a Entry)> {
     let mut found = Vec::new();
     for (key, entry) in entries {
         let rest = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix(prefix));
@@ -68,7 +102,7 @@ fn entries_under<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a str, &'a En
     found
 }
 
-fn decode(entry: &Entry) -> CertificateRecord {
+pub(super) fn decode(entry: &Entry) -> CertificateRecord {
     serde_json::from_slice(&entry.value).unwrap_or_default()
 }
 
@@ -77,8 +111,19 @@ fn put_record(host: &str, record: &CertificateRecord) -> Change {
     Change::Put(format!("{CERTIFICATES}{host}"), value.into(), 0)
 }
 
+/// Writes a record unless it has changed since revision `modified`, and returns the new revision.
+pub(super) async fn replace_record(
+    client: &Client,
+    host: &str,
+    modified: i64,
+    record: &CertificateRecord,
+) -> Result<Option<i64>, Error> {
+    let unchanged = Condition::Modified(format!("{CERTIFICATES}{host}"), modified);
+    client.write_if(vec![unchanged], vec![put_record(host, record)], None).await
+}
+
 /// Opens a session with a short TTL, so that a dead balancer's file cache rarely delays a write.
-async fn open_session(client: &Client) -> Result<Session, Error> {
+pub(super) async fn open_session(client: &Client) -> Result<Session, Error> {
     client.open_session(SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("acme") }).await
 }
 
@@ -86,10 +131,14 @@ async fn open_session(client: &Client) -> Result<Session, Error> {
 /// is unreachable, the last ones stay in use.
 pub async fn maintain_certificates(catalog: &Catalog, client: &Client, settings: &AcmeSettings) {
     let (store, (sender, entries)) = (&*catalog.certificates, watch::channel(Entries::new()));
+    let is_agreed = AtomicBool::new(false);
     tokio::select! {
         () = follow(store, client, &sender) => {}
         () = load_forever(store, client, entries.clone()) => {}
-        () = order_forever(client, settings, entries) => {}
+        () = announce_forever(client, &settings.authority) => {}
+        () = compare_forever(&settings.authority, entries.clone(), &is_agreed) => {}
+        () = poll_forever(store, client, settings, entries.clone()) => {}
+        () = order_forever(store, client, settings, entries, &is_agreed) => {}
     }
 }
 
@@ -160,16 +209,9 @@ async fn load(
     let _ = session.close().await;
     let Some(file) = file.map_err(|e| e.to_string())? else {
         // The file was deleted, so order a new certificate.
-        let unchanged = Condition::Modified(format!("{CERTIFICATES}{host}"), entry.modified);
-        let reset = put_record(
-            host,
-            &CertificateRecord { retry_at: now(), ..CertificateRecord::default() },
-        );
-        return client
-            .write_if(vec![unchanged], vec![reset], None)
-            .await
-            .map(drop)
-            .map_err(|e| e.to_string());
+        let reset = decode(entry).without_certificate(now());
+        let written = replace_record(client, host, entry.modified, &reset).await;
+        return written.map(drop).map_err(|e| e.to_string());
     };
     let loaded = (decode(entry).generation, Loaded::parse(&file.contents)?);
     let mut state = store.write();
@@ -180,9 +222,11 @@ async fn load(
 }
 
 async fn order_forever(
+    store: &Certificates,
     client: &Client,
     settings: &AcmeSettings,
     entries: watch::Receiver<Entries>,
+    is_agreed: &AtomicBool,
 ) {
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -190,8 +234,8 @@ async fn order_forever(
         for (host, entry) in entries_under(&current, CERTIFICATES) {
             let is_claimed = current.contains_key(format!("{ORDERS}{host}").as_bytes());
             if !is_claimed
-                && decode(entry).due_at() <= now()
-                && let Err(e) = try_order(client, settings, host, entry).await
+                && let Err(e) =
+                    advance(store, client, settings, host, entry, is_agreed.load(Relaxed)).await
             {
                 tracing::warn!(target: "synod::proxy", host, error = %e, "cannot record the state of a certificate order in the cluster");
                 sleep(RETRY_DELAY).await;
@@ -200,12 +244,38 @@ async fn order_forever(
     }
 }
 
+/// Takes the next step for a host, if one is due.
+async fn advance(
+    store: &Certificates,
+    client: &Client,
+    settings: &AcmeSettings,
+    host: &str,
+    entry: &Entry,
+    is_agreed: bool,
+) -> Result<(), Error> {
+    let (record, authority) = (decode(entry), &settings.authority);
+    if is_agreed {
+        let is_staging = store.inspect(host, &record, |loaded| loaded.is_staging);
+        let adopted = authority.adopt(&record, is_staging, now());
+        if adopted != record {
+            return replace_record(client, host, entry.modified, &adopted).await.map(drop);
+        }
+    }
+    if !authority.should_order(&record, is_agreed, now()) {
+        return Ok(());
+    }
+    let id = store.inspect(host, &record, |loaded| loaded.id.clone()).flatten();
+    let replaces = id.filter(|_| record.authority == authority.id);
+    try_order(client, settings, host, entry, replaces).await
+}
+
 /// Orders a certificate and records the outcome, unless another balancer claims the order first.
 async fn try_order(
     client: &Client,
     settings: &AcmeSettings,
     host: &str,
     entry: &Entry,
+    replaces: Option<CertificateIdentifier<'_>>,
 ) -> Result<(), Error> {
     let (record_key, order_key) = (format!("{CERTIFICATES}{host}"), format!("{ORDERS}{host}"));
     let session = open_session(client).await?;
@@ -216,14 +286,19 @@ async fn try_order(
     let claim = Change::Put(order_key.clone(), Bytes::new(), session.id());
     if let Some(claimed) = client.write_if(claim_conditions, vec![claim], None).await? {
         tracing::info!(target: "synod::proxy", host, "ordering a certificate");
-        let outcome = timeout(ORDER_TIMEOUT, order(client, &session, settings, host)).await;
         let outcome =
-            outcome.unwrap_or_else(|_| Err("the CA did not complete the order in time".into()));
-        let record = outcome.unwrap_or_else(|error| {
+            timeout(ORDER_TIMEOUT, order(client, &session, settings, host, replaces)).await;
+        let outcome = outcome
+            .unwrap_or_else(|_| Err("the CA did not complete the order in time".to_owned().into()));
+        let record = outcome.unwrap_or_else(|OrderFailure { reason, throttle_s }| {
             let error: String =
-                error.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
-            tracing::warn!(target: "synod::proxy", host, error, "cannot obtain a certificate");
-            decode(entry).after_failure(error, now())
+                reason.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
+            tracing::warn!(target: "synod::proxy", host, error, retry_after_s = throttle_s, "cannot obtain a certificate");
+            let failed = decode(entry).after_failure(&settings.authority.id, error, now());
+            match throttle_s {
+                Some(delay_s) => failed.throttled(delay_s, now()),
+                None => failed,
+            }
         });
         let commit_conditions = vec![
             Condition::Created(record_key, entry.created),
@@ -250,24 +325,32 @@ async fn order(
     session: &Session,
     settings: &AcmeSettings,
     host: &str,
-) -> Result<CertificateRecord, String> {
-    let AcmeSettings { directory, email, http } = settings;
+    replaces: Option<CertificateIdentifier<'_>>,
+) -> Result<CertificateRecord, OrderFailure> {
+    let AcmeSettings { directory, authority, email, http } = settings;
     let key = account_key(session).await?;
-    let account = open_account(http.clone(), directory, key, email.as_deref()).await;
+    let account = open_account(http.clone(), directory, key, email.as_deref()).await?;
     let serve = async |token: &str, answer: &str| -> Result<(), String> {
         let key = format!("{CHALLENGES}{token}");
         client.put(&key, answer.to_owned(), session.id()).await.map_err(|e| e.to_string())?;
         sleep(PROPAGATION_DELAY).await;
         Ok(())
     };
-    let pem = obtain(&account.map_err(describe)?, host, serve).await.map_err(describe)?;
+    let pem = obtain(&account, host, replaces, serve).await?;
     let Loaded { not_before, not_after, .. } = Loaded::parse(pem.as_bytes())?;
     let generation = store_file(session, host, pem).await?;
-    let record =
-        CertificateRecord { generation, not_before, not_after, ..CertificateRecord::default() };
+    let record = CertificateRecord {
+        generation,
+        not_before,
+        not_after,
+        authority: authority.id.clone(),
+        issued_at: now(),
+        ..CertificateRecord::default()
+    };
     if record.due_at() <= now() {
         // Without a delay, this would order certificates until the CA's limit is reached.
         return Ok(record.after_failure(
+            &authority.id,
             "the new certificate is already due for renewal; check the clock".into(),
             now(),
         ));

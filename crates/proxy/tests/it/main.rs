@@ -9,6 +9,7 @@ mod grpc;
 mod limits;
 mod observability;
 mod public;
+mod trusted_proxies;
 mod tunnels;
 
 use backends::{Reply, Web, get, proxy, split, wire};

@@ -13,7 +13,7 @@ fn now_secs() -> i64 {
 }
 
 /// Requests a certificate for a route's host. If the last order failed, schedules an immediate
-/// retry.
+/// retry, unless the CA has asked to wait.
 pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     let key = certificate_key(route)?;
     let request_error = |e: Error| format!("cannot request a certificate ({key}): {e}");
@@ -24,7 +24,10 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     if record.as_ref().is_some_and(|record| record.failures == 0) {
         return Ok(());
     }
-    let record = CertificateRecord { retry_at: now_secs(), ..record.unwrap_or_default() };
+    let record = record.unwrap_or_default().without_backoff(now_secs());
+    if let Some(problem) = record.problem(now_secs()).filter(|_| record.retry_at > now_secs()) {
+        eprintln!("note: {}: {}", &key[CERTIFICATES.len()..], printable(&problem));
+    }
     // If the record has changed, a balancer has just updated it.
     let unchanged = Condition::Modified(key.clone(), stored.map_or(0, |entry| entry.modified));
     let put = Change::Put(key.clone(), json!(record).to_string().into(), 0);

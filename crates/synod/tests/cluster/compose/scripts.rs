@@ -130,6 +130,12 @@ fn certificate_is_issued_and_renewed_although_the_renewing_balancer_dies() {
 }
 
 #[test]
+fn certificates_follow_the_directory_its_advice_and_its_rate_limits() {
+    require_program("openssl", "apt-get install openssl");
+    run("renewals.py", &[], &[]);
+}
+
+#[test]
 fn three_machines_serve_an_application_as_the_manual_says() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
