@@ -14,6 +14,7 @@
 //!
 //! **Must not know**: how the cluster is reached, consensus.
 
+mod bucket;
 mod check;
 mod codec;
 mod compare;
@@ -40,6 +41,7 @@ mod target;
 mod tests;
 mod upload;
 
+pub use bucket::Bucket;
 pub use check::{Damage, check};
 pub use compare::{PageFn, compare};
 pub use create::{ClusterSource, Created, create};

@@ -54,7 +54,10 @@ impl Target {
                 let dir: PathBuf = resolve(dir).components().collect();
                 synod_base::hash64(&[dir.as_os_str().as_encoded_bytes()])
             }
-            Target::S3(_, url) => synod_base::hash64(&[url.bucket.as_bytes(), url.key.as_bytes()]),
+            Target::S3(bucket) => {
+                let url = bucket.url();
+                synod_base::hash64(&[url.bucket.as_bytes(), url.key.as_bytes()])
+            }
         }
     }
 

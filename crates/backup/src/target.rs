@@ -1,9 +1,10 @@
 //! The place that holds backups: a directory, or a prefix in an S3 bucket.
 
+use crate::Bucket;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use synod_s3_client::{S3Account, S3Client, S3Url};
+use synod_s3_client::S3Url;
 
 /// The maximum size of a valid file.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
@@ -13,15 +14,14 @@ const TEMP_DIR: &str = "unfinished";
 /// A store of files that appear whole or not at all. Names are relative paths.
 pub enum Target {
     Directory(PathBuf),
-    /// A prefix in a bucket.
-    S3(S3Client, S3Url),
+    S3(Box<Bucket>),
 }
 
 fn with_path(path: &Path, e: &io::Error) -> io::Error {
     io::Error::new(e.kind(), format!("{}: {e}", path.display()))
 }
 
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -59,10 +59,15 @@ fn list_dir(path: &Path) -> io::Result<Vec<(String, u64)>> {
 }
 
 impl Target {
-    /// Parses a path or `s3://BUCKET/PREFIX`. `get_env` looks up the standard AWS variables.
-    pub fn parse(text: &str, get_env: impl Fn(&str) -> Option<String>) -> Result<Target, String> {
+    /// Parses a path or `s3://BUCKET/PREFIX`. `get_env` looks up the AWS and proxy variables, and
+    /// `report` is told of outages that are being waited out.
+    pub fn parse(
+        text: &str,
+        get_env: impl Fn(&str) -> Option<String>,
+        report: fn(&str),
+    ) -> Result<Target, String> {
         match S3Url::parse(text) {
-            Some(url) => Ok(Target::S3(S3Client::open(S3Account::from_env(get_env)?)?, url)),
+            Some(url) => Ok(Target::S3(Box::new(Bucket::open(url, &get_env, report)?))),
             None if text.is_empty() || text.contains("://") => {
                 Err(format!("{text:?} is neither a directory nor s3://BUCKET/PREFIX"))
             }
@@ -77,9 +82,7 @@ impl Target {
                 let path = root.join(name);
                 File::open(&path).and_then(read_limited).map_err(|e| with_path(&path, &e))
             }
-            Target::S3(client, root) => {
-                read_limited(client.read(&root.join(name), 0, FILE_BYTES_MAX + 1, None))
-            }
+            Target::S3(bucket) => bucket.get(name),
         })
     }
 
@@ -91,9 +94,7 @@ impl Target {
                 let found = if_exists(path.metadata()).map_err(|e| with_path(&path, &e))?;
                 Ok(found.map(|file| file.len()))
             }
-            Target::S3(client, root) => {
-                Ok(client.find(&root.join(name))?.map(|object| object.size))
-            }
+            Target::S3(bucket) => if_exists(bucket.length(name)),
         }
     }
 
@@ -104,7 +105,7 @@ impl Target {
                 let path = root.join(name);
                 write_file(root, &path, &bytes).map_err(|e| with_path(&path, &e))
             }
-            Target::S3(client, root) => client.put(&root.join(name), bytes),
+            Target::S3(bucket) => bucket.put(name, bytes),
         }
     }
 
@@ -121,14 +122,7 @@ impl Target {
                 let names = if_exists(list_dir(&path)).map_err(|e| with_path(&path, &e))?;
                 Ok(names.unwrap_or_default())
             }
-            Target::S3(client, root) => {
-                let prefix = root.join(&format!("{dir}/"));
-                let objects = client.list(&prefix, false)?.objects;
-                let files = objects.iter().filter_map(|object| {
-                    Some((object.key.strip_prefix(&prefix.key)?.to_owned(), object.size))
-                });
-                Ok(files.collect())
-            }
+            Target::S3(bucket) => bucket.list(dir),
         }
     }
 
@@ -139,10 +133,7 @@ impl Target {
                 let path = root.join(name);
                 if_exists(std::fs::remove_file(&path)).map(drop).map_err(|e| with_path(&path, &e))
             }),
-            Target::S3(client, root) => {
-                let keys: Vec<String> = names.iter().map(|name| root.join(name).key).collect();
-                client.delete(&root.bucket, &keys)
-            }
+            Target::S3(bucket) => bucket.delete(names),
         }
     }
 
@@ -158,51 +149,5 @@ impl Target {
         // The parent matters only if the target is new, and it may be unreadable otherwise.
         let _ = synod_kv_runtime::sync_dir(&root.join(".."));
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::io::{BufRead, BufReader};
-    use std::net::{TcpListener, TcpStream};
-
-    /// Answers a range request for an object of zeros whose key is its length.
-    fn serve_zeros(mut stream: TcpStream) -> io::Result<()> {
-        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-        let number = |text: &str| text.parse::<u64>().unwrap();
-        let key = head[0].strip_prefix("GET /b/").and_then(|rest| rest.split(' ').next());
-        let size = number(key.unwrap());
-        let range = head.iter().find_map(|line| line.strip_prefix("range: bytes="));
-        let (first, last) = range.and_then(|range| range.split_once('-')).unwrap();
-        let (first, last) = (number(first), number(last).min(size - 1));
-        let length = last + 1 - first;
-        write!(
-            stream,
-            "HTTP/1.1 206 Partial Content\r\nconnection: close\r\ncontent-length: {length}\r\n\
-             content-range: bytes {first}-{last}/{size}\r\n\r\n"
-        )?;
-        stream.write_all(&vec![0; length as usize])
-    }
-
-    #[test]
-    fn s3_reads_stop_at_the_size_limit() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        std::thread::spawn(move || listener.incoming().try_for_each(|stream| serve_zeros(stream?)));
-        let variable = |name: &str| match name {
-            "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
-            "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("test".to_owned()),
-            _ => None,
-        };
-        let target = Target::parse("s3://b", variable).unwrap();
-        let read = |size: u64| {
-            let file = target.get(&size.to_string()).map_err(|e| e.kind());
-            file.map(|file| file.map(|bytes| bytes.len() as u64))
-        };
-        assert_eq!(read(100), Ok(Some(100)));
-        assert_eq!(read(FILE_BYTES_MAX), Ok(Some(FILE_BYTES_MAX)));
-        assert_eq!(read(1 << 40), Err(ErrorKind::FileTooLarge));
     }
 }

@@ -176,7 +176,7 @@ fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
 }
 
 fn parse_target(target: &str) -> CliResult<Target> {
-    Target::parse(target, |name| std::env::var(name).ok())
+    Target::parse(target, |name| std::env::var(name).ok(), note)
 }
 
 fn open_target(target: Target, key_file: &Path) -> CliResult<Repository> {

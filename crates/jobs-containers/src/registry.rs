@@ -9,7 +9,7 @@ use std::time::Duration;
 use synod_client::Client;
 use synod_kv_coordination::S3_ACCESS;
 use synod_oci::{
-    Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest,
+    Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform,
 };
 use synod_s3_client::KeyPair;
 use synod_s3_client::cluster::IMAGES;
@@ -74,6 +74,13 @@ fn check_layers_are_local(layers: &[Descriptor]) -> io::Result<()> {
     }
 }
 
+/// Returns whether the kernel runs programs of other architectures through an emulator.
+fn has_emulator() -> bool {
+    let formats = std::fs::read_dir("/proc/sys/fs/binfmt_misc").into_iter().flatten().flatten();
+    let mut names = formats.map(|format| format.file_name().to_string_lossy().into_owned());
+    names.any(|name| name.starts_with("qemu-") || name == "rosetta")
+}
+
 /// Returns the first URL that accepts a connection.
 async fn first_reachable(urls: &[String]) -> Option<&String> {
     for url in urls {
@@ -92,7 +99,8 @@ impl Registry {
         Registry::discover_with_ca(client, preferred_node, None).await
     }
 
-    /// Like [`Registry::discover`], but trusts the CA in `ca` unless `AWS_CA_BUNDLE` is set.
+    /// Like [`Registry::discover`], but trusts the CA in `ca` unless `AWS_CA_BUNDLE` is set. The CA
+    /// that `client` trusts for the nodes is always trusted.
     pub async fn discover_with_ca(
         client: &Client,
         preferred_node: &str,
@@ -102,14 +110,14 @@ impl Registry {
         let has_endpoint =
             variable("AWS_ENDPOINT_URL").or(variable("AWS_ENDPOINT_URL_S3")).is_some();
         let (mut pair, nodes) = (client.get(S3_ACCESS).await, client.list(NODES).await);
-        let mut ca = ca;
+        let cluster_ca = client.ca_file().map(std::path::Path::to_path_buf);
         // A joined worker may list the storage nodes, and has a key pair of its own.
         if pair.is_err()
             && nodes.is_ok()
             && !has_endpoint
             && let Ok(own_pair) = client.fetch(OWN_KEY_PAIR_PATH).await
         {
-            (pair, ca) = (Ok(Some(own_pair.into())), ca.or(client.ca_file()));
+            pair = Ok(Some(own_pair.into()));
         }
         let (pair, nodes) = match (pair, nodes) {
             (Ok(pair), Ok(nodes)) => (pair, nodes),
@@ -123,6 +131,7 @@ impl Registry {
                     )
                 })?;
                 let hosts = vec![host_of(&account.endpoint).to_owned()];
+                let account = S3Account { cluster_ca, ..account };
                 return Ok(Registry { s3: S3Client::open(account)?, hosts });
             }
         };
@@ -147,8 +156,14 @@ impl Registry {
             .ok_or_else(|| format!("cannot reach the object store; tried {}", hosts.join(", ")))?;
         let ca_bundle =
             variable("AWS_CA_BUNDLE").map(Into::into).or(ca.map(std::path::Path::to_path_buf));
-        let account =
-            S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
+        let account = S3Account {
+            endpoint,
+            region: REGION.into(),
+            credentials,
+            token: None,
+            ca_bundle,
+            cluster_ca,
+        };
         Ok(Registry { s3: S3Client::open(account)?, hosts })
     }
 
@@ -204,7 +219,7 @@ impl Registry {
     /// Returns the paths that an image declares with `VOLUME`. Blocks on network I/O.
     pub fn volumes(&self, image: &PinnedImage) -> Result<Vec<String>, String> {
         let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
-        let (config, _) = self.manifest(&digest).map_err(|e| e.to_string())?;
+        let (config, _) = self.read_image(&digest).map_err(|e| e.to_string())?;
         Ok(ImageConfig::parse(&config)?.volumes())
     }
 
@@ -231,8 +246,17 @@ impl Registry {
         Ok(content)
     }
 
-    /// Returns an image's configuration and layers. For an index, selects this machine's platform.
+    /// Returns the configuration and layers of an image that this machine can run.
     pub fn manifest(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
+        let (config, layers) = self.read_image(digest)?;
+        match Platform::check_image(&config, &[std::env::consts::ARCH.to_owned()]) {
+            Err(reason) if !has_emulator() => Err(io::Error::other(reason)),
+            _ => Ok((config, layers)),
+        }
+    }
+
+    /// Returns an image's configuration and layers. For an index, selects this machine's platform.
+    fn read_image(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
         let read = |digest: &Digest| {
             let text = self.read_small_blob(digest, MANIFEST_MAX as u64)?;
             // The blob does not carry its media type, so try each.

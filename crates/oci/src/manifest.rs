@@ -169,6 +169,30 @@ impl Platform {
         };
         self.os == "linux" && self.architecture == oci_arch
     }
+
+    /// Fails if an image's configuration names a platform that none of these architectures runs.
+    pub fn check_image(config: &[u8], architectures: &[String]) -> Result<(), String> {
+        let Ok(image) = serde_json::from_slice::<Platform>(config) else { return Ok(()) };
+        let runs = |arch: &String| {
+            let predecessor = match arch.as_str() {
+                "x86_64" => "x86",
+                "aarch64" => "arm",
+                other => other,
+            };
+            let has_rust_name = image.os == "linux" && image.architecture == *arch;
+            image.matches(arch) || image.matches(predecessor) || has_rust_name
+        };
+        if image.os.is_empty() || image.architecture.is_empty() || architectures.iter().any(runs) {
+            return Ok(());
+        }
+        Err(format!(
+            "the image is built for {}/{}, and cannot run on Linux on {}: use another tag, or \
+             build it with --platform",
+            image.os,
+            image.architecture,
+            architectures.join(" or ")
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -225,6 +249,19 @@ mod tests {
         let size = |index: &[Descriptor], arch: &str| Some(Descriptor::select(index, arch)?.size);
         assert_eq!((size(&manifests, "aarch64"), size(&manifests, "x86_64")), (Some(5), Some(7)));
         assert_eq!(size(&manifests[1..], "x86_64"), None);
+    }
+
+    #[test]
+    fn image_of_another_platform_is_refused() {
+        let check = |os: &str, architecture: &str| {
+            let config = json!({ "os": os, "architecture": architecture, "config": {} });
+            Platform::check_image(config.to_string().as_bytes(), &["x86_64".into()])
+        };
+        for architecture in ["amd64", "386", "x86_64", ""] {
+            assert_eq!(check("linux", architecture), Ok(()));
+        }
+        assert!(check("linux", "arm64").is_err_and(|reason| reason.contains("linux/arm64")));
+        assert!(check("windows", "amd64").is_err());
     }
 
     #[test]

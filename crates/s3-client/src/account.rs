@@ -1,5 +1,6 @@
 //! The endpoint and credentials, from the standard AWS environment variables.
 
+use crate::outbound::Trust;
 use http::Uri;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
@@ -37,9 +38,28 @@ pub struct S3Account {
     pub token: Option<String>,
     /// The CA bundle (PEM), or `None` for the system's trust store.
     pub ca_bundle: Option<PathBuf>,
+    /// The file with the cluster's own CA, which is trusted too.
+    pub cluster_ca: Option<PathBuf>,
+}
+
+/// Checks the URL of a service, and drops its trailing slash. `name` is the setting that holds it.
+pub fn parse_endpoint(name: &str, text: &str) -> Result<String, String> {
+    let endpoint = text.trim_end_matches('/');
+    let is_valid = endpoint.parse::<Uri>().is_ok_and(|uri| {
+        let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
+        is_http && uri.authority().is_some() && ["", "/"].contains(&uri.path())
+    });
+    match is_valid {
+        true => Ok(endpoint.to_owned()),
+        false => Err(format!("{name} is {text:?}: expected http://HOST:PORT or https://HOST")),
+    }
 }
 
 impl S3Account {
+    pub(crate) fn trust(&self) -> Trust<'_> {
+        Trust { bundle: self.ca_bundle.as_deref(), cluster: self.cluster_ca.as_deref() }
+    }
+
     /// Builds an account from the variables. The error names the missing or invalid one.
     pub fn from_env(variable: impl Fn(&str) -> Option<String>) -> Result<S3Account, String> {
         let get = |names: &[&str]| {
@@ -58,22 +78,13 @@ impl S3Account {
         let region = region.unwrap_or_else(|| "us-east-1".into());
         let endpoint = get(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]);
         let endpoint = endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-        let endpoint = endpoint.trim_end_matches('/').to_owned();
-        let valid_uri = endpoint.parse::<Uri>().ok().filter(|uri| {
-            let is_http = matches!(uri.scheme_str(), Some("http" | "https"));
-            is_http && uri.authority().is_some() && ["", "/"].contains(&uri.path())
-        });
-        if valid_uri.is_none() {
-            return Err(format!(
-                "AWS_ENDPOINT_URL is {endpoint:?}: expected http://HOST:PORT or https://HOST"
-            ));
-        }
         Ok(S3Account {
-            endpoint,
+            endpoint: parse_endpoint("AWS_ENDPOINT_URL", &endpoint)?,
             region,
             credentials: KeyPair { access_key, secret_key },
             token: get(&["AWS_SESSION_TOKEN"]),
             ca_bundle: get(&["AWS_CA_BUNDLE"]).map(PathBuf::from),
+            cluster_ca: None,
         })
     }
 }

@@ -3,18 +3,21 @@
 mod http;
 mod login;
 mod repository;
+mod settings;
 mod source;
 
 pub use login::RegistryLogin;
 pub use repository::Repository;
+pub use settings::{DOCKER_HUB, DOCKER_HUB_NAMES, PullSettings};
 
 use crate::S3Account;
+use crate::outbound::{HttpClient, Trust};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use source::{Download, Source};
 use std::time::Duration;
-use synod_oci::{Descriptor, Digest, Manifest};
+use synod_oci::{Descriptor, Digest, MANIFEST_MAX, Manifest, Platform};
 
 /// A request to copy an image. Names, tags and digests must be valid.
 pub struct ImageCopy<'a> {
@@ -30,6 +33,7 @@ pub struct ImageCopy<'a> {
     pub architectures: &'a [String],
     /// The credentials for the source registry, if there are any.
     pub login: Option<RegistryLogin>,
+    pub settings: &'a PullSettings,
 }
 
 /// The progress of a copy.
@@ -39,6 +43,10 @@ pub enum PullEvent<'a> {
     Blob { size: u64 },
     /// A request has failed, and is repeated after the delay.
     Retry { reason: &'a str, delay: Duration },
+    /// A mirror is tried.
+    Mirror { address: &'a str },
+    /// A mirror has failed, and the next mirror or the registry itself is tried.
+    MirrorFailed { address: &'a str, reason: &'a str },
 }
 
 /// A manifest, as its registry sent it.
@@ -54,21 +62,40 @@ fn digest_of(content: &[u8]) -> Digest {
 
 impl ImageCopy<'_> {
     /// Copies the blobs that the cluster lacks, and returns the copy's digest. The tag is written
-    /// last, so a failed copy leaves no image behind.
+    /// last, so a failed copy leaves no image behind, and the next source can continue it.
     pub async fn run(
         &self,
         account: &S3Account,
         report: &dyn Fn(PullEvent<'_>),
     ) -> Result<Digest, String> {
-        let mut source = Source::new(self.host, self.repository, self.login.clone(), report)?;
+        let http = HttpClient::new(&self.settings.network, Trust::default(), 0, "SSL_CERT_FILE")?;
         let destination = Repository::new(account, self.copy_repository)?;
+        for mirror in self.settings.mirrors_of(self.host) {
+            let address = mirror.address();
+            report(PullEvent::Mirror { address });
+            let source = Source::mirror(&http, mirror, self.repository, report);
+            match self.copy(source, &destination, report).await {
+                Ok(digest) => return Ok(digest),
+                Err(reason) => report(PullEvent::MirrorFailed { address, reason: &reason }),
+            }
+        }
+        let source = Source::new(&http, self.host, self.repository, self.login.clone(), report);
+        self.copy(source, &destination, report).await
+    }
+
+    async fn copy(
+        &self,
+        mut source: Source<'_>,
+        destination: &Repository,
+        report: &dyn Fn(PullEvent<'_>),
+    ) -> Result<Digest, String> {
         let mut top = fetch(&mut source, self.reference).await?;
         if let Manifest::Index(entries) = &top.manifest {
             let chosen = select_platforms(entries, self.architectures)?;
             for entry in chosen.iter().map(|index| &entries[*index]) {
                 let digest = entry.digest.as_str();
                 let image = fetch(&mut source, digest).await?;
-                copy_blobs(&mut source, &destination, &image.manifest, report).await?;
+                copy_blobs(&mut source, destination, &image.manifest, report).await?;
                 destination.put_manifest(digest, &image.media_type, image.text).await?;
             }
             // The cluster's registry accepts an index only if it has every manifest that the index
@@ -77,7 +104,11 @@ impl ImageCopy<'_> {
                 top.text = keep_entries(&top.text, &chosen)?;
             }
         } else {
-            copy_blobs(&mut source, &destination, &top.manifest, report).await?;
+            if let Manifest::Image { config, .. } = &top.manifest {
+                let text = Download::new(&mut source, config).read(MANIFEST_MAX).await?;
+                Platform::check_image(&text, self.architectures)?;
+            }
+            copy_blobs(&mut source, destination, &top.manifest, report).await?;
         }
         let digest = digest_of(&top.text);
         destination.put_manifest(self.copy_tag, &top.media_type, top.text).await?;

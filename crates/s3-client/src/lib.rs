@@ -13,6 +13,7 @@ pub mod cluster;
 mod images;
 mod nodes;
 mod objects;
+pub mod outbound;
 mod reader;
 pub mod signing;
 pub mod time;
@@ -21,10 +22,12 @@ mod upload;
 mod url;
 pub mod xml;
 
-pub use account::{ENV_VARIABLES, KeyPair, S3Account};
-pub use images::{ImageCopy, PullEvent, RegistryLogin, Repository};
+pub use account::{ENV_VARIABLES, KeyPair, S3Account, parse_endpoint};
+pub use images::{
+    DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
+};
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
-pub use transport::S3Client;
+pub use transport::{S3Client, describe_response, is_transient};
 pub use upload::PendingUpload;
 pub use url::S3Url;

@@ -1,21 +1,13 @@
 //! Signs, sends and retries requests.
 
+use crate::outbound::{HttpClient, Network, read_body};
 use crate::signing::{encode, encode_path};
 use crate::{S3Account, S3Url, signing, time, xml};
 use bytes::Bytes;
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::path::Path;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,9 +18,6 @@ const MAX_ATTEMPTS: u32 = 7;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// The timeout for a request and its response, which carry at most a few MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The idle timeout of pooled connections, which is shorter than that of servers.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 pub(crate) type PendingResponse = Receiver<io::Result<Response<Bytes>>>;
@@ -41,7 +30,7 @@ struct Shared {
     account: S3Account,
     /// The failover list, which includes the account's endpoint. The first is used until it fails.
     addresses: Mutex<VecDeque<String>>,
-    http: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    http: HttpClient,
     /// `None` only during drop.
     runtime: Option<Runtime>,
 }
@@ -92,71 +81,10 @@ impl ClientRequest {
     }
 }
 
-fn tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, String> {
-    let config =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?;
-    let config = match ca_bundle {
-        None => match config.clone().with_native_roots() {
-            Ok(config) => config,
-            // Plain HTTP needs no roots, and TLS will report an unknown issuer.
-            Err(_) => config.with_root_certificates(RootCertStore::empty()),
-        },
-        Some(path) => {
-            let bundle_error =
-                |e: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE {}: {e}", path.display());
-            let mut roots = RootCertStore::empty();
-            for certificate in CertificateDer::pem_file_iter(path).map_err(|e| bundle_error(&e))? {
-                let added = roots.add(certificate.map_err(|e| bundle_error(&e))?);
-                added.map_err(|e| bundle_error(&e))?;
-            }
-            config.with_root_certificates(roots)
-        }
-    };
-    Ok(config.with_no_client_auth())
-}
-
-/// Returns a connector for HTTP and HTTPS. Without a CA bundle, it trusts the system's roots.
-pub(crate) fn connector(ca_bundle: Option<&Path>) -> Result<HttpsConnector<HttpConnector>, String> {
-    let mut tcp = HttpConnector::new();
-    tcp.set_nodelay(true);
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    Ok(HttpsConnectorBuilder::new()
-        .with_tls_config(tls_config(ca_bundle)?)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(tcp))
-}
-
-/// Formats an error with its source chain, root cause last.
-pub(crate) fn error_chain(e: &dyn std::error::Error) -> String {
-    let mut text = e.to_string();
-    let mut inner = e.source();
-    while let Some(e) = inner {
-        text = format!("{text}: {e}");
-        inner = e.source();
-    }
-    text
-}
-
-fn has_unknown_issuer(error: &(dyn std::error::Error + 'static)) -> bool {
-    // The source of an I/O error skips the error that it wraps.
-    let inner = error.downcast_ref::<io::Error>().and_then(|e| Some(e.get_ref()? as _));
-    let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-    error.downcast_ref() == Some(&unknown)
-        || inner.or(error.source()).is_some_and(has_unknown_issuer)
-}
-
 impl S3Client {
     /// Creates a client without connecting.
     pub fn open(account: S3Account) -> Result<S3Client, String> {
-        let connector = connector(account.ca_bundle.as_deref())?;
-        let http = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .build(connector);
+        let http = HttpClient::for_store(&Network::direct(REQUEST_TIMEOUT), account.trust())?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .thread_name("buckets")
@@ -241,19 +169,14 @@ impl Shared {
             let (retry, error) = match response {
                 Ok(Ok(response)) if response.status().is_success() => return Ok(response),
                 Ok(Ok(response)) => {
-                    let status = response.status();
-                    let retry = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-                    // S3 responds this way when a body arrives too slowly.
-                    let is_request_timeout = status == StatusCode::BAD_REQUEST
-                        && xml::parse_document(response.body(), "Error")
-                            .is_ok_and(|document| document.get("Code") == Some("RequestTimeout"));
-                    let busy = status == StatusCode::TOO_MANY_REQUESTS || is_request_timeout;
+                    let retry = is_transient(&response);
                     // Only the account's endpoint is known to be reachable from here, so a server
                     // error from any other address causes a failover.
-                    if retry && host != self.account.endpoint {
+                    if retry && response.status().is_server_error() && host != self.account.endpoint
+                    {
                         self.fail_over(&host);
                     }
-                    (retry || busy, response_error(spec, &response))
+                    (retry, response_error(spec, &response))
                 }
                 Ok(Err(reason)) => on_unreachable(reason),
                 Err(_) => {
@@ -297,25 +220,37 @@ impl Shared {
         }
         let now = time::now() / 1_000;
         signing::sign_outgoing(&mut head, &account.credentials, &account.region, &spec.body, now)?;
-        let request = Request::from_parts(head, Full::new(spec.body.clone()));
-        let response =
-            self.http.request(request).await.map_err(|e| match has_unknown_issuer(&e) {
-                true => {
-                    format!("{}; set AWS_CA_BUNDLE to the store's CA certificate", error_chain(&e))
-                }
-                false => error_chain(&e),
-            })?;
-        let (head, body) = response.into_parts();
-        let body =
-            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|e| error_chain(&*e))?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+        let response = self.http.send(Request::from_parts(head, spec.body.clone())).await;
+        let (head, body) = response?.into_parts();
+        let body = read_body(body, MAX_RESPONSE_BYTES).await?.ok_or("the response is too large")?;
+        Ok(Response::from_parts(head, body))
+    }
+}
+
+/// Returns whether a store's error response calls for another attempt.
+pub fn is_transient(response: &Response<Bytes>) -> bool {
+    match response.status().as_u16() {
+        408 | 429 | 500 | 502.. => true,
+        // S3 responds this way when a body arrives too slowly.
+        400 => xml::parse_document(response.body(), "Error")
+            .is_ok_and(|document| document.get("Code") == Some("RequestTimeout")),
+        _ => false,
     }
 }
 
 /// Converts an error response into an I/O error.
 pub(crate) fn response_error(spec: &ClientRequest, response: &Response<Bytes>) -> io::Error {
+    let (kind, reason) = describe_response(response);
+    io::Error::new(kind, format!("{}: {reason}", spec.url))
+}
+
+/// Returns the kind of an error response of S3 or STS, and its reason.
+pub fn describe_response(response: &Response<Bytes>) -> (ErrorKind, String) {
     let status = response.status();
-    let document = xml::parse_document(response.body(), "Error").ok();
+    let parse = |root| xml::parse_document(response.body(), root).ok();
+    let document = parse("Error").or_else(|| {
+        parse("ErrorResponse")?.children.into_iter().find(|child| child.name == "Error")
+    });
     let get =
         |name: &str| document.as_ref().and_then(|document| document.get(name)).unwrap_or_default();
     let (code, message) = (get("Code"), get("Message"));
@@ -329,12 +264,12 @@ pub(crate) fn response_error(spec: &ClientRequest, response: &Response<Bytes>) -
     let reason = match (status, message) {
         (StatusCode::PRECONDITION_FAILED, _) => "the object was modified concurrently".to_owned(),
         (StatusCode::NOT_FOUND, "") => "not found".to_owned(),
-        (_, "") => format!("the store returned status {}", status.as_u16()),
+        (_, "") => format!("the server returned status {}", status.as_u16()),
         _ => format!("{} ({code})", message.trim_end_matches('.')),
     };
     let region =
         response.headers().get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
     let region = region.filter(|_| status.is_redirection() || status == StatusCode::BAD_REQUEST);
     let hint = region.map(|region| format!("; set AWS_REGION={region}")).unwrap_or_default();
-    io::Error::new(kind, format!("{}: {reason}{hint}", spec.url))
+    (kind, reason + &hint)
 }

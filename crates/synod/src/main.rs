@@ -163,19 +163,6 @@ fn unset_empty_env_vars() {
     }
 }
 
-/// Makes the registry's client trust the CA of the machine's own cluster. Other commands do without,
-/// because they may use an S3 store outside the cluster.
-#[allow(unsafe_code)]
-fn trust_local_registry() {
-    const VARIABLE: &str = "AWS_CA_BUNDLE";
-    if let Some(file) =
-        access::local_cluster_file().filter(|_| std::env::var_os(VARIABLE).is_none())
-    {
-        // SAFETY: no other thread was started yet.
-        unsafe { std::env::set_var(VARIABLE, file) };
-    }
-}
-
 fn main() -> ExitCode {
     unset_empty_env_vars();
     set_purge_delay();
@@ -196,9 +183,6 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    if matches!(command, Command::Deploy(_) | Command::Job(_)) {
-        trust_local_registry();
-    }
     match &command {
         Command::Up(_)
         | Command::Etcd { .. }

@@ -31,7 +31,8 @@ fn s3_account(job: &Job) -> Option<S3Account> {
         false => std::env::var(name).ok(),
     };
     variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"))?;
-    S3Account::from_env(variable).ok()
+    let cluster_ca = synod_supervisor::access::local_cluster_file().map(Into::into);
+    Some(S3Account { cluster_ca, ..S3Account::from_env(variable).ok()? })
 }
 
 fn locate(account: S3Account, objects: &[S3Url]) -> Option<DataLocality> {

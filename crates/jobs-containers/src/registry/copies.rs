@@ -3,10 +3,9 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Digest, ImageReference};
-use synod_s3_client::{ImageCopy, PullEvent, RegistryLogin};
-
-const DOCKER_HUB: &str = "registry-1.docker.io";
-const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
+use synod_s3_client::{
+    DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin,
+};
 
 /// Returns the host and repository that an image is pulled from, by Docker's rules.
 fn origin(reference: &ImageReference) -> (&str, String) {
@@ -65,7 +64,7 @@ impl Registry {
     }
 
     /// Copies an image from its registry for nodes of these architectures, and returns the
-    /// copy's digest.
+    /// copy's digest. The process's environment names the proxies and mirrors.
     pub async fn pull(
         &self,
         text: &str,
@@ -76,6 +75,7 @@ impl Registry {
         let reference: ImageReference = text.parse()?;
         let (host, repository) = origin(&reference);
         let (copy_repository, copy_tag) = copy_name(&reference);
+        let settings = PullSettings::from_env(|name| std::env::var(name).ok())?;
         let copy = ImageCopy {
             host,
             repository: &repository,
@@ -84,6 +84,7 @@ impl Registry {
             copy_tag: &copy_tag,
             architectures,
             login,
+            settings: &settings,
         };
         copy.run(self.s3.account(), report).await
     }

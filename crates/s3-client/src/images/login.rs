@@ -1,4 +1,4 @@
-//! Credentials for another registry.
+//! Credentials for another registry, or for a proxy.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
@@ -12,7 +12,7 @@ pub struct RegistryLogin {
 
 impl RegistryLogin {
     /// Returns the value of an `Authorization` header.
-    pub(super) fn basic(&self) -> String {
+    pub(crate) fn basic(&self) -> String {
         format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{}", self.username, self.password)))
     }
 }

@@ -1,9 +1,10 @@
 //! The requests that write an image to the cluster's registry.
 
-use super::http::{Http, RESPONSE_TIMEOUT, header, read_small};
+use super::http::{header, read_small, send};
 use super::source::Download;
 use crate::S3Account;
 use crate::cluster::OWN_PARAM;
+use crate::outbound::{HttpClient, Network};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
@@ -15,6 +16,8 @@ use std::io::Read;
 use std::time::Duration;
 use synod_oci::Digest;
 
+/// The time limit for a response to any other request than a chunk.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit for uploading one chunk of a blob.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The size of those chunks, in bytes.
@@ -22,7 +25,7 @@ const CHUNK_BYTES: usize = 32 << 20;
 
 /// A repository of the cluster's registry, which verifies the digest of everything it is sent.
 pub struct Repository {
-    http: Http,
+    http: HttpClient,
     url: String,
     authorization: String,
 }
@@ -33,7 +36,13 @@ impl Repository {
         let pair = &account.credentials;
         let pair = BASE64_STANDARD.encode(format!("{}:{}", pair.access_key, pair.secret_key));
         Ok(Repository {
-            http: Http::new(account.ca_bundle.as_deref())?,
+            // Uploads are not retried, so they must not reuse a connection that may be closed.
+            http: HttpClient::new(
+                &Network::direct(CHUNK_TIMEOUT),
+                account.trust(),
+                0,
+                "AWS_CA_BUNDLE",
+            )?,
             url: format!("{}/v2/{name}", account.endpoint.trim_end_matches('/')),
             authorization: format!("Basic {pair}"),
         })
@@ -44,11 +53,22 @@ impl Repository {
         request.header(AUTHORIZATION, self.authorization.as_str())
     }
 
+    async fn send(
+        &self,
+        request: Builder,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Response<Incoming>, String> {
+        let response = tokio::time::timeout(timeout, send(&self.http, request, body)).await;
+        let timed_out = |_| format!("the cluster's registry did not respond within {timeout:?}");
+        Ok(response.map_err(timed_out)??)
+    }
+
     /// Returns whether the registry has a blob. An error response counts as absent, and the upload
     /// that follows reports the reason.
     pub async fn has_blob(&self, digest: &Digest) -> Result<bool, String> {
         let request = self.request(Method::HEAD, &format!("blobs/{digest}"));
-        Ok(self.http.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().is_success())
+        Ok(self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().is_success())
     }
 
     /// Returns whether a manifest belongs to this repository, and not only to another.
@@ -63,7 +83,7 @@ impl Repository {
 
     async fn owns(&self, path: &str) -> Result<bool, String> {
         let request = self.request(Method::HEAD, &format!("{path}?{OWN_PARAM}"));
-        match self.http.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().as_u16() {
+        match self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?.status().as_u16() {
             204 => Ok(true),
             404 => Ok(false),
             200 => Err("the registry runs an older release: upgrade all nodes".into()),
@@ -74,7 +94,7 @@ impl Repository {
     /// Starts an upload, and returns its path.
     async fn start_upload(&self) -> Result<String, String> {
         let request = self.request(Method::POST, "blobs/uploads/");
-        let started = self.http.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
+        let started = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
         let id = header(&started, LOCATION).rsplit('/').next().unwrap_or_default();
         let path = format!("blobs/uploads/{id}");
         check_success(started).await.map(|()| path)
@@ -86,7 +106,7 @@ impl Repository {
             Some(digest) => self.request(Method::PUT, &format!("{path}?digest={digest}")),
             None => self.request(Method::PATCH, path),
         };
-        check_success(self.http.send(request, chunk.into(), CHUNK_TIMEOUT).await?).await
+        check_success(self.send(request, chunk.into(), CHUNK_TIMEOUT).await?).await
     }
 
     /// Uploads a local blob, and keeps at most one chunk of it in memory.
@@ -127,7 +147,7 @@ impl Repository {
     ) -> Result<(), String> {
         let request = self.request(Method::PUT, &format!("manifests/{reference}"));
         let request = request.header(CONTENT_TYPE, media_type);
-        check_success(self.http.send(request, text, RESPONSE_TIMEOUT).await?).await
+        check_success(self.send(request, text, RESPONSE_TIMEOUT).await?).await
     }
 }
 
@@ -136,7 +156,9 @@ async fn check_success(response: Response<Incoming>) -> Result<(), String> {
     if status.is_success() {
         return Ok(());
     }
-    let body: Value = serde_json::from_slice(&read_small(response).await?).unwrap_or_default();
+    let body = tokio::time::timeout(RESPONSE_TIMEOUT, read_small(response)).await;
+    let body = body.ok().and_then(Result::ok).unwrap_or_default();
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let message = body["errors"][0]["message"].as_str().unwrap_or(status.as_str());
     Err(format!("the cluster's registry refused the request: {message}"))
 }

@@ -1,10 +1,10 @@
 //! Reads an image from another registry. Failed requests are retried with exponential backoff, and
 //! a broken download resumes where it stopped.
 
-use super::http::{Failure, Http, RESPONSE_TIMEOUT, header, read_small};
+use super::http::{header, read_small, send};
 use super::{PullEvent, RegistryLogin};
+use crate::outbound::{self, Failure, HttpClient, LoginUrl, error_chain};
 use crate::signing::encode;
-use crate::transport::error_chain;
 use bytes::Bytes;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, LOCATION, RANGE, RETRY_AFTER,
@@ -14,7 +14,6 @@ use http::{Request, Response, StatusCode, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde_json::Value;
-use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 use synod_oci::{Descriptor, MEDIA_TYPES};
 
@@ -25,6 +24,8 @@ const RETRIES_MAX: u32 = 12;
 /// Replaces `RETRIES_MAX` while the registry has never accepted a connection. Its name may be
 /// misspelt, or the machine offline.
 const UNREACHABLE_RETRIES_MAX: u32 = 2;
+/// Replaces `RETRIES_MAX` for a mirror, which has a fallback.
+const MIRROR_RETRIES_MAX: u32 = 4;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// The longest `Retry-After` that is waited for.
@@ -56,14 +57,15 @@ fn status_failure(response: &Response<Incoming>) -> Failure {
 }
 
 fn is_loopback(url: &str) -> bool {
-    let uri: Option<Uri> = url.parse().ok();
-    let host = uri.as_ref().and_then(Uri::host).unwrap_or_default();
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    url.parse().is_ok_and(|uri| outbound::is_loopback(&uri))
+}
+
+fn host_of(url: &str) -> Option<String> {
+    url.parse::<Uri>().ok()?.host().map(str::to_owned)
 }
 
 /// Resolves a URL that the registry at `origin` pointed to while it served `current`. Only a
-/// registry on loopback may point to plain HTTP, and only to loopback.
+/// registry on plain HTTP may point to plain HTTP: to its own host, or from loopback to loopback.
 fn resolve_location(origin: &str, current: &str, location: &str) -> Result<String, String> {
     let url = match location.strip_prefix('/') {
         Some(path) if !path.starts_with('/') => {
@@ -72,7 +74,8 @@ fn resolve_location(origin: &str, current: &str, location: &str) -> Result<Strin
         }
         _ => location.to_owned(),
     };
-    let is_local = url.starts_with("http://") && is_loopback(origin) && is_loopback(&url);
+    let is_near = host_of(origin) == host_of(&url) || (is_loopback(origin) && is_loopback(&url));
+    let is_local = url.starts_with("http://") && origin.starts_with("http://") && is_near;
     if url.starts_with("https://") || is_local {
         Ok(url)
     } else {
@@ -112,9 +115,10 @@ fn describe_status(status: u16) -> String {
 
 /// A repository of another registry.
 pub(super) struct Source<'a> {
-    http: Http,
-    /// `SCHEME://HOST/`
+    http: HttpClient,
+    /// `SCHEME://HOST/`, which a mirror may follow with `PATH/`.
     origin: String,
+    is_mirror: bool,
     name: String,
     login: Option<RegistryLogin>,
     /// The value of the `Authorization` header, once the registry has asked for one.
@@ -126,23 +130,39 @@ pub(super) struct Source<'a> {
 
 impl<'a> Source<'a> {
     pub fn new(
+        http: &HttpClient,
         host: &str,
         name: &str,
         login: Option<RegistryLogin>,
         report: &'a dyn Fn(PullEvent<'_>),
-    ) -> Result<Source<'a>, String> {
+    ) -> Source<'a> {
         let http_origin = format!("http://{host}/");
         let origin =
             if is_loopback(&http_origin) { http_origin } else { format!("https://{host}/") };
-        Ok(Source {
-            http: Http::new(None)?,
+        Source {
+            http: http.clone(),
             origin,
+            is_mirror: false,
             name: name.to_owned(),
             login,
             authorization: None,
             was_reached: false,
             report,
-        })
+        }
+    }
+
+    /// Like [`Source::new`], for a mirror. It gets only its own login.
+    pub fn mirror(
+        http: &HttpClient,
+        mirror: &LoginUrl,
+        name: &str,
+        report: &'a dyn Fn(PullEvent<'_>),
+    ) -> Source<'a> {
+        Source {
+            origin: format!("{}/", mirror.uri.to_string().trim_end_matches('/')),
+            is_mirror: true,
+            ..Source::new(http, mirror.address(), name, mirror.login.clone(), report)
+        }
     }
 
     /// Returns a manifest's media type and text.
@@ -167,6 +187,7 @@ impl<'a> Source<'a> {
     /// Waits before the next attempt, or returns the failure if there is to be none.
     async fn back_off(&self, failure: Failure, retries: &mut u32) -> Result<(), String> {
         let delay = retry_delay(&failure, *retries, self.was_reached);
+        let delay = delay.filter(|_| !self.is_mirror || *retries < MIRROR_RETRIES_MAX);
         let reason = String::from(failure);
         let Some(delay) = delay else { return Err(reason) };
         (self.report)(PullEvent::Retry { reason: &reason, delay });
@@ -196,7 +217,7 @@ impl<'a> Source<'a> {
             if let Some(authorization) = self.authorization.as_ref().filter(|_| is_registry) {
                 request = request.header(AUTHORIZATION, authorization.as_str());
             }
-            let response = self.http.send(request, Bytes::new(), RESPONSE_TIMEOUT).await;
+            let response = send(&self.http, request, Bytes::new()).await;
             self.was_reached |= !matches!(response, Err(Failure::Unreachable(_)));
             let response = response?;
             match response.status().as_u16() {
@@ -234,7 +255,7 @@ impl<'a> Source<'a> {
         if let Some(basic) = basic {
             request = request.header(AUTHORIZATION, basic);
         }
-        let response = self.http.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
+        let response = send(&self.http, request, Bytes::new()).await?;
         if !response.status().is_success() {
             return Err(status_failure(&response));
         }
@@ -301,16 +322,15 @@ impl<'a, 'b> Download<'a, 'b> {
             Some(response) => response,
             None => self.open().await?,
         };
-        let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, body.frame()).await {
-            Ok(Some(Ok(frame))) => {
+        let reason = match body.frame().await {
+            Some(Ok(frame)) => {
                 let bytes = frame.into_data().unwrap_or_default();
                 let length = bytes.len() as u64;
                 self.response = Some((body, position + length));
                 return Ok(bytes.slice((self.received - position).min(length) as usize..));
             }
-            Ok(Some(Err(e))) => error_chain(&e),
-            Ok(None) => "the response ended early".into(),
-            Err(_) => format!("no data for {} s", RESPONSE_TIMEOUT.as_secs()),
+            Some(Err(e)) => error_chain(&e),
+            None => "the response ended early".into(),
         };
         let (received, size) = (self.received, self.blob.size);
         let reason = format!("a download stopped after {received} of {size} bytes: {reason}");
@@ -323,13 +343,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_loopback_registry_may_refer_to_plain_http() {
+    fn only_a_plain_http_registry_may_refer_to_plain_http() {
         let (public, local) = ("https://registry.example/", "http://127.0.0.1:5000/");
         let relative = resolve_location(public, "https://storage.example/a/b?c", "/d");
         assert_eq!(relative.as_deref(), Ok("https://storage.example/d"));
         assert!(resolve_location(local, local, "http://localhost:1/x").is_ok());
         assert!(resolve_location(public, public, "http://127.0.0.1/x").is_err());
         assert!(resolve_location(local, local, "http://127.0.0.1.example/x").is_err());
+        assert!(resolve_location(public, public, "http://registry.example/x").is_err());
+        let mirror = "http://mirror.example:5000/";
+        assert!(resolve_location(mirror, mirror, "/x").is_ok());
+        assert!(resolve_location(mirror, mirror, "http://127.0.0.1/x").is_err());
         assert!(resolve_location(public, public, "").is_err());
     }
 

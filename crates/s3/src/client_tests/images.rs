@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use synod_oci::{Digest, MEDIA_TYPES};
-use synod_s3_client::{ImageCopy, PullEvent, RegistryLogin, S3Account};
+use synod_s3_client::{ImageCopy, PullEvent, PullSettings, RegistryLogin, S3Account};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -116,8 +116,10 @@ async fn copy(
         credentials: nodes.access.clone(),
         token: None,
         ca_bundle: None,
+        cluster_ca: None,
     };
     let architectures = [architecture.to_owned()];
+    let settings = PullSettings::from_env(|_| None).unwrap();
     let copy = ImageCopy {
         host,
         repository: "team/app",
@@ -126,6 +128,7 @@ async fn copy(
         copy_tag: "copy",
         architectures: &architectures,
         login: Some(RegistryLogin { username: "ann".into(), password: "x".into() }),
+        settings: &settings,
     };
     let transfers = Cell::new(0);
     let count = |event: PullEvent<'_>| {

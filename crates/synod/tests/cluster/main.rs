@@ -54,6 +54,7 @@ mod node_starts;
 mod objects;
 mod objects_faults;
 mod observability;
+mod outbound;
 mod partitions;
 mod prometheus;
 mod proxy;

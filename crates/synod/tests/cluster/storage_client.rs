@@ -19,8 +19,8 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub type Reply = Result<String, String>;
 
 pub struct Storage {
-    address: String,
-    access: KeyPair,
+    pub address: String,
+    pub access: KeyPair,
 }
 
 pub fn digest(content: &[u8]) -> String {
@@ -92,6 +92,10 @@ impl Storage {
     /// Pushes the image `NAME::1` as Docker does: it skips the blobs that the registry says it has.
     pub fn push(&self, name: &str, layer: &[u8]) -> Reply {
         let config = json!({ "config": { "Labels": { "name": name } } }).to_string();
+        self.push_with_config(name, &config, layer)
+    }
+
+    pub fn push_with_config(&self, name: &str, config: &str, layer: &[u8]) -> Reply {
         for blob in [config.as_bytes(), layer] {
             if self.registry("HEAD", &format!("{name}/blobs/{}", digest(blob)), b"").is_err() {
                 let path = format!("{name}/blobs/uploads/?digest={}", digest(blob));

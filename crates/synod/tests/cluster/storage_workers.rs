@@ -100,6 +100,7 @@ impl Zones {
             credentials: KeyPair { access_key: next(), secret_key: next() },
             token: None,
             ca_bundle: None,
+            cluster_ca: None,
         };
         S3Client::open(account).expect("the account is valid")
     }

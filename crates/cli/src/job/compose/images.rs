@@ -230,5 +230,9 @@ fn describe_pull(image: &str, event: PullEvent<'_>) -> String {
         PullEvent::Retry { reason, delay } => {
             format!("{image}: retrying in {:.1} s: {reason}", delay.as_secs_f64())
         }
+        PullEvent::Mirror { address } => format!("{image}: trying the mirror {address}"),
+        PullEvent::MirrorFailed { address, reason } => {
+            format!("{image}: the mirror {address} failed: {reason}")
+        }
     })
 }

@@ -13,6 +13,8 @@ pub fn foreground_command(program: &str) -> Command {
     let mut command = Command::new(program);
     // Tests that are about the wait ask for it. The others would only get slower.
     command.env("SYNOD_MIN_HEALTHY_TIME", "0s");
+    // A backup that lacks credentials must not ask the machine's cloud for a role.
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
     let reset = || {
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM] {
             // SAFETY: the default disposition runs no code in this process.

@@ -62,7 +62,6 @@ def test() -> None:
     start_docker("--bridge=none", "--iptables=false")
     os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{address}:2379" for address in ADDRESSES)
     os.environ["SYNOD_CLUSTER_FILE"] = str(Path("cluster.pem").resolve())
-    os.environ["AWS_CA_BUNDLE"] = str(Path("ca.pem").resolve())
     wait_for("the cluster", lambda: synod("object", "key"))
     for line in re.findall(
         r"^\d\. `synod ((?:role|user|certificate) .*)`$", PAGE.read_text(), re.M
@@ -70,7 +69,7 @@ def test() -> None:
         synod(*shlex.split(line))
 
     token = synod("join-token", "create", "--uses", "3").strip()
-    known = ("SYNOD_CLUSTER_FILE", "SYNOD_ENDPOINTS", "AWS_CA_BUNDLE")
+    known = ("SYNOD_CLUSTER_FILE", "SYNOD_ENDPOINTS")
     alone = {key: value for key, value in os.environ.items() if key not in known}
     options = ["--name=w1", "--listen=auto"]
     STOP_AT_EXIT.append(start("worker", SYNOD, "worker", *options, env=alone | {"SYNOD_JOIN": token}))
