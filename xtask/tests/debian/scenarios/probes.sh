@@ -2,7 +2,7 @@
 # Containers see the same under Docker and under Synod, with cgroup v2.
 
 systemctl start docker
-docker load --input /mnt/probes/image/image.tar
+docker load --quiet --input /mnt/probes/image/image.tar
 synod up --jobs --nodes 1 >~/up.log 2>&1 &
 eventually takes_jobs 1
 push probes:1 /mnt/probes/image/config.json /mnt/probes/image/layer.tar
