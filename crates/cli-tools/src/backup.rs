@@ -301,7 +301,9 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
         println!("{verb} {freed} of data; backups kept: {}", report.retained.len());
     }
     if report.deferred {
-        note("nothing was deleted, because a backup is running: prune again after it finishes");
+        note(
+            "nothing was deleted, because a backup is running: prune again after it finishes, or 15 minutes after it was interrupted",
+        );
         terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
     }
     Ok(())

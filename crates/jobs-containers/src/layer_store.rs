@@ -55,11 +55,6 @@ pub(crate) fn create_root(dir: &Path) -> io::Result<()> {
     fs::set_permissions(dir, Permissions::from_mode(0o755))
 }
 
-/// Returns the path of a layer's directory, relative to an image's links.
-fn from_links(name: &str) -> PathBuf {
-    Path::new("../..").join(LAYERS).join(name)
-}
-
 fn chain_ids(layers: &[Descriptor]) -> Vec<String> {
     let next = |chain: &mut String, layer: &Descriptor| {
         let hash = digest(&SHA256, format!("{chain} {}", layer.digest).as_bytes());
@@ -93,7 +88,7 @@ impl LayerStore {
             fs::create_dir_all(&layer)?;
             let stack = Stack::of_lowest(&image, 1);
             stack.create_upper(&layer)?;
-            let merged = stack.open(Some(&from_links(&name)))?;
+            let merged = stack.open(Some(&layer))?;
             // Opaque directories need extended attributes, which some file systems lack.
             let (name, flags) = ("trusted.synod", rustix::fs::XattrFlags::empty());
             io::Result::Ok(rustix::fs::fsetxattr(&merged.0, name, b"", flags)?)
@@ -117,7 +112,10 @@ impl LayerStore {
         fs::create_dir_all(image.join(LAYERS))?;
         for (index, id) in ids.iter().enumerate() {
             let _links = lock(&self.links);
-            symlink(from_links(id).join(UPPER), image.join(LAYERS).join(index.to_string()))?;
+            symlink(
+                format!("../../{LAYERS}/{id}/{UPPER}"),
+                image.join(LAYERS).join(index.to_string()),
+            )?;
         }
         let mut size_below = 0;
         for (index, (id, layer)) in ids.iter().zip(layers).enumerate() {
@@ -160,7 +158,7 @@ impl LayerStore {
         let mut remaining = BYTES_MAX.saturating_sub(size_below);
         if let Some(below) = below {
             below.create_upper(&dir)?;
-            let merged = below.open(Some(&from_links(name)))?;
+            let merged = below.open(Some(&dir))?;
             let target = Target { root: &merged.path(), disk: &dir };
             unpack::apply_layer(target, layer, source, &mut remaining)?;
             drop(merged);
@@ -253,7 +251,7 @@ mod tests {
 
     #[test]
     fn upper_layer_changes_its_image_alone() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = tempfile::Builder::new().prefix("a,b:c").tempdir().unwrap();
         let store = store(dir.path());
         let base = archive_of(&[
             ("usr/lib/a", Regular, "a"),

@@ -11,7 +11,6 @@ use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -76,8 +75,7 @@ impl Stack {
         fs::set_permissions(&upper, top.permissions())
     }
 
-    /// Opens the merged tree. With `writable`, changes go to the upper directory there, whose path is
-    /// absolute or relative to the links.
+    /// Opens the merged tree. With `writable`, changes go to the upper directory there.
     pub fn open(&self, writable: Option<&Path>) -> io::Result<OpenDir> {
         if self.names.len() == 1 && writable.is_none() {
             return File::open(self.top()).map(OpenDir);
@@ -102,18 +100,15 @@ impl Stack {
         // file descriptor table.
         unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::FS)? };
         mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+        // Mount options cannot hold every path, such as one with a comma.
+        let writable = writable.map(File::open).transpose()?.map(OpenDir);
         std::env::set_current_dir(&self.base)?;
         let lower: Vec<&str> = self.names.iter().rev().map(String::as_str).collect();
         // With an index, the kernel would refuse a layer whose own overlay is still being unmounted.
-        let mut options = format!("index=off,lowerdir={}", lower.join(":")).into_bytes();
-        if let Some(dir) = writable.map(|dir| dir.as_os_str().as_bytes()) {
-            // These characters are special in overlayfs mount options.
-            if dir.iter().any(|byte| b",:\\".contains(byte)) {
-                return Err(io::ErrorKind::InvalidInput.into());
-            }
-            for (option, name) in [(",upperdir=", UPPER), (",workdir=", WORK)] {
-                options.extend([option.as_bytes(), dir, b"/", name.as_bytes()].concat());
-            }
+        let mut options = format!("index=off,lowerdir={}", lower.join(":"));
+        if let Some(dir) = writable.as_ref().map(OpenDir::path) {
+            let dir = dir.display();
+            options += &format!(",upperdir={dir}/{UPPER},workdir={dir}/{WORK}");
         }
         // The source names the image, so that the cache can see that it is in use.
         let source = self.image.file_name().unwrap_or_default();

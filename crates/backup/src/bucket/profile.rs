@@ -65,7 +65,7 @@ impl Profile {
                 };
                 (is_inside, is_nested) = (name == Some(&self.name), false);
                 exists |= is_inside;
-            } else if let Some((key, value)) = content.split_once('=')
+            } else if let Some((key, value)) = content.split_once(['=', ':'])
                 && is_inside
                 && !content.starts_with(['#', ';'])
                 && !(is_nested && line.starts_with([' ', '\t']))

@@ -156,7 +156,8 @@ fn look_up(table: &NameTable, question: &Query) -> Option<(ResponseCode, Option<
         let host = Name::from_ascii(format!("{host}.")).ok();
         host.filter(|_| kind == RecordType::PTR).map(|host| RData::PTR(PTR(host)))
     } else {
-        let (address, _) = table.addresses().find(|(_, host)| host.eq_ignore_ascii_case(name))?;
+        let mut current = table.addresses().filter(|(_, host)| !table.is_retired(host));
+        let (address, _) = current.find(|(_, host)| host.eq_ignore_ascii_case(name))?;
         matches!(kind, RecordType::A | RecordType::ANY).then_some(RData::A(A(address)))
     };
     let record = data.map(|data| Record::from_rdata(question.name().clone(), TTL, data));
@@ -244,7 +245,9 @@ mod tests {
     fn services_resolve_in_both_directions_and_other_names_are_forwarded() {
         let dir = tempfile::tempdir().unwrap();
         let table = NameTable::create(dir.path(), "web-0", &[], &[]).unwrap();
-        let table = table.with_services(&Services::from([("my_db".into(), Vec::new())]));
+        let only = |name: &str| Services::from([(name.into(), Vec::new())]);
+        let table = table.with_services(&only("my_db")).with_services(&only("gone"));
+        let table = table.with_services(&only("my_db"));
         let answer = |name: &str, kind: RecordType| {
             let question = Query::query(Name::from_ascii(name).unwrap(), kind);
             let (code, record) = look_up(&table, &question)?;
@@ -254,8 +257,9 @@ mod tests {
         assert_eq!(answer("MY_db.", RecordType::A), found("198.19.0.1"));
         assert_eq!(answer("my_db.", RecordType::AAAA), found(""));
         assert_eq!(answer("100.255.19.198.in-addr.arpa.", RecordType::PTR), found("web-0."));
-        let unknown = answer("2.0.19.198.in-addr.arpa.", RecordType::PTR);
+        let unknown = answer("3.0.19.198.in-addr.arpa.", RecordType::PTR);
         assert_eq!(unknown, Some((ResponseCode::NXDomain, String::new())));
+        assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
     }
 

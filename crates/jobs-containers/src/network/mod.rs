@@ -9,6 +9,7 @@
 //! passes it the service endpoints through the files of a [`NameTable`].
 
 mod calls;
+mod datagram;
 mod dns;
 mod handoff;
 mod names;
@@ -145,6 +146,10 @@ pub struct Network {
 impl Network {
     /// Checks that this machine can isolate containers. The error says what to install.
     pub async fn probe(dir: &Path) -> io::Result<()> {
+        if dir.to_string_lossy().contains(',') {
+            let message = "runc cannot isolate containers in a directory whose path has a comma";
+            return Err(io::Error::other(format!("{message}: rename the data directory")));
+        }
         Network::spawn(NetworkSpec::new(dir)?).await?;
         std::fs::remove_file(dir.join(NAMESPACE_LINK))
     }

@@ -2,7 +2,7 @@
 
 use super::{DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
@@ -31,6 +31,9 @@ pub struct NameTable {
     /// The other names. The position determines the virtual address. Programs cache addresses, so
     /// entries are only ever appended.
     services: Vec<(String, Vec<Endpoint>)>,
+    /// The entries of `services` that no longer resolve.
+    #[serde(default)]
+    retired: BTreeSet<String>,
     /// Names with fixed addresses, as (name, address).
     #[serde(default)]
     extra_hosts: Vec<(String, String)>,
@@ -52,8 +55,8 @@ impl NameTable {
         write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&host_conf))?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own_names = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
-        let (services, extra_hosts) = (Vec::new(), extra_hosts.to_vec());
-        let table = NameTable { own_names, services, extra_hosts, has_dns: true };
+        let extra_hosts = extra_hosts.to_vec();
+        let table = NameTable { own_names, extra_hosts, has_dns: true, ..NameTable::default() };
         write_in_place(dir.join(HOSTS), &table.hosts())?;
         table.save(dir)?;
         Ok(table)
@@ -81,7 +84,9 @@ impl NameTable {
         let names = existing_names().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
         let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
-        NameTable { own_names, services: names.map(entry).collect(), extra_hosts, ..*self }
+        let retired =
+            existing_names().filter(|name| !services.contains_key(*name)).cloned().collect();
+        NameTable { own_names, services: names.map(entry).collect(), retired, extra_hosts, ..*self }
     }
 
     /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
@@ -95,6 +100,11 @@ impl NameTable {
         let own_entries = self.own_names.iter().map(|name| (OWN_ADDRESS, name));
         let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
         own_entries.chain(addresses.zip(self.services.iter().map(|(name, _)| name)))
+    }
+
+    /// Returns whether a name belonged to a service or an instance that has been removed.
+    pub(super) fn is_retired(&self, name: &str) -> bool {
+        self.retired.contains(name)
     }
 
     fn hosts(&self) -> String {

@@ -1,5 +1,6 @@
 //! Carries the datagrams of a published UDP port into a container, and its replies back.
 
+use super::datagram::{self, Route};
 use super::namespace::Namespace;
 use std::collections::BTreeMap;
 use std::io;
@@ -40,24 +41,25 @@ pub(super) fn publish(
     let host_socket = bind(address);
     let host_socket =
         host_socket.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
+    datagram::report_destinations(&host_socket)?;
     tokio::spawn(serve(namespace, Arc::new(host_socket), target));
     Ok(())
 }
 
 async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u16) {
-    let (mut flows, mut buffer) = (BTreeMap::<SocketAddr, Flow>::new(), vec![0; DATAGRAM_MAX]);
+    let (mut flows, mut buffer) = (BTreeMap::<Route, Flow>::new(), vec![0; DATAGRAM_MAX]);
     let mut sweeps = tokio::time::interval(IDLE_TIMEOUT);
     loop {
         let received = tokio::select! {
-            received = host_socket.recv_from(&mut buffer) => received,
+            received = datagram::receive(&host_socket, &mut buffer) => received,
             _ = sweeps.tick() => {
                 flows.retain(|_, flow| flow.last_used.elapsed() < IDLE_TIMEOUT);
                 continue;
             }
         };
-        let Ok((length, client)) = received else { continue };
+        let Ok((length, route)) = received else { continue };
         let Some(flow) =
-            flows.remove(&client).or_else(|| open_flow(&namespace, &host_socket, client).ok())
+            flows.remove(&route).or_else(|| open_flow(&namespace, &host_socket, route).ok())
         else {
             continue;
         };
@@ -67,23 +69,23 @@ async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u
             let oldest = flows.values().map(|flow| flow.last_used).min();
             flows.retain(|_, flow| Some(flow.last_used) != oldest);
         }
-        flows.insert(client, Flow { last_used: Instant::now(), ..flow });
+        flows.insert(route, Flow { last_used: Instant::now(), ..flow });
     }
 }
 
 fn open_flow(
     namespace: &Namespace,
     host_socket: &Arc<UdpSocket>,
-    client: SocketAddr,
+    route: Route,
 ) -> io::Result<Flow> {
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
-    let container = Namespace::aim(&*socket, client.ip())?;
+    let container = Namespace::aim(&*socket, route.client.ip())?;
     let (inside, host_socket) = (socket.clone(), host_socket.clone());
     let mut replies = tokio::task::JoinSet::new();
     replies.spawn(async move {
         let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
         while inside.recv_buf_from(&mut buffer).await.is_ok() {
-            let _ = host_socket.send_to(&buffer, client).await;
+            let _ = datagram::reply(&host_socket, &buffer, route).await;
             buffer.clear();
         }
     });
