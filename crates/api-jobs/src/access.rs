@@ -227,7 +227,7 @@ impl Permissions<'_> {
             run_s: _, reruns: _, constraints: _, preferences: _, locality: _, protected_tasks: _,
             is_service: _, at_most_once: _, check_path: _, check: _, tcp: _, stop_first: _, stop: _,
             user: _, schedule: _, release_command: _, every_node: _, restart_unhealthy_ms: _,
-            min_healthy_ms: _, absent_volumes: _, volume_group: _,
+            restart_limit: _, min_healthy_ms: _, absent_volumes: _, volume_group: _,
         } = job;
         let (application, default) = (job.application_name(), Job::default());
         if queue != application && (*queue != default.queue || *priority > default.priority) {
@@ -243,6 +243,15 @@ impl Permissions<'_> {
             return deny(format!(
                 "application {application:?} may run only isolated containers: use --image, \
                  or ask an administrator to run `synod role grant-application --unconfined`"
+            ));
+        }
+        if let Some(resource) = job.host_resources().next()
+            && !self.has_permission(&unconfined, KeyPermission::Write)
+        {
+            return deny(format!(
+                "application {application:?} may not use {resource}, because a machine's files, devices \
+                 and network give control of it: use a volume or a published port, or ask an \
+                 administrator to run `synod role grant-application --unconfined`"
             ));
         }
         // On a shared network, a service can call other applications and answer to their names.

@@ -248,7 +248,10 @@ fn report_left_out(manifest: &Manifest) {
         if let Some(reason) = volumes.omission_reason() {
             let what =
                 if has_saved_namesake(manifest, volumes) { "another directory of " } else { "" };
-            warn(&format!("{what}volume {}", volumes.labels().join(", ")), reason);
+            match volumes.names.first().filter(|name| name.starts_with('/')) {
+                Some(host_path) => warn(host_path, reason),
+                None => warn(&format!("{what}volume {}", volumes.labels().join(", ")), reason),
+            }
         }
     }
     for blob in manifest.unreadable.iter().take(UNREADABLE_SHOWN) {

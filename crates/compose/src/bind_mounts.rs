@@ -3,8 +3,9 @@
 
 use crate::canonical::RELATIVE;
 use crate::findings::Section;
+use crate::service::Context;
 use crate::volumes::{anonymous, shortened};
-use crate::{Findings, Input, PathKind, Project, Service, Source, Upload};
+use crate::{Findings, PathKind, Project, Service, Source, Upload, host, nesting};
 use std::path::Path;
 use synod_jobs::{JobSnapshot, VolumeMount};
 use synod_oci::{Content, Mount, MountSource, VolumeSeed};
@@ -22,11 +23,20 @@ pub(crate) struct Bind {
     pub kind: PathKind,
     /// The volume that it becomes, if it is a directory that a container writes to.
     pub volume: String,
+    /// If the file does not declare it: the target of the mount whose directory contains it.
+    pub parent: Option<String>,
 }
 
 impl Bind {
     pub fn new(source: String, target: String, read_only: bool) -> Bind {
-        Bind { source, target, read_only, kind: PathKind::Empty, volume: String::new() }
+        Bind {
+            source,
+            target,
+            read_only,
+            kind: PathKind::Empty,
+            volume: String::new(),
+            parent: None,
+        }
     }
 }
 
@@ -105,39 +115,45 @@ pub(crate) fn mount(
     service: &mut Service,
     mut bind: Bind,
     entry: &mut Section,
-    input: &Input<'_>,
+    context: &Context<'_>,
     findings: &mut Findings,
 ) {
+    let input = context.input;
     let mut options = entry.section("bind", findings);
     options.take("create_host_path");
     options.take("selinux");
     options.finish(&["propagation"], findings);
     let (yaml_path, source, path) = (entry.path.clone(), bind.source.clone(), bind.target.clone());
     let is_relative = entry.take(RELATIVE).is_some();
-    if !is_relative
+    let is_on_host = !is_relative
         && !Path::new(&source).starts_with(input.directory)
-        && !PORTABLE.contains(&&*source)
+        && !PORTABLE.contains(&&*source);
+    if let Some(live) =
+        context.host.live_path(&source).or_else(|| is_on_host.then(|| source.clone()))
     {
-        let message = format!(
-            "{source}: host paths cannot be mounted; use a named volume, or a path \
-             relative to the Compose file"
-        );
+        return host::mount(service, live, (path, bind.read_only), findings);
+    }
+    if let Some(live) = context.host.paths.keys().find(|live| Path::new(live).starts_with(&source))
+    {
+        let message = format!("{source} contains {live}; list it under `x-synod.host_paths` too");
         return findings.refuse(&yaml_path, message);
     }
     bind.kind = (input.path_kind)(&source);
     bind.volume = volume_name(service.job.application_name(), &source, input.directory);
+    if bind.kind == PathKind::File && !bind.read_only {
+        // A copy that could be written would lose its changes at each restart.
+        findings.ignore(&yaml_path, format!("{path} is read-only, because it is a single file"));
+        bind.read_only = true;
+    }
+    add(service, bind);
+}
+
+/// Adds the mount, the upload and the volume of a bind mount.
+pub(crate) fn add(service: &mut Service, bind: Bind) {
+    let (source, path) = (bind.source.clone(), bind.target.clone());
     let content = match (bind.kind, bind.read_only) {
         (PathKind::Empty, false) => MountSource::Volume(VolumeSeed::Empty),
-        (PathKind::Directory, false) => {
-            MountSource::Volume(VolumeSeed::Content(Content::default()))
-        }
-        (PathKind::File, false) => {
-            // A copy that could be written would lose its changes at each restart.
-            findings
-                .ignore(&yaml_path, format!("{path} is read-only, because it is a single file"));
-            bind.read_only = true;
-            MountSource::Content(Content::default())
-        }
+        (_, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
         (_, true) => MountSource::Content(Content::default()),
     };
     let mount = Mount { path: path.clone(), read_only: bind.read_only, source: content };
@@ -152,7 +168,7 @@ pub(crate) fn mount(
         let is_mounted = service.job.volumes.iter().any(|volume| volume.name == bind.volume);
         let volume = VolumeMount::new(&bind.volume, &path);
         // Released versions keep the second mount of a directory in a volume of its own.
-        service.job.volumes.push(if is_mounted {
+        service.job.volumes.push(if is_mounted && bind.parent.is_none() {
             anonymous(&service.job.name, &path)
         } else {
             volume
@@ -162,13 +178,20 @@ pub(crate) fn mount(
     service.binds.push(bind);
 }
 
-/// Decides which bind mounts become volumes. Runs after it is known which services are one-off jobs.
-pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings) {
+/// Lists all bind mounts, each with its service's name and whether that service's writes must last.
+pub(crate) fn list(services: &[Service]) -> Vec<(String, bool, Bind)> {
     let mut binds = Vec::new();
-    for Service { name, job, binds: own, .. } in services.iter() {
+    for Service { name, job, binds: own, .. } in services {
         let lasts = job.is_service || job.schedule.is_some();
         binds.extend(own.iter().map(|bind| (name.clone(), lasts, bind.clone())));
     }
+    binds
+}
+
+/// Decides which bind mounts become volumes. Runs after it is known which services are one-off jobs.
+pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings) {
+    nesting::add_inner_mounts(services);
+    let binds = list(services);
     for service in services {
         let (path, lasts) = (
             format!("{}.volumes", service.path()),
@@ -182,23 +205,16 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
             let is_written = sharers().any(|(_, lasts, other)| {
                 !other.read_only && (*lasts || bind.kind == PathKind::Empty)
             });
-            let overlaps = |other: &Bind| {
-                let (a, b) = (Path::new(source), Path::new(&other.source));
-                other.kind != PathKind::File && a != b && (a.starts_with(b) || b.starts_with(a))
-            };
-            if let Some((name, _, other)) = others().find(|(.., o)| !bind.read_only && overlaps(o))
-            {
-                let message = format!(
-                    "{name} mounts {}, and does not see what is written to {source}; mount the same \
-                     directory in both services",
-                    other.source
-                );
-                findings.ignore(&path, message);
-            }
+            let has_inner = service.binds.iter().any(|inner| inner.parent.as_ref() == Some(target));
             match (bind.read_only, bind.kind) {
                 (true, _) if is_written => volume_instead_of_copy(service, bind),
+                (true, PathKind::Empty) if has_inner => volume_instead_of_copy(service, bind),
                 (true, PathKind::Empty) => {
-                    findings.refuse(&path, format!("{source} does not exist or is empty"))
+                    let message = format!(
+                        "{source} does not exist or is empty; put its files there, or if it is on a \
+                         node, list it under the top-level `x-synod.host_paths`"
+                    );
+                    findings.refuse(&path, message)
                 }
                 (true, _) => continue,
                 (false, PathKind::Directory) if !lasts && !is_written => {
@@ -208,7 +224,8 @@ pub(crate) fn resolve_writable(services: &mut [Service], findings: &mut Findings
                 (false, _) => {
                     let message = format!(
                         "{source} is writable, so it becomes a volume. The files are copied only when \
-                         the volume is empty; add `:ro` to update them on every deployment"
+                         the volume is empty; add `:ro` to update them on every deployment, or list it \
+                         under `x-synod.host_paths` to use the directory on a node"
                     );
                     findings.ignore(&path, message);
                 }
@@ -222,8 +239,8 @@ fn set_source(service: &mut Service, path: &str, source: &MountSource) {
     mounts.filter(|mount| mount.path == path).for_each(|mount| mount.source = source.clone());
 }
 
-/// Replaces a one-off job's volume at `path` with a writable copy of the directory.
-fn copy_instead_of_volume(service: &mut Service, path: &str) {
+/// Replaces the volume at `path` with a copy of the directory.
+pub(crate) fn copy_instead_of_volume(service: &mut Service, path: &str) {
     set_source(service, path, &MountSource::Content(Content::default()));
     service.job.volumes.retain(|volume| volume.path != path);
 }

@@ -46,7 +46,10 @@ pub(crate) fn options(service: &mut Section, findings: &mut Findings) -> Contain
             ("seccomp", "unconfined") => {
                 findings.ignore(&path, "the seccomp filter cannot be disabled")
             }
-            _ => findings.refuse(&path, format!("{option} is not supported")),
+            _ => findings.refuse(
+                &path,
+                format!("{option} is not supported; remove it to get the default profile"),
+            ),
         }
     }
     options

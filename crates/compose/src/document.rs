@@ -106,7 +106,7 @@ impl Loader<'_, '_> {
 
     /// Merges a project's files in order.
     fn combine(&mut self, layers: Vec<Layer>, origin: Origin<'_>, depth: usize) -> Value {
-        let mut root = json!({});
+        let (mut root, mut dropped) = (json!({}), BTreeSet::new());
         for mut layer in layers {
             self.prepare(&mut layer, origin);
             let mut resolved = self.apply_extends(&layer, origin.variables);
@@ -122,8 +122,19 @@ impl Loader<'_, '_> {
             }
             for path in &layer.cleared {
                 yaml::remove(&mut root, path);
+                dropped.extend(
+                    path.get(1).filter(|_| path.len() == 2 && path[0] == "services").cloned(),
+                );
             }
             merge::merge_file(&mut root, resolved);
+        }
+        // Nothing waits for a service that a later file has dropped.
+        dropped.retain(|name: &String| root["services"].get(name).is_none());
+        let services = root.get_mut("services").and_then(Value::as_object_mut);
+        for service in services.into_iter().flat_map(Map::values_mut) {
+            if let Some(Value::Object(dependencies)) = service.get_mut("depends_on") {
+                dependencies.retain(|name, _| !dropped.contains(name));
+            }
         }
         root
     }

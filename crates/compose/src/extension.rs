@@ -23,6 +23,7 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
         let mut hosts = service.routes.iter().filter_map(|route| route.split('/').next());
         service.job.check.host = hosts.find(|host| *host != "*").map(str::to_owned);
     }
+    service.job.restart_unhealthy_ms = section.parse("restart_unhealthy", findings, duration_ms);
     if let Some(priority) = section.parse("priority", findings, count) {
         service.job.priority = u8::try_from(priority).unwrap_or(u8::MAX);
     }

@@ -154,7 +154,7 @@ impl Section {
                 findings.ignore(&path, "not supported");
             } else {
                 findings
-                    .refuse(&path, "this key is unknown or not supported, and ignoring it could lose data or expose the service");
+                    .refuse(&path, "this key is unknown or not supported, and ignoring it could lose data or expose the service; check its spelling, or remove it if the service can do without");
             }
         }
     }

@@ -64,6 +64,16 @@ fn identity(setting: &[&str], item: &Value) -> String {
     let text = |key: &str| scalar(&item[key]).unwrap_or_default();
     match setting {
         ["volumes"] => text("target"),
+        ["devices"] => match item.as_str() {
+            Some(short) => short
+                .split(':')
+                .take(2)
+                .filter(|part| part.starts_with('/'))
+                .last()
+                .unwrap_or(short)
+                .to_owned(),
+            None => item["target"].as_str().map_or_else(|| text("source"), str::to_owned),
+        },
         ["env_file"] => text("path"),
         [kind @ ("secrets" | "configs")] => {
             file_target(kind, &text("source"), item["target"].as_str())

@@ -29,7 +29,7 @@ pub(crate) fn parse_declared(
     for (key, mut network) in root.named_sections("networks", findings) {
         let driver = network.parse("driver", findings, scalar);
         if !matches!(driver.as_deref(), None | Some("bridge" | "overlay")) {
-            findings.refuse(&network.path_of("driver"), "only bridge and overlay are supported");
+            findings.refuse(&network.path_of("driver"), "only bridge and overlay are supported; to be on the machine's network, use `network_mode: host`");
         }
         let external = network.take("external").filter(|value| boolean(value) != Ok(false));
         // `docker compose config` spells out the default name, which does not make it shared.

@@ -1,8 +1,8 @@
 //! Compares an application with what the cluster runs.
 
-use crate::service::Dependency;
 use crate::{Finding, Project, Service};
-use synod_jobs::{Job, JobRecord, JobSnapshot};
+use std::collections::BTreeSet;
+use synod_jobs::{Job, JobRecord, JobSnapshot, TaskState};
 
 /// The action that a deployment takes for a service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +51,7 @@ pub fn plan<'a>(
     now_ms: u64,
 ) -> Result<Vec<Step<'a>>, Vec<Finding>> {
     let (mut steps, mut conflicts) = (Vec::<Step<'a>>::new(), Vec::new());
-    for service in &project.services {
+    for service in project.selected() {
         let mut conflict = |message| conflicts.push(Finding { path: service.path(), message });
         let name = &service.job.name;
         let record = view.jobs.get(name).map(|stored| &stored.record);
@@ -91,21 +91,70 @@ pub fn plan<'a>(
             Some(record) => compare(&service.job, record, view, now_ms),
             None => (Action::Start, Vec::new()),
         };
-        // A newly started dependency may have an empty volume, so its migration must run again.
-        let is_starting = |dependency: &Dependency| {
-            let mut steps = steps.iter();
-            steps
-                .any(|step| step.service.name == dependency.service && step.action == Action::Start)
-        };
-        if action == Action::Unchanged
-            && active.is_none()
-            && service.dependencies.iter().any(is_starting)
-        {
+        let is_done = active.is_none() || view.is_finished(&service.job);
+        if action == Action::Unchanged && is_done && must_rerun(service, project, &steps, view) {
             action = Action::Start;
         }
         steps.push(Step { service, action, changes });
     }
     if conflicts.is_empty() { Ok(steps) } else { Err(conflicts) }
+}
+
+/// Returns whether the work of a service that has finished may be gone, as a migration's is when its
+/// database has a new volume. `steps` has the steps of its dependencies.
+fn must_rerun(
+    service: &Service,
+    project: &Project,
+    steps: &[Step<'_>],
+    view: &JobSnapshot,
+) -> bool {
+    let Some(TaskState::Ended { at_ms, .. }) =
+        view.task(&service.job.name, 0).map(|task| &task.state)
+    else {
+        return true;
+    };
+    let mut needed = BTreeSet::from([&service.name]);
+    // Each service comes after its dependencies.
+    for other in project.services.iter().rev() {
+        if !needed.contains(&other.name) {
+            continue;
+        }
+        needed.extend(other.dependencies.iter().map(|dependency| &dependency.service));
+        // An earlier deployment may have created the volume, and not have come this far.
+        let is_newer = |key| {
+            view.volumes
+                .get(&key)
+                .map_or(!other.is_skipped, |volume| volume.record.data_id() > *at_ms)
+        };
+        let loses_state = |step: &Step<'_>| match step.action {
+            Action::Unchanged => false,
+            Action::Start => true,
+            Action::Update | Action::Retry => {
+                let keeps_nothing =
+                    other.job.volumes.is_empty() && other.job.written_host_paths().next().is_none();
+                let deployed = view.jobs.get(&other.job.name).map(|stored| &stored.record.job);
+                keeps_nothing && !service.job.is_service
+                    || deployed.is_none_or(|old| storage(old) != storage(&other.job))
+            }
+        };
+        if other.job.schedule.is_none() && other.job.mounted_keys(0).any(is_newer)
+            || steps.iter().any(|step| step.service.name == other.name && loses_state(step))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns the volumes and host paths that hold a job's data.
+fn storage(job: &Job) -> BTreeSet<&str> {
+    let node = job.named_node().filter(|_| job.uses_host());
+    job.volumes
+        .iter()
+        .map(|mount| mount.name.as_str())
+        .chain(job.written_host_paths())
+        .chain(node)
+        .collect()
 }
 
 /// Returns a volume that `job` cannot mount while `other` is active. A service that is no longer in

@@ -1,10 +1,14 @@
 //! Reads a whole file: selects services by profile and orders them by their dependencies.
 
+use crate::canonical::Origin;
 use crate::document::{self, Document};
 use crate::findings::Section;
 use crate::service::{self, Context};
 use crate::syntax::scalar;
-use crate::{Findings, Service, Source, Variables, bind_mounts, files, networks, sharing, volumes};
+use crate::{
+    Condition, Findings, Service, Source, Variables, bind_mounts, files, host, networks, sharing,
+    volumes,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of services in a file.
@@ -54,6 +58,10 @@ pub struct Project {
     pub secrets: BTreeMap<String, Option<Source>>,
     /// Whether the deployment first stops the services that are no longer in the file.
     pub stops_orphans: bool,
+    /// The node that the file names for the services that need a particular machine.
+    pub(crate) node: Option<String>,
+    /// The volumes that have to exist already.
+    pub(crate) external_volumes: BTreeSet<String>,
     /// All settings that are not applied as written.
     pub findings: Findings,
 }
@@ -72,11 +80,14 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     root.take("name");
     // The specification calls `version` obsolete.
     root.take("version");
+    let origin = Origin { directory: input.directory, variables: &variables };
+    let host = host::Settings::read(&mut root, origin, findings);
     let mut context = Context {
         application: &name,
         variables: &variables,
         unset,
-        volumes: volumes::parse_declared(&name, &mut root, findings),
+        volumes: volumes::parse_declared(&name, &mut root, &host, findings),
+        host,
         networks: networks::parse_declared(&name, &mut root, findings),
         files: files::parse_declared(&mut root, findings),
         secrets: BTreeMap::new(),
@@ -109,7 +120,9 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     for variable in &context.unset {
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
-    let secrets = context.secrets;
+    let (secrets, node) = (context.secrets, context.host.node);
+    let external = context.volumes.into_values().filter(|volume| volume.is_external);
+    let external_volumes = external.map(|volume| volume.name).collect();
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
@@ -119,7 +132,35 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.check(&service.path(), service.job.validate());
     }
     let services = in_start_order(services, findings);
-    Project { name, services, disabled_jobs, secrets, ..Project::default() }
+    Project { name, services, disabled_jobs, secrets, node, external_volumes, ..Project::default() }
+}
+
+impl Project {
+    /// Limits the deployment to the named services, and optionally all that they depend on.
+    pub fn select(&mut self, names: &[String], with_dependencies: bool) {
+        for name in names.iter().filter(|name| self.services.iter().all(|s| s.name != **name)) {
+            let message = format!("{name} is not in the file, or needs its --profile");
+            self.findings.refuse("--service", message);
+        }
+        let mut wanted: BTreeSet<String> = names.iter().cloned().collect();
+        let mut files = BTreeSet::new();
+        for service in self.services.iter_mut().rev() {
+            service.is_skipped = !wanted.contains(&service.name);
+            if service.is_skipped {
+                (service.uploads, service.routes) = (Vec::new(), Vec::new());
+                continue;
+            }
+            files.extend(service.isolation().container.files().cloned());
+            let dependencies = service.dependencies.iter().filter(|_| with_dependencies);
+            wanted.extend(dependencies.map(|dependency| dependency.service.clone()));
+        }
+        self.secrets.retain(|name, _| files.contains(name));
+    }
+
+    /// Returns the services that the deployment covers.
+    pub fn selected(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().filter(|service| !service.is_skipped)
+    }
 }
 
 /// Drops dependencies on absent services, and turns a service into a batch job if another service
@@ -135,7 +176,7 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
                 findings
                     .refuse(&path, format!("{name} is not defined, or its profile is not active"));
             }
-            if dependency.must_finish {
+            if dependency.condition == Condition::Completed {
                 one_off.insert(name.clone());
             }
         }

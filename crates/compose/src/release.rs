@@ -70,9 +70,14 @@ impl Service {
 
 impl Project {
     /// Copies from the cluster the values that a deployment must not change: the instance count of
-    /// an autoscaled service, and the names and seeds of existing volumes.
+    /// an autoscaled service, the names and seeds of existing volumes, and the node that has the
+    /// host paths.
     pub fn carry_over(&mut self, view: &JobSnapshot) {
+        self.name_nodes(view);
+        self.drop_unsupported_restart_limits(view);
         self.keep_bind_volumes(view);
+        self.keep_separate_directories(view);
+        self.check_existing_volumes(view);
         for service in &mut self.services {
             service.keep_seeds(view);
             if let Some(stored) =

@@ -3,7 +3,7 @@
 use crate::findings::Section;
 use crate::syntax::{boolean, bytes, count, duration_ms, millicores, scalar, split_command};
 use crate::{Build, Findings, Input, Source, Upload, Variables};
-use crate::{build, container, dotenv, extension, files, networks, volumes};
+use crate::{build, container, dotenv, extension, files, host, networks, restart, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
@@ -33,6 +33,13 @@ const HARMLESS: [&str; 18] = [
     "logging",
     "memswap_limit",
     "oom_score_adj",
+];
+
+/// Refused settings of a service, and what to do instead.
+const ALTERNATIVES: [(&str, &str); 3] = [
+    ("ipc", "remove it, and set `shm_size` if the service needs more shared memory"),
+    ("pid", "run the program on the machine itself, with `synod deploy NAME --command`"),
+    ("volumes_from", "mount the same named volumes in both services"),
 ];
 
 /// Where a service's image comes from if the cluster's registry lacks it.
@@ -66,21 +73,35 @@ pub struct Service {
     pub routes: Vec<String>,
     /// Whether the balancers obtain a certificate for the host of each route.
     pub wants_certificates: bool,
-    /// Its start stage. The service starts when all services of lower stages are ready.
+    /// Its start stage. All its dependencies have lower stages.
     pub stage: usize,
-    pub(crate) dependencies: Vec<Dependency>,
+    /// The services that it waits for.
+    pub dependencies: Vec<Dependency>,
+    /// Whether this deployment leaves the service alone. It still shapes the jobs of its group.
+    pub is_skipped: bool,
     /// Its bind mounts.
     pub(crate) binds: Vec<crate::bind_mounts::Bind>,
     /// The aliases that its `links` define, as (service, alias).
     pub(crate) link_aliases: Vec<(String, String)>,
-    pub(crate) restart: Option<String>,
+    pub(crate) restart: Option<restart::Restart>,
 }
 
+/// An entry of `depends_on`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Dependency {
+pub struct Dependency {
+    /// The other service's name in the file.
     pub service: String,
     pub is_required: bool,
-    pub must_finish: bool,
+    pub condition: Condition,
+}
+
+/// The state that a dependency has to reach.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Condition {
+    /// It is healthy, or has exited with 0.
+    Started,
+    Healthy,
+    Completed,
 }
 
 /// The context shared by the services of a file.
@@ -88,8 +109,8 @@ pub(crate) struct Context<'a> {
     pub application: &'a str,
     pub variables: &'a Variables,
     pub unset: BTreeSet<String>,
-    /// The name in the cluster of each declared volume.
-    pub volumes: BTreeMap<String, String>,
+    pub volumes: BTreeMap<String, volumes::Declared>,
+    pub host: host::Settings,
     pub networks: BTreeMap<String, networks::Declared>,
     /// The declarations of secrets and configs.
     pub files: files::Declared,
@@ -115,15 +136,6 @@ impl Service {
     /// Makes the job a one-off job or a long-running service, and reports a `restart` that
     /// conflicts with that.
     pub(crate) fn set_lifetime(&mut self, is_one_off: bool, findings: &mut Findings) {
-        let path = format!("{}.restart", self.path());
-        match (is_one_off, self.restart.as_deref()) {
-            (_, None) | (true, Some("no" | "false")) => {}
-            (false, Some("always" | "unless-stopped")) => {}
-            (true, _) => {
-                findings.ignore(&path, "the service runs to completion and is not restarted")
-            }
-            (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
-        }
         // A published port may belong to a database, whose connections never drain. Docker does not
         // wait for connections either. A service without ports is marked as TCP when it is stored.
         // A service with routes speaks HTTP.
@@ -135,6 +147,7 @@ impl Service {
                 isolation.names.clear();
             }
         }
+        self.apply_restart(findings);
     }
 }
 
@@ -169,16 +182,31 @@ pub(crate) fn translate(
             isolation.names.push(name);
         }
     }
+    let has_host_network = host::read_network_mode(&mut section, findings);
     networks::join(&mut section, &context.networks, isolation, findings);
+    if has_host_network {
+        service.join_host_network();
+    }
+    host::add_devices(&mut service, &mut section, findings);
     networks::publish(&mut section, &mut service, findings);
     volumes::mount(&mut service, &mut section, context, findings);
     files::mount(&mut service, &mut section, context, findings);
-    apply_deploy(&mut section, &mut service.job, findings);
+    let mut deploy = section.section("deploy", findings);
+    service.restart = restart::read(&mut section, &mut deploy, findings);
+    apply_deploy(&mut section, deploy, &mut service.job, findings);
     extension::apply(&mut service, section.section("x-synod", findings), findings);
     add_dependencies(&mut service, &mut section, findings);
-    service.restart = section.parse("restart", findings, scalar);
     if section.flag("privileged", findings) {
-        findings.refuse(&section.path_of("privileged"), "not supported");
+        let message = format!(
+            "not supported; list what the service needs under `devices` and `cap_add`. {}",
+            host::how_to_drop(name)
+        );
+        findings.refuse(&section.path_of("privileged"), message);
+    }
+    for (key, advice) in ALTERNATIVES {
+        if !section.list(key).is_empty() {
+            findings.refuse(&section.path_of(key), format!("not supported; {advice}"));
+        }
     }
     section.finish(&HARMLESS, findings);
     service
@@ -273,7 +301,7 @@ fn environment(
         entry.finish(&[], findings);
         let result = (context.input.read_file)(&file).and_then(|text| match text {
             Some(text) => dotenv::parse(&text, context.variables, &mut values, &mut context.unset),
-            None if is_required => Err("no such file".into()),
+            None if is_required => Err("no such file; create it, or set `required: false`".into()),
             None => Ok(()),
         });
         findings.check(&path, result.map_err(|error| format!("{file}: {error}")));
@@ -315,8 +343,12 @@ fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
 }
 
 /// Applies `deploy`, and its legacy equivalents.
-fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
-    let mut deploy = service.section("deploy", findings);
+fn apply_deploy(
+    service: &mut Section,
+    mut deploy: Section,
+    job: &mut Job,
+    findings: &mut Findings,
+) {
     let scale = service.parse("scale", findings, count);
     let replicas = deploy.parse("replicas", findings, count);
     if scale.zip(replicas).is_some_and(|(scale, replicas)| scale != replicas) {
@@ -335,7 +367,7 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
         Some("stop-first") => Ok(false),
         _ => Err("expected start-first or stop-first".into()),
     });
-    job.stop_first = starts_first != Some(true) || !job.volumes.is_empty();
+    job.stop_first = starts_first != Some(true) || !job.volumes.is_empty() || job.uses_host();
     if starts_first == Some(true) && job.stop_first {
         findings.ignore(&update.path_of("order"), volumes::STOPS_FIRST);
     }
@@ -369,7 +401,7 @@ fn apply_deploy(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     limits.finish(&[], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
-    deploy.finish(&["endpoint_mode", "labels", "restart_policy", "rollback_config"], findings);
+    deploy.finish(&["endpoint_mode", "labels", "rollback_config"], findings);
 }
 
 /// Parses one of Docker Swarm's placement constraints. Returns `None` for one about `node.role`.
@@ -419,9 +451,10 @@ fn memory(
 fn add_dependencies(service: &mut Service, section: &mut Section, findings: &mut Findings) {
     let dependencies = &mut service.dependencies;
     for (name, mut entry) in section.named_sections("depends_on", findings) {
-        let must_finish = entry.parse("condition", findings, |value| match value.as_str() {
-            Some("service_started" | "service_healthy") => Ok(false),
-            Some("service_completed_successfully") => Ok(true),
+        let condition = entry.parse("condition", findings, |value| match value.as_str() {
+            Some("service_started") => Ok(Condition::Started),
+            Some("service_healthy") => Ok(Condition::Healthy),
+            Some("service_completed_successfully") => Ok(Condition::Completed),
             _ => Err("expected service_started, service_healthy or \
                       service_completed_successfully"
                 .into()),
@@ -434,7 +467,7 @@ fn add_dependencies(service: &mut Service, section: &mut Section, findings: &mut
         dependencies.push(Dependency {
             service: name,
             is_required,
-            must_finish: must_finish == Some(true),
+            condition: condition.unwrap_or(Condition::Started),
         });
     }
     for link in section.strings("links", findings) {
@@ -444,7 +477,7 @@ fn add_dependencies(service: &mut Service, section: &mut Section, findings: &mut
             dependencies.push(Dependency {
                 service: name.into(),
                 is_required: true,
-                must_finish: false,
+                condition: Condition::Started,
             });
         }
     }

@@ -1,5 +1,7 @@
 //! Whole files, from their text to a plan.
 
+mod lifecycle;
+
 use crate::{
     Action, Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, orphans, plan,
 };
@@ -44,11 +46,16 @@ volumes:
 "#;
 
 fn read_with(text: &str, shell: &[(&str, &str)]) -> Project {
+    read_files(&[text], shell)
+}
+
+fn read_files(texts: &[&str], shell: &[(&str, &str)]) -> Project {
+    let files: Vec<_> = texts.iter().map(|text| ("compose.yaml".into(), (*text).into())).collect();
     let environment: Variables =
         shell.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let web_env = "OVERRIDDEN=file\nDROPPED=file\nVERSION=v$TAG\n";
     crate::read(&Input {
-        files: &[("compose.yaml".into(), text.into())],
+        files: &files,
         directory: "/My.Shop",
         project_name: None,
         profiles: &[],
@@ -56,7 +63,7 @@ fn read_with(text: &str, shell: &[(&str, &str)]) -> Project {
         env_files: &[(".env".into(), "TAG=1\n".into())],
         read_file: &|path: &str| Ok((path == "/My.Shop/web.env").then(|| web_env.to_owned())),
         path_kind: &|path: &str| match path {
-            "/My.Shop/src" => PathKind::Directory,
+            "/My.Shop/src" | "/My.Shop/src/static" => PathKind::Directory,
             "/My.Shop/app.conf" => PathKind::File,
             _ => PathKind::Empty,
         },
@@ -123,7 +130,7 @@ fn the_shell_selects_profiles_and_the_name_and_overrides_dotenv() {
 fn settings_that_affect_data_or_exposure_are_refused() {
     for (settings, wanted) in [
         ("volumes: ['./absent:/x:ro']", "does not exist"),
-        ("volumes: [{ type: bind, source: /etc, target: /x }]", "host paths"),
+        ("volumes: [{ type: bind, source: /run/docker.sock, target: /x }]", "b: !reset null"),
         ("volumes: ['data:/x:rshared']", "option rshared"),
         ("volumes: ['missing:/x']", "not declared"),
         ("volumes: ['data:/x'], scale: 2, ports: ['81:80']", "cannot publish a fixed port"),
@@ -132,7 +139,11 @@ fn settings_that_affect_data_or_exposure_are_refused() {
         ("ports: ['80:81']", "already publishes port 80"),
         ("ports: ['1000-2000:1000-2000']", "at most 15"),
         ("networks: [front]", "not declared"),
-        ("network_mode: host", "lose data or expose the service"),
+        ("network_mode: none", "only `host`"),
+        ("network_mode: host, networks: [back]", "cannot have `networks`"),
+        ("network_mode: host, x-synod: { hosts: [a.example] }", "published ports or routes"),
+        ("devices: [vendor.com/gpu=all]", "by its path"),
+        ("devices: ['/dev/a:/dev/a:x']", "some of r, w and m"),
         ("volume: ['data:/x']", "unknown"),
         ("privileged: true", "privileged: not supported"),
         ("secrets: [password]", "password is not declared"),
@@ -157,11 +168,11 @@ fn settings_that_affect_data_or_exposure_are_refused() {
 
 #[test]
 fn all_findings_are_listed_together() {
-    let text = "services:\n  a: { image: a$NOPE, cpuset: 1, restart: on-failure, pid: host }\n  \
-                b: { image: b, devices: [/dev/kvm], privileged: false, x-note: 1 }\n";
+    let text = "services:\n  a: { image: a$NOPE, cpuset: 1, restart: often, pid: host }\n  \
+                b: { image: b, ipc: host, privileged: false, x-note: 1 }\n";
     let findings = read(text).findings;
-    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.devices"]);
-    assert_eq!(paths(&findings.ignored), ["services.a.cpuset", "$NOPE", "services.a.restart"]);
+    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.ipc"]);
+    assert_eq!(paths(&findings.ignored), ["services.a.restart", "services.a.cpuset", "$NOPE"]);
 }
 
 #[test]
@@ -468,10 +479,6 @@ fn directory_is_a_volume_for_all_if_one_service_writes_to_it() {
             "{lines:?}"
         );
     }
-    let project = read(
-        "services: { a: { image: a, volumes: ['./new:/x'] }, b: { image: b, volumes: ['./new/in:/y'] } }",
-    );
-    assert!(project.findings.ignored[0].message.contains("does not see what is written"));
 }
 
 #[test]

@@ -4,7 +4,8 @@ use crate::canonical::clean;
 use crate::findings::Section;
 use crate::service::Context;
 use crate::syntax::{boolean, bytes, file_mode, scalar};
-use crate::{Findings, Project, Service, bind_mounts, sharing};
+use crate::{Findings, Project, Service, bind_mounts, host, sharing};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use synod_jobs::{Job, JobSnapshot, VolumeMount};
@@ -17,25 +18,59 @@ const NAME_KEPT: usize = NAME_MAX - 9;
 pub(crate) const STOPS_FIRST: &str =
     "a service with a volume is always updated with `order: stop-first`";
 
-/// Reads the top-level `volumes`, and returns each volume's name in the cluster.
+/// An entry of the top-level `volumes`.
+pub(crate) struct Declared {
+    /// Its name in the cluster.
+    pub name: String,
+    /// Whether it has to exist already.
+    pub is_external: bool,
+    /// The directory on a node that stands for it, if any.
+    host_path: Option<String>,
+}
+
+/// Reads the top-level `volumes`.
 pub(crate) fn parse_declared(
     application: &str,
     root: &mut Section,
+    host: &host::Settings,
     findings: &mut Findings,
-) -> BTreeMap<String, String> {
+) -> BTreeMap<String, Declared> {
     let mut volumes = BTreeMap::new();
+    let advice = "mount the storage on a node, and map the volume to it under the top-level `x-synod.host_paths`";
     for (key, mut volume) in root.named_sections("volumes", findings) {
-        if volume.parse("driver", findings, scalar).is_some_and(|driver| driver != "local") {
-            findings.refuse(&volume.path_of("driver"), "only `local` is supported");
+        let mut host_path = host.paths.get(&key).cloned();
+        let driver = volume.parse("driver", findings, scalar);
+        if host_path.is_none() && driver.is_some_and(|driver| driver != "local") {
+            findings
+                .refuse(&volume.path_of("driver"), format!("only `local` is supported; {advice}"));
         }
-        if volume.take("external").is_some_and(|external| boolean(&external) != Ok(false)) {
-            let message = "not supported; use `name` to select a volume, which is created if it does not exist";
-            findings.refuse(&volume.path_of("external"), message);
+        let options = volume.take("driver_opts").filter(|options| *options != json!({}));
+        if let Some(options) = options.filter(|_| host_path.is_none()) {
+            let is_bind = matches!(options["o"].as_str(), Some("bind" | "bind,rw" | "rw,bind"));
+            host_path = options["device"]
+                .as_str()
+                .filter(|path| is_bind && path.starts_with('/'))
+                .map(clean);
+            if host_path.is_none() {
+                let message =
+                    format!("only `o: bind` with an absolute `device` is supported; {advice}");
+                findings.refuse(&volume.path_of("driver_opts"), message);
+            }
         }
-        let name = volume.parse("name", findings, scalar);
-        let name = name.unwrap_or_else(|| format!("{application}_{key}"));
+        let external = volume.take("external").filter(|external| boolean(external) != Ok(false));
+        let default = match &external {
+            Some(external) => external["name"].as_str().unwrap_or(&key).to_owned(),
+            None => format!("{application}_{key}"),
+        };
+        let name = volume.parse("name", findings, scalar).unwrap_or(default);
         volume.finish(&["labels"], findings);
-        volumes.insert(key, name);
+        volumes.insert(key, Declared { name, is_external: external.is_some(), host_path });
+    }
+    for key in host.paths.keys().filter(|key| !key.starts_with('/') && !volumes.contains_key(*key))
+    {
+        let message =
+            format!("{key} is not declared under `volumes`; write a directory as ./{key}");
+        findings.refuse("x-synod.host_paths", message);
     }
     volumes
 }
@@ -59,7 +94,12 @@ pub(crate) fn mount(
                 let copies = !options.flag("nocopy", findings);
                 options.finish(&[], findings);
                 let volume = match context.volumes.get(&source) {
-                    Some(name) => VolumeMount::new(name.clone(), target.clone()),
+                    Some(Declared { host_path: Some(live), .. }) => {
+                        host::mount(service, live.clone(), (target, read_only), findings);
+                        entry.finish(&["consistency"], findings);
+                        continue;
+                    }
+                    Some(Declared { name, .. }) => VolumeMount::new(name.clone(), target.clone()),
                     None => anonymous(&service.job.name, &target),
                 };
                 if !source.is_empty() && !context.volumes.contains_key(&source) {
@@ -77,7 +117,7 @@ pub(crate) fn mount(
             }
             "bind" => {
                 let bind = bind_mounts::Bind::new(source, target, read_only);
-                bind_mounts::mount(service, bind, &mut entry, context.input, findings);
+                bind_mounts::mount(service, bind, &mut entry, context, findings);
             }
             "tmpfs" => {
                 let mut tmpfs = entry.section("tmpfs", findings);

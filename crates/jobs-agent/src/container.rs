@@ -199,7 +199,9 @@ impl Container {
         if options.mounts.iter().any(|mount| mount.content().is_some()) {
             registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
         }
+        let has_host_network = job.has_host_network();
         let task = ContainerTask {
+            has_host_network,
             name: name.clone(),
             bundle_dir: dir.clone(),
             hostname: isolated.as_ref().map(|(isolated, _)| isolated.hostname.clone()),
@@ -220,7 +222,8 @@ impl Container {
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
             // The instances of a replicated service need each other's ports to become ready.
             let closed_while = load_gate::closed_marker(&spec.dir).filter(|_| job.count == 1);
-            spec.network = Some(Box::new(NetworkSpec { closed_while, ..isolated.network }));
+            let network = NetworkSpec { closed_while, ..isolated.network };
+            spec.network = (!has_host_network).then(|| Box::new(network));
         }
         let _names = containers.publish_names(&shared.client, job, &dir);
         let path_string = |path: &Path| path.display().to_string();

@@ -29,6 +29,9 @@ pub(crate) struct IsolatedTask {
     /// The public ID from which the relay's key is derived.
     relay_id: String,
     check: Option<ContainerCheck>,
+    /// Whether it uses the machine's network, so that no relay runs.
+    #[serde(default)]
+    has_host_network: bool,
 }
 
 impl IsolatedTask {
@@ -82,6 +85,7 @@ impl IsolatedTask {
             hostname,
             network,
             relay_id,
+            has_host_network: job.has_host_network(),
             check: ContainerCheck::for_job(job, &image.health_check()),
         })
     }
@@ -125,6 +129,9 @@ impl IsolatedTask {
         }
         if !check.command.is_empty() {
             return runtime.check_health(name, dir, &check.command, limit).await;
+        }
+        if self.has_host_network {
+            return Ok(());
         }
         // Published host ports always accept connections, so probe the container's ports through
         // the relay.
@@ -183,7 +190,8 @@ impl IsolatedInstance {
         instead_of_http: Option<ContainerCheck>,
     ) -> Option<IsolatedInstance> {
         let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
-        let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
+        let tag = relay_tag(task.network.relay?.port(), &task.relay_id);
+        let tags = Vec::from_iter((!task.has_host_network).then_some(tag));
         let Some(check) = task.check.clone().or(instead_of_http) else {
             return Some(IsolatedInstance { tags, check_results: None });
         };

@@ -12,6 +12,9 @@ use std::{fs, io};
 use synod_jobs::Job;
 use synod_jobs_output::WORK_DIR;
 
+/// The directory with a lock file for each instance that uses host resources.
+const LOCKS_DIR: &str = "locks";
+
 /// Adds the job's secrets, the variables that Synod sets, and the volumes and user to `spec`.
 pub(crate) async fn complete(
     runner: &TaskRunner,
@@ -31,6 +34,12 @@ pub(crate) async fn complete(
         spec.env.insert(mount.variable(), path);
         spec.locks.extend(VolumeLock::for_task(&dir, mount.shared, job, runner.task));
         spec.volumes.push(dir);
+    }
+    if job.is_service && job.uses_host() {
+        // An instance that has outlived its grant may still write to the machine's directories.
+        let dir = runner.shared.settings.dir.join(LOCKS_DIR);
+        fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+        spec.locks.push(VolumeLock::exclusive(dir.join(format!("{}.{}", job.name, runner.task))));
     }
     load_gate::close_if_unloaded(runner, job, &spec.dir).await?;
     // The container runtime handles an image's mounts and user.

@@ -230,7 +230,7 @@ impl TaskRunner {
             at_ms: now_ms(),
             version: self.grant.version,
         };
-        let restart_policy = RestartPolicy { max_reruns: job.reruns, is_service: job.is_service };
+        let restart_policy = RestartPolicy::of(job, self.task);
         let node = run_info.node.clone();
         let (end, record) =
             run_outcome::task_record(run, stop_reason, previous, restart_policy, run_info);

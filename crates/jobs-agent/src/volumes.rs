@@ -124,7 +124,7 @@ pub struct VolumeLock {
 }
 
 impl VolumeLock {
-    fn exclusive(file: PathBuf) -> VolumeLock {
+    pub(crate) fn exclusive(file: PathBuf) -> VolumeLock {
         VolumeLock { file, is_shared: false }
     }
 

@@ -13,6 +13,7 @@
 
 mod content;
 mod health_command;
+mod host;
 mod image_cache;
 mod layer_store;
 mod mounts;

@@ -6,7 +6,9 @@
 use crate::ContainerTask;
 use crate::rootfs::OpenDir;
 use crate::unpack::{self, Target};
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags, ResolveFlags, openat2, renameat_with, syncfs};
+use rustix::fs::{
+    CWD, Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with, syncfs,
+};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -52,17 +54,22 @@ pub(crate) fn prepare(
             user,
         )
         .map_err(|e| format!("volume at {path}: {e}"))?;
+        if read_only {
+            create_mount_points(dir, path, task);
+        }
         mounts.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));
     }
     for (index, Mount { path, read_only, source }) in task.options.mounts.iter().enumerate() {
         let dir = task.bundle_dir.join(MOUNTS_DIR).join(index.to_string());
         let created = match source {
-            MountSource::Volume(_) => continue,
+            MountSource::Volume(_) | MountSource::Device { .. } => continue,
+            MountSource::Host(source) => crate::host::find(source),
             MountSource::Tmpfs(options) => {
                 mounts.push(RuntimeMount::tmpfs(path, options));
                 continue;
             }
-            MountSource::Content(content) => unpack_content(&dir, content, task),
+            MountSource::Content(content) => unpack_content(&dir, content, task)
+                .inspect(|copy| create_mount_points(copy, path, task)),
             MountSource::File { name, access, .. } => {
                 let contents = task.files.get(name).map(Vec::as_slice).unwrap_or_default();
                 write_file(&dir, contents, *access)
@@ -72,6 +79,19 @@ pub(crate) fn prepare(
         mounts.push(RuntimeMount::bind(created.display().to_string(), path, *read_only));
     }
     Ok(mounts)
+}
+
+/// Creates the directories in `source` on which volumes below `path` are mounted. The runtime cannot
+/// do that in a read-only mount, and it reports a directory that is still missing.
+fn create_mount_points(source: &Path, path: &str, task: &ContainerTask) {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    for below in task.volumes.iter().filter_map(|(_, at)| Path::new(at).strip_prefix(path).ok()) {
+        let Ok(top) = openat(CWD, source, flags, Mode::empty()) else { return };
+        let _ = below.iter().try_fold(top, |dir, name| {
+            let _ = mkdirat(&dir, name, Mode::from_raw_mode(0o755));
+            openat(&dir, name, flags, Mode::empty())
+        });
+    }
 }
 
 fn write_file(dir: &Path, contents: &[u8], access: FileAccess) -> io::Result<PathBuf> {

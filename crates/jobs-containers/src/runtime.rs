@@ -47,6 +47,8 @@ pub struct ContainerTask {
     pub bundle_dir: PathBuf,
     /// The host name, if the container is isolated in a [`crate::Network`].
     pub hostname: Option<String>,
+    /// Whether a container with a host name uses the machine's network nonetheless.
+    pub has_host_network: bool,
     /// The command that overrides the image's `CMD`.
     pub command: Vec<String>,
     /// The user that overrides the image's `USER`.
@@ -159,6 +161,7 @@ impl ContainerRuntime {
             cgroup: self.joins_cgroup().then(|| cgroup.display().to_string()),
             cgroup_namespace: has_cgroup_v2(),
             mounts: Vec::new(),
+            devices: Vec::new(),
             options: ContainerOptions::default(),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string())?;
@@ -243,7 +246,8 @@ impl ContainerRuntime {
         }
         let namespaces = task.hostname.clone().map(|hostname| Namespaces {
             hostname,
-            network: bundle.join(NAMESPACE_LINK).display().to_string(),
+            network: (!task.has_host_network)
+                .then(|| bundle.join(NAMESPACE_LINK).display().to_string()),
         });
         let spec = RuntimeSpec {
             root: ROOT.into(),
@@ -255,6 +259,7 @@ impl ContainerRuntime {
             cgroup: self.joins_cgroup().then(|| task.cgroup.display().to_string()),
             cgroup_namespace: has_cgroup_v2(),
             mounts,
+            devices: crate::host::devices(options)?,
             options: options.clone(),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string()).map_err(failed)?;
@@ -326,10 +331,11 @@ fn create_bundle(bundle: &Path, image: &Stack) -> io::Result<()> {
 /// otherwise the machine's.
 fn name_resolution_mounts(task: &ContainerTask) -> Vec<RuntimeMount> {
     // As under Docker, an isolated container may edit its own files.
-    let read_only = task.hostname.is_none() || task.options.read_only;
+    let has_own_files = task.hostname.is_some() && !task.has_host_network;
+    let read_only = !has_own_files || task.options.read_only;
     let bind =
         |file: PathBuf, path: &str| RuntimeMount::bind(file.display().to_string(), path, read_only);
-    if task.hostname.is_some() {
+    if has_own_files {
         let bind_etc_file = |name: &str| bind(task.bundle_dir.join(name), &format!("/etc/{name}"));
         network::ETC_FILES.map(bind_etc_file).into()
     } else {

@@ -39,6 +39,7 @@ pub use model::services::custom_metric::CustomMetric;
 pub use model::services::release::ReleaseStep;
 pub use model::services::versions::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::spec::application::{Amounts, Application, QuotaKind};
+pub use model::spec::host::HOST_NETWORK;
 pub use model::spec::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
 pub use model::spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::spec::lifecycle::{CheckSettings, StopSettings};

@@ -20,7 +20,7 @@ pub use options::{
     MountSource, PIDS_LIMIT_MAX, Ulimit, VolumeSeed,
 };
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
-pub use spec::{Namespaces, RuntimeMount, RuntimeSpec};
+pub use spec::{DeviceNode, Namespaces, RuntimeMount, RuntimeSpec};
 pub use user::{UnknownAccount, User};
 
 /// Reads `null` as the default value. Go programs write it for empty lists and unset fields.

@@ -140,6 +140,15 @@ pub enum MountSource {
     },
     /// A file system in memory, with these mount options.
     Tmpfs(Vec<String>),
+    /// The machine's file or directory at this absolute path. Synod never creates or changes it.
+    Host(String),
+    /// A device of the machine, or a directory of devices.
+    Device {
+        /// Its absolute path on the machine.
+        path: String,
+        /// What the container may do with it: some of `r`, `w` and `m`.
+        access: String,
+    },
 }
 
 /// The initial contents of an empty volume.
@@ -198,11 +207,23 @@ impl Mount {
         }
     }
 
+    /// Returns the path on the machine, if the mount is one of the machine's files or devices.
+    pub fn host_path(&self) -> Option<&str> {
+        match &self.source {
+            MountSource::Host(path) | MountSource::Device { path, .. } => Some(path),
+            _ => None,
+        }
+    }
+
     fn validate(&self) -> Result<(), String> {
-        let path = &self.path;
         let is_name = |part: &str| !["", ".", ".."].contains(&part);
-        let is_normal = path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_name));
-        if !is_normal || path.contains(char::is_control) {
+        let is_normal = |path: &str| {
+            path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_name))
+                && !path.contains(char::is_control)
+        };
+        let path = self.path.as_str();
+        let mut paths = self.host_path().filter(|source| *source != "/").into_iter().chain([path]);
+        if let Some(path) = paths.find(|path| !is_normal(path)) {
             return Err(format!(
                 "mount {path:?}: expected an absolute path such as /data, without control \
                  characters or empty, `.` or `..` components"
@@ -225,6 +246,11 @@ impl Mount {
             },
             MountSource::File { access, .. } if access.mode > 0o777 => {
                 Err(format!("mount {path}: the mode must be at most 0777"))
+            }
+            MountSource::Device { access, .. }
+                if !(1..=3).contains(&access.len()) || access.contains(|c| !"rwm".contains(c)) =>
+            {
+                Err(format!("device {path}: the permissions must be some of r, w and m"))
             }
             _ => Ok(()),
         }

@@ -1,7 +1,7 @@
 //! The OCI runtime spec (`config.json`) for runc and crun. Containers get Docker's default
 //! privileges. They share the host's network, PID and UTS namespaces unless they are isolated.
 
-use crate::{ContainerOptions, User, seccomp};
+use crate::{ContainerOptions, FileAccess, User, seccomp};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,8 +58,35 @@ const SHM_BYTES: u64 = 64 << 20;
 pub struct Namespaces {
     /// The container's host name.
     pub hostname: String,
-    /// The path of the network namespace to join.
-    pub network: String,
+    /// The path of the network namespace to join, or `None` to stay in the machine's.
+    pub network: Option<String>,
+}
+
+/// A device node that the runtime creates in the container.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DeviceNode {
+    /// Its path in the container.
+    pub path: String,
+    /// Whether it is a block device, and not a character device.
+    pub is_block: bool,
+    /// Its major and minor number.
+    pub number: (u32, u32),
+    /// Its owner and mode.
+    pub file: FileAccess,
+    /// What the container may do with it: some of `r`, `w` and `m`.
+    pub access: String,
+}
+
+impl DeviceNode {
+    /// Returns the node, and the cgroup rule that allows its use.
+    fn to_json(&self) -> (Value, Value) {
+        let DeviceNode { path, is_block, number: (major, minor), file, access } = self;
+        let (kind, FileAccess { uid, gid, mode }) = (if *is_block { "b" } else { "c" }, file);
+        (
+            json!({ "path": path, "type": kind, "major": major, "minor": minor, "fileMode": mode, "uid": uid, "gid": gid }),
+            json!({ "allow": true, "type": kind, "major": major, "minor": minor, "access": access }),
+        )
+    }
 }
 
 /// The parameters of a container.
@@ -86,6 +113,8 @@ pub struct RuntimeSpec {
     /// Mounts besides the standard ones. If two have the same path, the later one shadows the
     /// earlier.
     pub mounts: Vec<RuntimeMount>,
+    /// Devices besides the standard ones.
+    pub devices: Vec<DeviceNode>,
     /// Privileges and limits. Its `mounts`, `entrypoint`, `working_dir` and `group_add` are not read,
     /// since the other fields already reflect them.
     pub options: ContainerOptions,
@@ -153,11 +182,8 @@ impl RuntimeSpec {
         let create = |kind: &str| json!({ "type": kind });
         let mut all = vec![create("mount"), create("ipc")];
         if let Some(Namespaces { network, .. }) = &self.namespaces {
-            all.extend([
-                create("pid"),
-                create("uts"),
-                json!({ "type": "network", "path": network }),
-            ]);
+            all.extend([create("pid"), create("uts")]);
+            all.extend(network.iter().map(|path| json!({ "type": "network", "path": path })));
         }
         all.extend(self.cgroup_namespace.then(|| create("cgroup")));
         all
@@ -198,14 +224,19 @@ impl RuntimeSpec {
                 "seccomp": seccomp::profile(),
             },
         });
+        let (nodes, mut rules): (Vec<_>, Vec<_>) =
+            self.devices.iter().map(DeviceNode::to_json).unzip();
+        document["linux"]["devices"] = json!(nodes);
         if let Some(cgroup) = &self.cgroup {
             document["linux"]["cgroupsPath"] = json!(cgroup);
             // Runtimes add the default devices.
-            document["linux"]["resources"] =
-                json!({ "devices": [{ "allow": false, "access": "rwm" }] });
+            rules.insert(0, json!({ "allow": false, "access": "rwm" }));
+            document["linux"]["resources"] = json!({ "devices": rules });
         }
         if let Some(Namespaces { hostname, .. }) = &self.namespaces {
             document["hostname"] = json!(hostname);
+        }
+        if self.namespaces.as_ref().is_some_and(|own| own.network.is_some()) {
             let mut sysctls = self.options.sysctls.clone();
             // Images whose user is not root expect to listen on port 80 and to ping, as under Docker.
             sysctls.entry("net.ipv4.ip_unprivileged_port_start".into()).or_insert("0".into());
@@ -231,6 +262,7 @@ mod tests {
             cgroup: Some("jobs/web.0.7".into()),
             cgroup_namespace: false,
             mounts: Vec::new(),
+            devices: Vec::new(),
             options: ContainerOptions::default(),
         }
     }
@@ -244,7 +276,8 @@ mod tests {
         assert_eq!(document["process"]["user"]["additionalGids"], json!([40]));
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");
 
-        let namespaces = Some(Namespaces { hostname: "web-0".into(), network: "/b/netns".into() });
+        let namespaces =
+            Some(Namespaces { hostname: "web-0".into(), network: Some("/b/netns".into()) });
         let isolated = RuntimeSpec { namespaces, ..spec() }.to_json();
         assert_eq!(isolated["hostname"], "web-0");
         assert_eq!(isolated["linux"]["namespaces"][2]["type"], "pid");
@@ -253,7 +286,7 @@ mod tests {
 
     #[test]
     fn cgroup_namespace_does_not_depend_on_isolation() {
-        let isolated = Namespaces { hostname: "web-0".into(), network: "/b/netns".into() };
+        let isolated = Namespaces { hostname: "web-0".into(), network: Some("/b/netns".into()) };
         for namespaces in [None, Some(isolated)] {
             for cgroup_namespace in [false, true] {
                 let spec =

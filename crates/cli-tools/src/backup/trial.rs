@@ -23,7 +23,7 @@ fn temporary_service(service: &Job) -> Option<Job> {
         release_command: Vec::new(),
         ..service.clone()
     };
-    let isolation = job.isolation.as_mut()?;
+    let isolation = job.isolation.as_mut().filter(|_| !service.uses_host())?;
     isolation.names.clear();
     isolation.internal = true;
     isolation.networks =
@@ -76,7 +76,7 @@ fn remove(loader: &Loader<'_>, job: &Job) -> CliResult {
 }
 
 /// Loads a dump into a temporary copy of `service`. Returns false if the service is not an isolated
-/// container, and so cannot be copied safely.
+/// container or uses host resources, and so cannot be copied safely.
 pub(super) fn run(loader: &Loader<'_>, service: &Job, copy: VolumeCopy<'_>) -> CliResult<bool> {
     let Some(job) = temporary_service(service) else { return Ok(false) };
     // An interrupted trial leaves its service behind.

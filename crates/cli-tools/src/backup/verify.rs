@@ -80,7 +80,7 @@ fn load_dumps(
         return Err(format!("these dumps could not be loaded:\n  {}", failures.join("\n  ")));
     }
     if loaded.is_empty() && backup.dumps().any(|(volumes, _)| !volumes.is_files) {
-        return Err("no dump was loaded: --load needs services that are isolated containers".into());
+        return Err("no dump was loaded: --load needs services that are isolated containers without host resources".into());
     }
     Ok(loaded)
 }

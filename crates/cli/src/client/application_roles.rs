@@ -33,8 +33,8 @@ pub(super) struct GrantApplicationArgs {
     /// Let the application join this network, which applications share (`external` in Compose)
     #[arg(long = "network", value_name = "NAME")]
     networks: Vec<String>,
-    /// Let the role run programs outside isolated containers. These can read the worker's
-    /// credentials, and so reach every application
+    /// Let the role run programs outside isolated containers, or with a machine's files, devices or
+    /// network. These can read the worker's credentials, and so reach every application
     #[arg(long)]
     unconfined: bool,
     /// Give read-only access to the application's jobs, logs and images, but not to its secret files

@@ -7,26 +7,23 @@ mod load;
 mod logins;
 mod options;
 mod release;
+mod start;
 
 pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
-use super::deploy::{Until, follow_rollout, print_deployed};
-use super::logs::{wait_ended, watch_views};
-use super::{show, with_timeout};
+use super::logs::wait_ended;
+use super::with_timeout;
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
-use synod_compose::{Action, Finding, Findings, Project, Step};
-use synod_jobs::{Job, JobClient, JobSnapshot, TaskState, now_ms};
+use synod_compose::{Finding, Findings, Project, Step};
+use synod_jobs::{JobClient, JobSnapshot, now_ms};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_supervisor::{line, note, printable};
-
-/// Delay before reporting why a one-off service has not finished.
-const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// The options of `synod deploy` that apply to Compose files as well as to single services.
 pub(super) struct DeployOptions {
@@ -48,6 +45,9 @@ pub(super) async fn run(
 ) -> CliResult {
     let (mut project, outside_files) = load::load(file, args)?;
     project.stops_orphans = args.remove_orphans;
+    if !args.services.is_empty() && project.findings.refused.is_empty() {
+        project.select(&args.services, !args.no_deps);
+    }
     if args.print_config {
         return print_config(&project);
     }
@@ -74,9 +74,10 @@ pub(super) async fn run(
             project.findings.refuse(&format!("services.{}", service.name), reason);
         }
     }
-    for service in &project.services {
+    for service in project.selected() {
         super::volume_command::warn_about_orphans(&view, &service.job);
     }
+    refuse_host_resources(&mut project, &view);
     report_missing_init(&mut project, &view);
     if !allow_unplaceable {
         refuse_unplaceable(&mut project, &view);
@@ -117,16 +118,7 @@ pub(super) async fn run(
     if args.remove_orphans {
         stop_all(connect, &jobs, &orphans).await?;
     }
-    let mut versions = Vec::new();
-    for stage in steps.chunk_by(|a, b| a.service.stage == b.service.stage) {
-        versions.extend(run_stage(connect, &jobs, &view, stage).await?);
-    }
-    // New services prove themselves together, instead of one stage after the other.
-    for (step, version) in
-        steps.iter().zip(versions).filter(|(step, _)| step.service.job.is_service)
-    {
-        follow_rollout(connect, &jobs, &step.service.job.name, version, Until::Complete).await?;
-    }
+    start::run(connect, &jobs, &view, &steps).await?;
     print_ports(connect, &project, &with_timeout(connect, jobs.view()).await?);
     Ok(())
 }
@@ -181,8 +173,21 @@ fn report_missing_init(project: &mut Project, view: &JobSnapshot) {
     }
 }
 
+/// Refuses host resources while a node runs an older release, before any service is changed.
+fn refuse_host_resources(project: &mut Project, view: &JobSnapshot) {
+    for service in project
+        .services
+        .iter()
+        .filter(|service| service.job.named_node().is_some() || service.job.every_node)
+    {
+        if let Err(reason) = view.admit_host_resources(&service.job) {
+            project.findings.refuse(&format!("services.{}", service.name), reason);
+        }
+    }
+}
+
 fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {
-    for service in &project.services {
+    for service in project.services.iter().filter(|service| !service.is_skipped) {
         let reason = view.explain_unplaceable(&service.job).filter(|reason| !reason.fits_empty);
         if let Some(reason) = reason {
             let reason = reason.to_string();
@@ -238,6 +243,8 @@ fn print_plan(
                 "stage": service.stage,
                 "action": action.name(),
                 "changes": changes,
+                "node": service.job.named_node(),
+                "host_resources": Vec::from_iter(service.job.host_resources()),
             })
         };
         let mut plan = findings_json(project);
@@ -258,6 +265,17 @@ fn print_plan(
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
         line!("{}", printable(&format!("on one machine, to share {volumes}: {services}")));
     }
+    for job in steps.iter().map(|step| &step.service.job).filter(|job| job.uses_host()) {
+        let (used, node) =
+            (Vec::from_iter(job.host_resources()), job.named_node().unwrap_or("each node"));
+        let written = Vec::from_iter(job.written_host_paths()).join(", ");
+        let warning =
+            if written.is_empty() { written } else { format!("; in no backup: {written}") };
+        line!(
+            "{}",
+            printable(&format!("{}: uses {} of {node}{warning}", job.name, used.join(", ")))
+        );
+    }
     for Step { service, action, changes } in steps {
         match changes.is_empty() {
             true => line!("{}: {}", service.job.name, action.name()),
@@ -272,99 +290,25 @@ fn print_plan(
     }
 }
 
-/// Submits services that do not depend on each other, and waits until all of them are ready.
-/// Returns their versions.
-async fn run_stage(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    view: &JobSnapshot,
-    stage: &[Step<'_>],
-) -> CliResult<Vec<u64>> {
-    let mut versions = Vec::new();
-    for step in stage {
-        let job = &step.service.job;
-        if step.action == Action::Unchanged {
-            versions.push(view.jobs.get(&job.name).map_or(0, |known| known.record.rollout.version));
-            continue;
-        }
-        versions.push(if job.is_service {
-            let change = |_: Option<&Job>| Ok(job.clone());
-            with_timeout(connect, jobs.deploy(&job.name, false, change)).await?
-        } else {
-            with_timeout(connect, jobs.submit(job)).await?;
-            0
-        });
-    }
-    for (step, &version) in stage.iter().zip(&versions) {
-        let job = &step.service.job;
-        let ready = if job.is_service {
-            let nodes = follow_rollout(connect, jobs, &job.name, version, Until::Usable).await;
-            nodes.map(|nodes| print_deployed(connect, &job.name, version, &nodes))
-        } else if job.schedule.is_some() {
-            Ok(())
-        } else {
-            wait_finished(connect, jobs, &job.name).await
-        };
-        ready.map_err(|error| {
-            format!("{error}\nservices later in the dependency order were not changed")
-        })?;
-    }
-    Ok(versions)
-}
-
-/// Waits until a one-off service has ended, and fails unless all its tasks succeeded.
-async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
-    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
-    let mut reported = BTreeSet::new();
-    loop {
-        let view = views.borrow_and_update().clone();
-        let stored_job = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
-        if view.has_ended(&stored_job.record) {
-            for number in 0..stored_job.record.job.count {
-                match view.task(name, number).map(|task| &task.state) {
-                    Some(TaskState::Ended { end, .. }) if end.is_success() => {}
-                    Some(TaskState::Ended { end, stderr, .. }) => {
-                        let stderr = show::printable_lines(stderr, "    ");
-                        return Err(format!("{name}: {end}\n{stderr}").trim_end().to_owned());
-                    }
-                    _ => return Err(format!("job {name:?} was stopped")),
-                }
-            }
-            match connect.is_json() {
-                true => println!("{}", json!({ "job": name, "finished": true })),
-                false => line!("{name}: finished"),
-            }
-            return Ok(());
-        }
-        if tokio::time::timeout(REPORT_DELAY, views.changed()).await.is_err() {
-            let message = match view.explain_pending(stored_job) {
-                Some(reason) => {
-                    format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  "))
-                }
-                None => format!("waiting for {name} to finish: `synod job logs {name} --follow`"),
-            };
-            if reported.insert(message.clone()) {
-                note(&message);
-            }
-        }
-    }
-}
-
 /// Prints the node and number of each published port.
 fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
-    for service in &project.services {
+    for service in project.selected() {
         let job = &service.job;
         let Some(isolation) = &job.isolation else { continue };
         let grants = view.grants.iter().filter(|((_, name, _), _)| *name == job.name);
         for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.stop_reason.is_none()) {
             for (port, number) in job.extras.ports.iter().zip(&grant.record.extras.ports) {
                 let Some(target) = isolation.published.get(&port.name) else { continue };
+                let address = isolation.addresses.get(&port.name);
                 match connect.is_json() {
                     true => println!(
                         "{}",
-                        json!({ "job": job.name, "node": node, "published": number, "target": target })
+                        json!({ "job": job.name, "node": node, "published": number, "target": target, "address": address })
                     ),
                     false => {
+                        let number = address.map_or(number.to_string(), |ip| {
+                            SocketAddr::new(*ip, *number).to_string()
+                        });
                         line!("{}: port {target} is published as {number} on {node}", job.name)
                     }
                 }

@@ -498,8 +498,12 @@ pub(super) async fn follow_rollout(
         if rollout.previous.is_none()
             && let Some(failed) = view.failure(record, now_ms())
         {
-            let next_step =
-                format!("the service keeps retrying until you stop it: `synod stop {name}`");
+            let next_step = match view.final_end(record, failed.task) {
+                Some(_) => "it does not run again until you deploy or restart it".to_owned(),
+                None => {
+                    format!("the service keeps retrying until you stop it: `synod stop {name}`")
+                }
+            };
             return Err(format_failure(name, &failed, &next_step));
         }
         progress.report(&view, stored_job);
@@ -564,6 +568,16 @@ impl RolloutProgress {
             {
                 messages.push(format!("{name}/{number} is not healthy yet: {}", task.health_error));
             }
+        }
+        let is_starting = |number: u32| {
+            view.task(name, number).is_some_and(|task| {
+                matches!(task.state, TaskState::Running { .. })
+                    && task.healthy_ms.is_none()
+                    && task.health_error.is_empty()
+            })
+        };
+        if record.job.isolation.is_some() && (0..=record.job.count).any(is_starting) {
+            messages.push(format!("{name} is starting: its health check has not passed yet"));
         }
         let trial = Duration::from_millis(record.job.min_healthy_millis());
         if healthy == desired && self.started.elapsed() < trial + REPORT_DELAY {

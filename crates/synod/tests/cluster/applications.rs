@@ -289,6 +289,10 @@ fn a_confined_team_runs_only_isolated_containers_of_its_images() {
 
     for (service, top_level, reason) in [
         ("networks: [all]", "networks:\n  all:\n    external: true", "--network all"),
+        ("volumes: ['/srv:/srv:ro']", "", "may not use /srv"),
+        ("devices: [/dev/null]", "", "may not use /dev/null"),
+        ("network_mode: host", "", "may not use the host network"),
+        ("volumes: ['/srv:/srv']\n    x-synod: { schedule: '@daily' }", "", "--unconfined"),
         ("secrets: [key]", "secrets:\n  key:\n    external: true\n    name: blog/key", DENIED),
     ] {
         let yaml = format!("name: wiki\nservices:\n  web:\n    image: wiki:1\n    {service}\n");
@@ -307,6 +311,42 @@ fn a_confined_team_runs_only_isolated_containers_of_its_images() {
     root.ok("deploy agent --application wiki --no-port --command sleep 600");
     cy.ok("job restart wiki-agent");
     cy.fails("deploy wiki-agent --command env", "only isolated containers");
+}
+
+#[test]
+fn a_confined_team_gets_no_host_path_from_a_job_that_has_one() {
+    let cluster = start_with_teams();
+    let endpoints = cluster.endpoints();
+    let [root, ann, cy] = ["root", "ann", "cy"].map(|name| User { endpoints: &endpoints, name });
+    until("the registry", || cy.push(&cluster, "wiki") == 201);
+    assert_eq!(ann.push(&cluster, "shop"), 201);
+    // No node has this attribute, so nothing is started.
+    let spec = |application: &str, mounts: Value| {
+        let job = json!({
+            "name": format!("{application}-web"), "command": [], "count": 1, "together": false,
+            "cores_milli": 1, "memory": 1, "priority": 50, "queue": "default", "reruns": 0, "stays": true,
+            "constraints": [{ "attribute": "node", "is": true, "value": "absent" }],
+            "image": { "name": format!("{application}:1") },
+            "isolation": { "application": application, "container": { "mounts": mounts } },
+        });
+        json!({ "job": job, "anyway": true }).to_string()
+    };
+    let host = || json!([{ "path": "/data", "source": { "host": cluster.dir() } }]);
+    let deploy =
+        |user: &User<'_>, spec: String| user.request("POST", "/synod/v1/job/deploy", &spec).0;
+    assert_eq!((deploy(&ann, spec("shop", host())), deploy(&cy, spec("wiki", host()))), (200, 403));
+    assert_eq!(deploy(&root, spec("wiki", host())), 200);
+    cy.fails("job run --like wiki-web --anyway --command true", "--unconfined");
+    cy.fails("deploy wiki-web --anyway --detach --command env", "--unconfined");
+
+    // The administrator takes the path away, and the version that had it is the one to go back to.
+    let key = "synod/job/job/wiki-web";
+    let mut record: Value =
+        serde_json::from_str(&root.ok(&format!("get --print-value-only {key}"))).unwrap();
+    record["rollout"] = json!({ "version": 1 });
+    root.ok(&format!("put {key} {record}"));
+    assert_eq!(deploy(&root, spec("wiki", json!([]))), 200);
+    cy.fails("job revert wiki-web", "--unconfined");
 }
 
 #[test]

@@ -278,7 +278,7 @@ async fn declared_volumes(
 /// Returns each image and its source. An image is pulled only if all services that use it agree.
 fn sources(project: &Project) -> BTreeMap<String, ImageSource> {
     let mut sources = BTreeMap::new();
-    for service in &project.services {
+    for service in project.selected() {
         let Some(image) = &service.job.image else { continue };
         let source = sources.entry(image.name.clone()).or_insert(service.source);
         if *source == ImageSource::Registry {

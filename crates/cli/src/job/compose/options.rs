@@ -18,6 +18,12 @@ pub(in crate::job) struct ComposeArgs {
     /// Stop services that are no longer in the file
     #[arg(long, help_heading = "Compose files")]
     pub remove_orphans: bool,
+    /// Deploy only this service and those that it depends on; repeatable
+    #[arg(long = "service", value_name = "NAME", conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
+    pub services: Vec<String>,
+    /// With --service, leave the services that it depends on alone
+    #[arg(long, requires = "services", help_heading = "Compose files")]
+    pub no_deps: bool,
     /// Application name [default: `name` in the file, or the name of its directory]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     pub project_name: Option<String>,

@@ -93,7 +93,15 @@ impl Pending {
                 match pack(&upload) {
                     Ok(archive) => pending.add_archive(service, &upload.path, archive, view),
                     Err(error) => {
-                        project.findings.refuse(&service_path, format!("{}: {error}", upload.path))
+                        let advice = match upload.access {
+                            None => {
+                                "; to use a directory on a node instead, list it under the top-level `x-synod.host_paths`"
+                            }
+                            Some(_) => "",
+                        };
+                        project
+                            .findings
+                            .refuse(&service_path, format!("{}: {error}{advice}", upload.path))
                     }
                 }
             }

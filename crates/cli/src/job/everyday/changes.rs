@@ -84,7 +84,9 @@ async fn wait_stopped(finder: &Finder, job: &FoundJob) -> CliResult {
 pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
     // Restarting an application must not rerun its migrations, or revive what somebody has stopped.
-    let is_running_service = |job: &FoundJob| job.spec().is_service && !job.record().stopped;
+    let is_running_service = |job: &FoundJob| {
+        job.spec().is_service && !job.record().stopped && !job.view.is_finished(job.spec())
+    };
     let stages = find_stages(&finder, &args.targets, "restart", is_running_service).await?;
     if stages.is_empty() {
         return Err("no service is running: `synod start` starts the stopped ones".into());

@@ -49,7 +49,8 @@ impl JobSnapshot {
 
     /// Returns the number of instances that a service should have now.
     pub fn desired_count(&self, job: &Job) -> usize {
-        if job.every_node { self.node_slots(job).len() } else { job.count as usize }
+        let slots = if job.every_node { self.node_slots(job).len() } else { job.count as usize };
+        slots.saturating_sub(self.finished_count(job))
     }
 
     /// Returns whether a task number is unused, because its machine has left.

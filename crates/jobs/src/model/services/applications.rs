@@ -61,21 +61,34 @@ pub fn applications(
     instances: impl Fn(&str) -> Vec<(String, InstanceRecord)>,
 ) -> Applications {
     let (mut by_network, mut all_names) = (Applications::new(), Applications::new());
+    let mut last_resorts = Vec::new();
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
-        let (mut healthy, mut all) = (Vec::new(), Vec::new());
+        let (mut healthy, mut failing, mut all) = (Vec::new(), Vec::new(), Vec::new());
         for (name, instance) in instances(&job.name) {
             let found = endpoint(&job.name, &name, &instance, secret);
-            healthy.extend(found.clone().filter(|_| instance.active && instance.weight != Some(0)));
+            let list = if instance.active { &mut healthy } else { &mut failing };
+            list.extend(found.clone().filter(|_| instance.weight != Some(0)));
             all.extend(found);
         }
         let by_instance = instance_names(job, all);
         for (network, aliases) in isolation.network_ids() {
             all_names.entry(network.clone()).or_default().extend(by_instance.clone());
-            let services = by_network.entry(network).or_default();
+            let services = by_network.entry(network.clone()).or_default();
             for name in isolation.names.iter().chain(aliases) {
                 services.entry(name.clone()).or_default().extend_from_slice(&healthy);
+                if job.count == 1 && !failing.is_empty() {
+                    last_resorts.push((network.clone(), name, failing.clone()));
+                }
             }
+        }
+    }
+    // An only instance that fails its check may still serve. One whose volumes are unloaded is not
+    // registered at all.
+    for (network, name, failing) in last_resorts {
+        let endpoints = by_network.entry(network).or_default().entry(name.clone()).or_default();
+        if endpoints.is_empty() {
+            *endpoints = failing;
         }
     }
     // A name that a service has chosen takes precedence over an instance's.
@@ -289,6 +302,20 @@ mod tests {
         };
         assert_eq!(names(&db), "db db.back web web.back");
         assert_eq!(names(&other), "cache cache.back cache.edge web web.edge");
+    }
+
+    #[test]
+    fn only_instance_stays_reachable_while_its_check_fails() {
+        let reached = |count: u32, weight: Option<u32>| {
+            let isolation = Isolation { names: vec!["db".into()], ..Isolation::default() };
+            let job = Job { count, isolation: Some(isolation), ..Job::service("db") };
+            let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
+            let failing =
+                InstanceRecord { address, tags, weight, active: false, ..Default::default() };
+            applications(&[job], "", |_| vec![("0@n1".into(), failing.clone())])["/default"]["db"]
+                .len()
+        };
+        assert_eq!([reached(1, None), reached(1, Some(0)), reached(2, None)], [1, 0, 0]);
     }
 
     #[test]

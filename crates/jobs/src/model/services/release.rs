@@ -83,6 +83,7 @@ impl Job {
             check_path: None,
             check: CheckSettings::default(),
             restart_unhealthy_ms: None,
+            restart_limit: None,
             min_healthy_ms: None,
             tcp: false,
             volumes: Vec::new(),

@@ -15,7 +15,7 @@ use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::GrantKey;
 use crate::{
-    Grant, JobEvent, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, StopReason, Stored,
+    Grant, Job, JobEvent, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, StopReason, Stored,
     TaskRecord, TaskState,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +75,12 @@ fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
     if since_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { 0 } else { remaining }
 }
 
+/// Returns the least time that an instance gets to become healthy, ms.
+fn healthy_deadline_ms(job: &Job) -> u64 {
+    let start_period_ms = job.isolation.as_ref().and_then(|own| own.health_check.start_period_ms);
+    HEALTHY_DEADLINE_MS.max(start_period_ms.unwrap_or(0))
+}
+
 impl JobSnapshot {
     /// Returns the services that have not been stopped.
     fn services(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>)> {
@@ -104,7 +110,8 @@ impl JobSnapshot {
     /// Returns whether a service's instances stop before their replacements start.
     pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
         let job = &record.job;
-        if job.at_most_once || job.stop_first || job.every_node || !job.volumes.is_empty() {
+        let has_local_state = !job.volumes.is_empty() || job.uses_host();
+        if job.at_most_once || job.stop_first || job.every_node || has_local_state {
             return true;
         }
         if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none())
@@ -179,6 +186,16 @@ impl JobSnapshot {
         let task_failure = |number: u32| {
             let record = self.task(&job.job.name, number)?;
             let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
+            if let Some(end) = self.final_end(job, number) {
+                let TaskState::Ended { node, stderr, .. } = &record.state else { return None };
+                return (!end.is_success()).then(|| RolloutFailure {
+                    version,
+                    task: number,
+                    node: node.clone(),
+                    reason: format!("an instance has ended, and has no restarts left: {end}"),
+                    stderr: stderr.clone(),
+                });
+            }
             if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
                 let last = record.attempts.last();
                 let node = last.map_or_else(String::new, |last| last.node.clone());
@@ -193,7 +210,16 @@ impl JobSnapshot {
                 });
             }
             let TaskState::Running { node, since_ms, .. } = &record.state else { return None };
-            let is_overdue = remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms) == 0;
+            let deadline_ms = healthy_deadline_ms(&job.job);
+            // A container's own check gives no verdict during its start period and its retries, which
+            // may come from its image.
+            let has_own_check = job.job.isolation.is_some() && job.job.check_path.is_none();
+            let error = match record.health_error.as_str() {
+                "" if has_own_check => return None,
+                "" => "no check has given a result",
+                error => error,
+            };
+            let is_overdue = remaining_ms(*since_ms, deadline_ms, now_ms) == 0;
             let runs_version = self.grants.iter().any(|((_, name, n), grant)| {
                 *name == job.job.name && *n == number && grant.record.version == version
             });
@@ -202,9 +228,8 @@ impl JobSnapshot {
                 task: number,
                 node: node.clone(),
                 reason: format!(
-                    "its health checks did not pass within {} min: {}",
-                    HEALTHY_DEADLINE_MS / 60_000,
-                    record.health_error
+                    "its health checks did not pass within {} min: {error}",
+                    deadline_ms / 60_000
                 ),
                 stderr: String::new(),
             })
@@ -222,6 +247,10 @@ impl JobSnapshot {
             let version = stored.record.rollout.version;
             let describe_task = |number: u32| {
                 let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
+                if let Some(end) = self.final_end(&stored.record, number) {
+                    let detail = format!("{name}/{number}: {end} (no restarts left)");
+                    return (!end.is_success()).then(|| (name.clone(), detail));
+                }
                 if let TaskState::Running { node, since_ms, .. } = &record.state
                     && !record.health_error.is_empty()
                     && remaining_ms(*since_ms, UNHEALTHY_REPORT_MS, now_ms) == 0
@@ -276,7 +305,7 @@ impl JobSnapshot {
                     .filter(|remaining| *remaining > 0)
                     .min(),
                 (TaskState::Running { since_ms, .. }, None) => {
-                    Some(remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms))
+                    Some(remaining_ms(*since_ms, healthy_deadline_ms(job), now_ms))
                 }
                 _ => None,
             }

@@ -1,6 +1,6 @@
 //! The part of the job spec that gives containers namespaces and a network of their own.
 
-use crate::Job;
+use crate::{HOST_NETWORK, Job};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -219,7 +219,8 @@ impl Isolation {
                 job.name
             ));
         }
-        for network in &self.networks {
+        job.validate_host_network()?;
+        for network in self.networks.iter().filter(|network| network.name != HOST_NETWORK) {
             validate_name("network", &network.name)?;
         }
         self.validate_mounts(job)?;

@@ -1,5 +1,6 @@
 //! The job spec.
 
+use crate::model::spec::host::HOST_ATTRIBUTE;
 use crate::model::spec::isolation::{Isolation, RELAY_PORT};
 use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
@@ -81,7 +82,7 @@ pub struct Job {
     /// The number of tasks protected from preemption.
     #[serde(rename = "keeps", default, skip_serializing_if = "is_zero_count")]
     pub protected_tasks: u32,
-    /// Whether this is a service, whose tasks restart after any exit.
+    /// Whether this is a service, whose tasks restart after any exit unless it has a `restart_limit`.
     #[serde(rename = "stays", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
     /// At-most-once execution: a task is killed before its grant can expire, so it never overlaps
@@ -128,6 +129,10 @@ pub struct Job {
     /// Restarts a service instance that has been unhealthy for this long, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_unhealthy_ms: Option<u64>,
+    /// If set, a task that exits with 0 is finished, and one that fails is restarted at most this
+    /// many times in a row. The loss of its node does not count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_limit: Option<u32>,
     /// How long a new version must stay healthy before it counts as deployed, ms. See
     /// [`Job::min_healthy_millis`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -237,6 +242,7 @@ impl Default for Job {
             release_command: Vec::new(),
             every_node: false,
             restart_unhealthy_ms: None,
+            restart_limit: None,
             min_healthy_ms: None,
             absent_volumes: Vec::new(),
             scaling: None,
@@ -451,6 +457,7 @@ impl Job {
             (IMAGES_ATTRIBUTE, job.image.is_some()),
             (VOLUMES_ATTRIBUTE, job.needs_volume_support() || job.needs_lifecycle_support()),
             (SHARING_ATTRIBUTE, job.shares_volumes()),
+            (HOST_ATTRIBUTE, job.needs_v4_record()),
         ] {
             let supports =
                 JobConstraint { attribute: name.into(), equals: true, value: value.into() };

@@ -389,7 +389,12 @@ impl JobSnapshot {
         self.admit(job).map_err(JobError::Invalid)?;
         // Retry a failed version, since the cause may have been external.
         let restart = restart || self.failure(&active.record, now_ms).is_some();
-        Ok(JobWrite::replacing(previous, active.record.with_update(job, restart, now_ms)))
+        let mut record = active.record.with_update(job, restart, now_ms);
+        // A rollback would repeat work that is done.
+        if self.is_finished(&active.record.job) {
+            record.rollout.previous = None;
+        }
+        Ok(JobWrite::replacing(previous, record))
     }
 
     fn prepare_revert(

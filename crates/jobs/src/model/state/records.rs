@@ -63,7 +63,7 @@ pub struct LicencePool {
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct JobRecord {
     /// The job spec.
-    #[serde(alias = "job_v2", alias = "job_v3")]
+    #[serde(alias = "job_v2", alias = "job_v3", alias = "job_v4")]
     pub job: Job,
     /// The submission time.
     pub submitted_ms: u64,
@@ -79,12 +79,14 @@ pub struct JobRecord {
 }
 
 impl Serialize for JobRecord {
-    /// Stores a job with volumes, a user, isolation or shared volumes under another field name, so that older releases
-    /// skip the record. They would otherwise drop those settings when they rewrite it, and the job
-    /// would run without them.
+    /// Stores a job with volumes, a user, isolation, host resources or a restart limit under another
+    /// field name, so that older releases skip the record. They would otherwise drop those settings
+    /// when they rewrite it, and the job would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
-        let field = if self.specs().any(Job::shares_volumes) {
+        let field = if self.specs().any(Job::needs_v4_record) {
+            "job_v4"
+        } else if self.specs().any(Job::shares_volumes) {
             "job_v3"
         } else if self.specs().any(Job::needs_v2_record) {
             "job_v2"

@@ -1,6 +1,6 @@
 //! Computes a task's next state after a run ends, from what its agent observed.
 
-use crate::{Attempt, FailedRun, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
+use crate::{Attempt, FailedRun, Job, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
 
 /// Maximum length of a logged and recorded error, bytes. Errors can quote an image or a command,
 /// and the cluster rejects a record that is too large.
@@ -57,6 +57,28 @@ pub struct RestartPolicy {
     pub max_reruns: u32,
     /// Whether the job is a service, which restarts after any exit.
     pub is_service: bool,
+    /// See [`Job::restart_limit`].
+    pub limit: Option<u32>,
+}
+
+impl RestartPolicy {
+    /// Returns the policy of one of a job's tasks.
+    pub fn of(job: &Job, task: u32) -> RestartPolicy {
+        // A rollout waits for its extra task to become healthy or to keep failing.
+        let limit = job.restart_limit.filter(|_| task < job.count);
+        RestartPolicy { max_reruns: job.reruns, is_service: job.is_service, limit }
+    }
+
+    /// Returns whether a task runs again after its `exits`-th unrequested end in a row.
+    fn restarts(&self, end: &RunEnd, exits: u32) -> bool {
+        // The limit is for the program's own exits.
+        let is_own = *end != RunEnd::MACHINE_OUT_OF_MEMORY
+            && !matches!(end, RunEnd::NotStarted { .. } | RunEnd::Unhealthy { .. });
+        match self.limit.filter(|_| is_own) {
+            Some(limit) => !end.is_success() && exits <= limit,
+            None => self.is_service,
+        }
+    }
 }
 
 /// Returns the reason a run ended and the task's new record.
@@ -80,17 +102,17 @@ pub fn task_record(
             Attempt { node, end: end.clone(), at_ms, stalled: paused, address, token, version };
         (end, TaskRecord::transition(previous, TaskState::Waiting).with_attempt(attempt))
     };
+    let ran_ms = at_ms.saturating_sub(since_ms);
+    let earlier = previous.and_then(|previous| previous.backoff.as_ref());
+    let mut last = RestartBackoff::after_run(earlier, version, ran_ms, at_ms);
     let (end, stderr) = match (stop_reason, outcome) {
         (Some(StopReason::Preempted { preemptor }), _) => {
             return requeue(RunEnd::Preempted { preemptor }, false);
         }
         (Some(StopReason::Stopped), RunOutcome::Ended { stderr, .. }) => (RunEnd::Stopped, stderr),
         (Some(StopReason::Stopped), RunOutcome::Stalled { .. }) => (RunEnd::Stopped, String::new()),
-        (None, RunOutcome::Ended { end, stderr }) if policy.is_service => {
+        (None, RunOutcome::Ended { end, stderr }) if policy.restarts(&end, last.exits) => {
             let (end, mut record) = requeue(end, false);
-            let last = previous.and_then(|previous| previous.backoff.as_ref());
-            let mut last =
-                RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
             if let Some(outcome) = record.attempts.last().filter(|_| last.exits == 1).cloned() {
                 let tail_start =
                     stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
@@ -109,9 +131,17 @@ pub fn task_record(
         }
         (None, RunOutcome::Stalled { .. }) => return requeue(RunEnd::NodeLost, true),
     };
-    let ran_ms = at_ms.saturating_sub(since_ms);
+    // This records which version of a service has finished.
+    let is_finished = policy.is_service && end != RunEnd::Stopped;
+    let last = is_finished.then(|| RestartBackoff {
+        address: address.clone(),
+        token,
+        not_before_ms: 0,
+        ..last
+    });
     let state = TaskState::Ended { node, address, token, at_ms, end: end.clone(), stderr, ran_ms };
-    (end, TaskRecord::transition(previous, state))
+    let record = TaskRecord::transition(previous, state);
+    (end, TaskRecord { backoff: last.or(record.backoff), ..record })
 }
 
 #[cfg(test)]
@@ -130,13 +160,13 @@ mod tests {
     }
 
     fn batch_policy(max_reruns: u32) -> RestartPolicy {
-        RestartPolicy { max_reruns, is_service: false }
+        RestartPolicy { max_reruns, is_service: false, limit: None }
     }
 
     /// A service restarts even after exit code 0 or a node stall.
     #[test]
     fn service_restarts_after_any_exit() {
-        let service = RestartPolicy { max_reruns: 0, is_service: true };
+        let service = RestartPolicy { max_reruns: 0, is_service: true, limit: None };
         let exited =
             |code| RunOutcome::Ended { end: RunEnd::Exited { code }, stderr: format!("{code}") };
         let killed =

@@ -4,8 +4,8 @@ use crate::model::scheduling::drain;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::decode;
 use crate::{
-    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState,
-    VolumeKey, VolumeRecord,
+    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, RunEnd, TaskRecord,
+    TaskState, VolumeKey, VolumeRecord,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -153,10 +153,48 @@ impl JobSnapshot {
         self.tasks.get(&(job.to_owned(), number)).map(|stored| &stored.record)
     }
 
+    /// Returns how a service's instance ended, if its restart limit keeps it from running again
+    /// until the next version.
+    pub fn final_end(&self, job: &JobRecord, number: u32) -> Option<&RunEnd> {
+        let (version, spec) = job.runnable()?;
+        spec.restart_limit.filter(|_| spec.is_service)?;
+        let task = self.task(&spec.name, number)?;
+        let TaskState::Ended { end, .. } = &task.state else { return None };
+        (*end != RunEnd::Stopped && task.backoff.as_ref()?.version == version).then_some(end)
+    }
+
+    /// Counts a service's instances that have exited with 0, and do not run again.
+    pub fn finished_count(&self, job: &Job) -> usize {
+        let Some(stored) = job.restart_limit.and_then(|_| self.jobs.get(&job.name)) else {
+            return 0;
+        };
+        let ends = (0..job.count).filter_map(|number| self.final_end(&stored.record, number));
+        ends.filter(|end| end.is_success()).count()
+    }
+
+    /// Returns whether all of a service's instances have exited with 0, and do not run again.
+    pub fn is_finished(&self, job: &Job) -> bool {
+        self.finished_count(job) == job.count as usize
+    }
+
+    /// Returns the node on which an instance with a fixed port last ran. Its clients know that
+    /// address.
+    fn port_node(&self, job: &Job, number: u32) -> Option<&String> {
+        job.extras.ports.iter().find(|port| job.is_service && port.number.is_some())?;
+        let task = self.task(&job.name, number)?;
+        if let TaskState::Ended { node, .. } = &task.state {
+            return Some(node);
+        }
+        // A node on which it cannot start must not keep it.
+        let last = task.attempts.last().filter(|run| !matches!(run.end, RunEnd::NotStarted { .. }));
+        last.map(|run| &run.node)
+    }
+
     /// Returns whether a task is pending.
     pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
         let state = self.task(&job.job.name, number).map(|task| &task.state);
-        let ended = matches!(state, Some(TaskState::Ended { .. }));
+        let ended =
+            matches!(state, Some(TaskState::Ended { .. })) && self.final_end(job, number).is_none();
         !job.stopped
             && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
             && job.job.schedule.is_none()
@@ -374,10 +412,10 @@ impl JobSnapshot {
         PlacementRequest {
             job: job.name.clone(),
             application: job.stored_application(),
-            preferred_nodes: tasks
-                .first()
-                .map(|task| job.locality.preferred_nodes(*task))
-                .unwrap_or_default(),
+            preferred_nodes: match self.port_node(job, first) {
+                Some(node) => vec![node.clone()],
+                None => job.locality.preferred_nodes(first),
+            },
             tasks,
             requirements: self.requirements_of(job, first),
             constraints,

@@ -129,7 +129,7 @@ impl JobSnapshot {
                 None | Some(TaskState::Waiting) if job.stopped => 3,
                 None | Some(TaskState::Waiting) => 0,
                 Some(TaskState::Granted { .. } | TaskState::Running { .. }) => 1,
-                Some(TaskState::Ended { .. }) if job.job.is_service && !job.stopped => 0,
+                Some(TaskState::Ended { .. }) if self.is_pending(job, number) => 0,
                 Some(TaskState::Ended { end, .. }) if end.is_success() => 2,
                 // Being stopped is a service's normal end.
                 Some(TaskState::Ended { end: RunEnd::Stopped, .. }) if job.job.is_service => 2,
@@ -147,14 +147,17 @@ impl JobSnapshot {
     }
 
     /// Returns a job's one-word status from its task counts.
-    pub fn status_name(job: &JobRecord, [waiting, running, _, failed]: [usize; 4]) -> &'static str {
+    pub fn status_name(
+        job: &JobRecord,
+        [waiting, running, done, failed]: [usize; 4],
+    ) -> &'static str {
         match (waiting, running, failed) {
             (_, 1.., _) if job.stopped => "stopping",
             (_, 1.., _) => "runs",
             (1.., ..) => "waits",
             _ if job.stopped => "stopped",
             _ if job.job.schedule.is_some() => "scheduled",
-            (0, 0, 0) if job.job.is_service => "waits",
+            (0, 0, 0) if job.job.is_service && done == 0 => "waits",
             (0, 0, 0) => "done",
             _ => "failed",
         }

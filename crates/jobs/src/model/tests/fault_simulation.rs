@@ -543,7 +543,7 @@ fn end_transaction(
         at_ms: 1,
         version: 0,
     };
-    let policy = RestartPolicy { max_reruns: 1_000, is_service: false };
+    let policy = RestartPolicy { max_reruns: 1_000, is_service: false, limit: None };
     let (_, record) =
         run_outcome::task_record(outcome, grant.record.stop_reason.clone(), None, policy, run_info);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);

@@ -208,7 +208,7 @@ impl History {
         let (address, token, at_ms) = (String::new(), grant.created, self.now_ms);
         let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
         let run = RunOutcome::Ended { end, stderr: String::new() };
-        let policy = RestartPolicy { max_reruns: 3, is_service };
+        let policy = RestartPolicy { max_reruns: 3, is_service, limit: None };
         let (_, record) = run_outcome::task_record(run, stop_reason, before, policy, run_info);
         let put = Change::Put(keys::task(&job, task), encode(&record), 0);
         assert!(self.store.write(&[], vec![put, release]));

@@ -1,6 +1,7 @@
 //! Rollout tests that run the real scheduler on an in-memory keyspace. They check that capacity
 //! never drops, bad versions roll back, and services converge.
 
+use crate::model::spec::host::HOST_ATTRIBUTE;
 use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -70,8 +71,13 @@ impl World {
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
             let name = format!("n{node}");
-            let attributes =
-                [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, SHARING_ATTRIBUTE, ("node", name.as_str())];
+            let attributes = [
+                SERVICES_ATTRIBUTE,
+                VOLUMES_ATTRIBUTE,
+                SHARING_ATTRIBUTE,
+                HOST_ATTRIBUTE,
+                ("node", name.as_str()),
+            ];
             let offer = NodeOffer {
                 machine: node.to_string(),
                 cores_milli: 4_000,
@@ -147,7 +153,8 @@ impl World {
                 let run = RunOutcome::Ended { end, stderr: "it was me".into() };
                 let (at_ms, address) = (self.now, "http://n".to_owned());
                 let run_info = RunInfo { node, address, token, since_ms, at_ms, version };
-                let reruns = RestartPolicy { max_reruns: 0, is_service: record.job.is_service };
+                let reruns =
+                    RestartPolicy { max_reruns: 0, ..RestartPolicy::of(&record.job, task) };
                 changes.push(Change::Delete(grants.clone()));
                 run_outcome::task_record(
                     run,

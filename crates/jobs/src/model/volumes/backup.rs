@@ -160,6 +160,28 @@ impl JobSnapshot {
             volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
             action: DumpAction::Skip(format!("it is an orphan on {node}: see `synod volume list`")),
         }));
+        targets.extend(self.host_path_targets());
         targets
+    }
+
+    /// Lists the machines' own directories that jobs write to, so that a backup says that it lacks them.
+    fn host_path_targets(&self) -> Vec<DumpTarget> {
+        let mut targets = BTreeMap::new();
+        let records = self.jobs.values().map(|stored| &stored.record);
+        for job in records.filter(|record| !self.has_ended(record)).map(|record| &record.job) {
+            let node = job.named_node().unwrap_or("each node");
+            for path in job.written_host_paths() {
+                targets.entry((node, path)).or_insert_with(|| DumpTarget {
+                    application: job.application_name().to_owned(),
+                    service: job.name.clone(),
+                    instance: 0,
+                    volumes: [(path.to_owned(), 0)].into(),
+                    action: DumpAction::Skip(format!(
+                        "it is a host path on {node}, and in no backup"
+                    )),
+                });
+            }
+        }
+        targets.into_values().collect()
     }
 }

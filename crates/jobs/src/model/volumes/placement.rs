@@ -26,7 +26,7 @@ pub const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
 /// The attribute by which a node advertises support for shared volumes, and for copying volumes.
 pub const SHARING_ATTRIBUTE: (&str, &str) = ("synod.sharing", "1");
 /// The attribute that holds a node's name.
-const NODE_ATTRIBUTE: &str = "node";
+pub(crate) const NODE_ATTRIBUTE: &str = "node";
 
 /// The error for an instance whose volume data is missing. A task's record stores only the error's
 /// text.
@@ -338,6 +338,7 @@ impl JobSnapshot {
 
     /// Checks that the cluster can give a job its volumes, its user and its isolation.
     pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
+        self.admit_host_resources(job)?;
         if !job.needs_v2_record() {
             return Ok(());
         }

@@ -1,0 +1,243 @@
+//! The machine's own resources: its directories, devices and network. A service that uses one runs on
+//! a node that the user has named.
+
+use crate::canonical::{Origin, clean};
+use crate::findings::Section;
+use crate::syntax::scalar;
+use crate::{Findings, Project, Service};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use synod_jobs::{HOST_NETWORK, Job, JobSnapshot, NetworkMembership};
+use synod_oci::{Mount, MountSource};
+
+/// The sockets of container engines.
+const ENGINE_SOCKETS: [&str; 3] = ["docker.sock", "podman.sock", "containerd.sock"];
+
+/// The file's top-level `x-synod`.
+#[derive(Default)]
+pub(crate) struct Settings {
+    /// The node of the services that need a particular machine.
+    pub node: Option<String>,
+    /// The path on that machine of each live directory, by its local path, and of each such volume,
+    /// by its key.
+    pub paths: BTreeMap<String, String>,
+}
+
+impl Settings {
+    pub fn read(root: &mut Section, origin: Origin<'_>, findings: &mut Findings) -> Settings {
+        let mut section = root.section("x-synod", findings);
+        let node = section.parse("node", findings, scalar).filter(|node| !node.is_empty());
+        let entry = |(from, to): (&String, &Value)| -> Result<(String, String), String> {
+            let is_path = from.starts_with(['.', '/', '~']);
+            let key = if is_path { origin.resolve(from) } else { from.clone() };
+            match to {
+                Value::Null if is_path => Ok((key.clone(), key)),
+                Value::String(path) if path.starts_with('/') => Ok((key, clean(path))),
+                _ => Err(format!("{from}: expected an absolute path on the node")),
+            }
+        };
+        let paths = section.parse("host_paths", findings, |value| {
+            let expected = "expected a mapping, such as `./data: /srv/data`";
+            value.as_object().ok_or(expected)?.iter().map(entry).collect()
+        });
+        section.finish(&[], findings);
+        Settings { node, paths: paths.unwrap_or_default() }
+    }
+
+    /// Returns the path on the machine of a bind mount's source, if that is in a live directory.
+    pub fn live_path(&self, source: &str) -> Option<String> {
+        self.paths.iter().rev().filter(|(local, _)| local.starts_with('/')).find_map(
+            |(local, host)| {
+                let rest = Path::new(source).strip_prefix(local).ok()?;
+                Some(clean(&format!("{host}/{}", rest.display())))
+            },
+        )
+    }
+}
+
+/// Explains how to run a file without one of its services.
+pub(crate) fn how_to_drop(service: &str) -> String {
+    format!(
+        "To drop the service, put `services: {{ {service}: !reset null }}` in compose.override.yaml"
+    )
+}
+
+/// Mounts one of the machine's files or directories.
+pub(crate) fn mount(
+    service: &mut Service,
+    source: String,
+    (path, read_only): (String, bool),
+    findings: &mut Findings,
+) {
+    if ENGINE_SOCKETS.iter().any(|name| Path::new(&source).ends_with(name)) {
+        let message = format!(
+            "{source}: Docker's socket is not offered. Synod's routes (`x-synod.hosts`) replace \
+             Traefik, health checks with `x-synod.restart_unhealthy` replace autoheal, `x-synod.schedule` \
+             replaces schedulers, and `synod logs` and its metrics replace collectors. {}; to keep it \
+             without the socket, list its other mounts there under `volumes: !override`",
+            how_to_drop(&service.name)
+        );
+        return findings.refuse(&format!("{}.volumes", service.path()), message);
+    }
+    service.add_mount(Mount { path, read_only, source: MountSource::Host(source) });
+}
+
+/// Reads a service's `devices`.
+pub(crate) fn add_devices(service: &mut Service, section: &mut Section, findings: &mut Findings) {
+    let yaml_path = section.path_of("devices");
+    for entry in section.list("devices") {
+        let mut parts: Vec<String> = match scalar(&entry) {
+            Ok(text) => text.splitn(3, ':').map(str::to_owned).collect(),
+            Err(_) => {
+                let mut entry = Section::new(yaml_path.clone(), entry, findings);
+                let keys = ["source", "target", "permissions"];
+                let parts = keys.map(|key| entry.parse(key, findings, scalar).unwrap_or_default());
+                entry.finish(&[], findings);
+                parts.into()
+            }
+        };
+        if parts.len() == 2 && !parts[1].starts_with('/') {
+            parts.insert(1, String::new());
+        }
+        let part =
+            |index: usize| parts.get(index).map(String::as_str).filter(|part| !part.is_empty());
+        let Some(source) = part(0).filter(|source| source.starts_with('/')) else {
+            findings.refuse(&yaml_path, "name each device by its path, such as /dev/dri");
+            continue;
+        };
+        let (path, access) =
+            (clean(part(1).unwrap_or(source)), part(2).unwrap_or("rwm").to_owned());
+        let source = MountSource::Device { path: clean(source), access };
+        service.add_mount(Mount { path, read_only: false, source });
+    }
+}
+
+/// Reads a service's `network_mode`. Runs before its networks and ports are read.
+pub(crate) fn read_network_mode(section: &mut Section, findings: &mut Findings) -> bool {
+    let path = section.path_of("network_mode");
+    match section.parse("network_mode", findings, scalar).as_deref() {
+        None | Some("" | "default") => return false,
+        Some("host") => {}
+        Some(_) => {
+            let message = "only `host` is supported; remove it, and let the services reach each other \
+                           by name. A network with `internal: true` keeps a service off the internet";
+            findings.refuse(&path, message);
+            return false;
+        }
+    }
+    if section.take("networks").is_some() {
+        findings.refuse(
+            &path,
+            "a service on the host network cannot have `networks`; remove one of them",
+        );
+    }
+    for key in ["ports", "extra_hosts"] {
+        if !section.list(key).is_empty() {
+            findings.ignore(&section.path_of(key), "it has no effect on the host network");
+        }
+    }
+    true
+}
+
+impl Service {
+    pub(crate) fn join_host_network(&mut self) {
+        let isolation = self.isolation();
+        isolation.networks =
+            vec![NetworkMembership { name: HOST_NETWORK.into(), ..Default::default() }];
+        isolation.internal = false;
+        isolation.names.clear();
+    }
+
+    /// Returns whether it publishes a port on one address, which only one machine has.
+    fn binds_an_address(&self) -> bool {
+        let mut addresses = self.job.isolation.iter().flat_map(|own| own.addresses.values());
+        addresses.any(|address| !address.is_unspecified())
+    }
+
+    fn may_be_pinned(&self) -> bool {
+        self.job.named_node().is_none() && !self.job.every_node
+    }
+}
+
+/// Returns the only name in a list, if it has no other.
+fn only<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let names: BTreeSet<&str> = names.collect();
+    names.first().filter(|_| names.len() == 1).map(|name| (*name).to_owned())
+}
+
+fn host_node<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<String> {
+    only(jobs.filter(|job| job.uses_host()).filter_map(Job::named_node))
+}
+
+impl Project {
+    /// Gives a node to each service that needs a particular machine.
+    pub(crate) fn name_nodes(&mut self, view: &JobSnapshot) {
+        let deployed = view.jobs.values().map(|stored| &stored.record.job);
+        let known_nodes = view.nodes.keys().chain(view.offers.keys());
+        let node = (self.node.clone())
+            .or_else(|| host_node(self.services.iter().map(|service| &service.job)))
+            .or_else(|| host_node(deployed.filter(|job| job.application_name() == self.name)))
+            .or_else(|| only(known_nodes.map(String::as_str)));
+        let advice = "put `x-synod: { node: NAME }` at the top level of the file, or of \
+                      compose.override.yaml; `synod job nodes` lists the names";
+        let has_host_network = self.services.iter().any(|service| service.job.has_host_network());
+        for service in self.services.iter_mut().filter(|service| service.may_be_pinned()) {
+            let is_single = service.job.count == 1 && service.job.scaling.is_none();
+            // A service on the host network reaches the others only through their published ports.
+            let is_neighbour = has_host_network
+                && service.job.extras.ports.iter().any(|port| port.number.is_some());
+            let wants_node = is_neighbour || self.node.is_some() && service.binds_an_address();
+            match &node {
+                Some(node) if service.job.uses_host() || is_single && wants_node => {
+                    service.job.pin_to(node)
+                }
+                None if service.job.uses_host() => {
+                    let used = Vec::from_iter(service.job.host_resources()).join(", ");
+                    let message = format!("it uses {used}, so name its machine: {advice}");
+                    self.findings.refuse(&service.path(), message);
+                }
+                _ if service.binds_an_address() && view.offers.len() > 1 => {
+                    let message = format!(
+                        "a port on one address, such as 127.0.0.1, opens only on the machine that Synod \
+                         picks. To choose the machine, {advice}"
+                    );
+                    self.findings.ignore(&format!("{}.ports", service.path()), message);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Refuses an external volume that does not exist, and reports a volume that a host path replaces.
+    pub(crate) fn check_existing_volumes(&mut self, view: &JobSnapshot) {
+        for service in &self.services {
+            let (path, job) = (format!("{}.volumes", service.path()), &service.job);
+            for name in job.volumes.iter().map(|mount| &mount.name) {
+                if self.external_volumes.contains(name)
+                    && !view.volumes.contains_key(&(name.clone(), 0))
+                {
+                    let message = format!(
+                        "the external volume {name} is not in `synod volume list`. To create it empty, \
+                         remove `external`; to use a directory that Docker has left on a node, map the \
+                         volume to it under the top-level `x-synod.host_paths`"
+                    );
+                    self.findings.refuse(&path, message);
+                }
+            }
+            let earlier = view.jobs.get(&job.name).into_iter().flat_map(|s| &s.record.job.volumes);
+            for old in earlier {
+                let mut mounts = job.isolation.iter().flat_map(|own| &own.container.mounts);
+                if let Some(new) =
+                    mounts.find(|mount| mount.path == old.path).and_then(Mount::host_path)
+                {
+                    let message = format!(
+                        "{new} replaces volume {}, whose data is kept but not copied",
+                        old.name
+                    );
+                    self.findings.ignore(&path, message);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Bind mounts whose directories overlap.
+//!
+//! The inner directory is a volume of its own, and a service that mounts the outer one also gets that
+//! volume at its place. No node has to resolve a path inside a volume, where a container could have
+//! put a link to the machine's files.
+
+use crate::bind_mounts::{self, Bind};
+use crate::{PathKind, Project, Service, sharing};
+use std::path::Path;
+use synod_jobs::{Job, JobSnapshot};
+
+fn is_below(inner: &str, outer: &str) -> bool {
+    inner != outer && Path::new(inner).starts_with(outer)
+}
+
+/// Adds the inner directories that are written to, to each service that mounts an outer one.
+pub(crate) fn add_inner_mounts(services: &mut [Service]) {
+    let mut all = bind_mounts::list(services);
+    all.retain(|(.., bind)| bind.kind != PathKind::File);
+    let is_shared = |owner: &String, inner: &Bind| {
+        let mut writers = all.iter().filter(|(_, lasts, bind)| {
+            !bind.read_only && (*lasts || inner.kind == PathKind::Empty)
+        });
+        writers.any(|(name, _, bind)| {
+            bind.source == inner.source || name != owner && is_below(&inner.source, &bind.source)
+        })
+    };
+    let shared: Vec<_> = all.iter().filter(|(owner, _, bind)| is_shared(owner, bind)).collect();
+    for service in services {
+        let job = &service.job;
+        let mounts = job.isolation.iter().flat_map(|own| &own.container.mounts).map(|m| &m.path);
+        let declared: Vec<String> =
+            mounts.chain(job.volumes.iter().map(|v| &v.path)).cloned().collect();
+        for outer in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
+            for (owner, _, inner) in &shared {
+                if *owner == service.name || !is_below(&inner.source, &outer.source) {
+                    continue;
+                }
+                let rest = inner.source[outer.source.len()..].trim_start_matches('/');
+                let target = format!("{}/{rest}", outer.target);
+                let hides = |path: &String| {
+                    is_below(path, &outer.target) && Path::new(&target).starts_with(path)
+                };
+                if declared.iter().any(hides)
+                    || service.binds.iter().any(|bind| bind.target == target)
+                {
+                    continue;
+                }
+                let (read_only, parent) = (outer.read_only, Some(outer.target.clone()));
+                bind_mounts::add(service, Bind { target, read_only, parent, ..inner.clone() });
+            }
+        }
+    }
+}
+
+/// Returns whether deployed jobs have kept the files of an inner directory in the outer one's volume.
+fn has_own_files(job: &Job, inner: &Bind, view: &JobSnapshot) -> bool {
+    let Some(outer) = job.volumes.iter().find(|mount| Some(&mount.path) == inner.parent.as_ref())
+    else {
+        return false;
+    };
+    let rest = &inner.target[outer.path.len()..];
+    let deployed = view.jobs.values().map(|stored| &stored.record.job);
+    let nests = deployed.filter_map(|other| {
+        let path = other.volumes.iter().find(|mount| mount.name == outer.name)?.path.clone() + rest;
+        Some(other.volumes.iter().any(|mount| mount.path == path))
+    });
+    view.volumes.contains_key(&outer.key(0)) && nests.max() == Some(false)
+}
+
+impl Project {
+    /// Leaves out the inner mounts that would hide existing data.
+    pub(crate) fn keep_separate_directories(&mut self, view: &JobSnapshot) {
+        let mut has_changed = false;
+        for service in &mut self.services {
+            let hiding =
+                service.binds.extract_if(.., |bind| has_own_files(&service.job, bind, view));
+            for Bind { source, target, .. } in hiding.collect::<Vec<_>>() {
+                service.job.volumes.retain(|volume| volume.path != target);
+                service.isolation().container.mounts.retain(|mount| mount.path != target);
+                service.uploads.retain(|upload| upload.path != target);
+                let message = format!(
+                    "{target} stays apart from {source} of the other services, because this service's \
+                     volume may have files there. To hide those and share it, mount {source} at {target}"
+                );
+                self.findings.ignore(&format!("{}.volumes", service.path()), message);
+                has_changed = true;
+            }
+        }
+        if !has_changed {
+            return;
+        }
+        // A directory that nobody writes to any longer is a copy again.
+        let all = bind_mounts::list(&self.services);
+        let is_written =
+            |source: &String| all.iter().any(|(.., b)| b.source == *source && !b.read_only);
+        for service in &mut self.services {
+            service.job.volume_group.clear();
+            for bind in service.binds.clone() {
+                if bind.kind == PathKind::Directory && !is_written(&bind.source) {
+                    bind_mounts::copy_instead_of_volume(service, &bind.target);
+                }
+            }
+        }
+        sharing::resolve(&mut self.services, &mut crate::Findings::default());
+    }
+}

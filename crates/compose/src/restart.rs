@@ -1,0 +1,100 @@
+//! `restart` and `deploy.restart_policy`.
+
+use crate::findings::Section;
+use crate::syntax::{count, scalar};
+use crate::{Findings, Project, Service};
+use synod_jobs::JobSnapshot;
+
+const UNLIMITED: u32 = u32::MAX;
+/// The restarts of a service that runs to completion and sets no limit. A deployment waits for it.
+const ONE_OFF_RESTARTS: u32 = 5;
+
+/// When a container that has exited is started again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Restart {
+    Always,
+    /// After a failure, at most this many times in a row.
+    OnFailure(u32),
+}
+
+/// In Docker, a limit of zero is no limit.
+fn on_failure(limit: Option<u32>) -> Restart {
+    Restart::OnFailure(limit.filter(|limit| *limit > 0).unwrap_or(UNLIMITED))
+}
+
+fn parse(text: &str) -> Result<Option<Restart>, String> {
+    let limit = text.strip_prefix("on-failure:").and_then(|limit| limit.parse().ok());
+    Ok(Some(match text {
+        "" => return Ok(None),
+        "always" | "unless-stopped" | "any" => Restart::Always,
+        "no" | "false" | "none" => Restart::OnFailure(0),
+        _ if text == "on-failure" || limit.is_some() => on_failure(limit),
+        _ => return Err("expected no, always, unless-stopped or on-failure[:N]".into()),
+    }))
+}
+
+/// Reads a service's policy. As in Docker Compose, the one under `deploy` takes precedence.
+pub(crate) fn read(
+    service: &mut Section,
+    deploy: &mut Section,
+    findings: &mut Findings,
+) -> Option<Restart> {
+    let mut policy = deploy.section("restart_policy", findings);
+    let mut read = |section: &mut Section, key: &str| {
+        let text = section.parse(key, findings, scalar)?;
+        // Released versions accept any word here.
+        parse(&text).map_err(|message| findings.ignore(&section.path_of(key), message)).ok()?
+    };
+    let (direct, nested) = (read(service, "restart"), read(&mut policy, "condition"));
+    let attempts = policy.parse("max_attempts", findings, count);
+    let nested = match nested {
+        Some(Restart::OnFailure(UNLIMITED)) => Some(on_failure(attempts)),
+        other => {
+            if attempts.is_some() {
+                findings.ignore(&policy.path_of("max_attempts"), "needs `condition: on-failure`");
+            }
+            other
+        }
+    };
+    policy.finish(&["delay", "window"], findings);
+    nested.or(direct)
+}
+
+impl Service {
+    /// Sets the job's restart limit, once it is known whether the job is a service.
+    pub(crate) fn apply_restart(&mut self, findings: &mut Findings) {
+        let (path, job) = (format!("{}.restart", self.path()), &mut self.job);
+        match self.restart {
+            None => {}
+            Some(Restart::Always) if job.is_service => {}
+            Some(Restart::OnFailure(limit)) if job.is_service => job.restart_limit = Some(limit),
+            Some(Restart::OnFailure(0)) => {}
+            Some(Restart::OnFailure(UNLIMITED)) if job.schedule.is_none() => {
+                let message = format!(
+                    "the deployment waits for this service, so it is restarted at most {ONE_OFF_RESTARTS} times"
+                );
+                findings.ignore(&path, message);
+                job.restart_limit = Some(ONE_OFF_RESTARTS);
+            }
+            Some(Restart::OnFailure(limit)) if job.schedule.is_none() => {
+                job.restart_limit = Some(limit)
+            }
+            Some(_) => {
+                findings.ignore(&path, "the service runs to completion and is not restarted")
+            }
+        }
+    }
+}
+
+impl Project {
+    /// Keeps a file deployable while some nodes run a release without restart limits.
+    pub(crate) fn drop_unsupported_restart_limits(&mut self, view: &JobSnapshot) {
+        let Some(node) = view.node_without_host_support() else { return };
+        for service in &mut self.services {
+            if service.job.restart_limit.take().is_some() {
+                let message = format!("not obeyed until {node} is upgraded");
+                self.findings.ignore(&format!("{}.restart", service.path()), message);
+            }
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Restarts, reruns, host resources and overlapping directories.
+
+use super::{cluster, mounts, only_refusal, paths, read, read_files, read_service};
+use crate::{Action, Project, plan};
+use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
+use synod_jobs::{
+    Job, JobSnapshot, NodeOffer, RunEnd, Stored, TaskRecord, TaskState, VolumeRecord,
+};
+
+fn stored<T>(record: T) -> Stored<T> {
+    Stored { record, created: 1, modified: 1, session: 0 }
+}
+
+fn with_nodes(mut view: JobSnapshot, names: &[&str]) -> JobSnapshot {
+    let attributes = [(HOST_ATTRIBUTE.0.to_owned(), HOST_ATTRIBUTE.1.to_owned())].into();
+    let offer = stored(NodeOffer { attributes, ..NodeOffer::default() });
+    view.offers.extend(names.iter().map(|name| (name.to_string(), offer.clone())));
+    view
+}
+
+/// Returns a cluster that has a project's jobs, and their volumes since time 0.
+fn deployed(project: &Project) -> JobSnapshot {
+    let jobs = || project.services.iter().map(|service| &service.job);
+    let mut view = cluster(jobs().cloned());
+    let keys = jobs().flat_map(|job| job.mounted_keys(0));
+    view.volumes.extend(keys.map(|key| (key, stored(VolumeRecord::default()))));
+    view
+}
+
+fn on(view: &JobSnapshot, text: &str) -> Project {
+    let mut project = read(text);
+    project.carry_over(view);
+    project
+}
+
+fn nodes(project: &Project) -> Vec<Option<&str>> {
+    project.services.iter().map(|service| service.job.named_node()).collect()
+}
+
+#[test]
+fn restart_policies_become_limits() {
+    for (settings, limit) in [
+        ("scale: 1", None),
+        ("restart: ''", None),
+        ("restart: unless-stopped", None),
+        ("restart: 'no'", Some(0)),
+        ("restart: on-failure", Some(u32::MAX)),
+        ("restart: 'on-failure:3'", Some(3)),
+        ("restart: always, deploy: { restart_policy: { condition: none } }", Some(0)),
+        ("deploy: { restart_policy: { condition: on-failure, max_attempts: 2 } }", Some(2)),
+    ] {
+        let project = read_service(settings);
+        assert_eq!(project.findings, Default::default(), "{settings}");
+        let Job { is_service, restart_limit, .. } = project.services[0].job;
+        assert_eq!((is_service, restart_limit), (true, limit), "{settings}");
+    }
+    let healed = read_service("x-synod: { restart_unhealthy: 1m }");
+    assert_eq!(healed.findings, Default::default());
+    assert_eq!(healed.services[0].job.restart_unhealthy_ms, Some(60_000));
+    let mut view = JobSnapshot::default();
+    view.offers.insert("old".into(), stored(NodeOffer::default()));
+    let project = on(&view, "services: { a: { image: a, restart: 'no' } }");
+    assert_eq!(project.services[0].job.restart_limit, None);
+    assert_eq!(project.findings.ignored[0].message, "not obeyed until old is upgraded");
+}
+
+const MIGRATED: &str = "
+services:
+  db: { image: db, volumes: ['data:/d'] }
+  migrate: { image: a, depends_on: [pool] }
+  other: { image: a }
+  pool: { image: pool, depends_on: [db] }
+  web: { image: web, depends_on: { migrate: { condition: service_completed_successfully } } }
+volumes: { data: { name: one } }
+";
+
+#[test]
+fn migration_runs_again_when_its_database_may_be_empty() {
+    let mut view = deployed(&read(MIGRATED));
+    let (node, address, stderr) = (String::new(), String::new(), String::new());
+    let end = RunEnd::Exited { code: 0 };
+    let ended = TaskState::Ended { node, address, token: 1, at_ms: 10, end, stderr, ran_ms: 1 };
+    view.tasks.insert(("myshop-migrate".into(), 0), stored(TaskRecord::transition(None, ended)));
+    let reruns = |view: &JobSnapshot, from: &str, to: &str| {
+        let project = read(&MIGRATED.replace(from, to));
+        let steps = plan(&project, view, 0).unwrap();
+        steps.iter().any(|step| step.service.name == "migrate" && step.action == Action::Start)
+    };
+    assert!(
+        !reruns(&view, "image: web", "image: web2") && !reruns(&view, "image: db", "image: db2")
+    );
+    assert!(reruns(&view, "name: one", "name: two"));
+    view.volumes.insert(("old".into(), 0), stored(VolumeRecord::default()));
+    assert!(reruns(&view, "name: one", "name: old"));
+    view.volumes.get_mut(&("one".into(), 0)).unwrap().record.created_ms = 11;
+    assert!(
+        reruns(&view, "image: web", "image: web2"),
+        "an interrupted deployment made the volume"
+    );
+}
+
+#[test]
+fn one_service_is_deployed_with_or_without_its_dependencies() {
+    for (with_dependencies, wanted) in [(true, "db pool migrate"), (false, "migrate")] {
+        let mut project = read(MIGRATED);
+        project.select(&["migrate".into()], with_dependencies);
+        let steps = plan(&project, &JobSnapshot::default(), 0).unwrap();
+        assert_eq!(Vec::from_iter(steps.iter().map(|step| &*step.service.name)).join(" "), wanted);
+        assert!(crate::orphans(&project, &deployed(&project)).is_empty());
+    }
+    let mut project = read(MIGRATED);
+    project.select(&["absent".into()], true);
+    assert!(only_refusal(&project).contains("absent is not in the file"));
+}
+
+const HOSTED: &str = "
+services:
+  a: { image: a, volumes: ['/srv/a:/a', 'data:/d'], devices: ['/dev/fuse:r'] }
+  b: { image: a, volumes: ['data:/d'] }
+  c: { image: a, ports: ['127.0.0.1:81:80'] }
+volumes: { data: null }
+";
+
+#[test]
+fn host_resources_need_a_named_node_and_stay_there() {
+    let three = with_nodes(JobSnapshot::default(), &["n1", "n2", "n3"]);
+    let unnamed = on(&three, HOSTED);
+    assert!(only_refusal(&unnamed).contains("uses /dev/fuse, /srv/a, so name its machine"));
+    assert_eq!(paths(&unnamed.findings.ignored), ["services.c.ports"]);
+    assert_eq!(nodes(&on(&three, &format!("{HOSTED}x-synod: {{ node: n2 }}"))), [Some("n2"); 3]);
+
+    let alone = on(&with_nodes(JobSnapshot::default(), &["n1"]), HOSTED);
+    assert_eq!(alone.findings, Default::default());
+    assert_eq!(nodes(&alone), [Some("n1"), Some("n1"), None]);
+    let grown = on(&with_nodes(deployed(&alone), &["n0", "n1"]), HOSTED);
+    assert_eq!(grown.services, alone.services);
+
+    let proxied = "services: { a: { image: a, network_mode: host, ports: [80] }, \
+                   b: { image: a, ports: ['81:80'] }, c: { image: a } }\nx-synod: { node: n3 }";
+    assert_eq!(nodes(&on(&three, proxied)), [Some("n3"), Some("n3"), None]);
+}
+
+#[test]
+fn directories_and_volumes_can_stay_on_a_node() {
+    let text = "
+services: { a: { image: a, volumes: ['./src/static:/a', './in:/b', 'old:/c', 'bound:/d'] } }
+volumes: { old: { external: true }, bound: { driver_opts: { type: none, o: bind, device: /mnt/d } } }
+x-synod: { host_paths: { ./src: /srv/src, ./in: null, old: /var/old } }
+";
+    let project = read(text);
+    assert_eq!(project.findings, Default::default());
+    let a = &project.services[0];
+    assert!(a.uploads.is_empty() && a.job.volumes.is_empty());
+    assert_eq!(
+        Vec::from_iter(a.job.host_resources()),
+        ["/srv/src/static", "/My.Shop/in", "/var/old", "/mnt/d"]
+    );
+    assert!(only_refusal(&read(&text.replace("./in:/b", ".:/b"))).contains("list it under"));
+    assert!(only_refusal(&read(&text.replace("o: bind", "o: addr=nas"))).contains("host_paths"));
+}
+
+#[test]
+fn external_volume_must_exist() {
+    let text =
+        "services: { a: { image: a, volumes: ['old:/c'] } }\nvolumes: { old: { external: true } }";
+    assert!(
+        only_refusal(&on(&JobSnapshot::default(), text)).contains("external volume old is not")
+    );
+    let project = on(&deployed(&read(text)), text);
+    assert_eq!((mounts(&project), project.findings), (vec!["old:/c".into()], Default::default()));
+}
+
+#[test]
+fn override_drops_a_service_that_others_depend_on() {
+    let text = "
+services:
+  proxy: { image: a, volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro'] }
+  web: { image: a, depends_on: [proxy] }
+";
+    let refusal = only_refusal(&read(text));
+    let advised = refusal.split('`').find(|part| part.contains("!reset")).unwrap();
+    for drop in [advised, "services:\n  proxy: !reset\n", "services:\n  proxy: !reset {}\n"] {
+        let project = read_files(&[text, drop], &[]);
+        assert_eq!(project.findings, Default::default(), "{drop}");
+        assert_eq!(super::job_names(&project), ["myshop-web"]);
+    }
+    let kept = read_files(&[text, "services: { proxy: { volumes: !override [] } }"], &[]);
+    assert_eq!((kept.services.len(), kept.findings), (2, Default::default()));
+}
+
+#[test]
+fn overlapping_directories_share_the_inner_volume() {
+    let text = |outer: &str, inner: &str| {
+        format!(
+            "services: {{ a: {{ image: a, volumes: ['{outer}'] }}, b: {{ image: b, volumes: ['{inner}'] }} }}"
+        )
+    };
+    let targets = |project: &Project| {
+        assert_eq!(project.findings.refused, []);
+        Vec::from_iter(mounts(project).iter().map(|mount| mount.split_once(':').unwrap().1))
+            .join(" ")
+    };
+    for (outer, inner, wanted) in [
+        ("./src:/x", "./src/static:/y:ro", "/x /x/static /y"),
+        ("./src:/x:ro", "./src/new:/y", "/x/new /y"),
+        ("./new:/x:ro", "./new/in:/y", "/x /x/in /y"),
+        ("./src:/x:ro", "./src/static:/y:ro", ""),
+    ] {
+        let project = read(&text(outer, inner));
+        assert_eq!(targets(&project), wanted);
+        assert_eq!(project.groups().len(), usize::from(!wanted.is_empty()));
+        assert_eq!(on(&deployed(&project), &text(outer, inner)).groups(), project.groups());
+    }
+    // The outer volume of a deployed service may have files where the inner one would go.
+    let view = deployed(&read_service("volumes: ['./src:/x']"));
+    let project = on(&view, &text("./src:/x", "./src/static:/y:ro"));
+    assert!(targets(&project) == "/x" && project.groups().is_empty());
+    assert!(project.findings.ignored.iter().any(|one| one.message.contains("stays apart")));
+}

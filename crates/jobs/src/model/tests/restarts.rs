@@ -1,0 +1,117 @@
+//! Restart limits, start periods, fixed ports and host resources, with the real scheduler.
+
+use crate::model::spec::host::HOST_ATTRIBUTE;
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::model::tests::rollout::{World, job};
+use crate::model::tests::volume::{lose, run};
+use crate::{DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, Stored, TaskState};
+use synod_oci::{Mount, MountSource};
+
+fn limited(command: &str, limit: u32) -> Job {
+    Job { restart_limit: Some(limit), stop_first: true, ..job(command, 1) }
+}
+
+fn placements(world: &World) -> Vec<&str> {
+    let nodes = world.events.iter().filter_map(|event| match event {
+        JobEvent::Placed { job, node, .. } if job == "web" => Some(node.as_str()),
+        _ => None,
+    });
+    nodes.collect()
+}
+
+#[test]
+fn instance_runs_as_often_as_its_limit_allows() {
+    for (command, limit, runs, status) in
+        [("succeeds", 9, 1, "done"), ("crashes", 0, 1, "failed"), ("crashes", 4, 5, "failed")]
+    {
+        let mut world = World::new();
+        for version in 1..=2 {
+            world.deploy(&limited(command, limit), true);
+            run(&mut world, 300);
+            let (view, record) = (world.keys.snapshot(), world.record());
+            assert_eq!(placements(&world).len(), version * runs, "{command} {limit}");
+            assert_eq!(JobSnapshot::status_name(&record, view.task_counts(&record)), status);
+            assert_eq!(view.failure(&record, world.now).is_some(), status == "failed");
+            assert_eq!(record.rollout.in_progress, status == "failed");
+        }
+    }
+}
+
+#[test]
+fn service_without_restarts_survives_its_machine_and_a_bad_update() {
+    let mut world = World::new();
+    world.deploy(&limited("v1", 0), false);
+    world.settle();
+    let node = placements(&world)[0].to_owned();
+    lose(&mut world, &node);
+    run(&mut world, 100);
+    assert_eq!(world.commands(), ["v1"]);
+    world.deploy(&limited("crashes", 0), false);
+    world.settle();
+    assert_eq!(world.commands(), ["v1"]);
+}
+
+#[test]
+fn fixed_port_stays_on_its_machine_through_updates() {
+    let mut world = World::new();
+    for (index, command) in ["v1", "v2", "crashes", "v1"].into_iter().enumerate() {
+        let mut web = Job { stop_first: true, ..job(command, 1) };
+        web.extras.ports[0].number = Some(80);
+        world.deploy(&web, false);
+        run(&mut world, 200);
+        if index == 0 {
+            // A neighbour makes every other machine a better choice.
+            let mut other = Job { name: "other".into(), cores_milli: 1_000, ..job("v1", 2) };
+            other.pin_to(placements(&world)[0]);
+            let record = JobRecord::from_submission(&other, None, world.now);
+            world.keys.put(keys::job("other"), encode(&record), 0);
+        }
+    }
+    let nodes = placements(&world);
+    assert!(nodes.len() > 4 && nodes.iter().all(|node| *node == nodes[0]), "{nodes:?}");
+}
+
+#[test]
+fn container_fails_only_after_its_start_period_and_with_a_reason() {
+    let mut world = World::new();
+    world.deploy(&job("sick", 1), false);
+    run(&mut world, 5);
+    let (mut view, mut record) = (world.keys.snapshot(), world.record());
+    let key = ("web".to_owned(), 0);
+    let TaskState::Running { since_ms, .. } = view.tasks[&key].record.state else { panic!() };
+    let reason = |view: &JobSnapshot, record: &JobRecord, minutes: u64| {
+        view.failure(record, since_ms + minutes * 60_000).map(|failure| failure.reason)
+    };
+    assert!(reason(&view, &record, 5).unwrap().ends_with("no check has given a result"));
+    record.job.isolation = Some(Isolation::default());
+    assert_eq!(reason(&view, &record, 60), None, "the image may have a start period");
+    record.job.isolation.as_mut().unwrap().health_check.start_period_ms = Some(15 * 60_000);
+    view.tasks.get_mut(&key).unwrap().record.health_error = "exit code 1".into();
+    assert_eq!(reason(&view, &record, 14), None);
+    assert!(reason(&view, &record, 15).unwrap().ends_with("within 15 min: exit code 1"));
+}
+
+#[test]
+fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
+    let mut isolation = Isolation::default();
+    let source = MountSource::Host("/srv/db".into());
+    isolation.container.mounts.push(Mount { path: "/db".into(), read_only: false, source });
+    let mut db = Job { isolation: Some(isolation), ..job("v1", 1) };
+    let mut view = World::new().keys.snapshot();
+    assert!(view.admit(&db).unwrap_err().contains("must name its node"));
+    db.pin_to("n1");
+    assert_eq!(view.admit(&db), Ok(()));
+
+    let record = JobRecord::from_submission(&db, None, 0);
+    assert!(encode(&record).starts_with(b"{\"job_v4\""));
+    assert!(record.job.constraints.iter().any(|c| c.attribute == HOST_ATTRIBUTE.0));
+    view.jobs.insert("web".into(), Stored { record, created: 1, modified: 1, session: 0 });
+    let skipped = DumpAction::Skip("it is a host path on n1, and in no backup".into());
+    assert_eq!(view.dump_targets()[0].action, skipped);
+
+    view.offers.get_mut("n2").unwrap().record.attributes.remove(HOST_ATTRIBUTE.0);
+    for job in [db, limited("v1", 0)] {
+        assert!(view.admit(&job).unwrap_err().contains("\"n2\" runs an older release"));
+    }
+}
