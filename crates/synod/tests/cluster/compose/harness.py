@@ -100,6 +100,9 @@ class Machine:
         settings = [f"--name={self.name}", f"--initial-cluster={members}", "--listen-http-urls="]
         timing = ["--heartbeat-ms=100", "--election-ms=1000"]
         self.server = [*self.enter, str(SYNOD), "server", *urls, *settings, *timing, *options]
+        self.boot()
+
+    def boot(self) -> None:
         self.node = start(self.name, *self.server)
         STOP_AT_EXIT.append(self.node)
 
@@ -108,8 +111,7 @@ class Machine:
         killed_ms = time.time() * 1000
         self.node.kill()
         self.node.wait()
-        self.node = start(self.name, *self.server)
-        STOP_AT_EXIT.append(self.node)
+        self.boot()
         offer = ["get", "--print-value-only", f"synod/job/offer/{self.name}"]
         wait_for("its offer", lambda: json.loads(synod(*offer).strip() or "{}").get("begun_ms", 0) > killed_ms, 60)
 

@@ -71,6 +71,58 @@ fn containers_see_what_they_see_under_docker() {
     run("probes.py", &[COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/tini"], &[]);
 }
 
+/// Plays scenarios of `lifecycle.py` under Docker and under Synod.
+fn compare_lifecycle(scenarios: &str) {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    let needs = [
+        COMPOSE,
+        "deb/docker.io",
+        "deb/containerd",
+        "deb/runc",
+        "deb/docker-registry",
+        "deb/busybox-static",
+    ];
+    run("lifecycle.py", &needs, &Vec::from_iter(scenarios.split(' ').map(str::to_owned)));
+}
+
+#[test]
+fn services_start_and_restart_as_under_docker() {
+    compare_lifecycle("upstream start_period restarts migration failing_check");
+}
+
+#[test]
+fn services_are_updated_as_under_docker() {
+    compare_lifecycle("port alone moving_tag");
+}
+
+#[test]
+fn services_use_their_machine_as_under_docker() {
+    compare_lifecycle("live_directories loopback devices overlap");
+}
+
+fn keep_data(lookalike: &str) {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("lookalikes.py", &["deb/runc", "deb/busybox-static"], &[lookalike.to_owned()]);
+}
+
+#[test]
+fn lookalike_of_nextcloud_keeps_its_data() {
+    keep_data("nextcloud");
+}
+
+#[test]
+fn lookalike_of_mastodon_keeps_its_data() {
+    keep_data("mastodon");
+}
+
+#[test]
+fn lookalike_of_airflow_keeps_its_data() {
+    keep_data("airflow");
+}
+
 #[test]
 fn images_share_layers_and_are_pulled_by_deploy() {
     require_program("nft", "apt-get install nftables");
