@@ -42,7 +42,7 @@ impl Bind {
 
 /// Returns the name of a writable directory's volume. It depends only on the directory's place in
 /// the project, so the data follows the directory when a service is renamed.
-fn volume_name(application: &str, source: &str, project_dir: &str) -> String {
+pub(crate) fn volume_name(application: &str, source: &str, project_dir: &str) -> String {
     let ancestors = Path::new(project_dir).ancestors().enumerate();
     let mut below =
         ancestors.filter_map(|(up, dir)| Some((up, Path::new(source).strip_prefix(dir).ok()?)));
@@ -246,7 +246,7 @@ pub(crate) fn copy_instead_of_volume(service: &mut Service, path: &str) {
 }
 
 /// Makes a read-only mount show the volume to which another service writes.
-fn volume_instead_of_copy(service: &mut Service, bind: &Bind) {
+pub(crate) fn volume_instead_of_copy(service: &mut Service, bind: &Bind) {
     let seed = if bind.kind == PathKind::Empty {
         service.uploads.retain(|upload| upload.path != bind.target);
         VolumeSeed::Empty

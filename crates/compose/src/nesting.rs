@@ -13,6 +13,11 @@ fn is_below(inner: &str, outer: &str) -> bool {
     inner != outer && Path::new(inner).starts_with(outer)
 }
 
+fn mount_paths(job: &Job) -> Vec<String> {
+    let mounts = job.isolation.iter().flat_map(|own| &own.container.mounts).map(|m| &m.path);
+    mounts.chain(job.volumes.iter().map(|volume| &volume.path)).cloned().collect()
+}
+
 /// Adds the inner directories that are written to, to each service that mounts an outer one.
 pub(crate) fn add_inner_mounts(services: &mut [Service]) {
     let mut all = bind_mounts::list(services);
@@ -27,10 +32,7 @@ pub(crate) fn add_inner_mounts(services: &mut [Service]) {
     };
     let shared: Vec<_> = all.iter().filter(|(owner, _, bind)| is_shared(owner, bind)).collect();
     for service in services {
-        let job = &service.job;
-        let mounts = job.isolation.iter().flat_map(|own| &own.container.mounts).map(|m| &m.path);
-        let declared: Vec<String> =
-            mounts.chain(job.volumes.iter().map(|v| &v.path)).cloned().collect();
+        let declared = mount_paths(&service.job);
         for outer in service.binds.clone().iter().filter(|bind| bind.kind != PathKind::File) {
             for (owner, _, inner) in &shared {
                 if *owner == service.name || !is_below(&inner.source, &outer.source) {
@@ -69,9 +71,55 @@ fn has_own_files(job: &Job, inner: &Bind, view: &JobSnapshot) -> bool {
 }
 
 impl Project {
-    /// Leaves out the inner mounts that would hide existing data.
-    pub(crate) fn keep_separate_directories(&mut self, view: &JobSnapshot) {
+    /// Returns the inner directories whose files deployed jobs keep in volumes of their own.
+    fn deployed_inner_mounts(&self, job: &Job, outer: &Bind, view: &JobSnapshot) -> Vec<Bind> {
+        let Some(volume) = job.volumes.iter().find(|mount| mount.path == outer.target) else {
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for mounts in view.jobs.values().map(|stored| &stored.record.job.volumes) {
+            let Some(top) = mounts.iter().find(|mount| mount.name == volume.name) else { continue };
+            for inner in mounts.iter().filter(|mount| is_below(&mount.path, &top.path)) {
+                let rest = &inner.path[top.path.len()..];
+                let bind = Bind::new(
+                    outer.source.clone() + rest,
+                    outer.target.clone() + rest,
+                    outer.read_only,
+                );
+                let volume = bind_mounts::volume_name(&self.name, &bind.source, &self.directory);
+                if volume == inner.name && view.volumes.contains_key(&inner.key(0)) {
+                    found.push(Bind { volume, parent: Some(outer.target.clone()), ..bind });
+                }
+            }
+        }
+        found
+    }
+
+    /// Keeps the inner mounts whose other service has left the file. Returns whether there are any.
+    fn keep_inner_mounts(&mut self, view: &JobSnapshot) -> bool {
         let mut has_changed = false;
+        for index in 0..self.services.len() {
+            let Service { job, binds, .. } = &self.services[index];
+            let found = binds.iter().flat_map(|outer| self.deployed_inner_mounts(job, outer, view));
+            for inner in found.collect::<Vec<_>>() {
+                let service = &mut self.services[index];
+                if mount_paths(&service.job).contains(&inner.target) {
+                    continue;
+                }
+                bind_mounts::add(service, inner.clone());
+                if inner.read_only {
+                    bind_mounts::volume_instead_of_copy(service, &inner);
+                }
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    /// Keeps existing data in sight: adds the inner mounts that have some, and leaves out those that
+    /// would hide some.
+    pub(crate) fn keep_nesting(&mut self, view: &JobSnapshot) {
+        let mut has_changed = self.keep_inner_mounts(view);
         for service in &mut self.services {
             let hiding =
                 service.binds.extract_if(.., |bind| has_own_files(&service.job, bind, view));

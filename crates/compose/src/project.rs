@@ -58,6 +58,8 @@ pub struct Project {
     pub secrets: BTreeMap<String, Option<Source>>,
     /// Whether the deployment first stops the services that are no longer in the file.
     pub stops_orphans: bool,
+    /// The absolute path of its directory.
+    pub(crate) directory: String,
     /// The node that the file names for the services that need a particular machine.
     pub(crate) node: Option<String>,
     /// The volumes that have to exist already.
@@ -71,7 +73,7 @@ pub fn read(input: &Input<'_>) -> Project {
     let (mut findings, mut name) = (Findings::default(), String::new());
     let document = document::load(input, &mut findings, &mut name);
     let project = document.map(|document| translate(input, document, &mut findings));
-    Project { name, findings, ..project.unwrap_or_default() }
+    Project { name, findings, directory: input.directory.to_owned(), ..project.unwrap_or_default() }
 }
 
 fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> Project {

@@ -76,7 +76,7 @@ impl Project {
         self.name_nodes(view);
         self.drop_unsupported_restart_limits(view);
         self.keep_bind_volumes(view);
-        self.keep_separate_directories(view);
+        self.keep_nesting(view);
         self.check_existing_volumes(view);
         for service in &mut self.services {
             service.keep_seeds(view);

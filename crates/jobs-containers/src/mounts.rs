@@ -54,7 +54,8 @@ pub(crate) fn prepare(
             user,
         )
         .map_err(|e| format!("volume at {path}: {e}"))?;
-        if read_only {
+        // A volume that an image will fill has to stay empty.
+        if read_only && *seed != VolumeSeed::Image {
             create_mount_points(dir, path, task);
         }
         mounts.push(RuntimeMount::bind(dir.display().to_string(), path, read_only));

@@ -211,6 +211,12 @@ fn overlapping_directories_share_the_inner_volume() {
         assert_eq!(project.groups().len(), usize::from(!wanted.is_empty()));
         assert_eq!(on(&deployed(&project), &text(outer, inner)).groups(), project.groups());
     }
+    // What `a` has written to the inner volume stays with it when `b` leaves the file.
+    let both = deployed(&read(&text("./src:/x", "./src/static:/y:ro")));
+    let alone = "services: { renamed: { image: a, volumes: ['./src:/z'] } }";
+    let first = on(&both, alone);
+    assert_eq!(targets(&first), "/z /z/static");
+    assert_eq!(on(&deployed(&first), alone).services[0].job, first.services[0].job);
     // The outer volume of a deployed service may have files where the inner one would go.
     let view = deployed(&read_service("volumes: ['./src:/x']"));
     let project = on(&view, &text("./src:/x", "./src/static:/y:ro"));

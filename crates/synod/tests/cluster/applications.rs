@@ -324,7 +324,7 @@ fn a_confined_team_gets_no_host_path_from_a_job_that_has_one() {
     let spec = |application: &str, mounts: Value| {
         let job = json!({
             "name": format!("{application}-web"), "command": [], "count": 1, "together": false,
-            "cores_milli": 1, "memory": 1, "priority": 50, "queue": "default", "reruns": 0, "stays": true,
+            "cores_milli": 1, "memory": 1 << 28, "priority": 50, "queue": "default", "reruns": 0, "stays": true,
             "constraints": [{ "attribute": "node", "is": true, "value": "absent" }],
             "image": { "name": format!("{application}:1") },
             "isolation": { "application": application, "container": { "mounts": mounts } },
