@@ -320,13 +320,13 @@ fn a_confined_team_gets_no_host_path_from_a_job_that_has_one() {
     let [root, ann, cy] = ["root", "ann", "cy"].map(|name| User { endpoints: &endpoints, name });
     until("the registry", || cy.push(&cluster, "wiki") == 201);
     assert_eq!(ann.push(&cluster, "shop"), 201);
-    // No node has this attribute, so nothing is started.
+    // No node has this name, so a service for every such node is deployed without an instance.
     let spec = |application: &str, mounts: Value| {
         let job = json!({
             "name": format!("{application}-web"), "command": [], "count": 1, "together": false,
             "cores_milli": 1, "memory": 1 << 28, "priority": 50, "queue": "default", "reruns": 0, "stays": true,
             "constraints": [{ "attribute": "node", "is": true, "value": "absent" }],
-            "image": { "name": format!("{application}:1") },
+            "every_node": true, "image": { "name": format!("{application}:1") },
             "isolation": { "application": application, "container": { "mounts": mounts } },
         });
         json!({ "job": job, "anyway": true }).to_string()
@@ -340,11 +340,9 @@ fn a_confined_team_gets_no_host_path_from_a_job_that_has_one() {
     cy.fails("deploy wiki-web --anyway --detach --command env", "--unconfined");
 
     // The administrator takes the path away, and the version that had it is the one to go back to.
-    let key = "synod/job/job/wiki-web";
-    let mut record: Value =
-        serde_json::from_str(&root.ok(&format!("get --print-value-only {key}"))).unwrap();
-    record["rollout"] = json!({ "version": 1 });
-    root.ok(&format!("put {key} {record}"));
+    until("the end of the rollout", || {
+        !root.ok("get --print-value-only synod/job/job/wiki-web").contains("\"open\"")
+    });
     assert_eq!(deploy(&root, spec("wiki", json!([]))), 200);
     cy.fails("job revert wiki-web", "--unconfined");
 }
