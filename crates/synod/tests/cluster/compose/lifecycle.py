@@ -43,7 +43,7 @@ class Engine(ABC):
 
     def up(self, services: dict[str, Service], *only: str, top: Service | None = None, **options: Any) -> str:
         services = {name: {"image": f"{ORIGIN}/box:1"} | one for name, one in services.items()}
-        project = {"services": services} | (top or {})
+        project: Service = {"services": services, **(top or {})}
         project["x-synod"] = {"node": self.home.name} | project.get("x-synod", {})
         (self.directory / "compose.yaml").write_text(json.dumps(project))
         return self.apply(*only, cwd=self.directory, **options)
