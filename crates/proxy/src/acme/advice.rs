@@ -50,7 +50,7 @@ async fn poll(
         Ok(Some((advice, explanation))) => {
             let updated = advice.apply(&record, synod_base::hash64(&[id.serial.as_bytes()]), now());
             if updated.renew_at != record.renew_at {
-                tracing::info!(target: "synod::proxy", host, in_seconds = (updated.due_at() - now()).max(0), explanation, "scheduled a renewal as the CA suggests");
+                tracing::info!(target: "synod::proxy", host, seconds = (updated.due_at() - now()).max(0), reason = explanation, "scheduled a renewal as the CA suggests");
             }
             updated
         }

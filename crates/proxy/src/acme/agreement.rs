@@ -52,7 +52,7 @@ pub(super) async fn compare_forever(
         agreeing_checks = if agrees { agreeing_checks.saturating_add(1) } else { 0 };
         is_agreed.store(agreeing_checks >= AGREEING_CHECKS, Relaxed);
         if let Some(id) = other.as_ref().filter(|_| other != reported) {
-            tracing::warn!(target: "synod::proxy", own = authority.id, other = ?id, "another balancer has a different --acme-directory; certificates are not replaced until all have the same");
+            tracing::warn!(target: "synod::proxy", url = ?id, "another balancer has a different --acme-directory; certificates are not replaced until all have the same");
         }
         reported = other;
     }

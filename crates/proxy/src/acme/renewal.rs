@@ -293,7 +293,7 @@ async fn try_order(
         let record = outcome.unwrap_or_else(|OrderFailure { reason, throttle_s }| {
             let error: String =
                 reason.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
-            tracing::warn!(target: "synod::proxy", host, error, retry_after_s = throttle_s, "cannot obtain a certificate");
+            tracing::warn!(target: "synod::proxy", host, error, seconds = throttle_s, "cannot obtain a certificate");
             let failed = decode(entry).after_failure(&settings.authority.id, error, now());
             match throttle_s {
                 Some(delay_s) => failed.throttled(delay_s, now()),

@@ -139,7 +139,7 @@ fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     let run_image = |mib| run_layer(mib, false);
     // The disk has room for one of these at a time.
     assert_eq!([50, 51, 52].map(run_image), [Ok(()), Ok(()), Ok(())]);
-    assert_eq!(std::fs::read_dir(dir.join("jobs/images")).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(dir.join("jobs/images/layers")).unwrap().count(), 1);
     let refused = run_image(300).expect_err("run_image fails");
     assert!(refused.contains("the disk is full"), "{refused}");
     let refused = run_layer(2_048, true).expect_err("the holes do not fit");
