@@ -76,6 +76,43 @@ fn group_runs_on_one_node_in_whichever_order_it_starts() {
 }
 
 #[test]
+fn recorded_ports_never_block_a_change_of_who_uses_a_volume() {
+    let own = |name: &str| VolumeMount::new(name, "");
+    let shared = |name: &str| VolumeMount { shared: true, ..own(name) };
+    let layouts = [
+        (vec![own("v"), own("w")], None),
+        (vec![own("v"), shared("w")], Some(shared("w"))),
+        (vec![own("v")], Some(own("w"))),
+        (vec![shared("v")], Some(shared("v"))),
+        (vec![own("v")], None),
+    ];
+    for (before, after) in layouts.iter().flat_map(|a| layouts.iter().map(move |b| (a, b))) {
+        let mut world = World::new();
+        for (command, (web, other)) in [("v1", &layouts[0]), ("v2", before), ("v3", after)] {
+            if let Some(stored) = world.keys.snapshot().jobs.get("other") {
+                let record = JobRecord { stopped: true, ..stored.record.clone() };
+                world.keys.put(keys::job("other"), encode(&record), 0);
+            }
+            run(&mut world, 20);
+            world.deploy(&Job { volumes: web.clone(), ..job(command, 1) }, false);
+            if let Some(mount) = other.clone() {
+                submit(
+                    &mut world,
+                    &Job { name: "other".into(), volumes: vec![mount], ..job("v1", 1) },
+                );
+            }
+            run(&mut world, 100);
+            let (view, record) = (world.keys.snapshot(), world.record());
+            assert!(
+                !record.rollout.in_progress && record.job.command == [command],
+                "{before:?} {after:?}"
+            );
+            assert_eq!(view.grants.len(), 1 + other.iter().count(), "{before:?} {after:?}");
+        }
+    }
+}
+
+#[test]
 fn volume_is_shared_only_within_its_application_and_kept_while_it_is() {
     let view = group().keys.snapshot();
     let foreign = Job { application: "blog".into(), ..sharer("blog-web", 1, &["logs"], &[]) };

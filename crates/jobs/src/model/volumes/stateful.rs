@@ -3,11 +3,12 @@
 //!
 //! **Invariants**
 //! - An instance's dynamic ports are recorded with its volumes, and it gets them at every start.
+//!   Only if its volumes were divided among services does the one that starts later get new ports.
 //! - A new instance starts only when all instances have a node, so it can learn their addresses.
 //! - No other task takes an instance's resources while it restarts. It is placed before all others,
 //!   its resources are reserved while it has to wait, and it is never preempted.
 
-use crate::{Job, JobSnapshot, VolumeKey};
+use crate::{Job, JobSnapshot, Stored, VolumeKey};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
 use synod_jobs_placement::{Allocation, Offer, PlacementRequest, Requirements, RunningTask};
@@ -28,11 +29,27 @@ impl JobSnapshot {
     pub(crate) fn requirements_of(&self, job: &Job, task: u32) -> Requirements {
         let mut requirements = job.resources();
         for (port, number) in job.extras.ports.iter().zip(&mut requirements.ports) {
-            let recorded =
-                self.own_volumes_of(job, task).find_map(|v| v.ports.get(&port.name).copied());
+            let recorded = self.own_volumes_of(job, task).find_map(|volume| {
+                let number = *volume.ports.get(&port.name)?;
+                (!self.has_lost_port(job, task, &volume.node, number)).then_some(number)
+            });
             *number = number.or(recorded);
         }
         requirements
+    }
+
+    /// Returns whether another service has a recorded port through other volumes, and so keeps it.
+    fn has_lost_port(&self, job: &Job, task: u32, node: &str, port: u16) -> bool {
+        let from_node = self.grants.range((node.to_owned(), String::new(), 0)..);
+        from_node.take_while(|((at, ..), _)| at == node).any(|((_, other, number), grant)| {
+            let extras = &grant.record.extras;
+            let is_predecessor =
+                *number == task && extras.volumes.iter().any(|name| job.owns(name));
+            *other != job.name
+                && extras.ports.contains(&port)
+                && !extras.volumes.is_empty()
+                && !is_predecessor
+        })
     }
 
     /// Lists the instances of a service that have a node.
@@ -94,6 +111,13 @@ impl JobSnapshot {
         };
         let placeable = pending.iter().filter(has_node);
         covered.extend(placeable.filter_map(|r| Some((r.job.as_str(), *r.tasks.first()?))));
+        // A volume without an owner must not keep a port from the instance that it used to belong to.
+        let mut owned_ports: BTreeSet<(&str, u16)> = BTreeSet::new();
+        for ((name, task), Stored { record, .. }) in &self.volumes {
+            if users.get(name.as_str()).is_some_and(|(_, count)| task < count) {
+                owned_ports.extend(record.ports.values().map(|port| (record.node.as_str(), *port)));
+            }
+        }
         let mut reservations = Vec::new();
         for (key, volume) in self.volumes.iter().filter(|(key, _)| !in_use.contains(*key)) {
             let (name, task) = (key.0.as_str(), key.1);
@@ -109,9 +133,14 @@ impl JobSnapshot {
                     let allocation = Allocation { amounts, ports, ..Allocation::default() };
                     (format!("{}/{task}", job.name), job.queue.clone(), allocation)
                 }
-                None if volume.record.ports.is_empty() => continue,
                 None => {
-                    let ports = volume.record.ports.values().copied().collect();
+                    let is_free =
+                        |port: &u16| !owned_ports.contains(&(&*volume.record.node, *port));
+                    let ports =
+                        Vec::from_iter(volume.record.ports.values().copied().filter(is_free));
+                    if ports.is_empty() {
+                        continue;
+                    }
                     let allocation = Allocation { ports, ..Allocation::default() };
                     (format!("volume {name}/{task}"), Job::default().queue, allocation)
                 }
