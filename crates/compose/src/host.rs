@@ -45,6 +45,16 @@ impl Settings {
         Settings { node, paths: paths.unwrap_or_default() }
     }
 
+    /// Reports each directory in `host_paths` that no service mounts, which may be misspelt.
+    pub fn report_unused(&self, services: &[Service], findings: &mut Findings) {
+        for (local, host) in self.paths.iter().filter(|(local, _)| local.starts_with('/')) {
+            let mut used = services.iter().flat_map(|service| service.job.host_resources());
+            if !used.any(|path| Path::new(path).starts_with(host)) {
+                findings.ignore("x-synod.host_paths", format!("no service mounts {local}"));
+            }
+        }
+    }
+
     /// Returns the path on the machine of a bind mount's source, if that is in a live directory.
     pub fn live_path(&self, source: &str) -> Option<String> {
         self.paths.iter().rev().filter(|(local, _)| local.starts_with('/')).find_map(
@@ -209,7 +219,7 @@ impl Project {
         }
     }
 
-    /// Refuses an external volume that does not exist, and reports a volume that a host path replaces.
+    /// Refuses an external volume that does not exist, and reports data that goes out of sight.
     pub(crate) fn check_existing_volumes(&mut self, view: &JobSnapshot) {
         for service in &self.services {
             let (path, job) = (format!("{}.volumes", service.path()), &service.job);
@@ -225,19 +235,41 @@ impl Project {
                     self.findings.refuse(&path, message);
                 }
             }
-            let earlier = view.jobs.get(&job.name).into_iter().flat_map(|s| &s.record.job.volumes);
-            for old in earlier {
-                let mut mounts = job.isolation.iter().flat_map(|own| &own.container.mounts);
-                if let Some(new) =
-                    mounts.find(|mount| mount.path == old.path).and_then(Mount::host_path)
-                {
-                    let message = format!(
-                        "{new} replaces volume {}, whose data is kept but not copied",
-                        old.name
-                    );
-                    self.findings.ignore(&path, message);
-                }
+            let earlier = view.jobs.get(&job.name).map(|stored| &stored.record.job);
+            for message in earlier.map(|old| data_left_behind(old, job)).unwrap_or_default() {
+                self.findings.ignore(&path, message);
             }
         }
     }
+}
+
+/// Describes the data that a service stops seeing, because a mount has changed its kind or its place.
+fn data_left_behind(old: &Job, new: &Job) -> Vec<String> {
+    fn mount_at<'a>(job: &'a Job, path: &str) -> Option<&'a Mount> {
+        job.isolation.as_ref()?.container.mounts.iter().find(|mount| mount.path == path)
+    }
+    let mut messages = Vec::new();
+    for volume in &old.volumes {
+        let replacement = match mount_at(new, &volume.path).map(|mount| &mount.source) {
+            Some(MountSource::Host(path)) => path,
+            Some(MountSource::Content(_)) => "a copy of your local files",
+            _ => continue,
+        };
+        let name = &volume.name;
+        messages.push(format!(
+            "{replacement} replaces volume {name}, whose data is kept but not copied"
+        ));
+    }
+    for mount in old.isolation.iter().flat_map(|own| &own.container.mounts) {
+        let MountSource::Host(source) = &mount.source else { continue };
+        let is_kept = old.named_node() == new.named_node()
+            && mount_at(new, &mount.path).is_some_and(|now| now.source == mount.source);
+        if !mount.read_only && !is_kept {
+            let (path, node) = (&mount.path, old.named_node().unwrap_or("each node"));
+            messages.push(format!(
+                "{path} is no longer {source} of {node}, whose data is kept but not copied"
+            ));
+        }
+    }
+    messages
 }

@@ -126,15 +126,18 @@ fn must_rerun(
                 .get(&key)
                 .map_or(!other.is_skipped, |volume| volume.record.data_id() > *at_ms)
         };
+        let keeps_nothing = other.job.volumes.is_empty()
+            && other.job.written_host_paths().next().is_none()
+            && !service.job.is_service;
+        let state = view.task(&other.job.name, 0).map(|task| &task.state);
+        let has_restarted = other.job.is_service
+            && matches!(state, Some(TaskState::Running { since_ms, .. }) if since_ms > at_ms);
         let loses_state = |step: &Step<'_>| match step.action {
-            Action::Unchanged => false,
+            Action::Unchanged => keeps_nothing && has_restarted,
             Action::Start => true,
             Action::Update | Action::Retry => {
-                let keeps_nothing =
-                    other.job.volumes.is_empty() && other.job.written_host_paths().next().is_none();
                 let deployed = view.jobs.get(&other.job.name).map(|stored| &stored.record.job);
-                keeps_nothing && !service.job.is_service
-                    || deployed.is_none_or(|old| storage(old) != storage(&other.job))
+                keeps_nothing || deployed.is_none_or(|old| storage(old) != storage(&other.job))
             }
         };
         if other.job.schedule.is_none() && other.job.mounted_keys(0).any(is_newer)

@@ -122,6 +122,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     for variable in &context.unset {
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
+    context.host.report_unused(&services, findings);
     let (secrets, node) = (context.secrets, context.host.node);
     let external = context.volumes.into_values().filter(|volume| volume.is_external);
     let external_volumes = external.map(|volume| volume.name).collect();

@@ -90,6 +90,13 @@ fn migration_runs_again_when_its_database_may_be_empty() {
         !reruns(&view, "image: web", "image: web2") && !reruns(&view, "image: db", "image: db2")
     );
     assert!(reruns(&view, "name: one", "name: two"));
+    for (since_ms, wanted) in [(11, true), (9, false)] {
+        let (node, address) = Default::default();
+        let running = TaskState::Running { node, address, token: 1, since_ms };
+        let running = TaskRecord::transition(None, running);
+        view.tasks.insert(("myshop-pool".into(), 0), stored(running));
+        assert_eq!(reruns(&view, "web", "web"), wanted, "a service without a volume has restarted");
+    }
     view.volumes.insert(("old".into(), 0), stored(VolumeRecord::default()));
     assert!(reruns(&view, "name: one", "name: old"));
     view.volumes.get_mut(&("one".into(), 0)).unwrap().record.created_ms = 11;
@@ -222,4 +229,21 @@ fn overlapping_directories_share_the_inner_volume() {
     let project = on(&view, &text("./src:/x", "./src/static:/y:ro"));
     assert!(targets(&project) == "/x" && project.groups().is_empty());
     assert!(project.findings.ignored.iter().any(|one| one.message.contains("stays apart")));
+}
+
+#[test]
+fn data_that_goes_out_of_sight_is_reported() {
+    let file = |settings: &str| {
+        format!(
+            "services: {{ a: {{ image: a, volumes: ['./pg:/d'] }} }}\nx-synod: {{ {settings} }}"
+        )
+    };
+    let live = file("node: n1, host_paths: { ./pg: /srv/pg }");
+    let view = with_nodes(deployed(&on(&JobSnapshot::default(), &live)), &["n1", "n2"]);
+    let reported = |text: &str| format!("{:?}", on(&view, text).findings.ignored);
+    assert_eq!(reported(&live), "[]");
+    for changed in [file("node: n1"), live.replace("n1", "n2"), live.replace("/srv", "/mnt")] {
+        assert!(reported(&changed).contains("/d is no longer /srv/pg of n1"), "{changed}");
+    }
+    assert!(reported(&live.replace("./pg: ", "./pgg: ")).contains("no service mounts"));
 }

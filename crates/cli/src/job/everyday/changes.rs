@@ -144,7 +144,8 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
                 "{name} stays stopped, because the Compose file does not enable it, or another service has taken its place; `synod start {name}` starts it"
             ));
         }
-        is_lasting(job) && !is_orphan
+        // A seed that has done its work runs again only if it is named.
+        is_lasting(job) && !is_orphan && !job.view.is_finished(job.spec())
     };
     let stages = find_stages(&finder, &args.targets, "start", is_implied).await?;
     if let Some(job) = stages.iter().flatten().find(|job| !is_lasting(job)) {
@@ -193,12 +194,14 @@ async fn start_job(finder: &Finder, job: &FoundJob) -> CliResult<Option<u64>> {
         print_state(finder, job, "scheduled");
         return Ok(None);
     }
-    if !is_stopped {
+    let has_exited = !is_stopped
+        && (0..job.spec().count).any(|number| job.view.final_end(job.record(), number).is_some());
+    if !is_stopped && !has_exited {
         return Ok(Some(job.record().rollout.version));
     }
     let unchanged =
         |current: Option<&Job>| current.cloned().ok_or_else(|| deploy::not_a_service(&job.name));
-    with_timeout(connect, jobs.deploy(&job.name, false, unchanged)).await.map(Some)
+    with_timeout(connect, jobs.deploy(&job.name, has_exited, unchanged)).await.map(Some)
 }
 
 /// Finds the one service that `word` names, which must not be stopped.

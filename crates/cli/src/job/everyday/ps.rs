@@ -138,6 +138,7 @@ fn instance_row(job: &FoundJob, number: u32) -> Row {
     let grant = node.and_then(|node| view.grants.get(&(node.clone(), job.name.clone(), number)));
     let version = grant.map_or(record.rollout.version, |grant| grant.record.version);
     let backoff = task.and_then(|task| task.backoff.as_ref()).filter(|b| b.version == version);
+    let final_exits = u32::from(view.final_end(record, number).is_some());
     let (state, status) = describe(job, task);
     Row {
         name: format!("{}/{number}", job.label()),
@@ -147,7 +148,7 @@ fn instance_row(job: &FoundJob, number: u32) -> Row {
         version: record.job.is_service.then_some(version),
         node: node.cloned(),
         ports: grant.map_or_else(Vec::new, |grant| ports(job, &grant.record)),
-        restarts: backoff.map_or(0, |backoff| backoff.exits),
+        restarts: backoff.map_or(0, |backoff| backoff.exits.saturating_sub(final_exits)),
         ..job_row(job)
     }
 }

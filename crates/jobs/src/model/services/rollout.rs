@@ -188,7 +188,7 @@ impl JobSnapshot {
             let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
             if let Some(end) = self.final_end(job, number) {
                 let TaskState::Ended { node, stderr, .. } = &record.state else { return None };
-                return (!end.is_success()).then(|| RolloutFailure {
+                return (!job.job.is_finished_by(end)).then(|| RolloutFailure {
                     version,
                     task: number,
                     node: node.clone(),
@@ -249,7 +249,8 @@ impl JobSnapshot {
                 let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
                 if let Some(end) = self.final_end(&stored.record, number) {
                     let detail = format!("{name}/{number}: {end} (no restarts left)");
-                    return (!end.is_success()).then(|| (name.clone(), detail));
+                    return (!stored.record.job.is_finished_by(end))
+                        .then(|| (name.clone(), detail));
                 }
                 if let TaskState::Running { node, since_ms, .. } = &record.state
                     && !record.health_error.is_empty()

@@ -4,8 +4,8 @@ use crate::model::scheduling::drain;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::decode;
 use crate::{
-    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, RunEnd, TaskRecord,
-    TaskState, VolumeKey, VolumeRecord,
+    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, RELAY_PORT, RunEnd,
+    TaskRecord, TaskState, VolumeKey, VolumeRecord,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -101,6 +101,15 @@ pub(crate) fn reservation_id(request: &PlacementRequest) -> Option<&str> {
     request.job.strip_prefix(RESERVATION_PREFIX)
 }
 
+impl Job {
+    /// Returns whether a service's instance has done its work if it ends like this. A container with a
+    /// published port or a route is a server, whose work never ends.
+    pub(crate) fn is_finished_by(&self, end: &RunEnd) -> bool {
+        let has_port = self.extras.ports.iter().any(|port| port.name != RELAY_PORT);
+        end.is_success() && !(self.isolation.is_some() && has_port)
+    }
+}
+
 impl JobSnapshot {
     /// Builds a snapshot from raw entries.
     pub fn from_entries(entries: &BTreeMap<Bytes, Entry>) -> JobSnapshot {
@@ -169,7 +178,7 @@ impl JobSnapshot {
             return 0;
         };
         let ends = (0..job.count).filter_map(|number| self.final_end(&stored.record, number));
-        ends.filter(|end| end.is_success()).count()
+        ends.filter(|end| job.is_finished_by(end)).count()
     }
 
     /// Returns whether all of a service's instances have exited with 0, and do not run again.

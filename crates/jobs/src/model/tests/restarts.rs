@@ -39,6 +39,21 @@ fn instance_runs_as_often_as_its_limit_allows() {
 }
 
 #[test]
+fn server_that_exits_with_0_has_failed() {
+    let mut world = World::new();
+    world.deploy(&limited("succeeds", 9), true);
+    run(&mut world, 300);
+    let (mut view, mut record) = (world.keys.snapshot(), world.record());
+    record.job.isolation = Some(Isolation::default());
+    record.rollout.in_progress = true;
+    view.jobs.get_mut("web").unwrap().record = record.clone();
+    assert!(!view.is_finished(&record.job));
+    assert!(
+        view.failure(&record, world.now).is_some_and(|failure| failure.reason.contains("ended"))
+    );
+}
+
+#[test]
 fn service_without_restarts_survives_its_machine_and_a_bad_update() {
     let mut world = World::new();
     world.deploy(&limited("v1", 0), false);
