@@ -1,0 +1,2 @@
+## elsewhere debian: cargo xtask test --debian
+## elsewhere debian: xtask/tests/debian/run.py
