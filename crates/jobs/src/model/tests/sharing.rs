@@ -7,6 +7,7 @@ use crate::model::tests::volume::{database, lose, nodes, run};
 use crate::{DumpAction, Job, JobRecord, SwitchStep, VolumeKey, VolumeMount, VolumeSwitch};
 use std::collections::BTreeSet;
 use synod_base::Rng;
+use synod_client::Change;
 
 const CLIENT: i64 = 77;
 
@@ -88,7 +89,7 @@ fn recorded_ports_never_block_a_change_of_who_uses_a_volume() {
     ];
     for (before, after) in layouts.iter().flat_map(|a| layouts.iter().map(move |b| (a, b))) {
         let mut world = World::new();
-        for (command, (web, other)) in [("v1", &layouts[0]), ("v2", before), ("v3", after)] {
+        for (command, (web, other)) in [("v1", &layouts[0]), ("v2", before), ("v1", after)] {
             if let Some(stored) = world.keys.snapshot().jobs.get("other") {
                 let record = JobRecord { stopped: true, ..stored.record.clone() };
                 world.keys.put(keys::job("other"), encode(&record), 0);
@@ -96,10 +97,10 @@ fn recorded_ports_never_block_a_change_of_who_uses_a_volume() {
             run(&mut world, 20);
             world.deploy(&Job { volumes: web.clone(), ..job(command, 1) }, false);
             if let Some(mount) = other.clone() {
-                submit(
-                    &mut world,
-                    &Job { name: "other".into(), volumes: vec![mount], ..job("v1", 1) },
-                );
+                let other = Job { name: "other".into(), volumes: vec![mount], ..job("v1", 1) };
+                let record = JobRecord::from_submission(&other, None, world.now);
+                world.keys.write(&[], vec![Change::DeleteAll(keys::tasks("other"))]);
+                world.keys.put(keys::job("other"), encode(&record), 0);
             }
             run(&mut world, 100);
             let (view, record) = (world.keys.snapshot(), world.record());
