@@ -254,6 +254,15 @@ impl Permissions<'_> {
                  administrator to run `synod role grant-application --unconfined`"
             ));
         }
+        // No quota limits an application's keys.
+        let keys = prefix_range(synod_jobs::etcd_prefix(application).as_bytes());
+        let may_use = |permission| self.has_permission(&keys, permission);
+        if job.uses_etcd() && !(may_use(KeyPermission::Read) && may_use(KeyPermission::Write)) {
+            return deny(format!(
+                "application {application:?} may not use `x-synod.etcd`: ask an administrator to run \
+                 `synod role grant-application --etcd`"
+            ));
+        }
         // On a shared network, a service can call other applications and answer to their names.
         for network in isolation.iter().flat_map(|isolation| &isolation.networks) {
             let key = single_key(network_key(application, &network.name));

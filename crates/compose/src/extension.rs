@@ -3,7 +3,7 @@
 use crate::findings::Section;
 use crate::syntax::{count, duration_ms, port_range, scalar};
 use crate::{Findings, Service};
-use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, ScalingPolicy, Schedule};
+use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, PrimaryCheck, ScalingPolicy, Schedule};
 
 /// The name of the port that the balancer serves, if the file does not publish it.
 const HTTP_PORT: &str = "http";
@@ -34,7 +34,8 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     if let Some(value) = section.take("scaling") {
         apply_scaling(service, Section::new(section.path_of("scaling"), value, findings), findings);
     }
-    let port = section.parse("port", findings, |value| Ok(*port_range(&scalar(value)?)?.start()));
+    apply_replication(service, &mut section, findings);
+    let port = section.parse("port", findings, port_number);
     let job = &service.job;
     if port.is_some()
         || !service.routes.is_empty()
@@ -44,6 +45,28 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
         put_served_port_first(service, port);
     }
     section.finish(&[], findings);
+}
+
+fn port_number(value: &serde_json::Value) -> Result<u16, String> {
+    Ok(*port_range(&scalar(value)?)?.start())
+}
+
+fn apply_replication(service: &mut Service, section: &mut Section, findings: &mut Findings) {
+    let isolation = service.job.isolation.get_or_insert_default();
+    isolation.volume_per_replica = section.flag("volume_per_replica", findings);
+    isolation.etcd = section.flag("etcd", findings);
+    isolation.s3 = section.flag("s3", findings);
+    if let Some(value) = section.take("primary_check") {
+        let mut check = Section::new(section.path_of("primary_check"), value, findings);
+        let port = check.parse("port", findings, port_number);
+        let path = check.parse("path", findings, scalar);
+        let http = (port.is_some() || path.is_some())
+            .then(|| (port.unwrap_or_default(), path.unwrap_or_default()));
+        let test = check.parse("test", findings, crate::service::check_command).unwrap_or_default();
+        let interval_ms = check.parse("interval", findings, duration_ms);
+        check.finish(&[], findings);
+        isolation.primary_check = Some(PrimaryCheck { http, test, interval_ms });
+    }
 }
 
 fn apply_scaling(service: &mut Service, mut section: Section, findings: &mut Findings) {

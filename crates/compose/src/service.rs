@@ -324,10 +324,7 @@ pub(crate) fn assignments(value: &Value) -> Result<Vec<(String, Option<String>)>
 }
 
 fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
-    let mut test = section.parse("test", findings, |value| match value {
-        Value::Array(words) => scalars(words),
-        script => Ok(vec!["CMD-SHELL".into(), scalar(script)?]),
-    });
+    let mut test = section.parse("test", findings, check_command);
     if section.parse("disable", findings, boolean) == Some(true) {
         test = Some(vec!["NONE".into()]);
     }
@@ -340,6 +337,14 @@ fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
     section.finish(&[], findings);
     let test = test.unwrap_or_default();
     CommandCheck { test, interval_ms, timeout_ms, start_period_ms, start_interval_ms, retries }
+}
+
+/// Reads the `test` of a check.
+pub(crate) fn check_command(value: &Value) -> Result<Vec<String>, String> {
+    match value {
+        Value::Array(words) => scalars(words),
+        script => Ok(vec!["CMD-SHELL".into(), scalar(script)?]),
+    }
 }
 
 /// Applies `deploy`, and its legacy equivalents.

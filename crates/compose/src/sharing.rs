@@ -17,6 +17,32 @@ pub struct Group {
     pub volumes: BTreeSet<String>,
 }
 
+/// Returns whether each of a service's replicas gets its own volume for a mount. In Docker, only
+/// anonymous volumes are like that.
+fn is_per_replica(job: &Job, mount: &VolumeMount) -> bool {
+    is_anonymous(job, mount) || job.isolation.as_ref().is_some_and(|own| own.volume_per_replica)
+}
+
+/// Refuses a volume that each replica should have for itself, but that another service mounts.
+fn check_not_shared(services: &[Service], findings: &mut Findings) {
+    for Service { job, name, .. } in services {
+        let is_named =
+            |mount: &&VolumeMount| is_per_replica(job, mount) && !is_anonymous(job, mount);
+        for mount in job.volumes.iter().filter(is_named) {
+            let mounts_it = |other: &&Service| {
+                other.name != *name && other.job.volumes.iter().any(|m| m.name == mount.name)
+            };
+            for other in services.iter().filter(mounts_it) {
+                let message = format!(
+                    "volume {} cannot be shared, because each replica of {name} has its own",
+                    mount.name
+                );
+                findings.refuse(&format!("{}.volumes", other.path()), message);
+            }
+        }
+    }
+}
+
 /// Returns the service that owns a volume, among its mounts. The owner keeps its ports and its
 /// reserved capacity, and its dump command covers the volume.
 fn owner<'a>(mounts: &[(&'a Job, &VolumeMount)]) -> Option<&'a str> {
@@ -28,14 +54,14 @@ fn owner<'a>(mounts: &[(&'a Job, &VolumeMount)]) -> Option<&'a str> {
     let job = sole(&|_, _| true)
         .or_else(|| sole(&|job, m| !job.is_read_only(m) && job.command_in(DUMP_VARIABLE).is_some()))
         .or_else(|| sole(&|job, mount| job.is_service && !job.is_read_only(mount)))?;
-    // In Docker too, each replica has its own anonymous volumes.
-    let is_per_replica = mounts.iter().all(|(job, mount)| is_anonymous(job, mount));
+    let is_per_replica = mounts.iter().all(|(job, mount)| is_per_replica(job, mount));
     let is_fixed = job.is_service && job.scaling.is_none();
     (is_fixed && job.count == 1 || job.is_service && is_per_replica).then_some(&job.name)
 }
 
 /// Marks the mounts that share a volume, and ties their services together.
 pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
+    check_not_shared(services, findings);
     let mut mounts: BTreeMap<&str, Vec<(&Job, &VolumeMount)>> = BTreeMap::new();
     for job in services.iter().map(|service| &service.job) {
         for mount in &job.volumes {
@@ -63,7 +89,11 @@ pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
                 "replicas that share a volume run on one machine, so they cannot publish a fixed \
                  port: remove the host port, or use `x-synod.hosts`",
             ),
-            (true, false) if !job.volumes.is_empty() => {
+            (true, true) if job.primary_check().is_some() => findings.refuse(
+                &path,
+                "the replicas would share their volumes: set `x-synod.volume_per_replica: true`",
+            ),
+            (true, false) if !job.volumes.is_empty() && !job.is_replicated() => {
                 findings.ignore(&path, "each replica with a volume needs its own machine");
             }
             _ => {}
@@ -141,7 +171,7 @@ impl Project {
 /// shares one. Only the whole file decides who shares and who owns a volume.
 pub fn check_replicas(job: &Job, count: u32) -> Result<(), String> {
     let grows = job.isolation.is_some() && job.count == 1 && count > 1;
-    match job.own_volumes().find(|mount| grows && !is_anonymous(job, mount)) {
+    match job.own_volumes().find(|mount| grows && !is_per_replica(job, mount)) {
         Some(VolumeMount { name, .. }) => Err(format!(
             "the replicas of {} must share volume {name}: set `scale: {count}` in the Compose file, and deploy it",
             job.name

@@ -203,7 +203,7 @@ fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) 
         return;
     }
     // Each replica with a volume needs its own machine, so the user must ask for that explicitly.
-    if job.count > 1 && job.volumes.iter().all(|mount| !mount.shared) {
+    if job.count > 1 && !job.is_replicated() && job.volumes.iter().all(|mount| !mount.shared) {
         let message = format!(
             "{subject} would be lost at each update; add `{path}` to the service's \
              `volumes` (each replica then needs its own machine), or run one replica"

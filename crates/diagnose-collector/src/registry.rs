@@ -33,6 +33,7 @@ impl ServiceView {
         // a transition.
         let mut checks = self.checks.lock().unwrap_or_else(PoisonError::into_inner);
         let mut instances = registry::list_local(&self.handle, "").unwrap_or_default();
+        instances.retain(|listed| !listed.record.is_starting_replica());
         for failing in instances.iter_mut().filter(|listed| listed.record.healthy == Some(false)) {
             if let Some(output) =
                 (self.check_output)(&self.handle, &failing.service, &failing.instance)

@@ -2,6 +2,7 @@
 
 use crate::cgroups::{Cgroup, ParentCgroup};
 use crate::directory::Directory;
+use crate::gateway::GatewayWriter;
 use crate::isolated::IsolatedTask;
 use crate::load_gate;
 use crate::shim::{LaunchSpec, Stdin};
@@ -10,7 +11,6 @@ use crate::volumes::DATA_DIR;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use synod_client::Client;
 use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, RunEnd, StopReason};
 use synod_jobs_containers::{
@@ -78,9 +78,18 @@ impl ContainerSupport {
         &self.runtime
     }
 
-    /// Keeps an isolated container's service names current until the result is dropped.
-    fn publish_names(&self, client: &Client, job: &Job, bundle: &Path) -> Option<JoinSet<()>> {
-        Some(self.directory.publish(client, job.isolation.as_ref()?, bundle))
+    /// Keeps what an isolated container's names lead to current, until the result is dropped.
+    fn publish_names(
+        &self,
+        shared: &AgentContext,
+        job: &Job,
+        bundle: &Path,
+    ) -> Option<JoinSet<()>> {
+        let mut tasks = self.directory.publish(&shared.client, job.isolation.as_ref()?, bundle);
+        if let Some(gateway) = GatewayWriter::new(shared, job, bundle) {
+            tasks.spawn(gateway.refresh());
+        }
+        Some(tasks)
     }
 }
 
@@ -225,7 +234,10 @@ impl Container {
             let network = NetworkSpec { closed_while, ..isolated.network };
             spec.network = (!has_host_network).then(|| Box::new(network));
         }
-        let _names = containers.publish_names(&shared.client, job, &dir);
+        if let Some(gateway) = GatewayWriter::new(shared, job, &dir) {
+            gateway.prepare().await?;
+        }
+        let _names = containers.publish_names(shared, job, &dir);
         let path_string = |path: &Path| path.display().to_string();
         let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
         let paths = [path_string(&cached_image.dir), path_string(&dir), "--".into()];
@@ -250,7 +262,7 @@ impl Container {
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
         let dir = bundle_dir(run_dir);
-        let _names = containers.publish_names(&shared.client, job, &dir);
+        let _names = containers.publish_names(shared, job, &dir);
         Some(Container { runtime, name, image, dir, _pinned_image: cached_image, _names })
     }
 

@@ -80,7 +80,9 @@ impl Directory {
 fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
     let latest = updates.borrow_and_update();
     let (secret, applications) = latest.as_ref()?;
-    Some(Peers { secret: secret.clone(), services: reachable(applications, isolation) })
+    let mut services = reachable(applications, isolation);
+    services.extend(crate::gateway::names(isolation).map(|name| (name.to_owned(), Vec::new())));
+    Some(Peers { secret: secret.clone(), services })
 }
 
 /// Polls the relay secret. It is not stored in a key, so it cannot be watched.

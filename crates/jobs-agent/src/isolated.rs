@@ -8,18 +8,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_health::{CheckFailure, CheckPass, CheckResult};
 use synod_jobs::model::services::applications::relay_tag;
 use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::state::records::{decode, encode};
-use synod_jobs::{Isolation, Job, RELAY_PORT};
+use synod_jobs::{Isolation, Job, PrimaryCheck, RELAY_PORT};
 use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
 use synod_oci::ImageConfig;
 use tokio::sync::mpsc;
 
 /// The file in the bundle that holds an [`IsolatedTask`].
 const SETTINGS_FILE: &str = "isolation.json";
+/// The time limit of a primary check.
+const PRIMARY_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings of an isolated container. Later releases must be able to read them.
 #[derive(Serialize, Deserialize, Debug)]
@@ -32,6 +35,10 @@ pub(crate) struct IsolatedTask {
     /// Whether it uses the machine's network, so that no relay runs.
     #[serde(default)]
     has_host_network: bool,
+    #[serde(default)]
+    primary_check: Option<PrimaryCheck>,
+    #[serde(default)]
+    is_replica: bool,
 }
 
 impl IsolatedTask {
@@ -81,7 +88,10 @@ impl IsolatedTask {
         let task = env.get("SYNOD_TASK").map_or("0", String::as_str);
         let hostname = isolation.hostname_of(&job.name, task);
         env.entry("HOSTNAME".into()).or_insert_with(|| hostname.clone());
+        crate::gateway::add_variables(isolation, env);
         Ok(IsolatedTask {
+            primary_check: isolation.primary_check.clone(),
+            is_replica: job.is_replicated(),
             hostname,
             network,
             relay_id,
@@ -115,6 +125,54 @@ impl IsolatedTask {
         NameTable::load(bundle)?.with_services(services).save(bundle)
     }
 
+    fn own_relay(&self) -> Option<Endpoint> {
+        let mut address = self.network.relay?;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let (address, key) = (address.to_string(), self.network.current_key());
+        Some(Endpoint { address, key, ..Endpoint::default() })
+    }
+
+    /// Runs one primary check.
+    async fn is_primary(
+        &self,
+        check: &PrimaryCheck,
+        runtime: &ContainerRuntime,
+        name: &str,
+    ) -> bool {
+        let dir = &self.network.dir;
+        let Some((port, path)) = &check.http else {
+            let command = check.command();
+            return ContainerRuntime::pid_file(dir).exists()
+                && runtime.check_health(name, dir, &command, PRIMARY_CHECK_TIMEOUT).await.is_ok();
+        };
+        let status = async {
+            let stream = self.own_relay()?.connect(*port).await.ok()?;
+            let host = format!("{}:{port}", self.hostname);
+            Some(synod_client::read_page(stream, &host, path, "").await.ok()?.0)
+        };
+        matches!(tokio::time::timeout(PRIMARY_CHECK_TIMEOUT, status).await, Ok(Some(200..300)))
+    }
+
+    /// Starts the primary check, if there is one. It runs until the result is dropped.
+    fn watch_role(
+        self: Arc<Self>,
+        runtime: ContainerRuntime,
+        name: String,
+    ) -> Option<mpsc::Receiver<bool>> {
+        let check = self.primary_check.clone()?;
+        let (sender, roles) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let pause = Duration::from_millis(check.interval_millis());
+            while let Ok(permit) = sender.reserve().await {
+                permit.send(self.is_primary(&check, &runtime, &name).await);
+                tokio::time::sleep(pause).await;
+            }
+        });
+        Some(roles)
+    }
+
     /// Runs one health check.
     async fn check_once(
         &self,
@@ -122,7 +180,7 @@ impl IsolatedTask {
         runtime: &ContainerRuntime,
         name: &str,
     ) -> Result<(), CheckFailure> {
-        let NetworkSpec { dir, relay, published, .. } = &self.network;
+        let NetworkSpec { dir, published, .. } = &self.network;
         let limit = Duration::from_millis(check.timeout_ms);
         if !ContainerRuntime::pid_file(dir).exists() {
             return Err("the container has not started".to_owned().into());
@@ -135,14 +193,9 @@ impl IsolatedTask {
         }
         // Published host ports always accept connections, so probe the container's ports through
         // the relay.
-        let mut address = relay.ok_or_else(|| {
+        let endpoint = self.own_relay().ok_or_else(|| {
             "the container has no network relay, so its ports cannot be checked".to_owned()
         })?;
-        if address.ip().is_unspecified() {
-            address.set_ip(Ipv4Addr::LOCALHOST.into());
-        }
-        let (address, key) = (address.to_string(), self.network.current_key());
-        let endpoint = Endpoint { address, key, ..Endpoint::default() };
         let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
         if ports.is_empty() {
             ports.push(0);
@@ -178,6 +231,10 @@ pub(crate) struct IsolatedInstance {
     /// The health check results, or `None` if it uses the regular HTTP check. Each result is
     /// conclusive.
     pub check_results: Option<mpsc::Receiver<CheckResult>>,
+    /// The results of the primary check, if it has one.
+    pub roles: Option<mpsc::Receiver<bool>>,
+    /// Whether the other instances must reach it before it is healthy.
+    pub is_replica: bool,
 }
 
 impl IsolatedInstance {
@@ -189,14 +246,15 @@ impl IsolatedInstance {
         is_healthy: bool,
         instead_of_http: Option<ContainerCheck>,
     ) -> Option<IsolatedInstance> {
-        let task = IsolatedTask::load(&bundle_dir(run_dir)).ok()?;
+        let task = Arc::new(IsolatedTask::load(&bundle_dir(run_dir)).ok()?);
         let tag = relay_tag(task.network.relay?.port(), &task.relay_id);
         let tags = Vec::from_iter((!task.has_host_network).then_some(tag));
-        let Some(check) = task.check.clone().or(instead_of_http) else {
-            return Some(IsolatedInstance { tags, check_results: None });
-        };
         let runtime = shared.containers.as_ref()?.runtime().clone();
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
+        let roles = task.clone().watch_role(runtime.clone(), name.clone());
+        let instance =
+            IsolatedInstance { tags, check_results: None, roles, is_replica: task.is_replica };
+        let Some(check) = task.check.clone().or(instead_of_http) else { return Some(instance) };
         let (sender, verdicts) = mpsc::channel(1);
         // A check is never cancelled, since that would leave its process in the container.
         tokio::spawn(async move {
@@ -214,7 +272,7 @@ impl IsolatedInstance {
                 }
             }
         });
-        Some(IsolatedInstance { tags, check_results: Some(verdicts) })
+        Some(IsolatedInstance { check_results: Some(verdicts), ..instance })
     }
 }
 

@@ -25,6 +25,7 @@ mod directory;
 mod disk_pressure;
 mod exec;
 mod fingerprint;
+mod gateway;
 mod health;
 mod isolated;
 mod launch;

@@ -101,11 +101,21 @@ pub(crate) fn host_of(address: &str) -> String {
 /// An instance's health: `None` until known, then `Ok` or the check's error.
 pub(crate) type CheckStatus = Option<Result<(), String>>;
 
+/// What is known about an instance.
+#[derive(Clone, Default)]
+pub(crate) struct InstanceStatus {
+    pub health: CheckStatus,
+    /// Whether it is registered as its service's primary.
+    pub is_primary: bool,
+}
+
 /// A handle to a running task's registration.
 pub(crate) struct Registration {
     port: u16,
     is_tcp: bool,
-    health: watch::Receiver<CheckStatus>,
+    /// Whether calls go only to a primary. No other instance can take them until that has stopped.
+    has_primary: bool,
+    status: watch::Receiver<InstanceStatus>,
     /// Whether it was ever healthy, and so may have requests in flight.
     was_healthy: bool,
     stop: watch::Sender<Directive>,
@@ -132,11 +142,13 @@ impl Registration {
         was_healthy: bool,
         isolated: Option<IsolatedInstance>,
     ) -> Registration {
-        let IsolatedInstance { tags, check_results } = isolated.unwrap_or_default();
+        let IsolatedInstance { tags, check_results, roles, is_replica } =
+            isolated.unwrap_or_default();
         let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
         let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
-        let (status, health) = watch::channel(None);
+        let (status, statuses) = watch::channel(InstanceStatus::default());
+        let has_primary = roles.is_some();
         let (stop, stopped) = watch::channel(Directive::Run);
         let (results, checked) = spec.run_checks(check_results);
         let registrar = Registrar {
@@ -145,6 +157,8 @@ impl Registration {
             should_resume: was_healthy,
             record,
             results,
+            roles,
+            is_replica,
             health: checked,
             status,
             directives: stopped,
@@ -152,7 +166,8 @@ impl Registration {
         Registration {
             port,
             is_tcp,
-            health,
+            has_primary,
+            status: statuses,
             was_healthy,
             stop,
             registrar: tokio::spawn(registrar.run()),
@@ -166,21 +181,22 @@ impl Registration {
         self.registrar.await.ok().flatten()
     }
 
-    /// Waits for the instance's health to change.
-    pub async fn health_changed(&mut self) -> CheckStatus {
-        if self.health.changed().await.is_err() {
+    /// Waits for the instance's health or role to change.
+    pub async fn status_changed(&mut self) -> InstanceStatus {
+        if self.status.changed().await.is_err() {
             // The registration task has exited because the instance is stopping.
             std::future::pending::<()>().await;
         }
-        let status = self.health.borrow_and_update().clone();
-        self.was_healthy |= status == Some(Ok(()));
+        let status = self.status.borrow_and_update().clone();
+        self.was_healthy |= status.health == Some(Ok(()));
         status
     }
 
     /// Deregisters the instance, first draining it for at most `timeout` if it was ever healthy.
     /// Balancers treat a deregistered instance as lost and retry its requests elsewhere.
     pub async fn deregister(self, timeout: Duration) {
-        if self.was_healthy || *self.health.borrow() == Some(Ok(())) {
+        let was_healthy = self.was_healthy || self.status.borrow().health == Some(Ok(()));
+        if was_healthy && !self.has_primary {
             let _ = self.stop.send(Directive::Drain);
             let (port, is_tcp, propagation_delay) =
                 (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
@@ -234,8 +250,11 @@ struct Registrar {
     should_resume: bool,
     record: InstanceRecord,
     results: mpsc::Receiver<CheckResult>,
+    /// The results of the primary check. With one, only the primary is registered as active.
+    roles: Option<mpsc::Receiver<bool>>,
+    is_replica: bool,
     health: HealthTracker,
-    status: watch::Sender<CheckStatus>,
+    status: watch::Sender<InstanceStatus>,
     directives: watch::Receiver<Directive>,
 }
 
@@ -291,58 +310,76 @@ impl Registrar {
             if directive == Directive::Deregister {
                 return None;
             }
+            // While this node was cut off, another instance may have become the primary.
+            if let Some(roles) = &mut self.roles {
+                self.record.active = false;
+                let _ = roles.try_recv();
+            }
         }
+    }
+
+    /// Returns whether the record belongs in the registry. A starting instance is not failing, so
+    /// it is left out, unless its peers need it.
+    fn is_listed(&self) -> bool {
+        self.record.healthy.is_some() || self.is_replica
+    }
+
+    /// Writes the record. Returns `false` if the session has ended.
+    async fn register(&self, session: &Session) -> bool {
+        let InstanceSpec { service, instance, .. } = &self.spec;
+        let mut last_error = String::new();
+        loop {
+            match self.client.register(service, instance, session.id(), &self.record).await {
+                Ok(()) => break,
+                Err(Error::SessionOver) => return false,
+                // Retry later. Balancers keep using their cached tables.
+                Err(Error::Unavailable(_)) => {}
+                Err(e) if e.to_string() == last_error => {}
+                // An old instance of the same name may have to expire first.
+                Err(e) => {
+                    last_error = e.to_string();
+                    let error = &*last_error;
+                    tracing::warn!(
+                        service,
+                        instance,
+                        error,
+                        "cannot register a service instance; retrying"
+                    );
+                    let error = format!("the instance is not registered: {error}");
+                    self.status.send_modify(|status| status.health = Some(Err(error)));
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        // Report it only now that the instance can receive requests.
+        self.status.send_modify(|status| {
+            status.is_primary = self.roles.is_some() && self.record.active;
+            if self.record.healthy == Some(true) {
+                status.health = Some(Ok(()));
+            }
+        });
+        true
     }
 
     /// Keeps the registration up to date until `session` ends.
     async fn maintain(&mut self, session: &Session) {
-        let InstanceSpec { service, instance, .. } = &self.spec;
         let mut directives = self.directives.clone();
-        // A starting instance is not failing, so register it only once it is healthy.
-        let (mut registered, mut last_error) = (self.record.healthy.is_none(), String::new());
-        let mut reported_at = Instant::now();
+        let (mut is_changed, mut reported_at) = (true, Instant::now());
         loop {
-            if !registered {
-                match self.client.register(service, instance, session.id(), &self.record).await {
-                    Ok(()) => {
-                        registered = true;
-                        if self.record.active {
-                            // Report healthy only now that the instance can receive requests.
-                            self.status.send_replace(Some(Ok(())));
-                        }
-                    }
-                    Err(Error::SessionOver) => return,
-                    // Retry later. Balancers keep using their cached tables.
-                    Err(Error::Unavailable(_)) => {
-                        tokio::time::sleep(RETRY_DELAY).await;
-                        continue;
-                    }
-                    Err(e) => {
-                        // An old instance of the same name may have to expire first.
-                        let explanation = e.to_string();
-                        if explanation != last_error {
-                            tracing::warn!(
-                                service,
-                                instance,
-                                error = explanation,
-                                "cannot register a service instance; retrying"
-                            );
-                            let explanation =
-                                format!("the instance is not registered: {explanation}");
-                            self.status.send_replace(Some(Err(explanation)));
-                            last_error = e.to_string();
-                        }
-                        tokio::time::sleep(RETRY_DELAY).await;
-                        continue;
-                    }
-                }
+            if std::mem::take(&mut is_changed) && self.is_listed() && !self.register(session).await
+            {
+                return;
             }
             let result = tokio::select! {
                 () = session.over() => return,
                 () = async { drop(directives.wait_for(|stop| *stop == Directive::Drain).await) },
                     if self.record.weight.is_none() =>
                 {
-                    (self.record.weight, registered) = (Some(0), self.record.healthy.is_none());
+                    (self.record.weight, is_changed) = (Some(0), true);
+                    continue;
+                }
+                Some(is_primary) = async { self.roles.as_mut()?.recv().await } => {
+                    is_changed = std::mem::replace(&mut self.record.active, is_primary) != is_primary;
                     continue;
                 }
                 Some(result) = self.results.recv() => result.map(drop),
@@ -354,7 +391,7 @@ impl Registrar {
             };
             let (is_healthy, explanation) =
                 (result.is_ok(), explain_failure(result, self.spec.port));
-            let error_changed = match &*self.status.borrow() {
+            let error_changed = match &self.status.borrow().health {
                 Some(Err(before)) => {
                     !is_healthy && *before != explanation && reported_at.elapsed() > REPORT_INTERVAL
                 }
@@ -365,13 +402,17 @@ impl Registrar {
             {
                 if !healthy {
                     reported_at = Instant::now();
-                    self.status.send_replace(Some(Err(explanation.clone())));
+                    self.status
+                        .send_modify(|status| status.health = Some(Err(explanation.clone())));
                 }
                 if healthy || self.record.healthy.is_some() {
                     let record = &mut self.record;
-                    (record.healthy, record.active) = (Some(healthy), healthy);
+                    record.healthy = Some(healthy);
+                    if self.roles.is_none() {
+                        record.active = healthy;
+                    }
                     record.why = without_output.unwrap_or(explanation);
-                    registered = false;
+                    is_changed = true;
                 }
             }
         }

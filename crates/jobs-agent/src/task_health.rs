@@ -1,6 +1,6 @@
 //! A running task's health, and the decision to restart an instance that hangs.
 
-use crate::registration::{CheckStatus, Registration};
+use crate::registration::{InstanceStatus, Registration};
 use std::time::Duration;
 use synod_client::Session;
 use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
@@ -22,6 +22,7 @@ pub(crate) struct TaskHealth {
     pub error: String,
     /// Whether its volumes are unloaded, and it is ready for its restore command.
     pub accepts_load: bool,
+    pub is_primary: bool,
     /// The time it became unhealthy, if it is.
     failing_since: Option<Instant>,
     was_healthy: bool,
@@ -31,7 +32,8 @@ impl TaskHealth {
     /// Returns the health that a previous agent recorded.
     pub fn from_record(record: &TaskRecord) -> TaskHealth {
         let (since_ms, error) = (record.healthy_ms, record.health_error.clone());
-        TaskHealth { since_ms, error, was_healthy: since_ms.is_some(), ..TaskHealth::default() }
+        let (was_healthy, is_primary) = (since_ms.is_some(), record.is_primary);
+        TaskHealth { since_ms, error, was_healthy, is_primary, ..TaskHealth::default() }
     }
 
     /// Returns the health of an instance whose volumes are unloaded.
@@ -40,14 +42,16 @@ impl TaskHealth {
         TaskHealth { error, accepts_load, ..TaskHealth::default() }
     }
 
-    pub fn with_check(&self, status: CheckStatus) -> TaskHealth {
-        let is_healthy = matches!(status, Some(Ok(())));
-        let error = status.and_then(Result::err);
+    pub fn with_check(&self, InstanceStatus { health, is_primary }: InstanceStatus) -> TaskHealth {
+        let Some(status) = health else { return TaskHealth { is_primary, ..self.clone() } };
+        let is_healthy = status.is_ok();
+        let error = status.err();
         TaskHealth {
             since_ms: is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms)),
             failing_since: error.is_some().then(|| self.failing_since.unwrap_or_else(Instant::now)),
             error: error.unwrap_or_default(),
             accepts_load: false,
+            is_primary,
             was_healthy: self.was_healthy || is_healthy,
         }
     }
@@ -72,13 +76,13 @@ impl TaskHealth {
 pub(crate) async fn next_health(
     instance: &mut Option<Registration>,
     starting: Option<u64>,
-) -> CheckStatus {
+) -> InstanceStatus {
     match (instance, starting) {
-        (Some(instance), _) => instance.health_changed().await,
+        (Some(instance), _) => instance.status_changed().await,
         (None, Some(since_ms)) => {
             let left = PORTLESS_START_MS.saturating_sub(now_ms().abs_diff(since_ms));
             tokio::time::sleep(Duration::from_millis(left)).await;
-            Some(Ok(()))
+            InstanceStatus { health: Some(Ok(())), is_primary: false }
         }
         (None, None) => std::future::pending().await,
     }

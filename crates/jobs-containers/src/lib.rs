@@ -27,7 +27,10 @@ mod volumes;
 
 pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
-pub use network::{Calls, Endpoint, NameTable, Network, NetworkSpec, Services};
+pub use network::{
+    Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, Route, S3_HOST, Services,
+    Upstreams,
+};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask, find_init};

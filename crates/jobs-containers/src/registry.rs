@@ -167,6 +167,14 @@ impl Registry {
         Ok(Registry { s3: S3Client::open(account)?, hosts })
     }
 
+    /// Returns the S3 URLs of the members. Storage workers serve no clients.
+    pub async fn node_urls(client: &Client) -> Result<Vec<String>, String> {
+        let nodes = client.list(NODES).await.map_err(|e| e.to_string())?;
+        let nodes = nodes.iter().filter_map(|(_, node)| serde_json::from_slice(node).ok());
+        let members = nodes.filter(|node: &NodeRecord| node.worker.is_none());
+        Ok(members.map(|node| node.url).collect())
+    }
+
     fn object(key: String) -> S3Url {
         S3Url { bucket: IMAGES.into(), key }
     }

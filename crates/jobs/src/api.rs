@@ -24,6 +24,17 @@ pub const ARCHIVE_PATH: &str = "/synod/job/archive";
 pub const UNKNOWN_METHOD: &str = "the job API has no method";
 /// The path at which nodes serve the secret from which relay keys are derived.
 pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
+/// Returns the [`EtcdAccess`] of a job's containers: `?job=NAME`.
+pub const ETCD_ACCESS_PATH: &str = "/synod/job/etcd-access";
+
+/// How a container's relay reaches its application's keys.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct EtcdAccess {
+    /// The members' client URLs.
+    pub urls: Vec<String>,
+    /// A client certificate and its key, in PEM. Empty in a cluster without TLS.
+    pub identity: String,
+}
 /// The longest that a request waits for a change, ms.
 pub const WAIT_MS_MAX: u64 = 10_000;
 

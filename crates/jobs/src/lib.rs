@@ -45,6 +45,7 @@ pub use model::spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, T
 pub use model::spec::lifecycle::{CheckSettings, StopSettings};
 pub use model::spec::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::spec::ownership::{DEFAULT_APPLICATION, is_named_after, qualified_name};
+pub use model::spec::replication::{PrimaryCheck, etcd_prefix};
 pub use model::spec::volume_mount::VolumeMount;
 pub use model::state::backoff::{FailedRun, RestartBackoff};
 pub use model::state::change::{JobChange, JobWrite};

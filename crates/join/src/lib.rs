@@ -17,6 +17,7 @@
 
 mod admission;
 mod attempts;
+mod etcd_access;
 pub mod identity;
 pub mod machine;
 pub mod messages;

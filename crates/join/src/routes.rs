@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_http::{Body, Caller, Request, RevocationFuture, Router, read_body, respond};
+use synod_jobs::api::ETCD_ACCESS_PATH;
 use synod_jobs::now_ms;
 use synod_kv_coordination::{
     ClientCertificate, Principal, RequiredAccess, worker_name, worker_user,
@@ -52,7 +53,7 @@ fn permission(request: &Request) -> RequiredAccess {
             RequiredAccess::Public
         }
         (RENEW_BALANCER_PATH, &Method::POST) => RequiredAccess::REPORT_REQUESTS,
-        (RENEW_PATH, &Method::POST) => RequiredAccess::Worker,
+        (RENEW_PATH, &Method::POST) | (ETCD_ACCESS_PATH, &Method::GET) => RequiredAccess::Worker,
         _ => RequiredAccess::Root,
     }
 }
@@ -76,11 +77,14 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, cluster_file: Option<std:
             counts.map(|(result, count)| (format!("result=\"{result}\""), count.get())),
         );
     });
-    router.route("/synod/join", permission, move |request: Request, caller: Caller| {
+    for path in ["/synod/join", ETCD_ACCESS_PATH] {
         let routes = routes.clone();
-        let member = CallerContext::new(Principal::Member, Some(caller.address.ip()));
-        run_as_caller(member, async move { to_response(routes.handle(request, &caller).await) })
-    });
+        router.route(path, permission, move |request: Request, caller: Caller| {
+            let routes = routes.clone();
+            let member = CallerContext::new(Principal::Member, Some(caller.address.ip()));
+            run_as_caller(member, async move { to_response(routes.handle(request, &caller).await) })
+        });
+    }
 }
 
 /// For the certificate of a joined worker or balancer, returns a future that resolves once it is revoked.
@@ -172,6 +176,12 @@ impl Routes {
                 let admit = self.service.admit(&request, source(caller));
                 let MachineRequest { worker, dry_run, .. } = &request;
                 Ok(json!(self.attempt("MachineJoin", worker, caller, !dry_run, admit).await?))
+            }
+            (ETCD_ACCESS_PATH, Method::GET) => {
+                // A job's name needs no escaping.
+                let job = request.uri().query().and_then(|query| query.strip_prefix("job="));
+                let job = job.unwrap_or_default().to_owned();
+                Ok(json!(self.service.etcd_access(&job, &caller.identity).await?))
             }
             (PROMOTE_PATH, Method::POST) => Ok(json!(self.service.promote().await?)),
             (RENEW_BALANCER_PATH, Method::POST) => {

@@ -18,13 +18,17 @@ fn read<T: DeserializeOwned>(keyspace: &Keyspace, key: &KeyRange) -> Option<T> {
 }
 
 /// Returns the names of the jobs that have a task on a worker.
-fn granted_jobs(keyspace: &Keyspace, worker: &str) -> BTreeSet<String> {
+pub(crate) fn granted_jobs(keyspace: &Keyspace, worker: &str) -> BTreeSet<String> {
     let prefix = format!("{JOBS}grant/{worker}/");
     let job = |grant: &KeyValue| {
         let rest = std::str::from_utf8(&grant.key).ok()?.strip_prefix(&prefix)?;
         Some(rest.rsplit_once('/')?.0.to_owned())
     };
     page(keyspace, &prefix_range(prefix.as_bytes())).iter().filter_map(job).collect()
+}
+
+pub(crate) fn job_record(keyspace: &Keyspace, name: &str) -> Option<JobRecord> {
+    read(keyspace, &single_key(format!("{JOB_RECORDS}{name}")))
 }
 
 fn reads_file(job: &Job, file: &KeyRange) -> bool {
@@ -47,8 +51,7 @@ pub(crate) fn is_in_scope(
     granted_jobs(keyspace, worker).iter().any(|name| match permission {
         KeyPermission::Write => keys_of_service(name) == *range,
         KeyPermission::Read => {
-            let record = read::<JobRecord>(keyspace, &single_key(format!("{JOB_RECORDS}{name}")));
-            record.is_some_and(|JobRecord { job, rollout, .. }| {
+            job_record(keyspace, name).is_some_and(|JobRecord { job, rollout, .. }| {
                 // Tasks still start with the previous version until the new version's release step
                 // succeeds.
                 reads_file(&job, range)

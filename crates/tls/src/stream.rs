@@ -20,14 +20,19 @@ pub enum Stream {
 }
 
 impl Stream {
+    /// Returns the TCP connection, unless this is a Unix domain socket.
+    pub fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Stream::Plain(stream) => Some(stream),
+            Stream::Local(_) => None,
+            Stream::Accepted(stream) => Some(stream.get_ref().0),
+            Stream::Dialled(stream) => Some(stream.get_ref().0),
+        }
+    }
+
     /// Returns the local and peer addresses of an open TCP connection.
     pub fn socket_addrs(&self) -> Option<(SocketAddr, SocketAddr)> {
-        let stream = match self {
-            Stream::Plain(stream) => stream,
-            Stream::Local(_) => return None,
-            Stream::Accepted(stream) => stream.get_ref().0,
-            Stream::Dialled(stream) => stream.get_ref().0,
-        };
+        let stream = self.tcp()?;
         Some((stream.local_addr().ok()?, stream.peer_addr().ok()?))
     }
 

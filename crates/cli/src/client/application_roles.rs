@@ -12,7 +12,7 @@ use synod_jobs::permission_keys::{
     APPLICATIONS, application_prefix, host_key, image_prefix, jobs_key, network_key,
     shared_image_key, unconfined_key,
 };
-use synod_jobs::{DEFAULT_APPLICATION, ImageReference};
+use synod_jobs::{DEFAULT_APPLICATION, ImageReference, etcd_prefix};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{file::FILES, prefix_range};
 use synod_proxy::{ROUTES, route_key};
@@ -37,8 +37,11 @@ pub(super) struct GrantApplicationArgs {
     /// network. These can read the worker's credentials, and so reach every application
     #[arg(long)]
     unconfined: bool,
+    /// Let the application's containers store keys, as Patroni does (`x-synod.etcd` in Compose)
+    #[arg(long)]
+    etcd: bool,
     /// Give read-only access to the application's jobs, logs and images, but not to its secret files
-    #[arg(long, conflicts_with_all = ["hosts", "networks", "unconfined"])]
+    #[arg(long, conflicts_with_all = ["hosts", "networks", "unconfined", "etcd"])]
     read_only: bool,
 }
 
@@ -104,6 +107,7 @@ impl GrantApplicationArgs {
         );
         permissions
             .extend(self.unconfined.then(|| key_permission(unconfined_key(application), kind)));
+        permissions.extend(self.etcd.then(|| prefix_permission(etcd_prefix(application), kind)));
         permissions.push(key_permission(jobs_key(application), kind));
         Ok(permissions)
     }
@@ -151,7 +155,7 @@ async fn granted(
         *shared.entry(image_prefix(repository)).or_insert(true) &= owner == application;
     }
     let prefixes =
-        [application_prefix(application), files_prefix(application), image_prefix(application)];
+        [application_prefix, files_prefix, image_prefix, etcd_prefix].map(|of| of(application));
     let directory = format!("{FILES}{application}");
     let is_granted = |permission: &&Permission| {
         let key = String::from_utf8_lossy(&permission.key);

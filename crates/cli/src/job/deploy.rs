@@ -491,7 +491,8 @@ pub(super) async fn follow_rollout(
         }
         let is_final = !rollout.in_progress
             || until == Until::Usable && rollout.previous.is_none() && rollout.release.is_none();
-        if is_final && view.healthy_count(record) == view.desired_count(&record.job) {
+        let is_healthy = view.healthy_count(record) == view.desired_count(&record.job);
+        if is_final && is_healthy && view.primary_problem(&record.job).is_none() {
             return Ok(instance_nodes(&view, record));
         }
         // If there is a previous version, the scheduler decides whether to roll back.
@@ -553,6 +554,8 @@ impl RolloutProgress {
             return;
         }
         let mut messages = Vec::from_iter(show::describe_release_step(record));
+        let problem = view.primary_problem(&record.job).filter(|_| healthy == desired);
+        messages.extend(problem.map(|problem| format!("{name}: {problem}")));
         if let Some(reason) = view.describe_lost_volume(name) {
             messages.push(format!("{name} is pending: {reason}"));
         } else if let Some(reason) = view

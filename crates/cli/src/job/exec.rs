@@ -81,7 +81,9 @@ impl ExecArgs {
             view.task(name, *number)
                 .is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
         };
-        let mut numbers = self.task.map_or(0..=job.record.job.count, |task| task..=task);
+        let primaries = view.primaries(&job.record.job).into_iter().filter(|_| self.task.is_none());
+        let mut numbers =
+            primaries.chain(self.task.map_or(0..=job.record.job.count, |task| task..=task));
         let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
         found.ok_or_else(|| match self.task {
             Some(task) => {

@@ -38,6 +38,29 @@ fn nodes(project: &Project) -> Vec<Option<&str>> {
 }
 
 #[test]
+fn replicas_of_a_database_get_their_own_volumes_only_on_request() {
+    let project = |settings: &str, other: &str| {
+        read(&format!(
+            "services:\n  db: {{ image: a, scale: 3, volumes: ['data:/data'], x-synod: {{ {settings} }} }}\n\
+             {other}volumes: {{ data: }}"
+        ))
+    };
+    let check = "primary_check: { port: 8008, path: /primary }";
+    let own = project(&format!("volume_per_replica: true, {check}"), "");
+    assert_eq!(own.findings, Default::default());
+    assert!(own.services[0].job.owns_volumes() && own.groups().is_empty());
+    let reader = "  web: { image: a, volumes: ['data:/data:ro'] }\n";
+    for (settings, other, wanted) in [
+        (check, "", "volume_per_replica"),
+        ("volume_per_replica: true", reader, "each replica of db has its own"),
+        ("volume_per_replica: true, primary_check: { port: 8008 }", "", "either `test`"),
+    ] {
+        let refused = project(settings, other).findings.refused;
+        assert!(refused.iter().any(|one| one.message.contains(wanted)), "{refused:?}");
+    }
+}
+
+#[test]
 fn restart_policies_become_limits() {
     for (settings, limit) in [
         ("scale: 1", None),

@@ -214,6 +214,7 @@ impl TaskRunner {
             healthy_ms: health.since_ms,
             health_error: health.error,
             accepts_load: health.accepts_load,
+            is_primary: health.is_primary,
             ..TaskRecord::transition(previous, running)
         };
         let record = encode(&record);

@@ -11,7 +11,9 @@
 mod calls;
 mod datagram;
 mod dns;
+mod gateway;
 mod handoff;
+mod liveness;
 mod names;
 mod namespace;
 mod protocols;
@@ -19,8 +21,9 @@ mod relay;
 mod udp;
 
 pub use calls::Calls;
+pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
 pub use names::{NameTable, Services};
-pub use relay::Endpoint;
+pub use relay::{Endpoint, Route};
 
 use namespace::Namespace;
 use relay::Relay;

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Files in the bundle.
 pub(super) const HOSTS: &str = "hosts";
@@ -89,10 +90,10 @@ impl NameTable {
         NameTable { own_names, services: names.map(entry).collect(), retired, extra_hosts, ..*self }
     }
 
-    /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
-    pub(super) fn instances(&self, address: Ipv4Addr) -> Option<&[Endpoint]> {
+    /// Returns the name that has a virtual address, and the healthy instances behind it.
+    pub(super) fn service(&self, address: Ipv4Addr) -> Option<(&str, &[Endpoint])> {
         let index = address.to_bits().checked_sub(FIRST_VIRTUAL_ADDRESS.to_bits())?;
-        self.services.get(index as usize).map(|(_, instances)| instances.as_slice())
+        self.services.get(index as usize).map(|(name, instances)| (&**name, &**instances))
     }
 
     /// Returns each name of the container or of a service, with its address.
@@ -112,6 +113,33 @@ impl NameTable {
         text.extend(self.extra_hosts.iter().map(|(name, address)| format!("{address} {name}\n")));
         text.extend(self.addresses().map(|(address, name)| format!("{address} {name}\n")));
         text
+    }
+}
+
+/// The latest [`NameTable`] of a bundle, which is parsed only when the agent has replaced it.
+#[derive(Default)]
+pub(super) struct NameCache(Mutex<Option<CachedTable>>);
+
+struct CachedTable {
+    table: Arc<NameTable>,
+    inode: u64,
+    /// Keeps a later table from getting the same inode.
+    _file: File,
+}
+
+impl NameCache {
+    pub fn load(&self, dir: &Path) -> io::Result<Arc<NameTable>> {
+        let path = dir.join(TABLE);
+        let inode = fs::metadata(&path)?.ino();
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(current) = cached.as_ref().filter(|cached| cached.inode == inode) {
+            return Ok(current.table.clone());
+        }
+        let file = File::open(path)?;
+        let table = Arc::new(serde_json::from_str::<NameTable>(&io::read_to_string(&file)?)?);
+        *cached =
+            Some(CachedTable { table: table.clone(), inode: file.metadata()?.ino(), _file: file });
+        Ok(table)
     }
 }
 
@@ -159,7 +187,7 @@ mod tests {
             hosts.ends_with("198.19.255.100 web\n198.19.0.1 db\n198.19.0.2 cache\n"),
             "{hosts}"
         );
-        let count = |last: u8| second.instances(Ipv4Addr::new(198, 19, 0, last)).map(<[_]>::len);
+        let count = |last: u8| Some(second.service(Ipv4Addr::new(198, 19, 0, last))?.1.len());
         assert_eq!([0, 1, 2, 3].map(count), [None, Some(0), Some(1), None]);
     }
 

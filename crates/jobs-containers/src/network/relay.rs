@@ -5,18 +5,23 @@
 //! bytes unchanged. Relays of different releases talk to each other, so this must not change.
 
 use super::calls::{self, CallLog, Callee, MeteredStream};
+use super::gateway::Gateway;
 use super::handoff;
+use super::liveness::{Peer, until_stale};
+use super::names::NameCache;
 use super::namespace::Namespace;
-use super::{NameTable, NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
+use super::{NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes,
+};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
@@ -56,6 +61,23 @@ pub struct Endpoint {
     /// The instance's name in the registry.
     #[serde(default)]
     pub instance: String,
+    #[serde(default)]
+    pub route: Route,
+}
+
+/// Why a name leads to an instance.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub enum Route {
+    /// It is its service's primary. Connections to it end once the name leads to another instance.
+    Primary,
+    /// The name is that of this replica. A connection does not wait for it, because an election waits
+    /// for the connection.
+    Replica,
+    /// It is one of the instances that can take the call.
+    #[default]
+    #[serde(other)]
+    Any,
 }
 
 impl Endpoint {
@@ -126,6 +148,8 @@ pub(super) struct Relay {
     /// The round-robin counter that spreads calls over a service's instances.
     round_robin: AtomicUsize,
     calls: CallLog,
+    names: NameCache,
+    gateway: Gateway,
     /// The job that each virtual address last resolved to, used to attribute calls while it has no
     /// instance.
     last_called: Mutex<BTreeMap<Ipv4Addr, String>>,
@@ -146,9 +170,17 @@ impl Relay {
         for &(port, target) in &spec.published {
             listeners.push((listen_on_host(spec.host_address(port))?, Source::Published(target)));
         }
-        let (turn, calls, last_called) = Default::default();
-        let relay =
-            Arc::new(Relay { namespace, spec, connections, round_robin: turn, calls, last_called });
+        let (round_robin, calls, names, gateway, last_called) = Default::default();
+        let relay = Arc::new(Relay {
+            namespace,
+            spec,
+            connections,
+            round_robin,
+            calls,
+            names,
+            gateway,
+            last_called,
+        });
         tokio::spawn(relay.clone().save_calls());
         if relay.spec.relay.is_some() {
             tokio::spawn(relay.clone().offer_handoffs());
@@ -238,17 +270,15 @@ impl Relay {
     }
 
     async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
-        let (mut called, mut _handoff) = (None, None);
-        let mut server = match source {
-            Source::Container => {
-                let (connection, callee) = self.connect_to_service(client).await?;
-                (called, _handoff) = (Some(callee), connection.handoff);
-                connection.stream
-            }
+        set_socket_options(client)?;
+        let (mut server, peer) = match source {
+            Source::Container => return self.call(client).await,
             Source::Published(_) if self.spec.closed_while.as_ref().is_some_and(|f| f.exists()) => {
                 return Err(ErrorKind::ConnectionRefused.into());
             }
-            Source::Published(port) => self.connect_for(client.peer_addr()?.ip(), port).await?,
+            Source::Published(port) => {
+                (self.connect_for(client.peer_addr()?.ip(), port).await?, None)
+            }
             Source::Relay => {
                 let key = self.spec.current_key();
                 let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
@@ -259,25 +289,45 @@ impl Relay {
                     return client.write_u8(REFUSED).await;
                 };
                 client.write_u8(CONNECTED).await?;
-                server
+                (server, Some(Peer::watch(client)?))
             }
         };
-        set_socket_options(client)?;
         set_socket_options(&server)?;
-        let copied = match called {
-            Some(callee) => {
-                let mut metered = MeteredStream::new(&mut server, &self.calls, callee);
-                copy_bidirectional_with_sizes(client, &mut metered, BUFFER_BYTES, BUFFER_BYTES)
-                    .await
-            }
-            None => {
-                copy_bidirectional_with_sizes(client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await
-            }
-        };
-        if copied.is_err() {
-            let _ = server.set_zero_linger();
+        let stale = peer.map(|peer| until_stale(Some(peer), || false));
+        let copied = copy(client, &mut server, stale).await;
+        copied.inspect_err(|_| drop(server.set_zero_linger()))
+    }
+
+    /// Carries a connection that the container has opened to a virtual address.
+    async fn call(&self, client: &mut TcpStream) -> io::Result<()> {
+        let destination = sockopt::ip_original_dst(&*client)?;
+        let table = self.names.load(&self.spec.dir)?;
+        if let Some((name, [])) = table.service(*destination.ip())
+            && let Some(position) = Gateway::position(name)
+        {
+            return self.gateway.serve(&self.spec.dir, position, client).await;
         }
-        copied.map(drop)
+        drop(table);
+        let (ServiceConnection { stream: mut server, handoff }, instance) =
+            self.connect_to_service(destination).await?;
+        set_socket_options(&server)?;
+        let peer = handoff.is_none().then(|| Peer::watch(&server)).transpose()?;
+        let is_primary = instance.route == Route::Primary;
+        let is_replaced = || is_primary && self.has_other_primary(*destination.ip(), &instance);
+        let stale = (peer.is_some() || is_primary).then(|| until_stale(peer, is_replaced));
+        let callee: Callee = (instance.service.clone(), instance.instance.clone());
+        let mut metered = MeteredStream::new(&mut server, &self.calls, callee);
+        let copied = copy(client, &mut metered, stale).await;
+        drop(metered);
+        copied.inspect_err(|_| drop(server.set_zero_linger()))
+    }
+
+    /// Returns whether a name has moved on from its primary. A name that leads nowhere has not,
+    /// because one slow check must not end every connection.
+    fn has_other_primary(&self, address: Ipv4Addr, primary: &Endpoint) -> bool {
+        let Ok(table) = self.names.load(&self.spec.dir) else { return false };
+        let now = table.service(address).map_or(&[][..], |(_, instances)| instances);
+        !now.is_empty() && now.iter().all(|instance| instance.address != primary.address)
     }
 
     /// Connects to the container's own address. Its loopback address stays private, since servers
@@ -296,23 +346,26 @@ impl Relay {
     /// Connects to a healthy instance of the service that the container called.
     async fn connect_to_service(
         &self,
-        client: &TcpStream,
-    ) -> io::Result<(ServiceConnection, Callee)> {
+        destination: SocketAddrV4,
+    ) -> io::Result<(ServiceConnection, Endpoint)> {
         let last_called = || self.last_called.lock().unwrap_or_else(PoisonError::into_inner);
-        let destination = sockopt::ip_original_dst(client)?;
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let deadline = Instant::now() + INSTANCE_TIMEOUT;
         while Instant::now() < deadline {
-            let table = NameTable::load(&self.spec.dir)?;
-            let instances = table.instances(*destination.ip()).ok_or(ErrorKind::HostUnreachable)?;
+            let table = self.names.load(&self.spec.dir)?;
+            let (_, instances) =
+                table.service(*destination.ip()).ok_or(ErrorKind::HostUnreachable)?;
             let (last, first) = instances.split_at(turn % instances.len().max(1));
             for instance in first.iter().chain(last) {
                 last_called().insert(*destination.ip(), instance.service.clone());
                 if let Ok(Ok(connection)) =
                     timeout(CONNECT_TIMEOUT, instance.connect_from_relay(destination.port())).await
                 {
-                    return Ok((connection, (instance.service.clone(), instance.instance.clone())));
+                    return Ok((connection, instance.clone()));
                 }
+            }
+            if instances.iter().any(|instance| instance.route == Route::Replica) {
+                return Err(ErrorKind::ConnectionRefused.into());
             }
             sleep(RETRY_DELAY).await;
         }
@@ -321,6 +374,21 @@ impl Relay {
         self.calls
             .update(&(service, String::new()), "", |tally| tally.record(UNAVAILABLE, waited_us));
         Err(ErrorKind::TimedOut.into())
+    }
+}
+
+/// Copies in both directions until both have ended, or `stale` completes.
+async fn copy(
+    client: &mut TcpStream,
+    server: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    stale: Option<impl Future<Output = io::Error>>,
+) -> io::Result<()> {
+    let copied = copy_bidirectional_with_sizes(client, server, BUFFER_BYTES, BUFFER_BYTES);
+    let Some(stale) = stale else { return copied.await.map(drop) };
+    tokio::select! {
+        biased;
+        copied = copied => copied.map(drop),
+        error = stale => Err(error),
     }
 }
 

@@ -131,6 +131,9 @@ pub struct InstanceRecord {
     pub needs: Vec<String>,
 }
 
+/// The prefix of the tag that holds the `PORT/ID` of a container's relay. Tags are widely readable, so
+/// the relay's key is derived from the ID and a secret.
+pub const RELAY_TAG: &str = "synod-relay=";
 /// The prefix that marks a health message as a warning.
 pub const WARNING_PREFIX: &str = "warning: ";
 /// The words with which agents of all releases report a check that timed out.
@@ -140,6 +143,12 @@ impl InstanceRecord {
     /// Returns whether the last failed check timed out, so the instance may only be overloaded.
     pub fn check_timed_out(&self) -> bool {
         self.why.contains(CHECK_TIMED_OUT)
+    }
+
+    /// Returns whether this is a starting container, which is registered only so that the other
+    /// replicas of its service can reach it.
+    pub fn is_starting_replica(&self) -> bool {
+        self.healthy.is_none() && self.tags.iter().any(|tag| tag.starts_with(RELAY_TAG))
     }
 
     /// Returns the warning of a passing check, if any.

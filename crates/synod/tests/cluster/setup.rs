@@ -12,6 +12,11 @@ fn run_on_machines(script: &str, needs: &[&str]) {
 }
 
 #[test]
+fn replicated_postgres_loses_no_row_when_its_machine_fails() {
+    run_on_machines("failover.py", &[]);
+}
+
+#[test]
 fn killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machine() {
     require_program("openssl", "apt-get install openssl");
     run_on_machines("setup.py", &["deb/pebble"]);

@@ -1,4 +1,6 @@
-"""images.py CACHE: builds the reference application's images, and prints their archives' paths.
+"""images.py CACHE [NAME...]: builds the reference application's images, and prints their paths.
+
+Without names, it builds those of `compose.yaml`.
 
 An archive has the format of `docker save`, and is named after a hash of its inputs. Packages come
 from the sources that this machine's apt and pip use. Needs root, and apt's package lists.
@@ -13,7 +15,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -48,6 +50,13 @@ class Image:
     workdir: str = "/"
     # A directory of Python code with a `requirements.txt`, which is copied to `workdir`.
     sources: str | None = None
+    # Further packages from PyPI.
+    requirements: tuple[str, ...] = ()
+    # Dependencies in pure Python that have no wheels.
+    sdists: tuple[str, ...] = ()
+    # The image whose user and entrypoint it has, if that is another.
+    base: str | None = None
+    tag: str | None = None
 
 
 IMAGES = (
@@ -76,6 +85,25 @@ IMAGES = (
         sources="app",
     ),
 )
+# The images of `failover.yaml`. `patroni` has what `deploy/postgres.yaml` adds to the official image.
+VARIANTS = (
+    replace(
+        IMAGES[3],
+        name="app-s3",
+        base="app",
+        requirements=("django-storages==1.14.6", "boto3==1.45.9"),
+    ),
+    replace(
+        IMAGES[2],
+        name="patroni",
+        base="postgres",
+        tag="shop/postgres-patroni:17",
+        packages=("postgresql", "python3", "curl"),
+        environment=("PYTHONPATH=/usr/local/lib/site-packages",),
+        requirements=("patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"),
+        sdists=("python-etcd==0.4.5",),
+    ),
+)
 
 
 def run(*command: str | Path) -> str:
@@ -91,7 +119,7 @@ def source_files(image: Image) -> list[Path]:
 
 
 def entrypoint(image: Image) -> Path:
-    return HERE / "entrypoints" / f"{image.name}.sh"
+    return HERE / "entrypoints" / f"{image.base or image.name}.sh"
 
 
 def input_hash(image: Image) -> str:
@@ -132,7 +160,7 @@ def configure(image: Image, root: Path) -> None:
             (programs / applet).symlink_to("busybox")
     for program in root.glob("usr/lib/postgresql/*/bin/*"):
         (programs / program.name).symlink_to(Path("/") / program.relative_to(root))
-    users = {"root": 0, image.name: UID}
+    users = {"root": 0, image.base or image.name: UID}
     passwd = (f"{name}:x:{uid}:{uid}::/:/bin/sh\n" for name, uid in users.items())
     (root / "etc/passwd").write_text("".join(passwd))
     (root / "etc/group").write_text("".join(f"{name}:x:{gid}:\n" for name, gid in users.items()))
@@ -144,15 +172,19 @@ def configure(image: Image, root: Path) -> None:
     (programs / "entrypoint").chmod(0o755)
 
 
-def install_sources(image: Image, sources: Path, root: Path) -> None:
+def install_python(image: Image, root: Path) -> None:
+    sources = HERE / (image.sources or "")
     for file in source_files(image):
         target = root / image.workdir.lstrip("/") / file.relative_to(sources)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, target)
     version = run("chroot", root, "python3", "--version").split()[1]
-    wheels = [f"--python-version={version}", "--only-binary=:all:", "--no-compile"]
-    paths = [f"--target={root}/usr/local/lib/site-packages", f"--requirement={sources}/requirements.txt"]
-    run(sys.executable, "-m", "pip", "install", *wheels, *paths)
+    wanted = [*image.requirements, *([f"--requirement={sources}/requirements.txt"] if image.sources else [])]
+    pip, built = [sys.executable, "-m", "pip"], root.parent / "wheels"
+    if image.sdists:
+        run(*pip, "wheel", "--no-deps", f"--wheel-dir={built}", *image.sdists)
+    wheels = [f"--python-version={version}", "--only-binary=:all:", f"--find-links={built}"]
+    run(*pip, "install", "--no-compile", *wheels, f"--target={root}/usr/local/lib/site-packages", *wanted)
 
 
 def write_archive(image: Image, root: Path, archive: Path) -> None:
@@ -174,7 +206,7 @@ def write_archive(image: Image, root: Path, archive: Path) -> None:
         },
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
     }
-    tags = [f"reference/{image.name}:1"]
+    tags = [image.tag or f"reference/{image.name}:1"]
     manifest = [{"Config": "config.json", "RepoTags": tags, "Layers": ["layer.tar.gz"]}]
     (work / "config.json").write_text(json.dumps(config))
     (work / "manifest.json").write_text(json.dumps(manifest))
@@ -190,31 +222,33 @@ def build(image: Image, archive: Path) -> None:
         root = Path(work) / "root"
         unpack_packages(image, root, Path(work) / "downloads")
         configure(image, root)
-        if image.sources:
-            install_sources(image, HERE / image.sources, root)
+        has_python = "python3" in image.packages
+        if has_python:
+            install_python(image, root)
         run("rm", "-rf", *(path for pattern in SKIPPED_FILES for path in root.glob(pattern)))
-        if image.sources:
+        if has_python:
             # The application's user cannot write bytecode, so every start would compile it again.
             directories = ["/usr/local/lib/site-packages", *(f"/usr/lib/{d.name}" for d in root.glob("lib/python3.*"))]
             run("chroot", root, "python3", "-m", "compileall", "-q", *directories)
         write_archive(image, root, archive)
 
 
-def main(cache: Path) -> None:
+def main(cache: Path, names: list[str]) -> None:
     cache.mkdir(parents=True, exist_ok=True)
     with (cache / "lock").open("w") as lock:
         # Tests that start together build each image once.
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for image in IMAGES:
+        by_name = {image.name: image for image in IMAGES + VARIANTS}
+        for image in [by_name[name] for name in names] or IMAGES:
             archive = cache / f"{image.name}-{input_hash(image)}.tar"
             if not archive.exists():
                 build(image, archive)
-                for outdated in set(cache.glob(f"{image.name}-*.tar")) - {archive}:
+                for outdated in set(cache.glob(f"{image.name}-{'?' * 16}.tar")) - {archive}:
                     outdated.unlink()
             print(archive)
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 2:
+    if len(sys.argv) < 2:
         sys.exit(__doc__)
-    main(Path(sys.argv[1]).resolve())
+    main(Path(sys.argv[1]).resolve(), sys.argv[2:])

@@ -55,6 +55,8 @@ struct Row {
     ports: Vec<PublishedPort>,
     /// The number of consecutive exits of this version.
     restarts: u32,
+    /// Whether it passes its service's primary check.
+    primary: bool,
 }
 
 #[derive(Serialize)]
@@ -82,7 +84,8 @@ fn describe(job: &FoundJob, task: Option<&TaskRecord>) -> (&'static str, String)
             ("stopping", "stopping".into())
         }
         Some((TaskState::Running { since_ms, .. }, task)) => {
-            let up = format!("up {}", format_age(*since_ms));
+            let role = if task.is_primary { "primary, " } else { "" };
+            let up = format!("{role}up {}", format_age(*since_ms));
             match (task.healthy_ms, task.health_error.as_str()) {
                 _ if !job.spec().is_service => ("running", up),
                 (Some(_), _) => ("healthy", up),
@@ -149,6 +152,7 @@ fn instance_row(job: &FoundJob, number: u32) -> Row {
         node: node.cloned(),
         ports: grant.map_or_else(Vec::new, |grant| ports(job, &grant.record)),
         restarts: backoff.map_or(0, |backoff| backoff.exits.saturating_sub(final_exits)),
+        primary: task.is_some_and(|task| task.is_primary),
         ..job_row(job)
     }
 }

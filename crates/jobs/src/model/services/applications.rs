@@ -4,12 +4,8 @@
 use crate::model::spec::isolation::instance_host;
 use crate::{Isolation, Job, JobRecord, JobSnapshot};
 use std::collections::BTreeMap;
-use synod_jobs_containers::{Endpoint, NetworkSpec, Services};
-use synod_kv_coordination::InstanceRecord;
-
-/// The prefix of the instance tag that holds a relay's `PORT/ID`. Tags are widely readable, so the
-/// relay's key is derived from the ID and a secret.
-const RELAY_TAG: &str = "synod-relay=";
+use synod_jobs_containers::{Endpoint, NetworkSpec, Route, Services};
+use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 
 /// The number of a service's instances that have a name of their own.
 const NAMED_INSTANCES_MAX: u32 = 128;
@@ -32,6 +28,7 @@ fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> O
         key: NetworkSpec::derive_key(secret, id),
         service: job.to_owned(),
         instance: name.to_owned(),
+        route: Route::Any,
     })
 }
 
@@ -44,6 +41,13 @@ fn instance_names(job: &Job, endpoints: Vec<Endpoint>) -> Services {
         if let Some(task) = task.filter(|task| *task < NAMED_INSTANCES_MAX) {
             tasks.entry(task).or_default().push(endpoint);
         }
+    }
+    for endpoints in tasks.values_mut().filter(|_| job.is_replicated()) {
+        if endpoints.is_empty() {
+            // It has no address, and only tells the relay not to wait for one.
+            endpoints.push(Endpoint { service: job.name.clone(), ..Endpoint::default() });
+        }
+        endpoints.iter_mut().for_each(|endpoint| endpoint.route = Route::Replica);
     }
     // Docker Compose counts from 1. With this, each of its names leads to another task.
     let first = tasks.get(&0).cloned().unwrap_or_default();
@@ -68,8 +72,15 @@ pub fn applications(
         for (name, instance) in instances(&job.name) {
             let found = endpoint(&job.name, &name, &instance, secret);
             let list = if instance.active { &mut healthy } else { &mut failing };
-            list.extend(found.clone().filter(|_| instance.weight != Some(0)));
+            let has_started = instance.active || instance.healthy.is_some();
+            list.extend(found.clone().filter(|_| has_started && instance.weight != Some(0)));
             all.extend(found);
+        }
+        if job.primary_check().is_some() {
+            // Of two instances that claim to be the primary, either may be the stale one.
+            healthy.truncate(usize::from(healthy.len() == 1));
+            healthy.iter_mut().for_each(|primary| primary.route = Route::Primary);
+            failing.clear();
         }
         let by_instance = instance_names(job, all);
         for (network, aliases) in isolation.network_ids() {
@@ -246,12 +257,7 @@ mod tests {
 
     #[test]
     fn name_on_a_shared_network_does_not_shadow_own_service() {
-        let endpoint = |service: &str| Endpoint {
-            address: String::new(),
-            key: String::new(),
-            service: service.into(),
-            instance: String::new(),
-        };
+        let endpoint = |service: &str| Endpoint { service: service.into(), ..Endpoint::default() };
         let network = |service: &str| Services::from([("db".into(), vec![endpoint(service)])]);
         let by_name = Applications::from([
             ("shop/back".into(), network("shop-db")),
@@ -310,12 +316,41 @@ mod tests {
             let isolation = Isolation { names: vec!["db".into()], ..Isolation::default() };
             let job = Job { count, isolation: Some(isolation), ..Job::service("db") };
             let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
-            let failing =
-                InstanceRecord { address, tags, weight, active: false, ..Default::default() };
+            let failing = InstanceRecord {
+                address,
+                tags,
+                weight,
+                healthy: Some(false),
+                ..Default::default()
+            };
             applications(&[job], "", |_| vec![("0@n1".into(), failing.clone())])["/default"]["db"]
                 .len()
         };
         assert_eq!([reached(1, None), reached(1, Some(0)), reached(2, None)], [1, 0, 0]);
+    }
+
+    #[test]
+    fn name_leads_to_the_primary_only_if_there_is_exactly_one() {
+        let (names, primary_check) = (vec!["db".into()], Some(Default::default()));
+        let isolation = Some(Isolation { names, primary_check, ..Isolation::default() });
+        let job = Job { count: 3, isolation, ..Job::service("db") };
+        let resolve = |claims: [bool; 2], name: &str| {
+            let instance = |(task, active): (usize, bool)| {
+                let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
+                (
+                    format!("{task}@n"),
+                    InstanceRecord { address, tags, active, ..Default::default() },
+                )
+            };
+            let instances = |_: &str| claims.into_iter().enumerate().map(instance).collect();
+            let found = &applications(std::slice::from_ref(&job), "", instances)["/default"][name];
+            found.iter().map(|one| (one.instance.clone(), one.route)).collect::<Vec<_>>()
+        };
+        assert_eq!(resolve([false, true], "db"), [("1@n".into(), Route::Primary)]);
+        assert_eq!(resolve([true, true], "db"), []);
+        assert_eq!(resolve([false, false], "db"), []);
+        assert_eq!(resolve([false, false], "db-0"), [("0@n".into(), Route::Replica)]);
+        assert_eq!(resolve([false, false], "db-2"), [(String::new(), Route::Replica)]);
     }
 
     #[test]
@@ -354,6 +389,7 @@ mod tests {
             key,
             service: "shop-db".into(),
             instance: "0@n1".into(),
+            route: Route::Any,
         };
         let (shop, blog) = (&summaries["shop/default"], &summaries["blog/default"]);
         assert_eq!(shop["db"], [healthy]);

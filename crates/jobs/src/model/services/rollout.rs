@@ -5,6 +5,7 @@
 //! others are healthy. A service that cannot have an extra task is updated stop-first instead: each
 //! instance stops before its replacement starts. A rollout is complete only when the new version
 //! has stayed healthy for a while, because a program that is about to crash passes its first checks.
+//! A primary is replaced last, so that an update causes one switchover.
 
 use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
@@ -56,6 +57,10 @@ impl Instance<'_> {
 
     fn has_volumes(&self) -> bool {
         self.grant.record.extras.has_volumes()
+    }
+
+    fn is_primary(&self) -> bool {
+        self.record.is_some_and(|record| record.is_primary)
     }
 
     /// Returns the time it became healthy, unless it is unhealthy or stopping.
@@ -111,7 +116,8 @@ impl JobSnapshot {
     pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
         let job = &record.job;
         let has_local_state = !job.volumes.is_empty() || job.uses_host();
-        if job.at_most_once || job.stop_first || job.every_node || has_local_state {
+        let has_no_spare = job.at_most_once || job.every_node || job.is_replicated();
+        if job.stop_first || has_no_spare || has_local_state {
             return true;
         }
         if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none())
@@ -235,9 +241,20 @@ impl JobSnapshot {
             })
         };
         (0..=job.job.count).find_map(task_failure).or_else(|| {
-            let reason = self.compare_canary(job).filter(CanaryComparison::is_worse)?.to_string();
+            let canary = self.compare_canary(job).filter(CanaryComparison::is_worse);
+            let reason = canary.map(|compared| compared.to_string()).or_else(|| {
+                // Until then, the instances may still run a version that has no primary check.
+                (self.healthy_count(job) == job.job.count as usize).then_some(())?;
+                self.lasting_primary_problem(&job.job, healthy_deadline_ms(&job.job), now_ms)
+            })?;
             Some(RolloutFailure { version, reason, ..RolloutFailure::default() })
         })
+    }
+
+    /// Returns a service's [`JobSnapshot::primary_problem`], once it has run for `duration_ms`.
+    fn lasting_primary_problem(&self, job: &Job, duration_ms: u64, now_ms: u64) -> Option<String> {
+        let problem = self.primary_problem(job)?;
+        (remaining_ms(self.running_since(job)?, duration_ms, now_ms) == 0).then_some(problem)
     }
 
     /// Returns the first few services with a crash-looping or unhealthy instance, each with a
@@ -268,7 +285,11 @@ impl JobSnapshot {
                 );
                 Some((name.clone(), detail))
             };
-            (0..=stored.record.job.count).find_map(describe_task)
+            let job = &stored.record.job;
+            (0..=job.count).find_map(describe_task).or_else(|| {
+                let problem = self.lasting_primary_problem(job, UNHEALTHY_REPORT_MS, now_ms)?;
+                Some((name.clone(), format!("{name}: {problem}")))
+            })
         };
         self.services().filter_map(describe_service).take(CRASHING_MAX).collect()
     }
@@ -302,6 +323,7 @@ impl JobSnapshot {
             match (&instance.record?.state, instance.healthy_since()) {
                 (_, Some(since)) => [job.min_healthy_millis(), CANARY_MS, SUSPECT_CANARY_MS]
                     .into_iter()
+                    .chain(job.primary_check().map(|_| healthy_deadline_ms(job)))
                     .map(|duration_ms| remaining_ms(since, duration_ms, now_ms))
                     .filter(|remaining| *remaining > 0)
                     .min(),
@@ -428,6 +450,7 @@ fn advance(
         };
         if instances.iter().filter(healthy).count() == view.desired_count(&record.job)
             && has_stayed_healthy(record, instances, now_ms)
+            && view.primary_problem(&record.job).is_none()
         {
             let mut done = record.clone();
             done.rollout.complete(&record.job);
@@ -501,8 +524,13 @@ fn replace_next_instance(
             // A replacement that is never placed would never fail, so nothing would roll it back.
             let has_capacity =
                 |i: &Instance<'_>| i.draining || view.has_capacity_for_update(i.key, now_ms);
+            let has_old_standby = old().any(|i| !i.is_primary());
+            let is_due = |i: &&Instance<'_>| !(i.is_primary() && has_old_standby);
             let replaceable = old().filter(|i| all_stable && has_capacity(i));
-            let mut due = old().filter(|i| i.healthy_since().is_none()).chain(replaceable);
+            // A primary that fails its health check may still take writes.
+            let unhealthy = old().filter(|i| i.healthy_since().is_none());
+            let unhealthy = unhealthy.filter(|i| all_stable || !i.is_primary());
+            let mut due = unhealthy.chain(replaceable).filter(is_due);
             let found = due
                 .find(|i| !needs_move(i) || !*moving && view.has_capacity_elsewhere(i.key, now_ms));
             *moving |= found.is_some_and(needs_move);

@@ -27,7 +27,7 @@ pub struct ContainerCheck {
 }
 
 /// Returns the program and arguments of a Docker-style health check `test`.
-fn command_of(test: &[String]) -> Vec<String> {
+pub(super) fn command_of(test: &[String]) -> Vec<String> {
     match test.split_first() {
         Some((kind, command)) if kind == "CMD" => command.to_vec(),
         Some((kind, script)) if kind == "CMD-SHELL" => {

@@ -1,6 +1,6 @@
 //! The part of the job spec that gives containers namespaces and a network of their own.
 
-use crate::{HOST_NETWORK, Job};
+use crate::{HOST_NETWORK, Job, PrimaryCheck};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -67,6 +67,18 @@ pub struct Isolation {
     /// while it runs if it publishes none. The job's `check_path` replaces the image's command.
     #[serde(default, skip_serializing_if = "CommandCheck::is_empty")]
     pub health_check: CommandCheck,
+    /// Routes calls only to the instance that passes this check, and updates that instance last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary_check: Option<PrimaryCheck>,
+    /// Whether each instance has its own named volumes. Docker would share them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub volume_per_replica: bool,
+    /// Whether the container may use the keys under [`crate::etcd_prefix`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub etcd: bool,
+    /// Whether the container reaches the object store by name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub s3: bool,
 }
 
 /// A container's membership in a network.
@@ -111,7 +123,7 @@ impl CommandCheck {
         *self == CommandCheck::default()
     }
 
-    fn validate(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), String> {
         let words: Vec<&str> = self.test.iter().map(String::as_str).collect();
         if !matches!(words[..], [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..]) {
             return Err(
@@ -175,6 +187,8 @@ impl Isolation {
             internal: self.internal,
             extra_hosts: self.extra_hosts.clone(),
             container,
+            etcd: self.etcd,
+            s3: self.s3,
             ..Isolation::default()
         }
     }
@@ -244,6 +258,13 @@ impl Isolation {
                 return Err("an HTTP health check needs a published port".into());
             }
         }
+        if job.is_replicated() && self.hostname.is_some() {
+            return Err("replicas need different host names: remove `hostname`".into());
+        }
+        if job.uses_gateway() && job.has_host_network() {
+            return Err("`etcd` and `s3` need a container with a network of its own".into());
+        }
+        self.primary_check.iter().try_for_each(|check| check.validate(job))?;
         self.health_check.validate()
     }
 }

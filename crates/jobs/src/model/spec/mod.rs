@@ -9,5 +9,6 @@ pub mod job;
 pub mod lifecycle;
 pub(crate) mod locality;
 pub(crate) mod ownership;
+pub mod replication;
 pub mod units;
 pub(crate) mod volume_mount;

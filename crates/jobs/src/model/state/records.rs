@@ -384,6 +384,9 @@ pub struct TaskRecord {
     /// Whether a running task whose volumes are unloaded is ready for its restore command.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accepts_load: bool,
+    /// Whether a running task passes its job's primary check.
+    #[serde(rename = "primary", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_primary: bool,
 }
 
 /// A task's lifecycle state.
@@ -441,6 +444,7 @@ impl TaskRecord {
             healthy_ms: None,
             health_error: String::new(),
             accepts_load: false,
+            is_primary: false,
         }
     }
 

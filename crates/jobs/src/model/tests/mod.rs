@@ -6,6 +6,7 @@ mod fleet_simulation;
 pub(crate) mod incremental;
 mod lifecycle;
 mod neighbours;
+mod primary;
 mod restarts;
 pub(crate) mod rollout;
 mod sharing;

@@ -32,6 +32,8 @@ enum Program {
     Succeeds,
     /// Runs, but never passes its health checks.
     NeverHealthy,
+    /// Is healthy, but never passes its primary check.
+    NeverPrimary,
 }
 
 pub(crate) struct World {
@@ -68,6 +70,7 @@ impl World {
         by_name.insert("succeeds".into(), Program::Succeeds);
         by_name.insert("crashes late".into(), Program::CrashesLate);
         by_name.insert("sick".into(), Program::NeverHealthy);
+        by_name.insert("standby".into(), Program::NeverPrimary);
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
             let name = format!("n{node}");
@@ -76,6 +79,7 @@ impl World {
                 VOLUMES_ATTRIBUTE,
                 SHARING_ATTRIBUTE,
                 HOST_ATTRIBUTE,
+                synod_jobs_placement::ISOLATION_ATTRIBUTE,
                 ("node", name.as_str()),
             ];
             let offer = NodeOffer {
@@ -171,7 +175,16 @@ impl World {
                 let healthy_since = before.as_ref().and_then(|before| before.healthy_ms);
                 let healthy_ms = healthy.then(|| healthy_since.unwrap_or(self.now));
                 let state = TaskState::Running { node, address: String::new(), token, since_ms };
-                TaskRecord { healthy_ms, ..TaskRecord::transition(before.as_ref(), state) }
+                // A healthy instance takes over if nobody else is the primary.
+                let primaries = view.primaries(&record.job);
+                let is_primary = record.job.primary_check().is_some()
+                    && program != Program::NeverPrimary
+                    && (primaries == [task] || primaries.is_empty() && healthy);
+                TaskRecord {
+                    healthy_ms,
+                    is_primary,
+                    ..TaskRecord::transition(before.as_ref(), state)
+                }
             }
         };
         changes.push(Change::Put(key, encode(&record), 0));

@@ -97,8 +97,10 @@ class Booted(Machine):
         return (self.root / path.lstrip("/")).exists()
 
     def boot(self) -> None:
+        self.plug(True)
+        Path(f"{self.host_name}.log").unlink(missing_ok=True)
         for group in self.groups:
-            group.mkdir()
+            group.mkdir(exist_ok=True)
             # With cgroup v1, a new cpuset is empty, and accepts no process.
             for file in ("cpuset.cpus", "cpuset.mems") if "cpuset" in group.parts else ():
                 (group / file).write_text((group.parent / file).read_text())
@@ -137,13 +139,28 @@ class Booted(Machine):
         voters = sorted(member["name"] for member in members if not member["learner"])
         return voters, len(members) - len(voters)
 
+    def plug(self, is_connected: bool) -> None:
+        run("ip", "link", "set", self.name, "up" if is_connected else "down")
+
+    def freeze(self, is_frozen: bool) -> None:
+        """Pauses or resumes all processes. The kernel still accepts connections for them."""
+        states = {"freezer.state": ["THAWED", "FROZEN"], "cgroup.freeze": ["0", "1"]}
+        files = (group / name for name in states for group in self.groups)
+        if file := next((file for file in files if file.exists()), None):
+            file.write_text(states[file.name][is_frozen])
+
     def power_off(self) -> None:
-        run("ip", "link", "set", self.name, "down")
+        self.plug(False)
+        self.freeze(False)
         if self.init:
             # The end of its first process ends all of a machine's processes.
             os.kill(self.init, signal.SIGKILL)
             self.container.wait()
             self.init = 0
+        for top in self.groups:
+            for group, _, _ in os.walk(top, topdown=False):
+                with suppress(OSError):
+                    os.rmdir(group)
 
     def push_busybox(self, name: str, tag: str) -> None:
         """Stores an image in the cluster's registry. The machine must be a member."""
@@ -190,7 +207,3 @@ def machines(*names: str) -> Iterator[list[Booted]]:
     finally:
         for machine in booted:
             machine.power_off()
-            for top in machine.groups:
-                for group, _, _ in os.walk(top, topdown=False):
-                    with suppress(OSError):
-                        os.rmdir(group)

@@ -143,9 +143,10 @@ def play(scenario: Scenario, site: Site) -> list[object]:
     return seen
 
 
-def build_images() -> list[str]:
+def build_images(*names: str) -> list[str]:
     """Returns the images' archives. Call it before `main`, whose namespaces have no network."""
-    return run(sys.executable, REFERENCE / "images.py", PEERS.parent / "reference").splitlines()
+    cache = PEERS.parent / "reference"
+    return run(sys.executable, REFERENCE / "images.py", cache, *names).splitlines()
 
 
 def judge(scenario: Scenario) -> None:

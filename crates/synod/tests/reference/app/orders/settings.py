@@ -21,6 +21,9 @@ DATABASES = {
 SCHEMA = int(os.environ["SCHEMA"])
 RELEASE = os.environ.get("RELEASE", "1")
 MEDIA_ROOT = "/uploads"
+if "UPLOADS_BUCKET" in os.environ:
+    BUCKET = {"bucket_name": os.environ["UPLOADS_BUCKET"]}
+    STORAGES = {"default": {"BACKEND": "storages.backends.s3.S3Storage", "OPTIONS": BUCKET}}
 # Without a provider, orders are only marked as shipped.
 PROVIDER_URL = os.environ.get("PROVIDER_URL")
 # By default, Django logs a view's exceptions only with DEBUG.
