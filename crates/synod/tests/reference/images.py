@@ -31,7 +31,7 @@ SKIPPED_FILES = (
     "usr/lib/*/gconv",
     "usr/lib/postgresql/*/lib/bitcode",
     "usr/lib/postgresql/*/lib/llvmjit*",
-    "usr/local/lib/site-packages/django/contrib",
+    "usr/local/lib/site-packages/django/contrib/[a-r]*",
 )
 UID = 999
 
@@ -101,7 +101,7 @@ VARIANTS = (
         packages=("postgresql", "python3", "curl"),
         environment=("PYTHONPATH=/usr/local/lib/site-packages",),
         requirements=("patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"),
-        sdists=("python-etcd==0.4.5",),
+        sdists=("python-etcd==0.4.5", "ydiff==1.4.2"),
     ),
 )
 

@@ -26,6 +26,14 @@ PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 HIDDEN = ["etc/systemd/system", "usr/lib/systemd/system-generators", "etc/synod", "etc/ssh"]
 HIDDEN += ["etc/apt/sources.list.d", "etc/apt/apt.conf.d"]
 ABSENT = ["etc/apt/sources.list", "etc/hostname", "etc/machine-id", "etc/fstab", "usr/bin/synod"]
+#: `systemd-nspawn` mounts the hierarchies of cgroup v1 read-only.
+CGROUPS_UNIT = """[Unit]
+DefaultDependencies=no
+Before=sysinit.target
+[Service]
+Type=oneshot
+ExecStart=sh -c 'findmnt -nt cgroup -o TARGET | xargs -rn1 mount -o remount,bind,rw'
+"""
 
 
 def control_groups(name: str) -> list[Path]:
@@ -84,6 +92,10 @@ class Booted(Machine):
         shutil.copy("/var/lib/dpkg/status", self.root / "var/lib/dpkg")
         self.write("/var/lib/dpkg/info/format", "1\n")
         self.write("/etc/apt/sources.list", "deb [trusted=yes] file:/mnt/apt ./\n")
+        self.write("/etc/systemd/system/cgroups.service", CGROUPS_UNIT)
+        wanted = self.root / "etc/systemd/system/sysinit.target.wants"
+        wanted.mkdir()
+        (wanted / "cgroups.service").symlink_to("../cgroups.service")
         self.write("/etc/hostname", f"{self.host_name}\n")
         # Without an ID, systemd treats this as the first boot, and enables every service.
         self.write("/etc/machine-id", f"{os.urandom(16).hex()}\n")
@@ -117,9 +129,6 @@ class Booted(Machine):
         wait_for("the boot", lambda: "multi-user.target" in log.read_text(errors="replace"), 120)
         pid = self.container.pid
         self.init = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
-        self.run(
-            "for tree in $(findmnt -nt cgroup -o TARGET); do mount -o remount,bind,rw $tree; done"
-        )
 
     def command(self, script: str) -> list[str]:
         """Returns the command that runs a script as root on the machine, without any variables."""

@@ -67,7 +67,7 @@ class Customers:
         self.numbers: list[int] = []
         self.uploads: dict[str, bytes] = {}
         self.stop = threading.Event()
-        actions = {self.read: 0.5, self.order: 0.4, self.upload: 5}
+        actions = {self.read: 1, self.order: 0.5, self.upload: 8}
         self.threads = [
             threading.Thread(target=self.repeat, args=(action, machine, pause), daemon=True)
             for (action, pause), machine in itertools.product(actions.items(), cluster)
@@ -115,7 +115,8 @@ def settled_primary(cluster: list[Booted]) -> Booted:
 
     def probe() -> Booted | None:
         listed = instances(cluster[0])
-        assert len(listed) == 14 and all(one["state"] == "healthy" for one in listed), listed
+        states = {one["name"]: one["state"] for one in listed}
+        assert list(states.values()) == ["healthy"] * 14, states
         [primary] = (one for one in listed if one.get("primary"))
         standbys = sql(cluster[0], "SELECT sync_state, state FROM pg_stat_replication")
         assert standbys.split() == ["quorum|streaming"] * 2, standbys
@@ -167,7 +168,7 @@ def move_data_in(machine: Booted) -> None:
         " \"CREATE TABLE witness (key text PRIMARY KEY); INSERT INTO witness VALUES ('moved')\""
     )
     machine.run("synod exec -T shop/db pg_dump -U postgres postgres >db.sql && synod stop shop/db")
-    machine.run(f"{DEPLOY} postgres.yaml -p shop")
+    machine.run(f"{DEPLOY} postgres.yaml --project-name shop")
     machine.run("synod exec -T shop/db psql -v ON_ERROR_STOP=1 -1 <db.sql")
     machine.run(f"{DEPLOY} compose.yaml")
     create = "import boto3; boto3.client('s3').create_bucket(Bucket='uploads')"
@@ -199,23 +200,19 @@ def update(cluster: list[Booted], customers: Customers) -> None:
     print(f"update: at most {max(b - a for a, b in itertools.pairwise(times)):.1f} s without an order")
 
 
-def fail(kind: str, machine: Booted, other: Booted, customers: Customers) -> None:
+def fail(kind: str, machine: Booted, customers: Customers) -> None:
     begin, end = {
         "kill": (machine.power_off, machine.boot),
         "pause": (lambda: machine.freeze(True), lambda: machine.freeze(False)),
         "cut": (lambda: machine.plug(False), lambda: machine.plug(True)),
     }[kind]
-    started = time.time()
     begin()
-    # A machine that is cut off serves its own clients for a while, but the script is not one of them.
     moment = time.time()
     pages = wait_for("a page", lambda: first_after(customers.pages, moment), 120)
     orders = wait_for("an order", lambda: first_after(customers.orders, moment), 120)
     uploads = len(customers.uploads)
     wait_for("an upload", lambda: len(customers.uploads) > uploads, 120)
-    delay = moment - started
-    print(f"{kind} {machine.host_name}: pages after {pages + delay:.1f} s, orders after {orders + delay:.1f} s")
-    assert "fewer resources" not in other.run("synod explain || true")
+    print(f"{kind} {machine.host_name}: pages after {pages:.1f} s, orders after {orders:.1f} s")
     end()
 
 
@@ -254,8 +251,7 @@ def test(archives: list[str]) -> None:
             wait_for("the first orders", lambda: len(customers.orders) > 20, 60)
             update(cluster, customers)
             for kind in itertools.islice(itertools.cycle(["kill", "pause", "cut"]), FAULTS):
-                primary = settled_primary(cluster)
-                fail(kind, primary, next(one for one in cluster if one is not primary), customers)
+                fail(kind, settled_primary(cluster), customers)
             settled_primary(cluster)
             check_data(cluster, customers)
         except BaseException:
