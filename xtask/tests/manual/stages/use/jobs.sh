@@ -42,6 +42,3 @@ synod job drain w1 --off
 ## file count.hcl: job "count"
 ## after: job "count"
 synod job plan count.hcl
-## before: --strategy fast
-printf '#!/bin/sh\n' >/srv/train
-chmod +x /srv/train

@@ -11,8 +11,6 @@ for name in left right; do
   createdb $name
   psql $name -c 'CREATE TABLE account AS SELECT 100 AS balance'
 done
-## after: dbname=right
-# Once by Python, and once by commands.
-test "$(for name in left right; do psql $name -Atc 'TABLE account'; done | xargs)" = '80 120'
+## after: payment.commit
+test "$(for name in left right; do psql $name -Atc 'TABLE account'; done | xargs)" = '90 110'
 ## background: --every 5
-## source crates/client/examples/outside.rs: open_session
