@@ -166,7 +166,9 @@ impl Permissions<'_> {
                 let owner = stored.map(|stored| stored.record.application_name());
                 return owner.map_or(Ok(()), |owner| self.check_owner("volume", name, owner));
             }
-            JobChange::Revert { .. } | JobChange::Stop { .. } => {
+            JobChange::Revert { .. }
+            | JobChange::Stop { .. }
+            | JobChange::RestartInstance { .. } => {
                 view.jobs.get(name).map(|stored| stored.record.job.application_name())
             }
             _ => return deny(format!("this change needs WRITE on the prefix {JOBS}")),

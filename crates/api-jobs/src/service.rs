@@ -108,7 +108,8 @@ impl JobApi {
         let name = request["name"].as_str().or(request["job"]["name"].as_str());
         let name = name.unwrap_or_default().to_owned();
         let (started, waits) = (Instant::now(), request["wait_ms"].as_u64() > Some(0));
-        let mut response = match self.dispatch(method, request, &caller).await {
+        let batch = head.uri.query().and_then(|query| query.strip_prefix("batch=")?.parse().ok());
+        let mut response = match self.dispatch(method, request, batch.unwrap_or(0), &caller).await {
             Ok(json) => respond(StatusCode::OK, "application/json", json),
             Err(error) => {
                 if matches!(error, JobError::Denied(_)) {
@@ -127,6 +128,7 @@ impl JobApi {
         &self,
         method: &str,
         mut request: Value,
+        batch: u64,
         caller: &Caller,
     ) -> Result<String, JobError> {
         if let Some(spec) = request.get_mut("job") {
@@ -147,8 +149,8 @@ impl JobApi {
             "image" => self.image(parse(request)?, caller).await?,
             "submit" | "deploy" | "revert" | "stop" | "remove-volume" | "adopt-volume"
             | "cancel-load" | "drain" | "forget-node" | "set-application" | "set-queue"
-            | "set-licences" => {
-                json!(self.change(parse(json!({ method: request }))?, caller).await?)
+            | "set-licences" | "restart-instance" => {
+                json!(self.change(parse(json!({ method: request }))?, batch, caller).await?)
             }
             "applications" => json!(self.applications(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,

@@ -77,6 +77,7 @@ impl JobApi {
     pub(super) async fn change(
         &self,
         mut change: JobChange,
+        batch: u64,
         caller: &Caller,
     ) -> Result<ChangeResponse, JobError> {
         let users = self.keyspace.users();
@@ -98,6 +99,7 @@ impl JobApi {
         for attempt in 0..ATTEMPTS_MAX {
             let _turn = if attempt > 0 { Some(RETRIES.lock().await) } else { None };
             let mut requested = change.clone();
+            let user = caller.identity.user().map(|user| user.to_string());
             let prepared = self.with_state(caller, move |replica, permissions| {
                 let scope = if is_direct { requested.scope() } else { scope_to_check(&requested) };
                 let mut view = replica.view(&scope, Visibility::All)?;
@@ -106,14 +108,17 @@ impl JobApi {
                     permissions.check_change(&view, &requested)?;
                 }
                 let stored = view.jobs.get(requested.name()).map(|stored| &stored.record.job);
-                let is_stop = matches!(requested, JobChange::Stop { .. });
+                let is_stop =
+                    matches!(requested, JobChange::Stop { .. } | JobChange::RestartInstance { .. });
                 let job = requested.job_mut().map(|job| &*job).or(stored).filter(|_| !is_stop);
                 if scope != Scope::All
                     && job.is_some_and(|job| view.application(job.application_name()).limits_jobs())
                 {
                     view = replica.view(&Scope::All, Visibility::All)?;
                 }
-                let write = view.prepare(&requested, now_ms())?;
+                let now_ms = now_ms();
+                let mut write = view.prepare(&requested, now_ms)?;
+                write.sign(user, batch, now_ms);
                 Ok((view, write))
             });
             let (view, write) = prepared.await?;

@@ -3,6 +3,7 @@
 
 use crate::CliResult;
 use clap::{Args, Command};
+use clap_complete::Shell;
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 #[derive(Args)]
 pub struct CompletionArgs {
     /// Shell to generate the script for. For bash: eval "$(synod completion bash)"
-    shell: clap_complete::Shell,
+    shell: Shell,
 }
 
 /// Arguments of `synod manual`.
@@ -20,11 +21,51 @@ pub struct ManualArgs {
     dir: PathBuf,
 }
 
+/// The commands that take the names of applications and services.
+const WITH_NAMES: &str =
+    "ps logs errors exec run restart scale rollback releases stop start port-forward";
+
+/// Returns the addition to a shell's script that asks the cluster for names.
+fn name_completion(shell: Shell) -> &'static str {
+    match shell {
+        Shell::Bash => {
+            r#"
+_synod_names() {
+    _synod "$@"
+    if [[ " COMMANDS " == *" ${COMP_WORDS[1]} "* && $COMP_CWORD -gt 1 && $2 != -* && $3 != --* ]]; then
+        COMPREPLY=($(compgen -W "$("$1" ps --complete --timeout 1 2>/dev/null)" -- "$2"))
+    fi
+}
+complete -F _synod_names -o bashdefault -o default synod
+"#
+        }
+        Shell::Zsh => {
+            r#"
+_synod_names() {
+    if [[ " COMMANDS " == *" $words[2] "* && $CURRENT -gt 2 && $PREFIX != -* && $words[CURRENT-1] != --* ]]; then
+        compadd -- $(synod ps --complete --timeout 1 2>/dev/null)
+    else
+        _synod "$@"
+    fi
+}
+compdef _synod_names synod
+"#
+        }
+        Shell::Fish => {
+            r#"
+complete -c synod -n "__fish_synod_using_subcommand COMMANDS" -f -a "(synod ps --complete --timeout 1 2>/dev/null)"
+"#
+        }
+        _ => "",
+    }
+}
+
 impl CompletionArgs {
     /// Prints the completion script.
     pub fn run(&self, mut commands: Command) -> CliResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut commands, "synod", &mut script);
+        script.extend(name_completion(self.shell).replace("COMMANDS", WITH_NAMES).bytes());
         std::io::stdout()
             .write_all(&script)
             .map_err(|e| format!("cannot print the completion script: {e}"))

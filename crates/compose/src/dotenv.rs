@@ -36,6 +36,12 @@ pub(crate) fn parse(
     Ok(())
 }
 
+/// Returns a file's variables. Their values may refer to those in `environment`.
+pub fn read_env_file(text: &str, environment: &Variables) -> Result<Variables, String> {
+    let mut variables = Variables::new();
+    parse(text, environment, &mut variables, &mut BTreeSet::new()).map(|()| variables)
+}
+
 type Variable = (String, String);
 
 /// Parses one comment or assignment, and returns the text after it.

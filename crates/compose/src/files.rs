@@ -15,6 +15,11 @@ const DEFAULT_MODE: u32 = 0o444;
 /// The top-level declarations, by kind and name. They are checked only when a service uses them.
 pub(crate) type Declared = BTreeMap<(&'static str, String), Section>;
 
+/// Returns the cluster's file that holds a secret of an application.
+pub fn secret_file(application: &str, name: &str) -> String {
+    format!("{application}/secrets/{name}")
+}
+
 pub(crate) fn parse_declared(root: &mut Section, findings: &mut Findings) -> Declared {
     let mut declared = Declared::new();
     for kind in KINDS {
@@ -82,6 +87,9 @@ pub(crate) fn mount(
                 gid: entry.parse("gid", findings, count).unwrap_or(0),
                 mode: entry.parse("mode", findings, file_mode).unwrap_or(DEFAULT_MODE),
             };
+            let mut extension = entry.section("x-synod", findings);
+            let variable = (kind == "secrets").then(|| extension.parse("env", findings, scalar));
+            extension.finish(&[], findings);
             entry.finish(&[], findings);
             let Some(declaration) = context.files.get(&(kind, key.clone())).cloned() else {
                 findings.refuse(
@@ -94,7 +102,7 @@ pub(crate) fn mount(
                 None => continue,
                 Some(Origin::External(name)) => (name, None),
                 Some(Origin::Local(source)) if kind == "secrets" => {
-                    (format!("{}/secrets/{key}", context.application), Some(source))
+                    (secret_file(context.application, &key), Some(source))
                 }
                 Some(Origin::Local(source)) => {
                     service.uploads.push(Upload {
@@ -107,6 +115,10 @@ pub(crate) fn mount(
                     continue;
                 }
             };
+            service
+                .job
+                .env_from
+                .extend(variable.flatten().map(|variable| (variable, name.clone())));
             context.secrets.insert(name.clone(), local);
             let source = MountSource::File { name, generation: 0, access };
             service.add_mount(Mount { path, read_only: true, source });

@@ -38,6 +38,8 @@ mod yaml;
 
 pub use build::Build;
 pub use document::FILE_BYTES_MAX;
+pub use dotenv::read_env_file;
+pub use files::secret_file;
 pub use findings::{Finding, Findings};
 pub use interpolate::Variables;
 pub use plan::{Action, Step, active_jobs, orphans, plan, removed_services};
@@ -45,4 +47,5 @@ pub use project::{Input, PathKind, Project, read};
 pub use release::{Source, Upload};
 pub use service::{Condition, Dependency, ImageSource, Service};
 pub use sharing::{Group, check_replicas};
+pub use syntax::split_words;
 pub use volumes::add_image_volumes;

@@ -146,6 +146,14 @@ impl PortEntry {
     }
 }
 
+/// Splits a command into words, as for `entrypoint`.
+pub fn split_words(text: &str) -> Result<Vec<String>, String> {
+    match split_command(text)? {
+        (words, None) => Ok(words),
+        (_, Some(operator)) => Err(format!("`{operator}` needs a shell: use sh -c '...'")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -164,6 +164,10 @@ impl Container {
         cgroup: &Cgroup,
         spec: &mut LaunchSpec,
     ) -> Result<Option<Container>, String> {
+        spec.is_attached = job.is_attached();
+        if let Some(content) = job.upload() {
+            crate::upload::unpack(shared, content, spec).await?;
+        }
         let Some(image) = &job.image else { return Ok(None) };
         let containers =
             shared.containers.as_ref().ok_or("this node cannot run container images")?;

@@ -7,6 +7,7 @@
 //! **Invariant**: a command sees the end of its input only if the client has sent it. If the client
 //! disconnects earlier, the command is killed first, or it might commit half of a dump.
 
+use crate::builtins::{BUILTIN_COMMAND, MainProcess};
 use crate::shim::LaunchSpec;
 use rustix::process::Signal;
 use rustix::termios::{Winsize, tcsetwinsize};
@@ -20,7 +21,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use synod_jobs::exec::{
-    ExecRequest, FRAME_BYTES_MAX, FrameKind, SOCKET, Terminal, with_short_path,
+    Builtin, ExecRequest, FRAME_BYTES_MAX, FrameKind, SOCKET, Terminal, with_short_path,
 };
 use synod_process::{EXIT_NOT_EXECUTABLE, Program, Tracking};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -64,26 +65,35 @@ pub(crate) async fn serve(
     std::future::pending().await
 }
 
+/// Reads a connection's first frame.
+pub(crate) async fn read_request(
+    stream: UnixStream,
+) -> io::Result<(ExecRequest, OwnedReadHalf, Client)> {
+    let (mut from, to) = stream.into_split();
+    let (_, request) = tokio::time::timeout(START_TIMEOUT, FrameKind::read(&mut from)).await??;
+    Ok((serde_json::from_slice(&request)?, from, Client(Mutex::new(to))))
+}
+
 async fn session(
     stream: UnixStream,
     exec_args: Vec<String>,
     spec: LaunchSpec,
     is_full: bool,
 ) -> io::Result<()> {
-    let (mut from, to) = stream.into_split();
-    let (_, request) = tokio::time::timeout(START_TIMEOUT, FrameKind::read(&mut from)).await??;
-    let request: ExecRequest = serde_json::from_slice(&request)?;
-    let client = Client(Mutex::new(to));
+    let (request, from, client) = read_request(stream).await?;
     let started = if is_full {
         Err(io::Error::other(format!(
             "the task has reached its limit of {SESSIONS_MAX} exec sessions"
         )))
     } else {
-        command_for(&request, &exec_args, &spec)
-            .and_then(|command| Session::start(command, request.terminal.as_ref()))
+        // Dropping the command closes this process's copies of the child's pipe ends.
+        command_for(&request, &exec_args, &spec).and_then(|mut command| {
+            let streams = Streams::open(&mut command, request.terminal.as_ref())?;
+            Ok((streams, Program::start(&mut command, Tracking::Group)?))
+        })
     };
     let code = match started {
-        Ok(session) => session.run(from, &client).await?,
+        Ok((streams, program)) => streams.relay(&program, from, &client).await?,
         Err(e) => {
             client
                 .send(FrameKind::Stderr, format!("cannot start the command: {e}\n").as_bytes())
@@ -100,30 +110,56 @@ fn command_for(
     exec_args: &[String],
     spec: &LaunchSpec,
 ) -> io::Result<Command> {
-    let mut argv = spec.container_exec.clone();
-    if let Some(container) = argv.pop() {
-        if let Some(terminal) = &request.terminal {
-            argv.extend(["--tty".to_owned(), format!("--env=TERM={}", terminal.kind)]);
+    let (user, words) = match Builtin::parse(&request.command) {
+        None => (None, request.command.clone()),
+        Some(Builtin::AsUser { user, command }) => (Some(user), command),
+        Some(Builtin::Attach) => return Err(io::Error::other("the task's program has started")),
+        Some(_) => {
+            let own = ["/proc/self/exe"].into_iter().chain(BUILTIN_COMMAND).map(str::to_owned);
+            let container =
+                spec.pid_file.iter().map(|file| format!("--pid-file={}", file.display()));
+            let words = ["--".to_owned()].into_iter().chain(request.command.iter().cloned());
+            return spec.command_for(exec_args, &Vec::from_iter(own.chain(container).chain(words)));
         }
-        argv.push(container);
+    };
+    let mut argv = spec.container_exec.clone();
+    let container = argv.pop();
+    if let Some(user) = user {
+        argv.extend(user_options(spec, &user)?);
     }
-    argv.extend(request.command.iter().cloned());
+    if let Some(terminal) = request.terminal.as_ref().filter(|_| container.is_some()) {
+        argv.extend(["--tty".to_owned(), format!("--env=TERM={}", terminal.kind)]);
+    }
+    argv.extend(container.into_iter().chain(words));
     let mut command = spec.command_for(exec_args, &argv)?;
     command.envs(request.terminal.iter().map(|terminal| ("TERM", &terminal.kind)));
     Ok(command)
 }
 
-struct Client(Mutex<OwnedWriteHalf>);
+/// Returns the container runtime's options for running a command as another user.
+fn user_options(spec: &LaunchSpec, name: &str) -> io::Result<Vec<String>> {
+    let no_container = || io::Error::other("only a service with an image can switch the user");
+    let pid_file = spec.pid_file.as_deref().ok_or_else(no_container)?;
+    let user = MainProcess::find(pid_file)?.resolve_user(name)?;
+    let mut options =
+        vec![format!("--user={}:{}", user.uid, user.gid), format!("--env=HOME={}", user.home)];
+    // crun lacks this option.
+    if spec.container_exec.first().is_some_and(|runtime| runtime == "runc") {
+        options.extend(user.groups.iter().map(|gid| format!("--additional-gids={gid}")));
+    }
+    Ok(options)
+}
+
+pub(crate) struct Client(Mutex<OwnedWriteHalf>);
 
 impl Client {
-    async fn send(&self, kind: FrameKind, data: &[u8]) -> io::Result<()> {
+    pub async fn send(&self, kind: FrameKind, data: &[u8]) -> io::Result<()> {
         self.0.lock().await.write_all(&kind.encode(data)).await
     }
 }
 
-/// A running command.
-struct Session {
-    program: Program,
+/// This process's ends of a command's standard streams.
+pub(crate) struct Streams {
     input: pipe::Sender,
     stdout: pipe::Receiver,
     /// `None` with a terminal, which has only one output stream.
@@ -136,11 +172,10 @@ fn nonblocking(file: OwnedFd) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-impl Session {
-    /// Starts the command. Dropping `command` closes this process's copies of the child's pipe
-    /// ends.
-    fn start(mut command: Command, terminal: Option<&Terminal>) -> io::Result<Session> {
-        let master = terminal.map(|terminal| attach_terminal(&mut command, terminal.size));
+impl Streams {
+    /// Connects a command to pipes, or to a terminal.
+    pub fn open(command: &mut Command, terminal: Option<&Terminal>) -> io::Result<Streams> {
+        let master = terminal.map(|terminal| attach_terminal(command, terminal.size));
         let master = master.transpose()?;
         let (input, stdout, stderr) = match &master {
             Some(master) => (master.try_clone()?, master.try_clone()?, None),
@@ -151,24 +186,28 @@ impl Session {
             }
         };
         let receiver = |file: OwnedFd| pipe::Receiver::from_owned_fd_unchecked(nonblocking(file)?);
-        Ok(Session {
+        Ok(Streams {
             input: pipe::Sender::from_owned_fd_unchecked(nonblocking(input)?)?,
             stdout: receiver(stdout)?,
             stderr: stderr.map(receiver).transpose()?,
             terminal: master,
-            program: Program::start(&mut command, Tracking::Group)?,
         })
     }
 
     /// Returns the exit code, or an error if the client disconnected first.
-    async fn run(self, reader: OwnedReadHalf, client: &Client) -> io::Result<i32> {
+    pub async fn relay(
+        self,
+        program: &Program,
+        reader: OwnedReadHalf,
+        client: &Client,
+    ) -> io::Result<i32> {
         // Declared first, so that it is closed last if this future is dropped.
         let mut input = Some(self.input);
-        let Session { program, stdout, stderr, terminal, .. } = self;
+        let Streams { stdout, stderr, terminal, .. } = self;
         let finished = async {
             tokio::try_join!(
-                copy_output(Some(stdout), FrameKind::Stdout, &program, client),
-                copy_output(stderr, FrameKind::Stderr, &program, client)
+                copy_output(Some(stdout), FrameKind::Stdout, program, client),
+                copy_output(stderr, FrameKind::Stderr, program, client)
             )?;
             program.wait_for_exit().await
         };

@@ -5,6 +5,7 @@ use crate::cgroups::ParentCgroup;
 use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
+use synod_jobs::model::spec::features::{ATTACH_ATTRIBUTE, UPLOAD_ATTRIBUTE};
 use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
 use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
 use synod_jobs::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
@@ -93,6 +94,8 @@ pub(crate) async fn build_offer(
         VOLUMES_ATTRIBUTE,
         SHARING_ATTRIBUTE,
         HOST_ATTRIBUTE,
+        ATTACH_ATTRIBUTE,
+        UPLOAD_ATTRIBUTE,
     ]);
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {

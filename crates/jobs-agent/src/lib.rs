@@ -19,6 +19,8 @@
 //! **Must not know**: consensus, the keyspace.
 
 mod adopt;
+mod attached;
+pub mod builtins;
 pub mod cgroups;
 mod container;
 mod directory;
@@ -45,6 +47,7 @@ mod start_queue;
 mod task_health;
 mod task_runner;
 mod task_usage;
+mod upload;
 mod volume_transfer;
 mod volumes;
 

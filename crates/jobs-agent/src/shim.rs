@@ -111,6 +111,9 @@ pub struct LaunchSpec {
     /// The task's stdin, to which nothing is ever written.
     #[serde(default)]
     pub stdin: Stdin,
+    /// Whether the task's streams are a client's instead. See [`synod_jobs::Job::is_attached`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_attached: bool,
 }
 
 /// The kind of a task's stdin.
@@ -244,14 +247,14 @@ fn encode_line(report: &ShimReport) -> String {
 }
 
 /// The connection to the current agent.
-struct AgentConnection {
+pub(crate) struct AgentConnection {
     listener: UnixListener,
     stream: Option<BufReader<UnixStream>>,
     /// A partially read line.
     line: Vec<u8>,
 }
 
-enum AgentEvent {
+pub(crate) enum AgentEvent {
     Connected,
     Command(ShimCommand),
     Disconnected,
@@ -272,7 +275,7 @@ impl AgentConnection {
     }
 
     /// Waits for the next message or connection change. Cancel safe.
-    async fn next(&mut self) -> AgentEvent {
+    pub async fn next(&mut self) -> AgentEvent {
         // A node has one agent at a time, so accept only after the current one disconnects.
         while let Some(stream) = &mut self.stream {
             let read = stream.take(LINE_MAX).read_until(b'\n', &mut self.line).await;
@@ -296,7 +299,7 @@ impl AgentConnection {
         }
     }
 
-    async fn send(&mut self, report: &ShimReport) {
+    pub async fn send(&mut self, report: &ShimReport) {
         if let Some(stream) = &mut self.stream {
             let _ = stream.write_all(encode_line(report).as_bytes()).await;
         }
@@ -345,10 +348,13 @@ async fn run_task(
     if !renew_deadline(&mut spec.deadline_ms, agent).await {
         return Ok(ShimReport::DeadlineMissed);
     }
-    let spec = &*spec;
     let work = spec.dir.join(WORK_DIR);
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
+    if spec.is_attached {
+        return crate::attached::run(exec_args, spec, agent, network).await;
+    }
+    let spec = &*spec;
     // A task runs even if its socket cannot be created.
     let exec_listener = exec::listen(&spec.dir).ok();
     let mut command = spec.command_for(exec_args, &spec.command)?;
@@ -394,7 +400,7 @@ async fn run_task(
 
 /// Cleans up after a container's main process. Returns only if the network fails before that, because
 /// the cleanup also ends slirp4netns.
-async fn watch_container(
+pub(crate) async fn watch_container(
     program: &Program,
     spec: &LaunchSpec,
     network: &mut Option<Network>,
@@ -414,7 +420,7 @@ fn run_end_from_status(status: ExitStatus) -> RunEnd {
 }
 
 /// Waits for the task to exit. Returns `None` if it may not run any longer.
-async fn supervise(
+pub(crate) async fn supervise(
     program: &Program,
     spec: &LaunchSpec,
     agent: &mut AgentConnection,

@@ -365,6 +365,7 @@ impl TaskRunner {
             pid_file: None,
             container_exec: Vec::new(),
             stdin: Default::default(),
+            is_attached: false,
         }
     }
 

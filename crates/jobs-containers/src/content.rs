@@ -23,12 +23,18 @@ pub struct Archive {
 struct Packer {
     archive: Builder<Vec<u8>>,
     fingerprint: Context,
+    excluded: &'static [&'static str],
 }
 
 impl Archive {
     /// Packs a file or directory with its owners, modes and times. Links in a directory stay links.
     pub fn from_path(path: &Path) -> io::Result<Archive> {
-        let mut packer = Packer::new();
+        Archive::from_path_without(path, &[])
+    }
+
+    /// Like [`Archive::from_path`], without the entries that have these names, at any depth.
+    pub fn from_path_without(path: &Path, excluded: &'static [&str]) -> io::Result<Archive> {
+        let mut packer = Packer { excluded, ..Packer::new() };
         packer.add_path(&path.canonicalize()?, Path::new(CONTENT_ENTRY))?;
         packer.finish()
     }
@@ -53,7 +59,11 @@ impl Archive {
 
 impl Packer {
     fn new() -> Packer {
-        Packer { archive: Builder::new(Vec::new()), fingerprint: Context::new(&SHA256) }
+        Packer {
+            archive: Builder::new(Vec::new()),
+            fingerprint: Context::new(&SHA256),
+            excluded: &[],
+        }
     }
 
     fn update_fingerprint(&mut self, header: &Header, name: &Path, data: &[u8]) -> io::Result<()> {
@@ -91,6 +101,7 @@ impl Packer {
                 fs::read_dir(path).map_err(with_path)?.map(|entry| Ok(entry?.file_name()));
             let mut children = entries.collect::<io::Result<Vec<_>>>().map_err(with_path)?;
             children.sort();
+            children.retain(|child| !self.excluded.iter().any(|name| child == name));
             let mut included = children.iter().filter(|child| *child != EXCLUDED_DIR);
             included.try_for_each(|child| self.add_path(&path.join(child), &name.join(child)))
         } else {

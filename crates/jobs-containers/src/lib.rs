@@ -12,6 +12,7 @@
 //! **Must not know**: jobs, the scheduler.
 
 mod content;
+pub mod copy;
 mod health_command;
 mod host;
 mod image_cache;
@@ -32,4 +33,5 @@ pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask, find_init};
 pub use synod_s3_client::{PullEvent, RegistryLogin};
+pub use unpack::{read_in_image, verify_digest};
 pub use volumes::expose_dirs;

@@ -155,9 +155,13 @@ pub fn read_in_image(root: &Path, path: &str) -> io::Result<String> {
     let root = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     // Do not block on a FIFO.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = fs::openat2(root, path, flags, Mode::empty(), IN_ROOT)?;
+    let file = File::from(fs::openat2(root, path, flags, Mode::empty(), IN_ROOT)?);
+    // A running container may have put a device there.
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a file"));
+    }
     let mut text = Vec::new();
-    File::from(file).take(TEXT_MAX).read_to_end(&mut text)?;
+    file.take(TEXT_MAX).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 

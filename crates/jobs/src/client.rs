@@ -18,6 +18,7 @@ use crate::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror};
 use synod_jobs_placement::{Explanation, QueueShare};
@@ -35,13 +36,21 @@ pub struct JobClient {
     client: Client,
     pub(crate) scope: Scope,
     take_over: bool,
+    /// See [`crate::Origin::batch`].
+    batch: u64,
 }
 
 impl JobClient {
     /// Wraps a cluster client. Its snapshots cover all jobs until [`JobClient::scoped`] narrows
     /// them.
     pub fn new(client: Client) -> JobClient {
-        JobClient { client, scope: Scope::All, take_over: false }
+        JobClient { client, scope: Scope::All, take_over: false, batch: 0 }
+    }
+
+    /// Marks the versions that this client and its clones deploy as parts of one change.
+    pub fn as_one_batch(&self) -> JobClient {
+        // JSON readers keep 53 bits.
+        JobClient { batch: RandomState::new().hash_one(now_ms()) >> 11, ..self.clone() }
     }
 
     /// Returns a client whose snapshots and watches are limited to `scope`. The scope does not
@@ -172,7 +181,9 @@ impl JobClient {
         }
         let tagged = json!(change);
         if let Some((method, request)) = tagged.as_object().and_then(|object| object.iter().next())
-            && let Some(done) = self.call_once::<ChangeResponse>(method, request).await?
+            // An older node ignores the query, but would refuse another field.
+            && let method = format!("{method}?batch={}", self.batch)
+            && let Some(done) = self.call_once::<ChangeResponse>(&method, request).await?
         {
             return Ok(done.version);
         }
@@ -310,6 +321,11 @@ impl JobClient {
     /// Returns whether the user may read every image, and so can pin images without a node.
     pub async fn reads_all_images(&self) -> Result<bool, JobError> {
         Ok(self.ping().await?.is_none_or(|response| response.reads_all_images != Some(false)))
+    }
+
+    /// Fails unless a node with a quorum answers.
+    pub async fn check_ready(&self) -> Result<(), JobError> {
+        self.ping().await.map(drop)
     }
 
     async fn ping(&self) -> Result<Option<PingResponse>, JobError> {

@@ -29,6 +29,58 @@ pub struct ExecRequest {
     pub terminal: Option<Terminal>,
 }
 
+/// A command that the shim provides itself, so that the image needs no tools. It travels as the words
+/// of [`ExecRequest::command`], which an older shim fails to find as a program. It would ignore a new
+/// field.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Builtin {
+    /// Starts the program of an [attached](crate::Job::is_attached) task, with this session's streams.
+    Attach,
+    /// Runs a command in a container as `USER[:GROUP]`.
+    AsUser { user: String, command: Vec<String> },
+    /// Writes an archive of a file or directory.
+    Pack { path: String },
+    /// Reads an archive. If `path` is a directory, the copy goes into it, under `name` unless that is
+    /// empty.
+    Unpack { path: String, name: String },
+    /// Connects the streams to a TCP port of the task.
+    Connect { port: u16 },
+}
+
+/// The beginning of the first word of a [`Builtin`].
+pub const BUILTIN_PREFIX: &str = "synod:";
+
+impl Builtin {
+    /// Returns the words of the command.
+    pub fn to_command(&self) -> Vec<String> {
+        let (name, arguments) = match self {
+            Builtin::Attach => ("attach", Vec::new()),
+            Builtin::AsUser { user, command } => {
+                ("as-user", [user].into_iter().chain(command).cloned().collect())
+            }
+            Builtin::Pack { path } => ("pack", vec![path.clone()]),
+            Builtin::Unpack { path, name } => ("unpack", vec![path.clone(), name.clone()]),
+            Builtin::Connect { port } => ("connect", vec![port.to_string()]),
+        };
+        [format!("{BUILTIN_PREFIX}{name}")].into_iter().chain(arguments).collect()
+    }
+
+    /// Returns `None` for an ordinary command.
+    pub fn parse(command: &[String]) -> Option<Builtin> {
+        let (name, arguments) = command.split_first()?;
+        Some(match (name.strip_prefix(BUILTIN_PREFIX)?, arguments) {
+            ("attach", []) => Builtin::Attach,
+            ("as-user", [user, command @ ..]) if !command.is_empty() => {
+                Builtin::AsUser { user: user.clone(), command: command.to_vec() }
+            }
+            ("pack", [path]) => Builtin::Pack { path: path.clone() },
+            ("unpack", [path, name]) => Builtin::Unpack { path: path.clone(), name: name.clone() },
+            ("connect", [port]) => Builtin::Connect { port: port.parse().ok()? },
+            _ => return None,
+        })
+    }
+}
+
 /// An administrator's request to a node or worker, sent like an [`ExecRequest`]. The response is the
 /// JSON of the running commands, or of the one that was ended.
 #[derive(Serialize, Deserialize, Clone, Debug)]

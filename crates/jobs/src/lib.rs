@@ -37,7 +37,7 @@ pub use model::services::autoscale_latency::Latency;
 pub use model::services::canary::RequestCounts;
 pub use model::services::custom_metric::CustomMetric;
 pub use model::services::release::ReleaseStep;
-pub use model::services::versions::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::services::versions::{Origin, Rollout, RolloutFailure, ServiceVersion};
 pub use model::spec::application::{Amounts, Application, QuotaKind};
 pub use model::spec::host::HOST_NETWORK;
 pub use model::spec::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};

@@ -29,6 +29,13 @@ impl Signals {
         handled_signals.map(open).collect::<CliResult<_>>().map(Signals)
     }
 
+    /// Lets the signals kill this process again.
+    pub fn restore(self) {
+        for (signal, _) in self.0 {
+            crate::terminal::set_disposition(signal.as_raw(), libc::SIG_DFL);
+        }
+    }
+
     /// Waits for the next signal.
     pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {

@@ -81,7 +81,7 @@ pub fn exit(code: i32) -> ! {
 }
 
 #[allow(unsafe_code)]
-fn set_disposition(signal: i32, handler: libc::sighandler_t) -> libc::sighandler_t {
+pub(crate) fn set_disposition(signal: i32, handler: libc::sighandler_t) -> libc::sighandler_t {
     // SAFETY: the disposition is `SIG_IGN`, `SIG_DFL` or the previous one, so it never points to
     // invalid code.
     unsafe { libc::signal(signal, handler) }

@@ -1,8 +1,8 @@
 //! Handles command-line habits from other tools. Unambiguous ones are accepted; for the rest, the
 //! error suggests the right command.
 
-use clap::Command;
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Command, CommandFactory};
 use std::ffi::OsString;
 
 /// Groups of interchangeable subcommand names.
@@ -21,7 +21,36 @@ pub fn add_synonyms(command: Command) -> Command {
 
 /// Normalizes the command line before parsing.
 pub fn normalize_args(args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
-    rewrite_double_dash(move_leading_flags(args, build_command), build_command)
+    let args = move_leading_flags(rewrite_compose(args), build_command);
+    rewrite_double_dash(rewrite_secrets(args), build_command)
+}
+
+/// Accepts the beginning of `docker compose -f FILE COMMAND`.
+fn rewrite_compose(mut args: Vec<OsString>) -> Vec<OsString> {
+    if args.len() > 2 && args[1] == "compose" {
+        args.remove(1);
+    }
+    let flags = args.iter_mut().skip(1).step_by(2);
+    for flag in flags.take_while(|arg| arg.as_encoded_bytes().starts_with(b"-")) {
+        if flag == "-f" {
+            *flag = "--file".into();
+        }
+    }
+    args
+}
+
+/// Accepts Fly's `secrets set`. The other subcommands of `secrets` are about the cluster's own.
+fn rewrite_secrets(mut args: Vec<OsString>) -> Vec<OsString> {
+    const VERBS: [&str; 8] = ["set", "create", "import", "list", "ls", "unset", "remove", "rm"];
+    if args.get(1).is_some_and(|arg| arg == "secrets")
+        && let Some(verb) = args.iter().position(|arg| VERBS.iter().any(|verb| arg == verb))
+        && !args[..verb].iter().any(|arg| arg == "status" || arg == "rotate")
+        && (verb == 2 || args[2].as_encoded_bytes().starts_with(b"-") && verb % 2 == 0)
+    {
+        args[1] = "secret".into();
+        args[2..=verb].rotate_right(1);
+    }
+    args
 }
 
 /// Commands that take either a job file or a program after `--command`.
@@ -65,7 +94,32 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
 }
 
 /// Unsupported commands and flags, each with a tip on what to use instead.
-const TIPS: [(&[&str], &str); 14] = [
+const TIPS: &[(&[&str], &str)] = &[
+    (
+        &["env", "printenv"],
+        "`synod exec SERVICE env` prints the variables. Change them in the Compose file, or with `synod deploy SERVICE --env NAME=VALUE`",
+    ),
+    (&["build", "push"], "`synod deploy` builds and uploads the images of the Compose file"),
+    (&["pull"], "`synod deploy --pull always` pulls the images again, and updates the services"),
+    (&["images", "history"], "`synod releases` lists the versions of services, with their images"),
+    (&["stats"], "`synod top SERVICE` shows the CPU and memory of a service's instances"),
+    (
+        &["inspect", "describe", "events"],
+        "`synod job status APPLICATION-SERVICE` describes a service, and `synod explain` a problem",
+    ),
+    (
+        &["port", "ports", "ips", "open"],
+        "`synod ps` shows the published ports, and `synod port-forward SERVICE PORT` reaches any",
+    ),
+    (&["tunnel", "forward"], "`synod port-forward SERVICE [LOCAL:]PORT` reaches a port"),
+    (&["sftp", "scp", "copy"], "`synod cp SERVICE:PATH LOCAL` copies files, in either direction"),
+    (&["volumes"], "`synod volume list` lists the volumes"),
+    (
+        &["apps", "applications", "machine", "machines"],
+        "`synod ps` shows applications and their instances",
+    ),
+    (&["pause", "unpause", "suspend", "resume"], "use `synod stop` and `synod start`"),
+    (&["-a", "--app", "-n", "--namespace"], "`-p NAME` names the application"),
     (
         &["login"],
         "there is no login yet: run commands as root on a voting machine, or pass --endpoints and --cluster-file",
@@ -77,13 +131,19 @@ const TIPS: [(&[&str], &str); 14] = [
     (&["kv"], "key commands are top-level: use `synod get`, `put`, `del` and `list`"),
     (&["jobs", "pods"], "`synod ps` shows what is running, and `synod job list` lists all jobs"),
     (&["log", "tail"], "`synod logs` shows the output of services; a node logs to standard error"),
-    (&["run", "apply"], "`synod job run` runs a batch job, and `synod deploy` runs a service"),
     (
-        &["down", "kill"],
+        &["apply", "launch", "create", "update"],
+        "`synod deploy` creates or updates what the Compose file describes",
+    ),
+    (
+        &["down", "kill", "destroy"],
         "`synod stop` stops an application or a service, and Ctrl-C stops `synod up`",
     ),
     (&["revert", "undo", "rollout"], "`synod rollback SERVICE` returns to an earlier version"),
-    (&["ssh", "shell", "attach"], "`synod exec SERVICE` opens a shell in an instance"),
+    (
+        &["ssh", "shell", "attach", "console", "sh", "bash"],
+        "`synod exec SERVICE` opens a shell in an instance",
+    ),
     (
         &["agent", "serve"],
         "`synod up` starts a local cluster, and `synod server` starts a single node",
@@ -101,8 +161,103 @@ const TIPS: [(&[&str], &str); 14] = [
     (&["-w", "--write-out"], "use `--output json`; its fields differ from etcdctl's"),
 ];
 
+/// Commands whose names mean something else in other tools, each with a tip for any usage error.
+const NAMESAKES: [(&str, &str); 4] = [
+    (
+        "up",
+        "`synod deploy` runs a Compose file, and `synod deploy --service NAME` a part of it; `synod up` starts a local cluster",
+    ),
+    (
+        "proxy",
+        "`synod port-forward SERVICE [LOCAL:]PORT` reaches a port; `synod proxy` runs a load balancer",
+    ),
+    ("config", "`synod deploy --print-config` prints the Compose file as Synod reads it"),
+    (
+        "secrets",
+        "`synod secret` has an application's secrets; `synod secrets` has the cluster's own",
+    ),
+];
+
+/// Tips for the words of other tools that only one command meets.
+const COMMAND_TIPS: [(&str, &[&str], &str); 6] = [
+    (
+        "deploy",
+        &["-d", "--wait", "--build"],
+        "`synod deploy` always builds, and returns once the services run",
+    ),
+    (
+        "deploy",
+        &["--force-recreate"],
+        "`synod restart` replaces the instances of unchanged services",
+    ),
+    (
+        "run",
+        &["--image", "--command"],
+        "`synod run` takes a deployed service; `synod job run` takes any image or program",
+    ),
+    (
+        "run",
+        &["--service-ports", "--publish", "-P"],
+        "`synod port-forward` reaches the ports of a running command",
+    ),
+    (
+        "run",
+        &["-v", "--volume"],
+        "the command gets the service's volumes; pipe a file into it, or use `synod cp`",
+    ),
+    ("scale", &["--replicas"], "use `synod scale SERVICE=COUNT`"),
+];
+
+/// Returns a tip for a command that is valid, but may have been meant as Docker's or Fly's.
+pub fn tip_for_namesake(args: &[OsString]) -> Option<&'static str> {
+    let words: Vec<&str> = args.iter().skip(1).filter_map(|arg| arg.to_str()).collect();
+    let tip = match words[..] {
+        ["up"] => NAMESAKES[0].1,
+        ["ls"] => "`synod ps` lists services; `synod ls` lists keys",
+        ["status"] => "`synod ps` shows the application; `synod status` shows the cluster",
+        ["rm" | "delete", _] => "`synod stop` ends a service; this command deletes keys",
+        ["get", "pods" | "services" | "deployments" | "all"] => {
+            "`synod ps` lists services; `synod get` reads keys"
+        }
+        _ => return None,
+    };
+    synod_cli::job::has_compose_file().then_some(tip)
+}
+
+/// Returns a tip for a failed command, if `--user` may have meant a Unix user.
+pub fn tip_for_user(args: &[OsString]) -> Option<&'static str> {
+    let is_given = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--user"));
+    (is_given && args.get(1).is_some_and(|command| command == "exec" || command == "run"))
+        .then_some("--user is your Synod user; -u sets the Unix user of the command")
+}
+
+/// Returns the commands with this name at any level, such as `synod job drain`.
+fn find_at_any_level(command: &Command, path: &str, word: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
+        let path = format!("{path} {}", inner.get_name());
+        found.extend((inner.get_name() == word).then(|| format!("`{path}`")));
+        found.extend(find_at_any_level(inner, &path, word));
+    }
+    found
+}
+
+fn level_tip(error: &clap::Error) -> Option<String> {
+    let word = error.get(ContextKind::InvalidSubcommand)?.to_string();
+    let mut found = find_at_any_level(&crate::Cli::command(), "synod", &word);
+    found.sort_by_key(|path| path.matches(' ').count());
+    // A word such as `list` is in too many places to tell.
+    (1..=4).contains(&found.len()).then(|| format!("did you mean {}?", found.join(" or ")))
+}
+
 /// Replaces clap's spelling suggestions with a tip, if one applies.
 pub fn with_tip(mut error: clap::Error) -> clap::Error {
+    let args = normalize_args(std::env::args_os().collect(), crate::Cli::command);
+    let command = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
+    let namesake = NAMESAKES.into_iter().find(|(name, _)| *name == command).map(|(_, tip)| tip);
+    if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        namesake.into_iter().for_each(synod_supervisor::note);
+    }
     let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let arg = unknown.into_iter().find_map(|kind| error.get(kind)).map(ToString::to_string);
     let matches_arg =
@@ -110,11 +265,25 @@ pub fn with_tip(mut error: clap::Error) -> clap::Error {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     let is_program = arg.as_deref().is_some_and(|arg| !arg.starts_with('-'))
         && WITH_PROGRAM.iter().any(|names| usage.contains(&format!(" {} ", names.join(" "))));
-    let tip = match is_program {
-        true => Some("put the program and its arguments last, after --command"),
-        false => TIPS.into_iter().find(matches_arg).map(|(_, tip)| tip),
-    };
-    if let Some(tip) = tip.map(str::to_owned).or_else(|| variable_tip(&error)) {
+    let is_for_command =
+        |(name, args, _): &(&str, &[&str], &str)| *name == command && matches_arg(&(*args, ""));
+    // A tip about a top-level command does not apply to the same word further down.
+    let is_nested = arg.as_deref().is_some_and(|arg| arg != command && !arg.starts_with('-'));
+    // A misspelt flag keeps clap's suggestion, unless a Compose file is at hand.
+    let is_foreign = error.get(ContextKind::SuggestedArg).is_none()
+        && error.get(ContextKind::SuggestedSubcommand).is_none()
+        || synod_cli::job::has_compose_file();
+    let tip = COMMAND_TIPS
+        .into_iter()
+        .find(is_for_command)
+        .map(|(.., tip)| tip)
+        .or(is_program.then_some("put the program and its arguments last, after --command"))
+        .or(namesake.filter(|_| {
+            is_foreign && (arg.is_some() || error.kind() == ErrorKind::MissingSubcommand)
+        }))
+        .or(TIPS.iter().copied().find(matches_arg).map(|(_, tip)| tip).filter(|_| !is_nested));
+    let tip = tip.map(str::to_owned).or_else(|| level_tip(&error));
+    if let Some(tip) = tip.or_else(|| variable_tip(&error)) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));

@@ -9,8 +9,23 @@ use std::io::IsTerminal;
 
 /// The commands of the short help, which must fit a terminal of 80 by 24.
 const FIRST_SCREEN: &[&str] = &[
-    "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop", "start",
-    "explain", "notify", "status", "demo", "up", "init", "join",
+    "deploy",
+    "ps",
+    "logs",
+    "exec",
+    "run",
+    "restart",
+    "scale",
+    "rollback",
+    "releases",
+    "stop",
+    "start",
+    "secret",
+    "cp",
+    "port-forward",
+    "explain",
+    "demo",
+    "init",
 ];
 
 /// The groups, most common first. A test checks that every command is in exactly one.
@@ -18,8 +33,20 @@ const GROUPS: [(&str, &[&str]); 10] = [
     (
         "Run applications",
         &[
-            "deploy", "ps", "logs", "exec", "restart", "scale", "rollback", "releases", "stop",
+            "deploy",
+            "ps",
+            "logs",
+            "exec",
+            "run",
+            "restart",
+            "scale",
+            "rollback",
+            "releases",
+            "stop",
             "start",
+            "secret",
+            "cp",
+            "port-forward",
         ],
     ),
     ("Get started", &["demo", "up", "init", "join", "status"]),

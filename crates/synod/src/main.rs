@@ -180,9 +180,11 @@ fn main() -> ExitCode {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
+            cli_compat::tip_for_user(&argv).into_iter().for_each(note);
             return ExitCode::FAILURE;
         }
     };
+    cli_compat::tip_for_namesake(&argv).into_iter().for_each(note);
     match &command {
         Command::Up(_)
         | Command::Etcd { .. }
@@ -242,7 +244,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             note(&e);
-            access::hint_for(&e).into_iter().for_each(note);
+            access::hint_for(&e).into_iter().chain(cli_compat::tip_for_user(&argv)).for_each(note);
             ExitCode::FAILURE
         }
     }

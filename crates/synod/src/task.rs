@@ -1,7 +1,7 @@
 //! Runs the hidden commands with which a node's agent starts a task.
 
 use synod_cli::job::InternalCommand;
-use synod_jobs_agent::{exec_in_rootfs, shim};
+use synod_jobs_agent::{builtins, exec_in_rootfs, shim};
 use synod_supervisor::{CliResult, note};
 
 pub fn run(command: &InternalCommand) -> CliResult {
@@ -15,6 +15,9 @@ pub fn run(command: &InternalCommand) -> CliResult {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|e| format!("cannot start a runtime: {e}"))?;
             return runtime.block_on(shim::run_shim(&["job".to_owned(), "enter".to_owned()]));
+        }
+        InternalCommand::Builtin { pid_file, command } => {
+            return builtins::run(pid_file.as_deref(), command).map_err(|e| e.to_string());
         }
         InternalCommand::Enter { run_as, cgroup_files, command } => {
             shim::exec_task(cgroup_files, run_as.as_deref(), command)

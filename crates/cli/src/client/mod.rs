@@ -24,7 +24,7 @@ mod members;
 pub(crate) mod node_http;
 mod notify;
 mod observe;
-mod password;
+pub(crate) mod password;
 mod query;
 mod ready;
 pub(crate) mod routes;

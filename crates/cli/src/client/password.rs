@@ -9,20 +9,9 @@ const BYTES_MAX: u64 = 4_096;
 
 /// Prompts twice on a terminal; otherwise reads the first line of stdin.
 pub(super) fn read(user: &str) -> CliResult<String> {
-    let password = match tcgetattr(stdin()) {
-        Err(_) => read_stdin_line()?,
-        Ok(original) => {
-            let mut hidden = original.clone();
-            // Make Ctrl-C end the line. Killing the process would leave echo disabled.
-            hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-            hidden.special_codes[SpecialCodeIndex::VEOL] =
-                original.special_codes[SpecialCodeIndex::VINTR];
-            let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
-            set(&hidden).map_err(|e| format!("cannot disable terminal echo: {e}"))?;
-            let input = prompt_twice(user, original.special_codes[SpecialCodeIndex::VINTR]);
-            let _ = set(&original);
-            input?
-        }
+    let password = match ask_twice(&format!("password of {user}")) {
+        Some(password) => password?,
+        None => read_stdin_line()?,
     };
     if password.is_empty() {
         Err("the password is empty: enter one, or add the user with --no-password".into())
@@ -31,7 +20,23 @@ pub(super) fn read(user: &str) -> CliResult<String> {
     }
 }
 
-fn prompt_twice(user: &str, interrupt: u8) -> CliResult<String> {
+/// Asks for a line without showing it. Returns `None` if stdin is not a terminal.
+pub(crate) fn ask_twice(question: &str) -> Option<CliResult<String>> {
+    let original = tcgetattr(stdin()).ok()?;
+    let mut hidden = original.clone();
+    // Make Ctrl-C end the line. Killing the process would leave echo disabled.
+    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+    hidden.special_codes[SpecialCodeIndex::VEOL] = original.special_codes[SpecialCodeIndex::VINTR];
+    let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
+    if let Err(e) = set(&hidden) {
+        return Some(Err(format!("cannot disable terminal echo: {e}")));
+    }
+    let input = prompt_twice(question, original.special_codes[SpecialCodeIndex::VINTR]);
+    let _ = set(&original);
+    Some(input)
+}
+
+fn prompt_twice(question: &str, interrupt: u8) -> CliResult<String> {
     let prompt = |question: &str| {
         eprint!("{question}: ");
         let mut buffer = [0; BYTES_MAX as usize];
@@ -43,7 +48,7 @@ fn prompt_twice(user: &str, interrupt: u8) -> CliResult<String> {
             _ => Err("interrupted; nothing was changed".to_owned()),
         }
     };
-    let first = prompt(&format!("password of {user}"))?;
+    let first = prompt(question)?;
     if prompt("repeat the password")? == first {
         Ok(first)
     } else {

@@ -13,7 +13,7 @@ pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
 use super::logs::wait_ended;
-use super::with_timeout;
+use super::{ready, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
@@ -56,12 +56,13 @@ pub(super) async fn run(
     if !project.findings.refused.is_empty() && !can_stop {
         return Err(refusal(connect, &project));
     }
-    let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+    let jobs = ready::connect(connect).await?;
     let jobs = jobs.scoped(synod_jobs::Scope::Application(project.name.clone()));
-    let view = with_timeout(connect, jobs.view()).await?;
     if args.down {
+        let view = with_timeout(connect, jobs.view()).await?;
         return down(connect, &jobs, &project, &view, args.dry_run).await;
     }
+    let view = ready::view(connect, &jobs).await?;
     let (client, jobs) = (jobs.client(), jobs.with_take_over(take_over));
     for job in project.services.iter_mut().map(|service| &mut service.job) {
         job.min_healthy_ms = job.min_healthy_ms.or(min_healthy_ms).filter(|_| job.is_service);

@@ -6,7 +6,7 @@ use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::watch_views;
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
 use super::spec_args::{ResourceArgs, parse_variable};
-use super::{jobspec, show, volumes, with_timeout};
+use super::{jobspec, ready, show, upload, variables, volumes, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, routes};
 use clap::Args;
@@ -24,7 +24,7 @@ use synod_supervisor::{line, note};
 const CURRENT_DIRECTORY: &str = ".";
 const MEMORY_MIN: u64 = 1 << 20;
 /// Polling interval for time-based conditions.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before reporting why an instance is not healthy yet.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
@@ -71,6 +71,10 @@ pub struct DeployArgs {
     /// Container image, such as shop:1.8. It is pulled if Synod's registry lacks it
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
+    /// Upload the current directory, and start the program in a copy of it (/app in a container).
+    /// The service is named after the directory by default
+    #[arg(long)]
+    upload: bool,
     /// When to pull images [default: missing, or a Compose service's pull_policy]
     #[arg(long, value_name = "POLICY")]
     pull: Option<PullPolicy>,
@@ -132,16 +136,19 @@ pub fn run(mut args: DeployArgs) -> CliResult {
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
+    if args.upload && args.name == CURRENT_DIRECTORY {
+        args.name = upload::directory_name()?;
+    }
     let is_discovered = args.name == CURRENT_DIRECTORY;
     if is_discovered {
         if let Some(option) = args.given.0.first() {
             return Err(format!(
-                "{option} needs the name of a service: `synod deploy NAME {option} ...`"
+                "{option} needs the name of a service: `synod deploy NAME {option} ...`. To deploy this directory, add --upload"
             ));
         }
         let file = compose::discover::find_file(&mut args.compose).ok_or(
-            "there is no Compose file (compose.yaml) in this directory: name a file, or deploy a \
-             program with `synod deploy NAME --command PROGRAM`",
+            "there is no Compose file (compose.yaml) in this directory: name a file, or deploy \
+             this directory with `synod deploy --upload --command PROGRAM`",
         )?;
         args.name = file.display().to_string();
     }
@@ -158,6 +165,9 @@ pub fn run(mut args: DeployArgs) -> CliResult {
         };
         return runtime.block_on(compose::run(file, &args.compose, &args.connect, options));
     }
+    let mut from_files = variables::read_files(&std::mem::take(&mut args.compose.env_files))?;
+    from_files.retain(|name, _| args.env_from.iter().all(|(other, _)| other != name));
+    args.env.splice(..0, from_files);
     if args.compose != ComposeArgs::default() {
         return Err(format!(
             "{} is not a Compose file: --dry-run and the other options under \"Compose files\" \
@@ -176,7 +186,9 @@ impl DeployArgs {
         let groups = jobspec::read(Path::new(&self.name), true)?;
         let has_several = groups.len() > 1;
         if has_several {
-            if let Some(option) = self.given.0.iter().find(|option| *option != "--detach") {
+            let given =
+                self.given.0.iter().map(String::as_str).find(|option| *option != "--detach");
+            if let Some(option) = given.or((!self.env.is_empty()).then_some("--env-file")) {
                 return Err(format!("{option} does not apply to a file with several groups"));
             }
             groups.iter().try_for_each(|group| group.job.validate())?;
@@ -205,10 +217,13 @@ impl DeployArgs {
         if let Some(application) = &self.application {
             self.name = qualified_name(application, &self.name);
         }
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        let jobs =
-            JobClient::new(client.clone()).for_job(&self.name).with_take_over(self.take_over);
-        let view = with_timeout(&self.connect, jobs.view()).await?;
+        let jobs = ready::connect(&self.connect).await?;
+        let (client, jobs) =
+            (jobs.client(), jobs.for_job(&self.name).with_take_over(self.take_over));
+        let view = match self.anyway {
+            true => with_timeout(&self.connect, jobs.view()).await?,
+            false => ready::view(&self.connect, &jobs).await?,
+        };
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
         let mut job = self.job(file.as_ref(), current.filter(|job| job.is_service))?;
         if !self.take_over {
@@ -229,8 +244,13 @@ impl DeployArgs {
                 compose::find_or_pull(&self.connect, &jobs, &view, &image.name, policy).await?;
             pinned = Some(image.clone());
         }
+        if self.pull.is_some() && job.image.is_none() {
+            note(&format!("--pull is ignored, because {} has no image", self.name));
+        }
+        let files = if self.upload { Some(upload::store(&client, &job).await?) } else { None };
         let change = |current: Option<&Job>| {
-            let job = self.job(file.as_ref(), current)?;
+            let mut job = self.job(file.as_ref(), current)?;
+            upload::apply(&mut job, files.as_ref());
             Ok(Job { image: pinned.clone().or(job.image.clone()), ..job })
         };
         volumes::warn_of_older_nodes(&view, &job);
@@ -332,15 +352,20 @@ impl DeployArgs {
             job.image = Some(PinnedImage { name: name.clone(), digest: None });
         }
         if !self.command.is_empty() {
-            let in_image = job.image.is_some();
+            let has_own_files = job.image.is_some() || self.upload || job.upload().is_some();
             job.command =
-                if in_image { self.command.clone() } else { absolute_command(&self.command)? };
+                if has_own_files { self.command.clone() } else { absolute_command(&self.command)? };
         }
         if self.isolate == Some(true) && job.image.is_none() {
             return Err("--isolate needs a container image: pass --image IMAGE".into());
         }
         self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {
+            true if compose::discover::has_compose_file() => Err(format!(
+                "service {0:?} not found: `synod deploy --service {0}` deploys a service of the \
+                 Compose file. To create another, pass --image IMAGE or --command PROGRAM",
+                self.name
+            )),
             true => Err(format!(
                 "service {:?} not found: to create it, \
                  pass --image IMAGE or --command PROGRAM",

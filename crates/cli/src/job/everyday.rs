@@ -1,20 +1,30 @@
-//! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `restart`,
-//! `scale`, `rollback`, `releases`, `stop` and `start`, and also `errors`.
+//! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `run`,
+//! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `releases`, `secret`,
+//! `port-forward` and `errors`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
 mod changes;
+mod copy;
 mod errors;
+mod forward;
 mod logs;
 mod ps;
 mod releases;
+mod rollback;
+mod run;
+mod secret;
+mod session;
 mod target;
 
 use super::exec::ExecArgs;
-use super::with_timeout;
+use super::{variables, with_timeout};
 use crate::CliResult;
 use clap::{Args, Subcommand};
-use synod_supervisor::terminal;
+use std::path::PathBuf;
+use synod_compose::Variables;
+use synod_jobs::exec::Builtin;
+use synod_supervisor::{note, terminal};
 use target::{Intent, ProjectArgs};
 
 /// The everyday commands.
@@ -28,14 +38,23 @@ pub enum EverydayCommand {
     Errors(errors::ErrorsArgs),
     /// Run a command, or a shell, in an instance of a service
     Exec(ServiceExecArgs),
+    /// Run a command once, in a new container of a service
+    Run(run::RunArgs),
+    /// Copy files to or from an instance of a service
+    Cp(copy::CopyArgs),
+    /// Reach a port of a service from this machine
+    PortForward(forward::ForwardArgs),
+    /// Set, list and remove the secrets of an application
+    #[command(subcommand)]
+    Secret(secret::SecretCommand),
     /// Restart services, one instance at a time
     Restart(changes::ServicesArgs),
     /// Set the number of instances of services
     Scale(changes::ScaleArgs),
-    /// Return a service to an earlier version
-    Rollback(changes::RollbackArgs),
-    /// List the versions of services, and what changed in each
-    Releases(changes::ServicesArgs),
+    /// Undo the last change of a service or an application
+    Rollback(rollback::RollbackArgs),
+    /// List who deployed what and when, and compare versions
+    Releases(releases::ReleasesArgs),
     /// Stop an application or a service, and keep its volumes
     Stop(changes::ServicesArgs),
     /// Start a stopped application or service
@@ -55,10 +74,14 @@ impl EverydayCommand {
                 EverydayCommand::Logs(args) => args.run().await,
                 EverydayCommand::Errors(args) => args.run().await,
                 EverydayCommand::Exec(args) => args.run().await,
+                EverydayCommand::Run(args) => args.run().await,
+                EverydayCommand::Cp(args) => args.run().await,
+                EverydayCommand::PortForward(args) => args.run().await,
+                EverydayCommand::Secret(command) => command.run().await,
                 EverydayCommand::Restart(args) => changes::restart(args).await,
                 EverydayCommand::Scale(args) => args.run().await,
                 EverydayCommand::Rollback(args) => args.run().await,
-                EverydayCommand::Releases(args) => releases::run(args).await,
+                EverydayCommand::Releases(args) => args.run().await,
                 EverydayCommand::Stop(args) => changes::stop(args).await,
                 EverydayCommand::Start(args) => changes::start(args).await,
             }
@@ -78,55 +101,81 @@ pub struct ServiceExecArgs {
     /// Instance, counted from 1 as in Docker Compose: --index 1 is SERVICE/0
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "NUMBER")]
     index: Option<u32>,
-    /// Set an environment variable; the instance needs the program env
-    #[arg(long, short, value_parser = super::spec_args::parse_variable, value_name = "NAME=VALUE")]
+    #[command(flatten)]
+    process: ProgramArgs,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+// The flags that `exec` and `run` share. Not a doc comment, which clap would take for a description.
+#[derive(Args)]
+struct ProgramArgs {
+    /// Set an environment variable; without a value, to the one that it has here
+    #[arg(long, short, value_parser = variables::parse_or_inherit, value_name = "NAME=VALUE")]
     env: Vec<(String, String)>,
-    /// Run the command in this directory; the instance needs the program sh
+    /// Set the environment variables in this file
+    #[arg(long, value_name = "FILE")]
+    env_from_file: Vec<PathBuf>,
+    /// Run the command in this directory
     #[arg(long, short, value_name = "DIR")]
     workdir: Option<String>,
+    /// Run the command as this Unix user. --user is your Synod user
+    #[arg(short = 'u', value_name = "USER[:GROUP]")]
+    unix_user: Option<String>,
     /// Do not allocate a terminal, even if stdin and stdout are terminals
     #[arg(long, short = 'T', alias = "no-TTY")]
     no_tty: bool,
     /// Docker's flags for stdin and a terminal, which are the default
     #[arg(long, short, short_alias = 't', alias = "tty", action = clap::ArgAction::Count, hide = true)]
     interactive: u8,
-    /// Docker's flag for the Unix user, which is refused with an explanation
-    #[arg(short = 'u', hide = true)]
-    unix_user: Option<String>,
-    #[command(flatten)]
-    project: ProjectArgs,
+}
+
+impl ProgramArgs {
+    fn variables(&self) -> CliResult<Variables> {
+        let mut variables = variables::read_files(&self.env_from_file)?;
+        variables.extend(self.env.iter().cloned());
+        Ok(variables)
+    }
+
+    /// Returns the words that run a command in `--workdir`, where no container runtime does that.
+    fn change_directory(&self) -> Vec<String> {
+        let script = r#"cd -- "$1" && shift && exec "$@""#;
+        self.workdir
+            .iter()
+            .flat_map(|dir| ["sh", "-c", script, "sh", dir])
+            .map(String::from)
+            .collect()
+    }
 }
 
 impl ServiceExecArgs {
     async fn run(self) -> CliResult {
-        if self.unix_user.is_some() {
-            return Err("-u is not supported: the command runs as the service's own user".into());
-        }
+        let command = self.argv()?;
         let finder = self.project.open(Intent::Change).await?;
         let selection = finder.find(&self.target).await?.with_index(self.index)?;
         let job = selection.only_job("exec")?.name.clone();
         let view = with_timeout(&finder.connect, finder.jobs.for_job(&job).view()).await?;
-        let exec =
-            ExecArgs { job, task: selection.instance, no_tty: self.no_tty, command: self.argv() };
+        let exec = ExecArgs { job, task: selection.instance, no_tty: self.process.no_tty, command };
+        if exec.find_run(&view).is_err() {
+            note(&format!("`synod run {}` needs no running instance", self.target));
+        }
         terminal::exit(exec.run(&finder.connect, &view).await?)
     }
 
-    /// Wraps the command in the programs that apply `--workdir` and `--env`.
-    fn argv(&self) -> Vec<String> {
-        let mut argv = Vec::new();
-        if let Some(dir) = &self.workdir {
-            argv.extend(
-                ["sh", "-c", r#"cd -- "$1" && shift && exec "$@""#, "sh", dir].map(String::from),
-            );
-        }
-        if !self.env.is_empty() {
+    /// Wraps the command in the programs that apply `--workdir`, `--env` and `-u`.
+    fn argv(&self) -> CliResult<Vec<String>> {
+        let (mut argv, variables) = (self.process.change_directory(), self.process.variables()?);
+        if !variables.is_empty() {
             argv.push("env".into());
-            argv.extend(self.env.iter().map(|(name, value)| format!("{name}={value}")));
+            argv.extend(variables.iter().map(|(name, value)| format!("{name}={value}")));
         }
         match self.command.is_empty() {
             true => argv.push("sh".into()),
             false => argv.extend(self.command.iter().cloned()),
         }
-        argv
+        Ok(match self.process.unix_user.clone() {
+            Some(user) => Builtin::AsUser { user, command: argv }.to_command(),
+            None => argv,
+        })
     }
 }

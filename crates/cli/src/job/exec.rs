@@ -13,7 +13,7 @@ use std::time::Duration;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
+use synod_jobs::exec::{BUILTIN_PREFIX, ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
 use synod_jobs::{JobError, JobSnapshot, TaskState};
 use synod_supervisor::access::access;
 use tokio::io::{AsyncWriteExt, DuplexStream};
@@ -45,11 +45,9 @@ impl ExecArgs {
     /// Runs the command and returns its exit code.
     pub async fn run(self, connect: &ConnectArgs, view: &JobSnapshot) -> CliResult<i32> {
         let (address, run) = self.find_run(view)?;
-        let has_terminal = !self.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
-        let terminal = has_terminal.then(|| Terminal {
-            kind: std::env::var("TERM").unwrap_or_else(|_| "xterm".into()),
-            size: window_size(),
-        });
+        let has_terminal = uses_terminal(self.no_tty);
+        let terminal =
+            has_terminal.then(|| Terminal { kind: terminal_kind(), size: window_size() });
         let command = if self.command.is_empty() { vec!["sh".to_owned()] } else { self.command };
         let (input, frames) = mpsc::channel(QUEUE_MAX);
         let request = ExecRequest { run, command, terminal };
@@ -63,7 +61,7 @@ impl ExecArgs {
         let (read, has_read) = tokio::sync::oneshot::channel();
         std::thread::spawn(move || read.send(send_stdin(&stdin)));
         let code = tokio::select! {
-            code = print_output(output) => code,
+            code = print_output(output, has_terminal) => code,
             // Hanging up kills the command, which must not take a part of its input for the whole.
             Ok(Err(e)) = has_read => return Err(format!("cannot read stdin: {e}")),
         };
@@ -73,7 +71,7 @@ impl ExecArgs {
     }
 
     /// Returns the address of the task's node, and the name of its run.
-    fn find_run(&self, view: &JobSnapshot) -> CliResult<(String, String)> {
+    pub fn find_run(&self, view: &JobSnapshot) -> CliResult<(String, String)> {
         let name = &self.job;
         let job =
             view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()).to_string())?;
@@ -90,6 +88,15 @@ impl ExecArgs {
             None => format!("no task of job {name} is running: see `synod job status {name}`"),
         })
     }
+}
+
+/// Returns whether a command gets a terminal.
+pub(super) fn uses_terminal(no_tty: bool) -> bool {
+    !no_tty && io::stdin().is_terminal() && io::stdout().is_terminal()
+}
+
+pub(super) fn terminal_kind() -> String {
+    std::env::var("TERM").unwrap_or_else(|_| "xterm".into())
 }
 
 /// Starts a command without a terminal in a task. `input` and the result both carry frames.
@@ -197,16 +204,64 @@ async fn send_resizes(frames: mpsc::Sender<Vec<u8>>) -> Option<()> {
     }
 }
 
+/// If `output` is the complaint of a container runtime that could not start a program, returns a
+/// plain message and the shell's exit code.
+pub(super) fn explain_start_failure(output: &[u8]) -> Option<(String, i32)> {
+    let line = std::str::from_utf8(output).ok()?.trim().replace("\\\"", "\"");
+    if line.contains('\n') {
+        return None;
+    }
+    let is_missing = line.contains("not found") || line.contains("no such file");
+    let before_program = ["exec: \"", "file `", "cannot run "];
+    if before_program.iter().any(|words| line.contains(&format!("{words}{BUILTIN_PREFIX}"))) {
+        return Some(("an older release has started this instance: restart it".into(), 126));
+    }
+    let of_runc = line.split_once("unable to start container process: ");
+    let of_runc = of_runc.and_then(|(_, rest)| rest.split_once("exec: \"")?.1.split_once("\": "));
+    let (program, reason) =
+        of_runc.or(line.strip_prefix("executable file `").and_then(|rest| rest.split_once('`')))?;
+    Some(match is_missing {
+        true => (format!("the container has no program {program:?}"), 127),
+        false => (format!("cannot run {program:?}: {}", reason.trim_end_matches('"')), 126),
+    })
+}
+
+fn print_frame(kind: FrameKind, data: &[u8]) -> io::Result<()> {
+    match kind {
+        FrameKind::Stdout => io::stdout().write_all(data).and_then(|()| io::stdout().flush()),
+        _ => io::stderr().write_all(data),
+    }
+}
+
 /// Prints the command's output, and returns its exit code.
-async fn print_output(mut output: DuplexStream) -> io::Result<i32> {
+async fn print_output(mut output: DuplexStream, has_terminal: bool) -> io::Result<i32> {
+    // The first output is held back if it may turn out to be the runtime's only words.
+    let (mut is_first, mut held) = (true, None::<(FrameKind, Vec<u8>)>);
     loop {
-        match FrameKind::read(&mut output).await? {
-            (FrameKind::Stdout, data) => {
-                io::stdout().write_all(&data)?;
-                io::stdout().flush()?;
+        let (kind, data) = FrameKind::read(&mut output).await?;
+        let code = data.first().copied().map_or(1, i32::from);
+        if let Some((held_kind, held)) = held.take() {
+            let failure = explain_start_failure(&held);
+            if let Some((message, code)) = failure.filter(|_| kind == FrameKind::Exit && code != 0)
+            {
+                eprintln!("synod: {message}{}", if has_terminal { "\r" } else { "" });
+                return Ok(code);
             }
-            (FrameKind::Stderr, data) => io::stderr().write_all(&data)?,
-            (FrameKind::Exit, code) => return Ok(code.first().copied().map_or(1, i32::from)),
+            print_frame(held_kind, &held)?;
+        }
+        match kind {
+            FrameKind::Exit => return Ok(code),
+            FrameKind::Stdout | FrameKind::Stderr => {
+                let is_error = has_terminal || kind == FrameKind::Stderr;
+                if std::mem::take(&mut is_first)
+                    && is_error
+                    && explain_start_failure(&data).is_some()
+                {
+                    held = Some((kind, data));
+                } else {
+                    print_frame(kind, &data)?;
+                }
+            }
             _ => {}
         }
     }
@@ -232,5 +287,25 @@ impl RawMode {
 impl Drop for RawMode {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn runtime_complaints_are_reworded() {
+        let explain = |line: &str| super::explain_start_failure(line.as_bytes());
+        let runc = |rest: &str| {
+            explain(&format!(
+                r#"time="t" level=error msg="exec failed: unable to start container process: exec: {rest}""#
+            ))
+        };
+        let missing = Some((r#"the container has no program "bash""#.to_owned(), 127));
+        assert_eq!(runc(r#"\"bash\": executable file not found in $PATH"#), missing);
+        assert_eq!(explain("executable file `bash` not found in $PATH: No such file\n"), missing);
+        let denied = Some((r#"cannot run "/a": permission denied"#.to_owned(), 126));
+        assert_eq!(runc(r#"\"/a\": permission denied"#), denied);
+        assert!(runc(r#"\"synod:pack\": not found"#).unwrap().0.contains("older release"));
+        assert_eq!(explain("sh: bash: not found\n"), None);
     }
 }

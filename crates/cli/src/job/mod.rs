@@ -17,11 +17,14 @@ mod node_list;
 mod nodes;
 pub(crate) mod output;
 mod placement_bench;
+mod ready;
 mod scaling;
 mod schedule;
 mod shells;
 mod show;
 mod spec_args;
+mod upload;
+mod variables;
 mod volume_command;
 mod volume_move;
 pub mod volume_transfer;
@@ -31,6 +34,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
+pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use everyday::EverydayCommand;
 use spec_args::JobSpecArgs;
@@ -182,6 +186,14 @@ pub enum InternalCommand {
         #[arg(last = true)]
         command: Vec<String>,
     },
+    /// Copy files or forward a connection for a task
+    #[command(hide = true)]
+    Builtin {
+        #[arg(long)]
+        pid_file: Option<PathBuf>,
+        #[arg(last = true)]
+        command: Vec<String>,
+    },
     /// Execute a task's program
     #[command(hide = true)]
     Enter {
@@ -247,8 +259,7 @@ impl JobArgs {
             trial.run(&connect);
             return Ok(());
         }
-        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
-        let jobs = jobs.scoped(self.command.scope());
+        let jobs = ready::connect(&connect).await?.scoped(self.command.scope());
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let like = spec.like_name();

@@ -37,7 +37,7 @@ pub(super) struct JobSpecArgs {
     #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
     image: Option<String>,
     /// Use the image, environment and resources of this service. The job gets neither its volumes
-    /// nor stdin; `synod job exec` has both
+    /// nor stdin; `synod run` has both
     #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with = "file")]
     like: Option<String>,
     #[command(flatten)]
@@ -80,6 +80,9 @@ pub(super) struct JobSpecArgs {
     /// Set an environment variable
     #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE", conflicts_with = "file")]
     env: Vec<(String, String)>,
+    /// Set the environment variables in this file, which has the format of .env
+    #[arg(long = "env-file", value_name = "FILE", conflicts_with = "file")]
+    env_files: Vec<PathBuf>,
     /// Program to run; takes all remaining arguments
     #[arg(
         long,
@@ -313,7 +316,8 @@ impl JobSpecArgs {
         self.like.as_ref().map(|name| synod_jobs::qualified_name(application, name))
     }
 
-    pub fn job(self, view: &JobSnapshot) -> CliResult<Job> {
+    pub fn job(mut self, view: &JobSnapshot) -> CliResult<Job> {
+        self.env.splice(..0, super::variables::read_files(&self.env_files)?);
         let like = self.like_name().map(|name| {
             let service = view.jobs.get(&name).filter(|service| service.record.job.is_service);
             service
@@ -417,7 +421,7 @@ fn has_redirected_input() -> bool {
 }
 
 /// Returns a one-off job with a service's image, environment, user, resources and constraints.
-fn one_off_job(service: &Job) -> Job {
+pub(super) fn one_off_job(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());

@@ -10,13 +10,22 @@ use synod_compose::Project;
 const FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 
-/// Returns the first file in `COMPOSE_FILE`, whose other files become overrides, or else the Compose
-/// file in the current directory.
+/// Returns whether the current directory, or `COMPOSE_FILE`, has a Compose file.
+pub fn has_compose_file() -> bool {
+    find_file(&mut ComposeArgs::default()).is_some()
+}
+
+/// Returns the first file of `--file` or `COMPOSE_FILE`, whose other files become overrides, or else
+/// the Compose file in the current directory.
 pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
-    let Some(list) = std::env::var_os("COMPOSE_FILE").filter(|list| !list.is_empty()) else {
-        return FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists());
-    };
-    let mut files = std::env::split_paths(&list);
+    let mut files = std::mem::take(&mut args.files);
+    if files.is_empty() {
+        let Some(list) = std::env::var_os("COMPOSE_FILE").filter(|list| !list.is_empty()) else {
+            return FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists());
+        };
+        files.extend(std::env::split_paths(&list));
+    }
+    let mut files = files.into_iter();
     let first = files.next();
     args.overrides.splice(..0, files);
     args.no_override = true;
@@ -25,8 +34,11 @@ pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
 
 /// Reads `file`, or else the Compose file of the current directory, if there is one. A project with
 /// errors may have only a name.
-pub(in crate::job) fn read_project(file: Option<&Path>) -> CliResult<Option<Project>> {
-    let mut args = ComposeArgs::default();
+pub(in crate::job) fn read_project(
+    file: Option<&Path>,
+    env_files: &[PathBuf],
+) -> CliResult<Option<Project>> {
+    let mut args = ComposeArgs { env_files: env_files.to_vec(), ..ComposeArgs::default() };
     let Some(file) = file.map(Path::to_owned).or_else(|| find_file(&mut args)) else {
         return Ok(None);
     };

@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
+use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source};
 use synod_supervisor::note;
 
 /// File stems for which Docker Compose looks for an override file in the same directory.
@@ -96,9 +96,7 @@ pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTree
     if env_paths.is_empty() {
         env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
     }
-    let environment: Variables = std::env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-        .collect();
+    let environment = crate::job::variables::environment();
     let mut implied = paths.split_off(1 + args.overrides.len());
     implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
     let used = RefCell::new(implied);

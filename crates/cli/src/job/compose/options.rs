@@ -25,7 +25,7 @@ pub(in crate::job) struct ComposeArgs {
     #[arg(long, requires = "services", help_heading = "Compose files")]
     pub no_deps: bool,
     /// Application name [default: `name` in the file, or the name of its directory]
-    #[arg(long, value_name = "NAME", help_heading = "Compose files")]
+    #[arg(long, short, value_name = "NAME", help_heading = "Compose files")]
     pub project_name: Option<String>,
     /// Also run the services in this profile
     #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
@@ -42,9 +42,12 @@ pub(in crate::job) struct ComposeArgs {
     /// Print the services as they were read, as JSON, without contacting the cluster
     #[arg(long, conflicts_with_all = ["dry_run", "down"], help_heading = "Compose files")]
     pub print_config: bool,
-    /// Read variables from this file instead of .env
+    /// Read variables from this file instead of .env. A single service gets them as its environment
     #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
     pub env_files: Vec<PathBuf>,
+    /// Docker Compose's flag for the file and its overrides
+    #[arg(long = "file", short, conflicts_with = "name", hide = true)]
+    pub files: Vec<PathBuf>,
 }
 
 /// The single-service options that were given on the command line. This type declares no arguments

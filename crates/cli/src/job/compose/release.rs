@@ -6,7 +6,7 @@ use crate::client::{ConnectArgs, routes};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
-use synod_client::{Client, SessionOptions};
+use synod_client::{Client, Error, SessionOptions};
 use synod_compose::{Project, Service, Source, Upload};
 use synod_jobs::{JobError, JobSnapshot};
 use synod_jobs_containers::{Archive, Registry};
@@ -139,7 +139,19 @@ impl Pending {
         project: &mut Project,
     ) -> Result<(), JobError> {
         let session = client.open_session(SessionOptions::named(SESSION_NAME)).await?;
-        for (name, source) in project.secrets.clone() {
+        for (mut name, source) in project.secrets.clone() {
+            let mut advice = format!("synod file set {name} --secret");
+            // An external name is a file of the cluster if the user can read one, and else a secret of
+            // the application.
+            if source.is_none()
+                && !name.contains('/')
+                && matches!(session.files().get(&name).await, Ok(None) | Err(Error::Refused(_)))
+            {
+                advice = format!("synod secret set {name}");
+                let own = synod_compose::secret_file(&project.name, &name);
+                project.replace_file(&name, &own);
+                name = own;
+            }
             let mut refuse =
                 |error: String| project.findings.refuse("secrets", format!("{name}: {error}"));
             match (session.files().get(&name).await, source.as_ref().map(read_limited).transpose())
@@ -148,7 +160,7 @@ impl Pending {
                 (_, Err(error)) => refuse(error),
                 (Ok(None), Ok(None)) => {
                     refuse(format!(
-                        "declared as external, but not found in the cluster; create it with `synod file set {name} --secret`"
+                        "declared as external, but not found in the cluster; create it with `{advice}`"
                     ));
                 }
                 (Ok(stored), Ok(Some(value)))

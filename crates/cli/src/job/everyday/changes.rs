@@ -1,17 +1,17 @@
-//! `synod restart`, `stop`, `start`, `scale` and `rollback`.
+//! `synod restart`, `stop`, `start` and `scale`.
 //!
 //! Each command checks all of its arguments before it changes anything.
 
 use super::target::{Finder, FoundJob, Intent, ProjectArgs, label, short_name};
 use crate::CliResult;
-use crate::job::deploy::{self, Until, follow_rollout, print_deployed};
-use crate::job::logs::wait_ended;
+use crate::job::deploy::{self, POLL_INTERVAL, Until, follow_rollout, print_deployed};
+use crate::job::logs::{wait_ended, watch_views};
 use crate::job::scaling::{InstanceCount, parse_count};
 use crate::job::with_timeout;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
-use synod_jobs::Job;
+use synod_jobs::{Job, JobChange, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::{line, note};
 
 /// Arguments of the commands that take any number of services.
@@ -45,7 +45,7 @@ async fn find_stages(
     Ok(stages.into_values().map(|stage| stage.into_values().collect()).collect())
 }
 
-fn stage_of(finder: &Finder, job: &FoundJob) -> Option<usize> {
+pub(super) fn stage_of(finder: &Finder, job: &FoundJob) -> Option<usize> {
     let services = &finder.project_of(job.application())?.services;
     services
         .iter()
@@ -62,7 +62,7 @@ fn print_state(finder: &Finder, job: &FoundJob, state: &str) {
 }
 
 /// Waits for the rollouts of services, and prints their instances.
-async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
+pub(super) async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
     for &(job, version) in rollouts {
         let nodes =
             follow_rollout(&finder.connect, &finder.jobs, &job.name, version, Until::Complete);
@@ -81,8 +81,68 @@ async fn wait_stopped(finder: &Finder, job: &FoundJob) -> CliResult {
     }
 }
 
+/// Stops one instance, and waits until its next run is healthy.
+async fn restart_instance(finder: &Finder, job: &FoundJob, instance: u32) -> CliResult {
+    let (Finder { connect, jobs, .. }, name) = (finder, &job.name);
+    let label = format!("{}/{instance}", job.label());
+    if !job.spec().is_service {
+        return Err(format!("{} is not a long-running service", job.label()));
+    }
+    let run_of = |view: &JobSnapshot| {
+        let mut grants = view.grants.iter();
+        grants.find(|((_, job, task), _)| job == name && *task == instance).map(|(_, g)| g.created)
+    };
+    let mut views = watch_views(connect, &jobs.for_job(name)).await?;
+    let old = run_of(&views.borrow()).unwrap_or(0);
+    let change = JobChange::RestartInstance { name: name.clone(), instance };
+    with_timeout(connect, jobs.change(change)).await?;
+    let mut reported = String::new();
+    loop {
+        let view = views.borrow_and_update().clone();
+        let record = view.jobs.get(name).map(|stored| &stored.record).filter(|r| !r.stopped);
+        let found = record.zip(view.task(name, instance));
+        let (record, task) = found.ok_or_else(|| format!("{label} was stopped"))?;
+        if let Some(failed) = task.attempts.last().filter(|attempt| attempt.token > old) {
+            return Err(format!("{label} has ended again: {failed}; see `synod logs {label}`"));
+        }
+        match &task.state {
+            TaskState::Running { node, token, .. } if *token > old && task.healthy_ms.is_some() => {
+                match connect.is_json() {
+                    true => println!(
+                        "{}",
+                        json!({ "job": name, "instance": instance, "nodes": [node] })
+                    ),
+                    false => line!("{label} is healthy, at {node}"),
+                }
+                return Ok(());
+            }
+            TaskState::Ended { end, .. } => return Err(format!("{label} has ended: {end}")),
+            TaskState::Running { token, .. } if *token > old => {
+                if let Some(failed) = view.failure(record, now_ms()).filter(|f| f.task == instance)
+                {
+                    return Err(failed.describe(name));
+                }
+            }
+            _ => {}
+        }
+        let pending = view.explain_pending(&view.jobs[name]).map(|reason| reason.to_string());
+        let reason = pending.unwrap_or_else(|| task.health_error.clone());
+        if !reason.is_empty() && reason != reported {
+            note(&format!("{label} is not healthy yet: {reason}"));
+            reported = reason;
+        }
+        let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
+    }
+}
+
 pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
+    if let [word] = &args.targets[..] {
+        let selection = finder.find(word).await?;
+        if let Some(instance) = selection.instance {
+            return restart_instance(&finder, &selection.jobs[0], instance).await;
+        }
+    }
     // Restarting an application must not rerun its migrations, or revive what somebody has stopped.
     let is_running_service = |job: &FoundJob| {
         job.spec().is_service && !job.record().stopped && !job.view.is_finished(job.spec())
@@ -205,7 +265,11 @@ async fn start_job(finder: &Finder, job: &FoundJob) -> CliResult<Option<u64>> {
 }
 
 /// Finds the one service that `word` names, which must not be stopped.
-async fn find_running_service(finder: &Finder, word: &str, command: &str) -> CliResult<FoundJob> {
+pub(super) async fn find_running_service(
+    finder: &Finder,
+    word: &str,
+    command: &str,
+) -> CliResult<FoundJob> {
     let selection = finder.find(word).await?.without_instance(command)?;
     let job = selection.only_job(command)?;
     let label = job.label();
@@ -234,6 +298,9 @@ fn parse_counts(words: &[String]) -> CliResult<Vec<(&str, InstanceCount)>> {
         && !service.contains('=')
         && !count.contains('=')
     {
+        if service == "count" {
+            return Err(format!("name the service and its count, such as web={count}"));
+        }
         return Ok(vec![(service, parse_count(count)?)]);
     }
     let pairs = words.iter().map(|word| match word.split_once('=') {
@@ -257,37 +324,6 @@ impl ScaleArgs {
             deploy::scale(&finder.connect, &finder.jobs, &job.name, count).await?;
         }
         Ok(())
-    }
-}
-
-/// Arguments of `synod rollback`.
-#[derive(Args)]
-pub struct RollbackArgs {
-    /// Service (web, shop/web)
-    #[arg(value_name = "SERVICE")]
-    target: String,
-    /// Version from `synod releases` [default: the version before the last change, which may itself
-    /// have been a rollback]
-    #[arg(value_name = "VERSION")]
-    number: Option<u64>,
-    #[command(flatten)]
-    project: ProjectArgs,
-}
-
-impl RollbackArgs {
-    pub(super) async fn run(self) -> CliResult {
-        let finder = self.project.open(Intent::Change).await?;
-        let job = find_running_service(&finder, &self.target, "rollback").await?;
-        let rollout = &job.record().rollout;
-        if self.number == Some(rollout.version) {
-            return wait_healthy(&finder, &[(&job, rollout.version)]).await;
-        }
-        let mut earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
-        let number = self.number.or(earlier.next().map(|version| version.number));
-        if let Some(number) = number.filter(|_| self.number.is_none()) {
-            note(&format!("returning {} to version {number}", job.label()));
-        }
-        deploy::revert(&finder.connect, &finder.jobs, &job.name, number).await
     }
 }
 

@@ -1,6 +1,6 @@
 //! `synod ps`: one row for each instance.
 
-use super::target::{FoundJob, Intent, ProjectArgs, short_name};
+use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
 use crate::CliResult;
 use crate::client::table;
 use clap::{Args, ValueEnum};
@@ -28,6 +28,9 @@ pub struct PsArgs {
     /// Docker Compose's name for --output
     #[arg(long, value_enum)]
     format: Option<Format>,
+    /// Print the names that the commands accept, for shell completion
+    #[arg(long, hide = true)]
+    complete: bool,
     #[command(flatten)]
     project: ProjectArgs,
 }
@@ -187,9 +190,26 @@ fn cells(row: Row) -> [String; 7] {
     ]
 }
 
+async fn print_names(finder: &Finder) -> CliResult {
+    let mut names = BTreeSet::new();
+    for job in finder.read(None).await? {
+        let is_current = finder.application() == Ok(job.application());
+        let is_declared = job.spec().isolation.is_some() && is_current && !job.spec().is_attached();
+        if job.spec().is_service || job.spec().schedule.is_some() || is_declared {
+            names.extend([job.application().to_owned(), job.label()]);
+            names.extend(is_current.then(|| short_name(job.spec()).to_owned()));
+        }
+    }
+    names.iter().for_each(|name| line!("{name}"));
+    Ok(())
+}
+
 impl PsArgs {
     pub(super) async fn run(self) -> CliResult {
         let finder = self.project.open(Intent::Read).await?;
+        if self.complete {
+            return print_names(&finder).await;
+        }
         let (mut shown, mut names, mut has_hidden) = (Vec::new(), BTreeSet::new(), false);
         for selection in finder.find_all(&self.targets).await? {
             for job in &selection.jobs {

@@ -4,8 +4,36 @@ use super::changes::ServicesArgs;
 use super::target::{FoundJob, Intent, short_name};
 use crate::CliResult;
 use crate::client::table;
+use crate::job::log_search::format_time;
+use clap::Args;
 use serde::Serialize;
-use synod_jobs::{Job, JobRecord};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs::{Job, JobRecord, Origin};
+use synod_supervisor::{line, note};
+
+/// Replaces the value of a variable, which may be a password.
+const HIDDEN: &str = "(hidden)";
+
+/// Arguments of `synod releases`.
+#[derive(Args)]
+pub struct ReleasesArgs {
+    #[command(flatten)]
+    services: ServicesArgs,
+    /// Show the settings that differ between two versions of a service [default: the one before the
+    /// current one, and the current one]
+    #[arg(long, num_args = 0..=2, value_parser = parse_version, value_name = "VERSION")]
+    diff: Option<Vec<u64>>,
+    /// With --diff, also show the values of variables. Those of secrets are never shown
+    #[arg(long, requires = "diff")]
+    show_values: bool,
+}
+
+/// Parses `3` or `v3`.
+pub(super) fn parse_version(text: &str) -> CliResult<u64> {
+    let number = text.strip_prefix('v').unwrap_or(text).parse();
+    number.map_err(|_| "expected a version from `synod releases`, after the service's name".into())
+}
 
 #[derive(Serialize)]
 struct Release {
@@ -18,6 +46,17 @@ struct Release {
     changes: Vec<String>,
     /// The reason why the version failed.
     error: Option<String>,
+    /// Who deployed it, in a cluster with users.
+    user: Option<String>,
+    /// The time of the deployment, in RFC 3339.
+    time: Option<String>,
+}
+
+/// Returns the current version and the earlier ones, newest first.
+fn versions(JobRecord { job, rollout, .. }: &JobRecord) -> Vec<(u64, &Job, Option<&Origin>)> {
+    let earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
+    let earlier = earlier.map(|version| (version.number, &version.job, version.origin.as_ref()));
+    [(rollout.version, job, rollout.origin.as_ref())].into_iter().chain(earlier).collect()
 }
 
 /// Returns a service's versions, newest first.
@@ -30,6 +69,8 @@ fn releases(record: &JobRecord) -> Vec<Release> {
         version,
         state,
         image: None,
+        user: None,
+        time: None,
         changes: Vec::new(),
         error: failed
             .filter(|failed| failed.version == version)
@@ -40,19 +81,18 @@ fn releases(record: &JobRecord) -> Vec<Release> {
         (false, true) => "deploying",
         (false, false) => "current",
     };
-    let earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
-    let mut specs: Vec<(u64, &str, &Job)> = vec![(rollout.version, state, job)];
-    specs.extend(earlier.map(|version| (version.number, "earlier", &version.job)));
-    let mut releases = Vec::new();
-    for (index, &(version, state, spec)) in specs.iter().enumerate() {
-        let changes = specs.get(index + 1).map(|&(.., older)| {
+    let (specs, mut releases) = (versions(record), Vec::new());
+    for (index, &(version, spec, origin)) in specs.iter().enumerate() {
+        let changes = specs.get(index + 1).map(|&(_, older, _)| {
             let record = JobRecord { job: older.clone(), ..JobRecord::default() };
             record.changed_fields(&spec.with_size_of(older))
         });
         releases.push(Release {
             image: spec.image.as_ref().map(|image| image.name.clone()),
             changes: changes.unwrap_or_default(),
-            ..release(version, state)
+            user: origin.and_then(|origin| origin.user.clone()),
+            time: origin.map(|origin| format_time(origin.at_ms)),
+            ..release(version, if index == 0 { state } else { "earlier" })
         });
     }
     let rolled_back = failed.filter(|failed| failed.version != rollout.version);
@@ -61,27 +101,111 @@ fn releases(record: &JobRecord) -> Vec<Release> {
     releases
 }
 
-pub(super) async fn run(args: ServicesArgs) -> CliResult {
-    let finder = args.project.open(Intent::Read).await?;
-    let selections = finder.find_all(&args.targets).await?;
-    let jobs = selections.iter().flat_map(|selection| &selection.jobs);
-    let services: Vec<&FoundJob> = jobs.filter(|job| job.spec().is_service).collect();
-    if services.is_empty() {
-        return Err("found no long-running service, and only those have versions".into());
+/// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
+fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
+    let child =
+        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    match value {
+        Value::Object(fields) => {
+            fields.into_iter().for_each(|(name, value)| flatten(child(&name), value, leaves));
+        }
+        Value::Array(items) if items.iter().any(Value::is_object) => {
+            for (index, item) in items.into_iter().enumerate() {
+                let name = item["path"].as_str().or(item["name"].as_str());
+                flatten(child(&name.map_or(index.to_string(), str::to_owned)), item, leaves);
+            }
+        }
+        leaf => drop(leaves.insert(path, leaf)),
     }
+}
+
+/// Returns each setting that differs, with its old and new value.
+fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
+    // Scaling creates no version.
+    let sides = [&old.with_size_of(new), new].map(|job| {
+        let mut leaves = BTreeMap::new();
+        flatten(String::new(), json!(job), &mut leaves);
+        leaves
+    });
+    let mut paths: BTreeSet<&String> = sides.iter().flat_map(BTreeMap::keys).collect();
+    paths.retain(|path| sides[0].get(*path) != sides[1].get(*path));
+    let shown = |side: &BTreeMap<String, Value>, path: &String| match side.get(path) {
+        Some(_) if path.starts_with("env.") && !show_values => HIDDEN.into(),
+        value => value.cloned().unwrap_or_default(),
+    };
+    paths
+        .into_iter()
+        .map(|path| (path.clone(), sides.each_ref().map(|side| shown(side, path))))
+        .collect()
+}
+
+impl ReleasesArgs {
+    pub(super) async fn run(self) -> CliResult {
+        let finder = self.services.project.open(Intent::Read).await?;
+        let selections = finder.find_all(&self.services.targets).await?;
+        let jobs = selections.iter().flat_map(|selection| &selection.jobs);
+        let services: Vec<&FoundJob> = jobs.filter(|job| job.spec().is_service).collect();
+        let is_json = finder.connect.is_json();
+        match (&services[..], &self.diff) {
+            ([], _) => Err("found no long-running service, and only those have versions".into()),
+            ([job], Some(numbers)) => self.print_differences(job, numbers, is_json),
+            (_, Some(_)) => {
+                Err("each service has its own versions: `synod releases SERVICE --diff`".into())
+            }
+            (_, None) => {
+                print_releases(&services, is_json);
+                Ok(())
+            }
+        }
+    }
+
+    fn print_differences(&self, job: &FoundJob, numbers: &[u64], is_json: bool) -> CliResult {
+        let (kept, label) = (versions(job.record()), job.label());
+        let find = |given: Option<&u64>, default: usize| {
+            let found = match given {
+                Some(number) => kept.iter().find(|version| version.0 == *number),
+                None => kept.get(default),
+            };
+            found.ok_or_else(|| {
+                let numbers = Vec::from_iter(kept.iter().map(|version| version.0.to_string()));
+                format!("{label} has only the settings of version {}", numbers.join(", "))
+            })
+        };
+        let ((from, old, _), (to, new, _)) = (find(numbers.first(), 1)?, find(numbers.get(1), 0)?);
+        let differences = differences(old, new, self.show_values);
+        if differences.is_empty() {
+            note(&format!("versions {from} and {to} of {label} have the same settings"));
+        } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {
+            note("--show-values shows the values of variables");
+        }
+        for (setting, [old, new]) in differences {
+            match is_json {
+                true => println!(
+                    "{}",
+                    json!({ "job": job.name, "from": from, "to": to, "setting": setting, "old": old, "new": new })
+                ),
+                false => line!("{setting}: {old} -> {new}"),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn print_releases(services: &[&FoundJob], is_json: bool) {
     let mut rows = Vec::new();
     for job in services {
         for release in releases(job.record()) {
-            if finder.connect.is_json() {
-                println!("{}", serde_json::json!(release));
+            if is_json {
+                println!("{}", json!(release));
                 continue;
             }
-            let Release { version, state, image, changes, error, .. } = release;
-            let image = image.unwrap_or_else(|| "-".into());
+            let Release { version, state, image, changes, error, user, time, .. } = release;
+            let time = time.and_then(|time| Some(format!("{}Z", time.split_once('.')?.0)));
+            let [image, time, user] =
+                [image, time, user].map(|cell| cell.unwrap_or_else(|| "-".into()));
             let changes = error.unwrap_or_else(|| changes.join(", "));
-            rows.push([job.label(), version.to_string(), state.into(), image, changes]);
+            rows.push([job.label(), version.to_string(), state.into(), image, time, user, changes]);
         }
     }
-    table::print(["SERVICE", "VERSION", "STATE", "IMAGE", "CHANGES"], &rows);
-    Ok(())
+    table::print(["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "CHANGES"], &rows);
 }

@@ -6,20 +6,21 @@
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::discover::read_project;
-use crate::job::with_timeout;
+use crate::job::{ready, with_timeout};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use synod_compose::Project;
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobClient, JobRecord, JobSnapshot};
+use synod_supervisor::note;
 
 /// Maximum names in an error message.
 const LISTED_MAX: usize = 10;
 
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args)]
-pub(super) struct ProjectArgs {
+pub struct ProjectArgs {
     /// Application [default: that of the Compose file in the current directory]
     #[arg(
         long,
@@ -32,6 +33,9 @@ pub(super) struct ProjectArgs {
     /// Compose file that names the application
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Read the Compose file's variables from this file instead of .env
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -45,19 +49,25 @@ pub(super) enum Intent {
 
 impl ProjectArgs {
     /// Determines the current application, and connects to the cluster.
-    pub async fn open(&self, intent: Intent) -> CliResult<Finder> {
+    pub(super) async fn open(&self, intent: Intent) -> CliResult<Finder> {
         let from_environment = std::env::var("COMPOSE_PROJECT_NAME").ok();
         // Compose takes an empty variable for an unset one.
         let given =
             self.project_name.clone().filter(|name| !name.is_empty() || from_environment.is_none());
-        let project = match (read_project(self.file.as_deref()), &given) {
+        if given.as_ref().is_some_and(|name| name.contains(':')) {
+            return Err("-p names the application; `synod port-forward` reaches a port".into());
+        }
+        let project = read_project(self.file.as_deref(), &self.env_files);
+        if !self.env_files.is_empty() && matches!(project, Ok(None)) {
+            note("--env-file is ignored, because there is no Compose file");
+        }
+        let project = match (project, &given) {
             (project, _) if self.file.is_some() => project?,
             (project, Some(name)) => project.ok().flatten().filter(|project| project.name == *name),
             (project, None) => project?,
         };
         let application = given.or_else(|| Some(project.as_ref()?.name.clone()));
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
-        let (connect, jobs) = (self.connect.clone(), JobClient::new(client));
+        let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
         Ok(Finder { connect, jobs, intent, application, project })
     }
 }
@@ -245,7 +255,14 @@ pub(super) struct Finder {
 }
 
 impl Finder {
-    async fn read(&self, application: Option<&str>) -> CliResult<Vec<FoundJob>> {
+    /// Returns the application that bare names refer to, for a command that needs one.
+    pub fn application(&self) -> CliResult<&str> {
+        let missing = "name the application with -p, because this directory has no Compose file";
+        Ok(self.application.as_deref().ok_or(missing)?)
+    }
+
+    /// Returns the jobs of an application, or of all.
+    pub async fn read(&self, application: Option<&str>) -> CliResult<Vec<FoundJob>> {
         let (mut found, mut next) = (Vec::new(), Some(String::new()));
         while let Some(after) = next {
             let page = self.jobs.page(after, application.map(str::to_owned), false);

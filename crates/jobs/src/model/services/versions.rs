@@ -29,6 +29,28 @@ pub struct Rollout {
     /// Earlier healthy versions, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub past: Vec<ServiceVersion>,
+    /// Who deployed the spec. A restart does not change it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+}
+
+/// Who deployed a version, and when. An older release does not keep it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Origin {
+    /// Unix time, ms.
+    pub at_ms: u64,
+    /// `None` in a cluster without users.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// A number that the versions of one command share, or 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub batch: u64,
+}
+
+impl Origin {
+    fn at(at_ms: u64) -> Option<Origin> {
+        Some(Origin { at_ms, ..Origin::default() })
+    }
 }
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
@@ -36,6 +58,8 @@ pub struct ServiceVersion {
     pub number: u64,
     /// The job spec of that version.
     pub job: Job,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
 }
 
 /// The reason a version failed.
@@ -112,6 +136,7 @@ impl JobRecord {
             version,
             in_progress: job.is_service,
             release: job.release_step(),
+            origin: Origin::at(now_ms).filter(|_| job.is_service),
             ..Rollout::default()
         };
         let schedule = ScheduleState::initial(job, previous, now_ms);
@@ -134,7 +159,8 @@ impl JobRecord {
         let previous = if rollout.in_progress && !rollout.is_rollback() {
             rollout.previous.clone()
         } else {
-            Some(Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() }))
+            let (job, origin) = (self.job.clone(), rollout.origin.clone());
+            Some(Box::new(ServiceVersion { number: rollout.version, job, origin }))
         };
         let rollout = Rollout {
             version: rollout.next_version(),
@@ -142,6 +168,7 @@ impl JobRecord {
             previous,
             // A plain restart does not rerun the release step.
             release: job.release_step().filter(|_| !is_unchanged || rollout.release.is_some()),
+            origin: if is_unchanged { rollout.origin.clone() } else { Origin::at(now_ms) },
             ..rollout.clone()
         };
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout, ..JobRecord::default() }
@@ -157,6 +184,7 @@ impl JobRecord {
             in_progress: true,
             failed: Some(failed),
             past,
+            origin: previous.origin.clone(),
             ..Rollout::default()
         };
         Some(JobRecord { job, rollout, ..self.clone() })

@@ -3,6 +3,7 @@
 pub mod application;
 pub mod container_check;
 pub(crate) mod diff;
+pub mod features;
 pub mod host;
 pub(crate) mod isolation;
 pub mod job;

@@ -1,14 +1,18 @@
 //! User changes to jobs, and the writes that apply them.
 
+use crate::model::scheduling::decide::request_stop;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::{
-    Drain, Job, JobError, JobRecord, JobSnapshot, LicencePool, QueueShare, Scope, Stored,
-    Visibility, VolumeId,
+    Drain, Job, JobError, JobRecord, JobSnapshot, LicencePool, QueueShare, Scope, StopReason,
+    Stored, Visibility, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 use synod_client::{Change, Condition};
 use synod_jobs_placement::validate_name;
+
+/// The preemptor of an instance that a user restarts.
+pub(crate) const RESTART_PREEMPTOR: &str = "~restart";
 
 /// A user's change. In the job API, the variant is the method and its fields are the request.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
@@ -52,6 +56,11 @@ pub enum JobChange {
     },
     Stop {
         name: String,
+    },
+    /// Stops one instance of a service, which then starts again.
+    RestartInstance {
+        name: String,
+        instance: u32,
     },
     /// Asks a volume's node to delete it.
     RemoveVolume {
@@ -120,6 +129,24 @@ impl JobWrite {
         self.record.as_ref().map_or(0, |record| record.rollout.version)
     }
 
+    /// Names the author of the version that this write creates at `now_ms`, if it creates one.
+    pub fn sign(&mut self, user: Option<String>, batch: u64, now_ms: u64) {
+        let Some(record) = &mut self.record else { return };
+        let unsigned = crate::Origin { at_ms: now_ms, ..Default::default() };
+        if record.rollout.origin.as_ref() != Some(&unsigned) {
+            return;
+        }
+        record.rollout.origin = Some(crate::Origin { user, batch, ..unsigned });
+        let job_key = keys::job(&record.job.name);
+        for change in &mut self.changes {
+            if let Change::Put(key, value, _) = change
+                && *key == job_key
+            {
+                *value = encode(&*record);
+            }
+        }
+    }
+
     fn replacing(previous: Option<&Stored<JobRecord>>, record: JobRecord) -> JobWrite {
         let key = keys::job(&record.job.name);
         JobWrite {
@@ -151,7 +178,9 @@ impl JobChange {
     pub fn name(&self) -> &str {
         match self {
             JobChange::Submit { job, .. } | JobChange::Deploy { job, .. } => &job.name,
-            JobChange::Revert { name, .. } | JobChange::Stop { name } => name,
+            JobChange::Revert { name, .. }
+            | JobChange::Stop { name }
+            | JobChange::RestartInstance { name, .. } => name,
             JobChange::RemoveVolume { volume, .. } | JobChange::CancelLoad { volume, .. } => volume,
             JobChange::AdoptVolume { volume, .. } => &volume.name,
             JobChange::Drain { node, .. } | JobChange::ForgetNode { node } => node,
@@ -168,6 +197,7 @@ impl JobChange {
             JobChange::Submit { .. }
             | JobChange::Deploy { .. }
             | JobChange::Revert { .. }
+            | JobChange::RestartInstance { .. }
             | JobChange::Stop { .. } => keys::job(name),
             JobChange::RemoveVolume { instance, .. }
             | JobChange::CancelLoad { instance, .. }
@@ -198,7 +228,9 @@ impl JobChange {
             {
                 Scope::Job(job.name.clone())
             }
-            JobChange::Stop { name } => Scope::Job(name.clone()),
+            JobChange::Stop { name } | JobChange::RestartInstance { name, .. } => {
+                Scope::Job(name.clone())
+            }
             JobChange::Drain { node, .. } | JobChange::ForgetNode { node } => {
                 Scope::Node(node.clone())
             }
@@ -249,6 +281,7 @@ impl JobSnapshot {
                 let record = JobRecord { stopped: true, ..stored.record.clone() };
                 Ok(JobWrite::replacing(Some(stored), record))
             }
+            JobChange::RestartInstance { name, instance } => self.prepare_restart(name, *instance),
             JobChange::RemoveVolume { volume, instance, created, forget } => {
                 let key = (volume.clone(), *instance);
                 if self.volumes.get(&key).is_none_or(|stored| stored.created != *created) {
@@ -300,6 +333,23 @@ impl JobSnapshot {
                 ))
             }
         }
+    }
+
+    fn prepare_restart(&self, name: &str, instance: u32) -> Result<JobWrite, JobError> {
+        let stored = self.jobs.get(name).filter(|stored| stored.record.job.is_service);
+        let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
+        let found = self.grants.iter().find(|((_, job, task), grant)| {
+            job == name && *task == instance && grant.record.stop_reason.is_none()
+        });
+        let Some((key, grant)) = found.filter(|_| !stored.record.stopped) else {
+            return Err(JobError::Invalid(format!(
+                "instance {instance} of {name} is not running: restart the whole service instead"
+            )));
+        };
+        let reason = StopReason::Preempted { preemptor: RESTART_PREEMPTOR.into() };
+        let mut txn = request_stop(key, grant, reason);
+        txn.conditions.push(Condition::Modified(keys::job(name), stored.modified));
+        Ok(JobWrite { conditions: txn.conditions, changes: txn.changes, record: None })
     }
 
     fn check_drain(&self, node: &str, drain: Option<&Drain>) -> Result<(), String> {

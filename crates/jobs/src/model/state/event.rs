@@ -343,6 +343,9 @@ fn stop_reason(reason: &StopReason) -> String {
         StopReason::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
             "its node is drained with --now".into()
         }
+        StopReason::Preempted { preemptor } if preemptor == super::change::RESTART_PREEMPTOR => {
+            "a user restarts it".into()
+        }
         StopReason::Preempted { preemptor } => format!("preempted by {preemptor}"),
     }
 }

@@ -3,6 +3,7 @@
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::model::services::rollout::VERSION_SEPARATOR;
 use crate::model::spec::job::is_zero;
+use crate::model::state::change::RESTART_PREEMPTOR;
 use crate::model::state::runs::run_name;
 use crate::model::volumes::load::VOLUME_PREEMPTOR;
 use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState};
@@ -295,6 +296,9 @@ impl fmt::Display for RunEnd {
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")
+            }
+            RunEnd::Preempted { preemptor } if preemptor == RESTART_PREEMPTOR => {
+                write!(f, "restarted by a user")
             }
             RunEnd::Preempted { preemptor } if preemptor == VOLUME_PREEMPTOR => {
                 write!(f, "restarted for {VOLUME_PREEMPTOR}")

@@ -1,0 +1,263 @@
+//! `synod secret`: the secret files of an application.
+//!
+//! **Invariant**: no output has a value, or a word of the command line that may be one.
+
+use super::target::{Finder, FoundJob, Intent, ProjectArgs};
+use crate::CliResult;
+use crate::client::{password, table};
+use crate::job::{variables, with_timeout};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::io::Read;
+use synod_client::{Session, SessionOptions};
+use synod_compose::{read_env_file, secret_file};
+use synod_jobs::Job;
+use synod_jobs_placement::validate_name;
+use synod_supervisor::{line, note};
+
+/// The size limit of the cluster's files, bytes.
+const VALUE_BYTES_MAX: u64 = 256 << 10;
+const USAGE: &str = "expected NAME=VALUE, or NAME with the value on stdin, or NAME FILE";
+
+/// The subcommands of `synod secret`.
+#[derive(Subcommand)]
+pub enum SecretCommand {
+    /// Create or replace secrets. Running instances keep the old value until they restart
+    #[command(alias = "create")]
+    Set {
+        /// NAME=VALUE, any number of times; or NAME, to read the value from stdin; or NAME FILE
+        #[arg(required = true, value_name = "NAME[=VALUE]")]
+        words: Vec<String>,
+        /// Read the value from this file
+        #[arg(long, value_name = "FILE")]
+        from_file: Option<String>,
+        #[command(flatten)]
+        project: ProjectArgs,
+    },
+    /// Set a secret for each NAME=VALUE line on stdin, in the format of .env
+    Import(Application),
+    /// List the secrets, and the services that use them
+    List(Application),
+    /// Delete secrets
+    #[command(alias = "unset")]
+    Remove {
+        /// Names of the secrets
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Delete a secret although a service uses it, and could not start again
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        project: ProjectArgs,
+    },
+}
+
+#[derive(Args)]
+pub struct Application {
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+/// Reads a file, or stdin for `-`.
+fn read_value(path: &str) -> CliResult<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut read = |input: &mut dyn Read| input.take(VALUE_BYTES_MAX + 1).read_to_end(&mut bytes);
+    let count = match path {
+        "-" => read(&mut std::io::stdin()),
+        _ => std::fs::File::open(path).and_then(|mut file| read(&mut file)),
+    };
+    match count.map_err(|e| format!("cannot read the value's file: {e}; {USAGE}"))? as u64 {
+        0 => Err(format!("the input is empty, so nothing was changed; {USAGE}")),
+        1..=VALUE_BYTES_MAX => Ok(bytes),
+        _ => Err(format!("a secret is limited to {} KiB", VALUE_BYTES_MAX >> 10)),
+    }
+}
+
+fn check_name(name: &str) -> CliResult {
+    let rule = "a secret's name has up to 64 letters, digits, '.', '_' and '-'";
+    validate_name("secret", name).map_err(|_| rule.to_owned())
+}
+
+fn read_values(
+    mut words: Vec<String>,
+    from_file: Option<String>,
+) -> CliResult<Vec<(String, Vec<u8>)>> {
+    let pair =
+        |word: &String| word.split_once('=').map(|(name, value)| (name.into(), value.into()));
+    if let Some(pairs) =
+        words.iter().map(pair).collect::<Option<_>>().filter(|_| from_file.is_none())
+    {
+        return Ok(pairs);
+    }
+    words.extend(from_file);
+    check_name(&words[0]).map_err(|rule| format!("{USAGE}; {rule}"))?;
+    let value = match &words[..] {
+        [name] => match password::ask_twice(&format!("value of {name}")).transpose()? {
+            Some(typed) if typed.is_empty() => return Err("nothing was changed".into()),
+            Some(typed) => typed.into_bytes(),
+            None => read_value("-")?,
+        },
+        [_, path] => read_value(path)?,
+        _ => return Err(USAGE.into()),
+    };
+    Ok(vec![(words.swap_remove(0), value)])
+}
+
+fn uses(job: &Job, file: &str) -> bool {
+    let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
+    job.env_from.values().chain(mounted).any(|name| name == file)
+}
+
+/// The secrets of one application.
+struct Secrets {
+    finder: Finder,
+    application: String,
+    jobs: Vec<FoundJob>,
+    session: Session,
+}
+
+impl SecretCommand {
+    pub(super) async fn run(self) -> CliResult {
+        let (SecretCommand::Set { project, .. }
+        | SecretCommand::Remove { project, .. }
+        | SecretCommand::Import(Application { project })
+        | SecretCommand::List(Application { project })) = &self;
+        let finder = project.open(Intent::Change).await?;
+        let application = finder.application()?.to_owned();
+        validate_name("application", &application)?;
+        // Typing may take longer than a session lasts.
+        let values = match &self {
+            SecretCommand::Set { words, from_file, .. } => {
+                read_values(words.clone(), from_file.clone())?
+            }
+            SecretCommand::Import(_) => {
+                let text = String::from_utf8(read_value("-")?).map_err(|_| "stdin is not UTF-8")?;
+                let variables = read_env_file(&text, &variables::environment())?;
+                variables.into_iter().map(|(name, value)| (name, value.into_bytes())).collect()
+            }
+            _ => Vec::new(),
+        };
+        let (jobs, client) = (finder.read(Some(&application)).await?, finder.jobs.client());
+        let session =
+            async { Ok(client.open_session(SessionOptions::named("synod secret")).await?) };
+        let session = with_timeout(&finder.connect, session).await?;
+        let secrets = Secrets { finder, application, jobs, session };
+        let done = match self {
+            SecretCommand::List(_) => secrets.list().await,
+            SecretCommand::Remove { names, force, .. } => secrets.remove(&names, force).await,
+            _ => secrets.set(values).await,
+        };
+        let Secrets { finder, session, .. } = secrets;
+        let _ = with_timeout(&finder.connect, async { Ok(session.close().await?) }).await;
+        done
+    }
+}
+
+impl Secrets {
+    async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, synod_client::Error>>,
+    ) -> CliResult<T> {
+        let done = with_timeout(&self.finder.connect, async { Ok(call.await?) }).await;
+        done.map_err(|e| format!("the secrets of {}: {e}", self.application))
+    }
+
+    /// Returns the jobs that use a secret, and can start again by themselves.
+    fn users(&self, name: &str) -> Vec<String> {
+        let file = secret_file(&self.application, name);
+        let is_user = |job: &&FoundJob| !job.has_ended() && uses(job.spec(), &file);
+        self.jobs.iter().filter(is_user).map(FoundJob::label).collect()
+    }
+
+    fn describe(&self, name: &str) -> serde_json::Value {
+        let file = secret_file(&self.application, name);
+        json!({ "application": self.application, "name": name, "file": file, "used_by": self.users(name) })
+    }
+
+    fn print(&self, name: &str, state: &str) {
+        let mut object = self.describe(name);
+        object["state"] = state.into();
+        match self.finder.connect.is_json() {
+            true => println!("{object}"),
+            false => line!("{name}: {state}"),
+        }
+    }
+
+    async fn set(&self, values: Vec<(String, Vec<u8>)>) -> CliResult {
+        values.iter().try_for_each(|(name, _)| check_name(name))?;
+        for (name, value) in values {
+            let file = secret_file(&self.application, &name);
+            let (_, is_sealed) = self.call(self.session.files().set_secret(&file, value)).await?;
+            self.print(&name, "set");
+            if !is_sealed {
+                note(&format!(
+                    "{name} is stored in clear text, because sealing (encryption of secrets) is not enabled"
+                ));
+            }
+            let project = self.finder.project_of(&self.application);
+            if project.is_some_and(|project| matches!(project.secrets.get(&file), Some(Some(_)))) {
+                note(&format!(
+                    "the next `synod deploy` overwrites {name}, unless you declare it `external`"
+                ));
+            }
+            note(&match self.users(&name).join(" ") {
+                users if users.is_empty() => format!(
+                    "no service uses {name} yet. Add this to the Compose file, and run `synod deploy`:\n  \
+                     at the top:   secrets: {{ {name}: {{ external: true }} }}\n  \
+                     in a service: secrets: [{{ source: {name}, x-synod: {{ env: {name} }} }}]\n\
+                     or pass `--env-from {name}={file}` to `synod deploy SERVICE`"
+                ),
+                users => format!("`synod restart {users}` applies the new value"),
+            });
+        }
+        Ok(())
+    }
+
+    async fn names(&self) -> CliResult<Vec<String>> {
+        let (dir, files) = (secret_file(&self.application, ""), self.session.files());
+        let dir = dir.trim_end_matches('/');
+        if self.call(files.get(dir)).await?.is_none() {
+            return Ok(Vec::new());
+        }
+        Ok(self.call(files.list(dir)).await?.into_iter().map(|child| child.name).collect())
+    }
+
+    async fn list(&self) -> CliResult {
+        let names = self.names().await?;
+        if names.is_empty() {
+            note(&format!("{} has no secrets; `synod secret set` adds one", self.application));
+        }
+        if self.finder.connect.is_json() {
+            names.iter().for_each(|name| println!("{}", self.describe(name)));
+        } else {
+            let row = |name: &String| [name.clone(), self.users(name).join(", ")];
+            table::print(["NAME", "USED BY"], &Vec::from_iter(names.iter().map(row)));
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, names: &[String], force: bool) -> CliResult {
+        let existing = self.names().await?;
+        for name in names {
+            check_name(name)?;
+            if !existing.contains(name) {
+                return Err(format!(
+                    "{} has no secret {name}; see `synod secret list`",
+                    self.application
+                ));
+            }
+            let users = self.users(name).join(", ");
+            if !users.is_empty() && !force {
+                return Err(format!(
+                    "{users} could not start again without {name}: deploy without it first, or pass --force"
+                ));
+            }
+        }
+        for name in names {
+            self.call(self.session.files().delete(&secret_file(&self.application, name), 0))
+                .await?;
+            self.print(name, "removed");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,29 @@
+//! Fills the working directory of a task without an image with the files that were deployed with it.
+
+use crate::shim::LaunchSpec;
+use crate::task_runner::AgentContext;
+use std::io::{self, Read};
+use synod_jobs_containers::copy::Destination;
+use synod_jobs_containers::{Registry, verify_digest};
+use synod_jobs_output::WORK_DIR;
+use synod_oci::{CONTENT_BYTES_MAX, Content, Descriptor};
+
+pub(crate) async fn unpack(
+    shared: &AgentContext,
+    Content { digest, size, .. }: Content,
+    spec: &LaunchSpec,
+) -> Result<(), String> {
+    let digest = digest.ok_or("the service's files were not uploaded")?;
+    let registry = Registry::discover(&shared.client, &shared.settings.name).await?;
+    let (work, owner) = (spec.dir.join(WORK_DIR), spec.run_as.as_ref().map(|u| (u.uid, u.gid)));
+    let unpacked = tokio::task::spawn_blocking(move || -> io::Result<()> {
+        let (media_type, mut bytes) = (String::new(), Vec::new());
+        let blob = Descriptor { media_type, digest, size, platform: None, urls: Vec::new() };
+        registry.layer(&blob).take(CONTENT_BYTES_MAX).read_to_end(&mut bytes)?;
+        verify_digest(&blob.digest, &bytes)?;
+        std::fs::create_dir_all(&work)?;
+        Destination::open(&work, "".as_ref(), owner)?.unpack(&bytes[..])
+    });
+    let unpacked = unpacked.await.map_err(|e| e.to_string())?;
+    unpacked.map_err(|e| format!("cannot unpack the uploaded files: {e}"))
+}
