@@ -2,6 +2,7 @@
 //! error suggests the right command.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::parser::ValueSource;
 use clap::{Command, CommandFactory};
 use std::ffi::OsString;
 
@@ -113,6 +114,10 @@ const TIPS: &[(&[&str], &str)] = &[
     ),
     (&["tunnel", "forward"], "`synod port-forward SERVICE [LOCAL:]PORT` reaches a port"),
     (&["sftp", "scp", "copy"], "`synod cp SERVICE:PATH LOCAL` copies files, in either direction"),
+    (
+        &["diff"],
+        "`synod deploy --dry-run` shows what would change, and `synod releases SERVICE --diff` what has",
+    ),
     (&["volumes"], "`synod volume list` lists the volumes"),
     (
         &["apps", "applications", "machine", "machines"],
@@ -224,11 +229,18 @@ pub fn tip_for_namesake(args: &[OsString]) -> Option<&'static str> {
     synod_cli::job::has_compose_file().then_some(tip)
 }
 
-/// Returns a tip for a failed command, if `--user` may have meant a Unix user.
+/// Returns a tip if the `--user` of `exec` or `run` looks like a Unix user. With a cluster file, such
+/// a command succeeds.
 pub fn tip_for_user(args: &[OsString]) -> Option<&'static str> {
-    let is_given = args.iter().any(|arg| arg.as_encoded_bytes().starts_with(b"--user"));
-    (is_given && args.get(1).is_some_and(|command| command == "exec" || command == "run"))
-        .then_some("--user is your Synod user; -u sets the Unix user of the command")
+    args.get(1).filter(|command| *command == "exec" || *command == "run")?;
+    let matches = crate::Cli::command().try_get_matches_from(args).ok()?;
+    let (_, given) = matches.subcommand()?;
+    given.value_source("user").filter(|source| *source == ValueSource::CommandLine)?;
+    let is_unix = match given.get_one::<String>("user")?.split_once(':') {
+        Some((user, _)) => user.parse::<u32>().is_ok(),
+        None => std::env::var_os(synod_supervisor::access::PASSWORD_VARIABLE).is_none(),
+    };
+    is_unix.then_some("--user is your Synod user; -u sets the Unix user of the command")
 }
 
 /// Returns the commands with this name at any level, such as `synod job drain`.

@@ -170,6 +170,7 @@ fn main() -> ExitCode {
     disable_huge_pages();
     let mut argv =
         cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    cli_compat::tip_for_user(&argv).into_iter().for_each(note);
     let with_help = help::select(&mut argv);
     let command = match access::parse::<Cli>(
         || with_help(Cli::command()),
@@ -180,7 +181,6 @@ fn main() -> ExitCode {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
-            cli_compat::tip_for_user(&argv).into_iter().for_each(note);
             return ExitCode::FAILURE;
         }
     };
@@ -244,7 +244,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             note(&e);
-            access::hint_for(&e).into_iter().chain(cli_compat::tip_for_user(&argv)).for_each(note);
+            access::hint_for(&e).into_iter().for_each(note);
             ExitCode::FAILURE
         }
     }

@@ -401,7 +401,7 @@ pub(super) fn check_no_input(service: &str) -> CliResult {
         return Ok(());
     }
     Err(format!(
-        "a job cannot read stdin: run the command in the service with `synod job exec {service} -- \
+        "a job cannot read stdin: use `synod run {service} COMMAND` or `synod job exec {service} -- \
          COMMAND`, or add `</dev/null` if it needs no input"
     ))
 }

@@ -17,8 +17,8 @@ use synod_supervisor::{line, note};
 /// Arguments of the commands that take any number of services.
 #[derive(Args)]
 pub struct ServicesArgs {
-    /// Applications (shop) or services (web, shop/web) [default: the application of the Compose file
-    /// in the current directory]
+    /// Applications (shop) or services (web, shop/web); for restart, also instances (web/0) [default:
+    /// the application of the Compose file in the current directory]
     #[arg(value_name = "NAME")]
     pub(super) targets: Vec<String>,
     #[command(flatten)]
@@ -137,11 +137,17 @@ async fn restart_instance(finder: &Finder, job: &FoundJob, instance: u32) -> Cli
 
 pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
-    if let [word] = &args.targets[..] {
-        let selection = finder.find(word).await?;
-        if let Some(instance) = selection.instance {
-            return restart_instance(&finder, &selection.jobs[0], instance).await;
+    let named = finder.find_all(&args.targets).await?;
+    let instances =
+        Vec::from_iter(named.iter().filter_map(|one| Some((&one.jobs[0], one.instance?))));
+    if !instances.is_empty() {
+        if instances.len() < named.len() {
+            return Err("name either instances or whole services, but not both".into());
         }
+        for (job, instance) in instances {
+            restart_instance(&finder, job, instance).await?;
+        }
+        return Ok(());
     }
     // Restarting an application must not rerun its migrations, or revive what somebody has stopped.
     let is_running_service = |job: &FoundJob| {

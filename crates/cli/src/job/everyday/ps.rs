@@ -194,7 +194,8 @@ async fn print_names(finder: &Finder) -> CliResult {
     let mut names = BTreeSet::new();
     for job in finder.read(None).await? {
         let is_current = finder.application() == Ok(job.application());
-        let is_declared = job.spec().isolation.is_some() && is_current && !job.spec().is_attached();
+        let is_declared =
+            job.spec().isolation.is_some() && is_current && !super::run::is_one_off(job.spec());
         if job.spec().is_service || job.spec().schedule.is_some() || is_declared {
             names.extend([job.application().to_owned(), job.label()]);
             names.extend(is_current.then(|| short_name(job.spec()).to_owned()));

@@ -18,6 +18,14 @@ use synod_supervisor::{note, terminal};
 /// Delay before reporting why the job has not started.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 
+/// Separates the service's name from the digits in the name of a job.
+const INFIX: &str = "-run-";
+
+/// Returns whether a job looks like one of `synod run`, which nobody wants to be offered as a name.
+pub(super) fn is_one_off(job: &Job) -> bool {
+    job.is_attached() || !job.is_service && job.reruns == 0 && job.name.contains(INFIX)
+}
+
 /// Arguments of `synod run`.
 #[derive(Args)]
 pub struct RunArgs {
@@ -114,7 +122,7 @@ impl RunArgs {
 
     fn job(&self, service: &Job) -> CliResult<Job> {
         let digits = RandomState::new().hash_one(&service.name) & 0xff_ffff;
-        let suffix = format!("-run-{digits:06x}");
+        let suffix = format!("{INFIX}{digits:06x}");
         let name = match &self.name {
             Some(name) => qualified_name(service.application_name(), name),
             None => format!("{:.*}{suffix}", NAME_MAX - suffix.len(), service.name),

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 use synod_compose::Project;
-use synod_jobs::{DEFAULT_APPLICATION, Job, JobClient, JobRecord, JobSnapshot};
+use synod_jobs::{DEFAULT_APPLICATION, Job, JobClient, JobRecord, JobSnapshot, qualified_name};
 use synod_supervisor::note;
 
 /// Maximum names in an error message.
@@ -176,6 +176,7 @@ impl Selection {
 /// Lists the first few jobs for an error message, services first.
 fn list<'a>(jobs: impl IntoIterator<Item = &'a FoundJob>) -> String {
     let mut jobs: Vec<&FoundJob> = jobs.into_iter().collect();
+    jobs.retain(|job| !super::run::is_one_off(job.spec()));
     jobs.sort_by_key(|job| !job.spec().is_service);
     let mut labels: Vec<String> = jobs.iter().take(LISTED_MAX).map(|job| job.label()).collect();
     labels.extend((jobs.len() > LISTED_MAX).then(|| "...".to_owned()));
@@ -310,6 +311,13 @@ impl Finder {
         let mut declared = self.project_of(application).into_iter().flat_map(|p| &p.services);
         if declared.any(|service| service.name == name) {
             return Err(format!("{application}/{name} is not deployed: `synod deploy` starts it"));
+        }
+        let job = qualified_name(application, name);
+        if self.project_of(application).is_some_and(|project| project.disabled_jobs.contains(&job))
+        {
+            return Err(format!(
+                "{application}/{name} is not deployed: `synod deploy --profile PROFILE --service {name}` starts it"
+            ));
         }
         if is_bare && name == application {
             return whole_application(&jobs, name).ok_or_else(|| not_deployed(name));

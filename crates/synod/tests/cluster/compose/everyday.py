@@ -289,7 +289,7 @@ def run_commands() -> None:
         refused(f"{command} web bash", 'the container has no program "bash"', 127)
     assert synod("exec", "-u", "app", "web", "sh", "-c", "echo $(id -u) $HOME", input="") == "1000 /home/app\n"
     refused("exec -u nobody web", "not found in the image's /etc/passwd", 126)
-    [detached] = objects("run -d web echo later")
+    detached = json.loads(synod("run", "-d", "-ojson", "web", "echo", "later"))
     wait_for("its output", lambda: "later" in synod("logs", detached["job"]))
 
     for ending, stdin in [(signal.SIGKILL, subprocess.PIPE), (signal.SIGINT, subprocess.DEVNULL)]:
@@ -299,6 +299,7 @@ def run_commands() -> None:
             assert client.wait() == -ending
         wait_for("its end", lambda: not is_running("4321") and not any("-run-" in name for name in column("state", "ps")))
     refused("exec db cat /data/half", "No such file")
+    assert "bad" not in synod("logs"), "an attached command's output is not stored"
 
 
 def copy_and_forward() -> None:
