@@ -95,7 +95,10 @@ impl RunArgs {
             return code.map(drop);
         }
         let end = read_end(&finder, &job.name).await;
-        if let Some(end @ (RunEnd::OutOfMemory { .. } | RunEnd::Unhealthy { .. })) = end {
+        if let Some(
+            end @ (RunEnd::OutOfMemory { .. } | RunEnd::Unhealthy { .. } | RunEnd::NodeLost),
+        ) = end
+        {
             note(&format!("{}: {end}", job.name));
         }
         terminal::exit(code?)
