@@ -170,6 +170,7 @@ fn main() -> ExitCode {
     disable_huge_pages();
     let mut argv =
         cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    cli_compat::tip_for_user(&argv).into_iter().for_each(note);
     let with_help = help::select(&mut argv);
     let command = match access::parse::<Cli>(
         || with_help(Cli::command()),
@@ -183,6 +184,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    cli_compat::tip_for_namesake(&argv).into_iter().for_each(note);
     match &command {
         Command::Up(_)
         | Command::Etcd { .. }
