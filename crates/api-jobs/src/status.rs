@@ -4,16 +4,17 @@ use crate::workers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 use synod_client::Entry;
 use synod_console::query_param;
-use synod_diagnose::{FailingInstance, JobSignals};
+use synod_diagnose::{FailingInstance, FullVolume, JobSignals, WaitingVolume};
 use synod_http::{InProcess, Request};
 use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::{
-    JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, now_ms,
+    JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY,
+    VolumeCopies, VolumeUsage, now_ms, volume_label,
 };
-use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
+use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind, format_bytes};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::{KeyValue, RangeRequest};
@@ -31,6 +32,10 @@ const FOLLOWER_INTERVAL: Duration = Duration::from_millis(500);
 /// Seconds after which an unplaceable service counts as down. Before that, its node may just be
 /// restarting.
 const UNSCHEDULABLE_S: u64 = 15;
+/// The share of its limit at which a volume is reported as nearly full.
+const FULL_PERCENT: u64 = 85;
+/// Maximum volumes, services or nodes in each list of the signals.
+const SIGNALLED_MAX: usize = 100;
 
 /// Job metrics, exported by the leader.
 pub const METRICS: &[Family] = &[
@@ -88,6 +93,8 @@ pub const METRICS: &[Family] = &[
         "synod_job_queue_share",
         "On a leader: each job queue's current share of the cluster's resources, from 0 to 1.",
     ),
+    gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
+    gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
 ];
 
 /// The result of the last scan.
@@ -98,6 +105,8 @@ struct Scan {
     nodes: Vec<NodeStatus>,
     overdue_write: Option<(String, u64)>,
     noisy_applications: Vec<(String, String)>,
+    volumes: Vec<VolumeUsage>,
+    lost_volumes: Vec<WaitingVolume>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
@@ -123,6 +132,35 @@ pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
     Some((JobSnapshot::from_entries(&entries), has_scheduler))
 }
 
+/// Lists the volumes on nodes that are down, each with the time of its last copy.
+fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume> {
+    let range = prefix_range(VOLUME_COPIES_KEY.as_bytes());
+    let found = handle.published().page(&range, 1, usize::MAX).ok().and_then(|mut kvs| kvs.pop());
+    let copies: VolumeCopies =
+        found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+    let lost = view.lost_volumes().into_iter().take(SIGNALLED_MAX).map(|lost| {
+        let volume = volume_label(&lost.key);
+        let copied_ms = copies.get(&volume).copied();
+        let time = |ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
+        WaitingVolume {
+            volume,
+            node: lost.node,
+            services: lost.services,
+            has_data: lost.has_data,
+            is_replica: lost.is_replica,
+            copied_at: copied_ms.map(|ms| time(ms).to_string()),
+            copy_age_s: copied_ms.map_or(0, |ms| now_ms().saturating_sub(ms) / 1_000),
+        }
+    });
+    lost.collect()
+}
+
+fn full_volume(usage: VolumeUsage) -> Option<FullVolume> {
+    let limit = usage.limit.filter(|limit| usage.bytes >= limit / 100 * FULL_PERCENT)?;
+    let [used, limit] = [usage.bytes, limit].map(format_bytes);
+    Some(FullVolume { volume: usage.volume, services: usage.services, used, limit })
+}
+
 fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeUpkeep)> {
     let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
     // Without a scheduler, writes are due for a known reason.
@@ -141,8 +179,17 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     });
     let (totals, nodes) = (view.totals(now_ms), view.node_statuses(now_ms));
     let noisy_applications = view.noisy_applications(now_ms);
+    let (volumes, lost_volumes) = (view.volume_usages(), lost_volumes(handle, &view));
     Some((
-        Scan { totals, has_scheduler, nodes, overdue_write, noisy_applications },
+        Scan {
+            totals,
+            has_scheduler,
+            nodes,
+            overdue_write,
+            noisy_applications,
+            volumes,
+            lost_volumes,
+        },
         view.node_upkeep(now_ms),
     ))
 }
@@ -211,8 +258,17 @@ impl JobScanner {
 
     /// Returns the job signals for the diagnosis.
     pub fn signals(&self) -> JobSignals {
-        let Scan { totals, has_scheduler, nodes, overdue_write, noisy_applications } =
-            self.last_scan();
+        let Scan {
+            totals,
+            has_scheduler,
+            nodes,
+            overdue_write,
+            noisy_applications,
+            volumes,
+            lost_volumes,
+        } = self.last_scan();
+        let absent =
+            nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));
         let is_stuck = |name: &&String| {
             totals.crashing.iter().any(|(job, _)| job == *name)
                 || totals.unschedulable.iter().any(|(job, _)| job == *name)
@@ -237,6 +293,10 @@ impl JobScanner {
             oldest_wait_s: pending_s(&totals),
             unschedulable: totals.unschedulable,
             without_volume: totals.without_volume,
+            lost_volumes,
+            full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
+            absent_nodes: absent.take(SIGNALLED_MAX).map(|status| status.node.clone()).collect(),
+            incomplete: totals.incomplete.into_iter().take(SIGNALLED_MAX).collect(),
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
             overdue_write,
@@ -246,7 +306,7 @@ impl JobScanner {
 
     /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let Scan { totals, has_scheduler, nodes, .. } = self.last_scan();
+        let Scan { totals, has_scheduler, nodes, volumes, .. } = self.last_scan();
         if nodes.is_empty() && totals.waiting == 0 {
             return;
         }
@@ -308,7 +368,15 @@ impl JobScanner {
         let label = |queue: &str| format!("queue={}", synod_promql::quoted(queue));
         let shares = totals.queues.iter().map(|(queue, share)| (label(queue), share));
         page.samples("synod_job_queue_share", shares);
+        write_volume_metrics(page, &volumes);
     }
+}
+
+fn write_volume_metrics(page: &mut MetricsPage, volumes: &[VolumeUsage]) {
+    let label = |usage: &VolumeUsage| format!("volume={}", synod_promql::quoted(&usage.volume));
+    page.samples("synod_volume_bytes", volumes.iter().map(|usage| (label(usage), usage.bytes)));
+    let limits = volumes.iter().filter_map(|usage| Some((label(usage), usage.limit?)));
+    page.samples("synod_volume_limit_bytes", limits);
 }
 
 fn pending_s(totals: &JobTotals) -> u64 {

@@ -123,6 +123,14 @@ impl History {
         self
     }
 
+    /// Drops the dumps, or the copies of files.
+    pub fn of_kind(mut self, is_files: bool) -> History {
+        for backup in &mut self.backups {
+            backup.volumes.retain(|v| v.is_files == is_files || v.dump().is_none());
+        }
+        self
+    }
+
     pub(crate) fn is_in_future(&self, backup: &Manifest) -> bool {
         backup.created_ms() > self.now_ms.saturating_add(CLOCK_SKEW_MAX_MS)
     }

@@ -108,6 +108,13 @@ pub struct InstanceVolumes {
     /// Whether the dump is a stream of their files, instead of the output of a command.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_files: bool,
+    /// For an automatic dump: its database, such as `postgresql`. The volumes' files then have an
+    /// entry too, and a restore takes whichever comes first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// Why the volumes have only one of these two kinds of copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remark: Option<String>,
 }
 
 impl InstanceVolumes {

@@ -203,6 +203,8 @@ mod tests {
             created_ms,
             data,
             is_files: false,
+            database: None,
+            remark: None,
         }];
         Manifest { volumes, ..backup(time) }
     }

@@ -53,7 +53,16 @@ impl ClusterSource for Cluster {
         writer.write(&self.dump)?;
         let (names, data) = (vec!["data".into()], VolumeData::Dump(writer.finish()?));
         let (service, created_ms) = ("db".into(), BTreeMap::new());
-        Ok(vec![InstanceVolumes { service, instance: 0, names, created_ms, data, is_files: false }])
+        Ok(vec![InstanceVolumes {
+            service,
+            instance: 0,
+            names,
+            created_ms,
+            data,
+            is_files: false,
+            database: None,
+            remark: None,
+        }])
     }
 
     fn open_cells(&mut self) -> Result<Box<dyn io::Read + '_>, String> {

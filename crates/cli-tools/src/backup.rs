@@ -6,14 +6,17 @@ mod dump;
 mod load;
 mod recover;
 mod saved;
+mod transfer;
 mod trial;
 mod verify;
+mod volume_command;
 mod volumes;
 
 use crate::CliResult;
 use crate::snapshot::NewNodeArgs;
 use clap::{Args, Subcommand};
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
@@ -24,6 +27,8 @@ use synod_cli::client::{ConnectArgs, OutputFormat, table};
 use synod_jobs_placement::format_bytes;
 use synod_kv_state::REVISION_BUMP;
 use synod_supervisor::{note, printable, terminal};
+
+pub use volume_command::VolumeArgs;
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -133,6 +138,28 @@ struct SelectionArgs {
     cluster: Option<String>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum CopyKind {
+    Files,
+    Dump,
+}
+
+#[derive(Args)]
+struct KindArg {
+    /// Kind of copy to take, for a database that has both
+    #[arg(long, value_enum)]
+    kind: Option<CopyKind>,
+}
+
+impl KindArg {
+    fn filter(&self, history: History) -> History {
+        match self.kind {
+            Some(kind) => history.of_kind(kind == CopyKind::Files),
+            None => history,
+        }
+    }
+}
+
 impl SelectionArgs {
     fn get(&self) -> Selection<'_> {
         match (&self.backup, &self.cluster) {
@@ -147,7 +174,9 @@ impl SelectionArgs {
 pub fn run(args: BackupArgs) -> CliResult {
     match args.command {
         BackupCommand::Key { file, output } => generate_key(&file, output),
-        BackupCommand::Create { to, key, connect } => create::run(&to, &key.key_file, &connect),
+        BackupCommand::Create { to, key, connect } => {
+            create::run(&to, &key.key_file, &cluster::reachable_first(&connect)?)
+        }
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
         BackupCommand::Verify(args) => verify::run(&args),
@@ -213,6 +242,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
             "dump_bytes": bytes, "kind": bytes.map(|_| kind_of(volumes)), "left_out": volumes.omission_reason(),
+            "database": volumes.database, "remark": volumes.remark,
         })
     });
     let volumes: Vec<serde_json::Value> = volumes.collect();
@@ -245,6 +275,9 @@ fn report_left_out(manifest: &Manifest) {
         note(&printable(&format!("warning: {subject} is not in the backup: {reason}")));
     };
     for volumes in &manifest.volumes {
+        if let Some(remark) = &volumes.remark {
+            note(&printable(&format!("warning: volume {}: {remark}", volumes.labels().join(", "))));
+        }
         if let Some(reason) = volumes.omission_reason() {
             let what =
                 if has_saved_namesake(manifest, volumes) { "another directory of " } else { "" };
@@ -331,10 +364,7 @@ fn list(source: &SourceArgs) -> CliResult {
                 manifest.keys().to_string(),
                 format_bytes(manifest.blob_bytes),
                 format_bytes(manifest.added_bytes),
-                match manifest.volumes.len() {
-                    0 => "-".to_owned(),
-                    all => format!("{} of {all}", manifest.dumps().count()),
-                },
+                count_saved(&manifest),
             ]),
             Err(e) => errors.push(e.to_string()),
         }
@@ -343,6 +373,16 @@ fn list(source: &SourceArgs) -> CliResult {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+}
+
+/// Says how many instances' volumes a backup holds. One with two kinds of copy counts once.
+fn count_saved(manifest: &Manifest) -> String {
+    let all: BTreeSet<_> =
+        manifest.volumes.iter().map(|v| (v.labels(), v.dump().is_some())).collect();
+    match all.len() {
+        0 => "-".to_owned(),
+        count => format!("{} of {count}", all.iter().filter(|(_, is_saved)| *is_saved).count()),
+    }
 }
 
 fn describe(manifest: &Manifest) -> String {

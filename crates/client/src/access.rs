@@ -7,6 +7,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use synod_tls::{ClientTls, ClusterCa, Stream};
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
@@ -15,6 +16,10 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Status};
+
+/// How long a machine may take to accept a connection. It covers two lost packets. Without it, a
+/// dead machine would use up the whole timeout of a request.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A gRPC channel that attaches credentials to every request.
 pub type Connection = InterceptedService<Channel, Credentials>;
@@ -183,7 +188,7 @@ impl Access {
                 ));
             }
         };
-        let stream = TcpStream::connect(address).await?;
+        let stream = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await??;
         stream.set_nodelay(true)?;
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         match tls {

@@ -26,6 +26,8 @@ pub(crate) struct Declared {
     pub is_external: bool,
     /// The directory on a node that stands for it, if any.
     host_path: Option<String>,
+    /// Its `x-synod.size`.
+    limit: Option<u64>,
 }
 
 /// Reads the top-level `volumes`.
@@ -63,8 +65,14 @@ pub(crate) fn parse_declared(
             None => format!("{application}_{key}"),
         };
         let name = volume.parse("name", findings, scalar).unwrap_or(default);
+        let mut extension = volume.section("x-synod", findings);
+        let limit = extension.parse("size", findings, bytes);
+        if limit.is_some() && host_path.is_some() {
+            findings.refuse(&extension.path_of("size"), "a host path cannot have a size");
+        }
+        extension.finish(&[], findings);
         volume.finish(&["labels"], findings);
-        volumes.insert(key, Declared { name, is_external: external.is_some(), host_path });
+        volumes.insert(key, Declared { name, is_external: external.is_some(), host_path, limit });
     }
     for key in host.paths.keys().filter(|key| !key.starts_with('/') && !volumes.contains_key(*key))
     {
@@ -99,7 +107,10 @@ pub(crate) fn mount(
                         entry.finish(&["consistency"], findings);
                         continue;
                     }
-                    Some(Declared { name, .. }) => VolumeMount::new(name.clone(), target.clone()),
+                    Some(Declared { name, limit, .. }) => VolumeMount {
+                        limit: *limit,
+                        ..VolumeMount::new(name.clone(), target.clone())
+                    },
                     None => anonymous(&service.job.name, &target),
                 };
                 if !source.is_empty() && !context.volumes.contains_key(&source) {

@@ -139,7 +139,10 @@ impl Audience {
             (Some(worst), false) => format!("{}.", worst.summary),
             (Some(worst), true) => format!("{}. The cluster has a fault too.", worst.summary),
             (None, true) => "No fault is known in your services, but the cluster has one.".into(),
-            (None, false) => "All is well with your services.".into(),
+            (None, false) => match jobs::caveat(&leader) {
+                Some(caveat) => format!("No fault is known, but {caveat}."),
+                None => "All is well with your services.".into(),
+            },
         };
         Diagnosis {
             summary,
@@ -159,6 +162,10 @@ impl Audience {
         all.unschedulable.retain(|(job, _)| self.own_jobs.contains(job));
         all.crashing.retain(|(job, _)| self.own_jobs.contains(job));
         all.without_volume.retain(|job| self.own_jobs.contains(job));
+        let are_own = |jobs: &[String]| jobs.iter().all(|job| self.own_jobs.contains(job));
+        all.lost_volumes.retain(|volume| are_own(&volume.services));
+        all.full_volumes.retain(|volume| are_own(&volume.services));
+        all.incomplete.retain(|job| self.own_jobs.contains(job));
         all.down.retain(|job| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
         let jobs = JobSignals {
@@ -166,6 +173,10 @@ impl Audience {
             has_scheduler: all.has_scheduler,
             unschedulable: all.unschedulable,
             without_volume: all.without_volume,
+            lost_volumes: all.lost_volumes,
+            full_volumes: all.full_volumes,
+            absent_nodes: all.absent_nodes,
+            incomplete: all.incomplete,
             crashing: all.crashing,
             down: all.down,
             failing: all.failing,

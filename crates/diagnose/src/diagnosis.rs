@@ -183,7 +183,7 @@ pub fn analyze_with(
     let summary = match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => match suffering::health_caveat(findings) {
+        None => match suffering::health_caveat(findings).or_else(|| jobs::caveat(&nodes)) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
             None => format!("All is well: {count}."),
         },

@@ -3,13 +3,14 @@
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
 use crate::signals::{FailingInstance, JobSignals, Node, ServiceSummary};
+use crate::volumes;
 
 /// The grace period for the scheduler to reach a pending task, s.
 const GRACE_S: u64 = 15;
 /// The pending time that triggers a warning, s.
 const LONG_PENDING_S: u64 = 3_600;
 
-/// The remedy for a job whose volume is on a node that is down.
+/// The remedy for a job whose volume is on a node that is down, if the leader does not list the volume.
 const RECOVER_VOLUME: &str = "start that node. If its disk is lost, `synod backup recover --volumes` \
     restores the volume on another node, without what was written since the last backup";
 
@@ -74,7 +75,13 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     let reasons = jobs.crashing.iter().chain(&jobs.unschedulable);
     let down = jobs.down.iter().filter(|name| find_service(name).is_none()).map(|name| {
         let (why, remedy) = match jobs.without_volume.contains(name) {
-            true => ("the node with its volume is down", RECOVER_VOLUME.into()),
+            true => (
+                "the node with its volume is down",
+                volumes::remedy_for(jobs, name).unwrap_or_else(|| RECOVER_VOLUME.into()),
+            ),
+            false if jobs.unschedulable.iter().any(|(job, _)| job == name) && !jobs.absent_nodes.is_empty() => {
+                ("no node that is up can run it", placement_remedy(jobs, name))
+            }
             false => (
                 "none can start",
                 format!(
@@ -123,13 +130,33 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     down.chain(failing).collect()
 }
 
+/// Returns the remedy for a job that no node can run. A node that is down may be the one that could.
+fn placement_remedy(jobs: &JobSignals, job: &str) -> String {
+    let first = match &jobs.absent_nodes[..] {
+        [] => "request fewer resources, or add a node that has them".into(),
+        [node] => format!("start {node}, which is down, or add a node that can run it"),
+        [node, rest @ ..] => format!(
+            "start the nodes that are down ({node} and {} more), or add one that can run it",
+            rest.len()
+        ),
+    };
+    format!("{first}; see `synod explain job {job}`")
+}
+
+/// Names a service that keeps all from being well, although no fault is known.
+pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
+    let service = leader_jobs(nodes)?.incomplete.first()?;
+    Some(format!("an instance of service {service} is not running"))
+}
+
 /// Warns about unschedulable, long-pending and crashing jobs.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.has_scheduler) else {
         return Vec::new();
     };
-    let has_more =
-        jobs.unschedulable.len() > 1 && jobs.unschedulable_tasks > jobs.unschedulable.len() as u64;
+    let has_more = jobs.lost_volumes.is_empty()
+        && jobs.unschedulable.len() > 1
+        && jobs.unschedulable_tasks > jobs.unschedulable.len() as u64;
     let overflow = has_more.then(|| Warning {
         summary: format!(
             "{} for resources that no node has",
@@ -137,13 +164,13 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         ),
         remedy: "`synod job list` shows the affected jobs".into(),
     });
-    let unschedulable = jobs.unschedulable.iter().map(|(job, shortfall)| Warning {
+    let unexplained =
+        jobs.unschedulable.iter().filter(|(job, _)| volumes::remedy_for(jobs, job).is_none());
+    let unschedulable = unexplained.map(|(job, shortfall)| Warning {
         summary: format!("No node is able to run job {job}: {shortfall}"),
         remedy: match jobs.without_volume.contains(job) {
             true => RECOVER_VOLUME.into(),
-            false => format!(
-                "request fewer resources, or add a node that has them; see `synod explain job {job}`"
-            ),
+            false => placement_remedy(jobs, job),
         },
     });
     let long_pending = (jobs.oldest_wait_s >= LONG_PENDING_S && jobs.unschedulable.is_empty())
@@ -161,7 +188,8 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         summary: format!("Service {job} has an unhealthy instance: {detail}"),
         remedy: format!("`synod job status {job}` shows its last output"),
     });
-    overflow.into_iter().chain(unschedulable).chain(long_pending).chain(crashing).collect()
+    let others = overflow.into_iter().chain(unschedulable).chain(long_pending).chain(crashing);
+    volumes::warnings(jobs).into_iter().chain(others).collect()
 }
 
 #[cfg(test)]
@@ -212,6 +240,11 @@ mod tests {
         jobs.unschedulable = vec![("train".into(), "9 GPUs needed".into())];
         let reports = warnings(&node(jobs.clone()));
         assert!(reports[0].summary.contains("able to run job train: 9 GPUs needed"), "{reports:?}");
+        assert!(reports[0].remedy.starts_with("request fewer"), "{reports:?}");
+        (jobs.absent_nodes, jobs.incomplete) = (vec!["n2".into()], vec!["train".into()]);
+        assert!(warnings(&node(jobs.clone()))[0].remedy.starts_with("start n2, which is down"));
+        let summary = crate::analyze(node(JobSignals { waiting: 0, ..jobs.clone() }), &[]).summary;
+        assert!(summary.contains("an instance of service train is not running"), "{summary}");
         (jobs.unschedulable, jobs.oldest_wait_s) = (Vec::new(), 7_200);
         assert!(
             warnings(&node(jobs))[0]

@@ -36,6 +36,7 @@ mod signals;
 mod snapshots;
 mod suffering;
 mod timeline;
+mod volumes;
 mod workers;
 mod zookeeper;
 
@@ -63,4 +64,5 @@ pub use signals::{
 };
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};
+pub use volumes::{FullVolume, WaitingVolume};
 pub use workers::FaultyWorkers;

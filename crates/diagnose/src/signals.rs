@@ -281,6 +281,18 @@ pub struct JobSignals {
     /// Those of them that have a volume on a node that is down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub without_volume: Vec<String>,
+    /// The volumes that services wait for, because their node is down.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost_volumes: Vec<crate::WaitingVolume>,
+    /// The volumes that are near or over their limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub full_volumes: Vec<crate::FullVolume>,
+    /// The nodes that took jobs, and are lost or stopped.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub absent_nodes: Vec<String>,
+    /// The services that have a pending instance, or none that runs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub incomplete: Vec<String>,
     /// Pending tasks in all unschedulable jobs.
     #[serde(rename = "hopeless_tasks")]
     pub unschedulable_tasks: u64,

@@ -117,7 +117,7 @@ fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
     }
 }
 
-fn format_since(seconds: u64) -> String {
+pub(crate) fn format_since(seconds: u64) -> String {
     match seconds {
         0 => String::new(),
         1..120 => format!(" {seconds} s ago"),

@@ -1,4 +1,5 @@
-//! Kills the task that takes its application over the quota on volumes, or that fills the disk.
+//! Kills the task that takes its application over the quota on volumes, or a volume over its limit,
+//! or that fills the disk.
 //!
 //! Tasks write without asking, so the agent measures their volumes and working directories, which
 //! hold the containers' writable layers.
@@ -12,7 +13,7 @@ mod policy;
 use crate::NodeSettings;
 use crate::task_runner::TaskRunner;
 use crate::volumes::{DATA_DIR, Scan};
-use policy::{Cause, Growth, LastScan, Policy, QuotaUse, Usage, Verdict};
+use policy::{Cause, Growth, LastScan, LimitUse, Policy, QuotaUse, Report, Usage, Verdict};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ use synod_disk::DiskSpace;
 use synod_jobs::exec::VOLUMES_DIR;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::run_outcome::RunOutcome;
-use synod_jobs::{Job, JobSnapshot, QuotaKind, RunEnd, VolumeId, VolumeKey};
+use synod_jobs::{Job, JobSnapshot, QuotaKind, RunEnd, VolumeId, VolumeKey, VolumeSize};
 use synod_jobs_output::WORK_DIR;
 use tokio::sync::{oneshot, watch};
 
@@ -33,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often usage is exchanged with the other nodes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum volumes whose sizes are in a node's offer.
+const SIZES_MAX: usize = 500;
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
@@ -43,8 +46,8 @@ struct Run {
     version: u64,
     is_service: bool,
     application: String,
-    /// The volumes that it can write to.
-    volumes: BTreeSet<VolumeKey>,
+    /// The volumes that it can write to, each with its limit.
+    volumes: BTreeMap<VolumeKey, Option<u64>>,
 }
 
 #[derive(Default)]
@@ -56,14 +59,15 @@ struct State {
     held: BTreeMap<(String, u32), (u64, Verdict)>,
     /// Each quota, with the application's use on the other nodes.
     quotas: BTreeMap<String, QuotaUse>,
-    usage: Usage,
+    measured: Report,
 }
 
 impl State {
     /// Returns each quota with the application's use on all nodes.
     fn quota_use(&self) -> BTreeMap<String, QuotaUse> {
         let add_own = |(name, others): (&String, &QuotaUse)| {
-            let used = others.used.saturating_add(self.usage.get(name).copied().unwrap_or(0));
+            let used =
+                others.used.saturating_add(self.measured.usage.get(name).copied().unwrap_or(0));
             (name.clone(), QuotaUse { used, ..*others })
         };
         self.quotas.iter().map(add_own).collect()
@@ -107,7 +111,7 @@ pub(crate) fn track<'a>(runner: &'a TaskRunner, job: &Job) -> TrackedRun<'a> {
             .volumes
             .iter()
             .filter(|mount| !job.is_read_only(mount))
-            .map(|mount| mount.key(runner.task))
+            .map(|mount| (mount.key(runner.task), mount.limit))
             .collect(),
     };
     let (sender, killed) = oneshot::channel();
@@ -140,6 +144,9 @@ pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
         _ if version != runner.grant.version => false,
         Cause::Quota(name) => {
             users.state().quota_use().get(&name).is_some_and(|q| q.used > q.quota)
+        }
+        Cause::Limit(key, limit) => {
+            users.state().measured.sizes.iter().any(|s| s.volume.key() == key && s.bytes > limit)
         }
         Cause::Disk(bytes) => {
             let dir = runner.shared.settings.dir.clone();
@@ -194,10 +201,10 @@ impl Scanner {
         &mut self,
         runs: &BTreeMap<String, Run>,
         volumes: &[(VolumeId, String)],
-    ) -> io::Result<(Usage, Vec<Growth>)> {
+    ) -> io::Result<(Report, Vec<Growth>, Vec<LimitUse>)> {
         let own_device = self.dir.metadata()?.dev();
         let (mut sizes, mut usage) = (BTreeMap::new(), Usage::new());
-        // Returns the directory's growth, and the part of it that is on the node's file system.
+        // Returns the directory's growth, the part of it that is on the node's file system, and its size.
         let mut measure = |dir: PathBuf, application: &str| {
             let device = dir.metadata().map_or(own_device, |dir| dir.dev());
             let bytes = tree_bytes(&dir, device);
@@ -206,23 +213,35 @@ impl Scanner {
             let before = self.sizes.get(&dir).copied().unwrap_or(bytes);
             sizes.insert(dir, bytes);
             let growth = bytes as i64 - before as i64;
-            (growth, if device == own_device { growth } else { 0 })
+            (growth, if device == own_device { growth } else { 0 }, bytes)
         };
-        let mut by_volume = BTreeMap::new();
+        let (mut by_volume, mut reported, mut limits) = (BTreeMap::new(), Vec::new(), Vec::new());
         for (id, application) in volumes {
             let dir = self.dir.join(VOLUMES_DIR).join(id.dir_name()).join(DATA_DIR);
-            by_volume.insert(id.key(), measure(dir, application));
+            let (volume, (growth, on_disk, bytes)) = (id.key(), measure(dir, application));
+            reported.push(VolumeSize {
+                volume: id.clone(),
+                application: application.clone(),
+                bytes,
+            });
+            let writers = runs.iter().filter(|(_, run)| run.volumes.contains_key(&volume));
+            if let Some(limit) = writers.clone().filter_map(|(_, run)| run.volumes[&volume]).min() {
+                let writers = writers.map(|(name, _)| name.clone()).collect();
+                limits.push(LimitUse { volume: volume.clone(), limit, bytes, growth, writers });
+            }
+            by_volume.insert(volume, (growth, on_disk));
         }
         let growths = runs.iter().map(|(name, Run { application, volumes, .. })| {
             let work = measure(self.dir.join(name).join(WORK_DIR), application);
-            let all = volumes.iter().filter_map(|key| by_volume.get(key).copied());
-            let (bytes, on_disk) = all.fold(work, |sum, part| (sum.0 + part.0, sum.1 + part.1));
+            let all = volumes.keys().filter_map(|key| by_volume.get(key).copied());
+            let (bytes, on_disk) =
+                all.fold((work.0, work.1), |sum, part| (sum.0 + part.0, sum.1 + part.1));
             Growth { run: name.clone(), application: application.clone(), bytes, on_disk }
         });
         let growths = growths.collect();
         self.sizes = sizes;
         usage.retain(|_, bytes| *bytes > 0);
-        Ok((usage, growths))
+        Ok((Report { usage, sizes: reported }, growths, limits))
     }
 
     /// Measures if it is time to, and kills the tasks that are responsible. Blocks.
@@ -231,22 +250,27 @@ impl Scanner {
         let state = users.state();
         let runs: BTreeMap<String, Run> =
             state.runs.iter().map(|(name, (run, _))| (name.clone(), run.clone())).collect();
-        let has_quota = runs.values().any(|run| state.quotas.contains_key(&run.application));
+        let has_quota = runs.values().any(|run| {
+            state.quotas.contains_key(&run.application) || run.volumes.values().any(Option::is_some)
+        });
+        let measured = state.measured.sizes.iter().map(|size| &size.volume);
+        let has_new_volume = !measured.eq(volumes.iter().map(|(id, _)| id));
         drop(state);
         let last = self.last.map(|(at, took, space)| LastScan { age: started - at, took, space });
-        let has_changed = !runs.keys().eq(&self.runs);
+        let has_changed = has_new_volume || !runs.keys().eq(&self.runs);
         if last.as_ref().is_some_and(|last| !last.is_stale(space, has_quota || has_changed)) {
             return Ok(());
         }
-        let (usage, growths) = self.measure(&runs, volumes)?;
+        let (measured, growths, limits) = self.measure(&runs, volumes)?;
         self.runs = runs.into_keys().collect();
         self.last = Some((started, started.elapsed(), space));
         let elapsed = last.map_or(Duration::ZERO, |last| last.age);
         let needed = policy::room_needed(&growths, elapsed, space);
         let has_room = synod_disk::make_room(&self.dir, needed)?;
         let mut state = users.state();
-        state.usage = usage;
+        state.measured = measured;
         let mut verdicts = self.policy.judge_quotas(&growths, &state.quota_use());
+        verdicts.extend(self.policy.judge_limits(&limits));
         verdicts.extend(self.policy.judge_disk(&growths, elapsed, space, has_room));
         for verdict in verdicts {
             state.kill(verdict);
@@ -262,7 +286,7 @@ pub(crate) async fn guard(
     settings: NodeSettings,
     users: DiskUsers,
     scans: watch::Receiver<Scan>,
-    reports: watch::Sender<Usage>,
+    reports: watch::Sender<Report>,
 ) {
     // The disk must stay guarded while the cluster is out of reach.
     let exchanging = async {
@@ -299,18 +323,19 @@ async fn exchange(
     client: &Client,
     node: &str,
     users: &DiskUsers,
-    reports: &watch::Sender<Usage>,
+    reports: &watch::Sender<Report>,
 ) -> Result<std::convert::Infallible, Error> {
     let mut records = client.mirror(keys::APPLICATIONS);
     records.changed().await?;
     loop {
-        let usage = users.state().usage.clone();
+        let mut report = users.state().measured.clone();
+        report.sizes.truncate(SIZES_MAX);
         let mut quotas = BTreeMap::new();
         for (name, stored) in JobSnapshot::from_entries(records.entries()).applications {
             let quota = stored.record.quota.get(&QuotaKind::Volumes);
             quotas.extend(quota.map(|quota| (name, QuotaUse { quota: *quota, used: 0 })));
         }
-        if quotas.keys().any(|name| usage.contains_key(name)) {
+        if quotas.keys().any(|name| report.usage.contains_key(name)) {
             let (_, offers) = client.read_all(&keys::offer("")).await?;
             let mut offers = JobSnapshot::from_entries(&offers).offers;
             offers.remove(node);
@@ -321,8 +346,8 @@ async fn exchange(
             }
         }
         users.state().quotas = quotas;
-        if policy::is_worth_reporting(&reports.borrow(), &usage) {
-            reports.send_replace(usage);
+        if policy::is_worth_reporting(&reports.borrow(), &report) {
+            reports.send_replace(report);
         }
         tokio::time::timeout(EXCHANGE_INTERVAL, records.changed()).await.unwrap_or(Ok(()))?;
     }

@@ -98,6 +98,7 @@ pub(crate) async fn build_offer(
     NodeOffer {
         orphaned_volumes: Vec::new(),
         volume_bytes: Default::default(),
+        volume_sizes: Vec::new(),
         missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),

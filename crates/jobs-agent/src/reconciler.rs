@@ -77,7 +77,7 @@ impl Agent {
         let (sender, mut scans) = watch::channel(volumes::Scan::default());
         background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
         background.spawn(volume_transfer::serve(shared.clone()));
-        let (sender, mut usages) = watch::channel(BTreeMap::new());
+        let (sender, mut usages) = watch::channel(Default::default());
         let (client, settings, users) =
             (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
         background.spawn(disk_pressure::guard(client, settings, users, scans.clone(), sender));
@@ -106,8 +106,9 @@ impl Agent {
                     Ok(())
                 }
                 Ok(()) = usages.changed() => {
-                    let usage = usages.borrow_and_update().clone();
-                    shared.offer.lock().unwrap_or_else(PoisonError::into_inner).volume_bytes = usage;
+                    let report = usages.borrow_and_update().clone();
+                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+                    (offer.volume_bytes, offer.volume_sizes) = (report.usage, report.sizes);
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

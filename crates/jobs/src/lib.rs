@@ -64,11 +64,15 @@ pub use model::status::report::{
 };
 pub use model::status::status_json::explanation_json;
 pub use model::volumes::backup::{DumpAction, DumpTarget};
+pub use model::volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
 pub use model::volumes::load::{
     DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };
 pub use model::volumes::orphans::VolumeId;
 pub use model::volumes::placement::{VolumeKey, VolumeRecord};
+pub use model::volumes::status::{
+    LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
+};
 pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
 pub use synod_jobs_containers::{PinnedImage, Registry};
 pub use synod_jobs_placement::{

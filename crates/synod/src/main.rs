@@ -91,8 +91,8 @@ enum Command {
     Job(Box<job::JobArgs>),
     /// Show and set the quotas and privileges of applications
     Application(job::ApplicationArgs),
-    /// List and remove the volumes that store service data
-    Volume(job::VolumeArgs),
+    /// List, move, copy and recover the volumes that store service data
+    Volume(Box<backup::VolumeArgs>),
     /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Hadoop {
@@ -217,7 +217,7 @@ fn main() -> ExitCode {
             None => job::run(*args),
         },
         Command::Application(args) => job::run_application(args),
-        Command::Volume(args) => job::run_volume(args),
+        Command::Volume(args) => args.run(),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: argv } => hadoop::run(&argv),
         Command::Proxy(args) => synod_server::run_proxy(args),

@@ -14,8 +14,10 @@
 mod export;
 mod extract;
 mod format;
+mod tarball;
 #[cfg(test)]
 mod tests;
 
 pub use export::{Exporter, Pass};
 pub use extract::extract;
+pub use tarball::{Spooled, from_tar};

@@ -1,7 +1,7 @@
 //! Whole streams, from one directory to another.
 
 use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record};
-use crate::{Exporter, Pass, extract};
+use crate::{Exporter, Pass, Spooled, extract, from_tar};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -94,7 +94,39 @@ fn copy_equals_the_directory_at_the_last_pass() {
         exporter.pass(&mut stream, &Pass { is_last: true, ..Pass::default() }).unwrap();
         exporter.finish(&mut stream).unwrap();
         assert_eq!(listing(extracted(&stream).unwrap().path()), listing(root), "seed {seed}");
+        let mut imported = Vec::new();
+        from_tar(&to_tar(&stream)[..], "data", 0, &mut imported).unwrap();
+        // Tar has no fractions of seconds.
+        let coarse = |root: &Path| {
+            let cut = |text: String| {
+                text.split_once("tv_nsec").map(|(a, b)| a.to_owned() + b.split_once('}').unwrap().1)
+            };
+            Vec::from_iter(listing(root).into_iter().map(|(path, text)| (path, cut(text).unwrap())))
+        };
+        assert_eq!(coarse(extracted(&imported).unwrap().path()), coarse(root), "seed {seed}");
     }
+}
+
+fn to_tar(stream: &[u8]) -> Vec<u8> {
+    let mut archive = Vec::new();
+    Spooled::read(stream, tempfile::tempfile().unwrap()).unwrap().write_tar(&mut archive).unwrap();
+    archive
+}
+
+#[test]
+fn archive_that_is_cut_off_or_leaves_the_volume_is_refused() {
+    let import = |archive: &[u8]| from_tar(archive, "data", 0, &mut Vec::new());
+    let file = Record::Entry(b"ab/file".into(), with_mode(0o100_600));
+    let archive = to_tar(&stream_of([file, Record::Data(0, vec![1; 600]), Record::Close(600)]));
+    import(&archive).unwrap();
+    for length in (0..=archive.len() - 1_024).step_by(256) {
+        assert!(import(&archive[..length]).is_err(), "{length}");
+    }
+    let mut header = tar::Header::from_byte_slice(&archive[512..1_024]).clone();
+    header.as_old_mut().name[..2].copy_from_slice(b"..");
+    header.set_cksum();
+    let error = import(&[header.as_bytes(), &archive[1_024..]].concat()).unwrap_err();
+    assert!(error.to_string().contains("leaves the volume"), "{error}");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use synod_cli::client::{ConnectArgs, unreachable_message};
 use synod_cli::object::call_node;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
+use synod_jobs::{JobClient, JobSnapshot};
 use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
 use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
 use synod_supervisor::access::{access, connect as connect_client};
@@ -55,6 +56,37 @@ pub(super) fn with_retries<T, E>(mut work: impl FnMut() -> Result<T, E>) -> Resu
         std::thread::sleep(Duration::from_millis(delay));
     }
     work()
+}
+
+/// See [`ConnectArgs::reachable_first`].
+pub(super) fn reachable_first(connect: &ConnectArgs) -> CliResult<ConnectArgs> {
+    Ok(super::new_runtime()?.block_on(connect.reachable_first()))
+}
+
+/// A blocking connection to the cluster's jobs.
+pub(super) struct Jobs<'a> {
+    pub client: JobClient,
+    pub runtime: Runtime,
+    connect: &'a ConnectArgs,
+}
+
+impl<'a> Jobs<'a> {
+    pub fn connect(connect: &'a ConnectArgs) -> CliResult<Jobs<'a>> {
+        let runtime = super::new_runtime()?;
+        let client = JobClient::new(call(&runtime, connect, connect_client(&connect.endpoints))?);
+        Ok(Jobs { client, runtime, connect })
+    }
+
+    pub fn call<T, E: ToString>(
+        &self,
+        request: impl Future<Output = Result<T, E>>,
+    ) -> CliResult<T> {
+        call(&self.runtime, self.connect, request)
+    }
+
+    pub fn view(&self) -> CliResult<JobSnapshot> {
+        self.call(self.client.view())
+    }
 }
 
 /// Returns the text of the first XML element of this name.

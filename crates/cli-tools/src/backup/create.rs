@@ -5,6 +5,7 @@ use super::{
     new_runtime, open_target, parse_target, progress_printer, report_left_out, to_json, volumes,
 };
 use crate::CliResult;
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 use std::time::SystemTime;
@@ -14,6 +15,7 @@ use synod_backup::{
     ReadError, Repository,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_jobs::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_jobs_placement::format_bytes;
 use synod_s3::backup::BlobRange;
 use synod_supervisor::access::connect as connect_client;
@@ -96,6 +98,11 @@ pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliRe
         OutputFormat::Text => println!("{}", summary(&manifest)),
     }
     report_left_out(&manifest);
+    if let Err(reason) = record_copies(&runtime, connect, &manifest) {
+        note(&format!(
+            "cannot record the copies of volumes, so `synod explain` will not know them: {reason}"
+        ));
+    }
     warnings.iter().for_each(|warning| note(&printable(&format!("warning: {warning}"))));
     if !manifest.is_good() {
         let failure = if manifest.has_failed_dump() {
@@ -157,6 +164,26 @@ fn read_last_backup(runtime: &Runtime, connect: &ConnectArgs) -> Option<LastBack
     let client = cluster::call(runtime, connect, connect_client(&connect.endpoints)).ok()?;
     serde_json::from_slice(&cluster::call(runtime, connect, client.get(LAST_BACKUP_KEY)).ok()??)
         .ok()
+}
+
+/// Records when each volume was last copied. One that this backup lacks keeps its earlier time.
+fn record_copies(runtime: &Runtime, connect: &ConnectArgs, manifest: &Manifest) -> CliResult {
+    if manifest.dumps().next().is_none() {
+        return Ok(());
+    }
+    let listed: BTreeSet<String> =
+        manifest.volumes.iter().flat_map(InstanceVolumes::labels).collect();
+    let saved = manifest.dumps().flat_map(|(volumes, _)| volumes.labels());
+    cluster::with_retries(|| {
+        let client = cluster::call(runtime, connect, connect_client(&connect.endpoints))?;
+        let stored = cluster::call(runtime, connect, client.get(VOLUME_COPIES_KEY))?;
+        let mut copies: VolumeCopies =
+            stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        copies.retain(|label, _| listed.contains(label));
+        copies.extend(saved.clone().map(|label| (label, manifest.created_ms())));
+        let json = serde_json::to_vec(&copies).map_err(|e| e.to_string())?;
+        cluster::call(runtime, connect, client.put(VOLUME_COPIES_KEY, json, 0))
+    })
 }
 
 /// Records a backup in the cluster as its last good one.

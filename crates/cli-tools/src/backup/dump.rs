@@ -1,6 +1,6 @@
 //! `synod backup dump`: writes one volume's dump to a file, or its files to a directory, without a cluster.
 
-use super::{SelectionArgs, SourceArgs, describe_copy, open, progress_printer};
+use super::{KindArg, SelectionArgs, SourceArgs, describe_copy, open, progress_printer};
 use crate::CliResult;
 use clap::Args;
 use std::io::Write;
@@ -20,6 +20,8 @@ pub(super) struct DumpArgs {
     source: SourceArgs,
     #[command(flatten)]
     selection: SelectionArgs,
+    #[command(flatten)]
+    kind: KindArg,
 }
 
 fn find<'a>(history: &'a History, volume: &str) -> CliResult<VolumeCopy<'a>> {
@@ -28,7 +30,13 @@ fn find<'a>(history: &'a History, volume: &str) -> CliResult<VolumeCopy<'a>> {
         number.parse().map_err(|_| format!("{volume:?}: expected NAME or NAME/NUMBER"))?;
     let mut listed = history.backups().last().into_iter().flat_map(|backup| &backup.volumes);
     let created_ms = listed.find_map(|v| v.created_ms.get(name).filter(|_| v.instance == instance));
-    history.last_copy(name, instance, created_ms.copied()).ok_or_else(|| {
+    // A restore may prefer the files, but this command is for dumps.
+    let prefer_dump = |copy: VolumeCopy<'a>| {
+        let mut dumps = copy.backup.dumps().filter(|(v, _)| !v.is_files && v.instance == instance);
+        let found = dumps.find(|(volumes, _)| volumes.names.iter().any(|n| n == name));
+        found.map_or(copy, |(volumes, dump)| VolumeCopy { volumes, dump, ..copy })
+    };
+    history.last_copy(name, instance, created_ms.copied()).map(prefer_dump).ok_or_else(|| {
         let dumps = history.backups().iter().flat_map(|backup| backup.dumps());
         let mut labels: Vec<String> = dumps.flat_map(|(volumes, _)| volumes.labels()).collect();
         labels.sort();
@@ -52,7 +60,7 @@ fn write(repository: &Repository, dump: &Dump, mut to: impl Write, name: &Path) 
     to.flush().map_err(failed)
 }
 
-fn parent_of(path: &Path) -> &Path {
+pub(super) fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -92,13 +100,13 @@ fn extract_files(
     std::fs::rename(temp.keep(), dir).map_err(failed)
 }
 
-pub(super) fn run(DumpArgs { volume, file, source, selection }: &DumpArgs) -> CliResult {
+pub(super) fn run(DumpArgs { volume, file, source, selection, kind }: &DumpArgs) -> CliResult {
     let is_stdout = file == Path::new("-");
     if !is_stdout && file.symlink_metadata().is_ok() {
         return Err(format!("{} already exists: choose another name", file.display()));
     }
     let repository = open(&source.from, &source.key.key_file)?;
-    let history = repository.history(selection.get()).map_err(|e| e.to_string())?;
+    let history = kind.filter(repository.history(selection.get()).map_err(|e| e.to_string())?);
     let copy = find(&history, volume)?;
     let labels = copy.volumes.labels().join(", ");
     note(&printable(&format!("volume {labels}: {}", describe_copy(&history, &copy))));

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use synod_backup::{Repository, VolumeCopy};
 use synod_cli::client::ConnectArgs;
 use synod_jobs::{
-    ATTEMPTS_MAX, Job, JobClient, JobSnapshot, LoadRequest, LoadStep, PendingLoad,
-    RESTORE_VARIABLE, now_ms, volume_label,
+    ATTEMPTS_MAX, Database, Job, JobClient, JobSnapshot, LoadRequest, LoadStep, PendingLoad,
+    RESTORE_VARIABLE, Script, now_ms, volume_label,
 };
 use synod_supervisor::access::connect as connect_client;
 use synod_supervisor::{note, printable};
@@ -52,9 +52,14 @@ impl<'a> Load<'a> {
         volumes_label(&self.request.job, self.request.instance)
     }
 
-    pub fn restore_command(&self) -> CliResult<&str> {
+    pub fn restore_command(&self) -> CliResult<Script> {
         let job = &self.request.job;
-        job.command_in(RESTORE_VARIABLE).ok_or_else(|| {
+        if let Some(name) = &self.copy.volumes.database {
+            let unknown = || format!("this release cannot load a dump of {}", printable(name));
+            return Ok(Database::from_name(name).ok_or_else(unknown)?.load_script(job));
+        }
+        let script = |command: &str| Script { command: command.into(), input: String::new() };
+        job.command_in(RESTORE_VARIABLE).map(script).ok_or_else(|| {
             format!(
                 "service {} has no restore command: set {RESTORE_VARIABLE} in its environment, or \
                  get the dump with `synod backup dump`",
@@ -129,7 +134,7 @@ impl<'a> Loader<'a> {
         let LoadRequest { job, instance, .. } = &load.request;
         note(&format!("loading the dump of {}", load.label()));
         let command = load.restore_command()?;
-        RemoteCommand::start(self.connect, view, (&job.name, *instance), command)
+        RemoteCommand::start(self.connect, view, (&job.name, *instance), &command)
             .and_then(|running| running.load(self.repository, load.copy.dump, &progress_printer()))
             .map_err(|reason| format!("the restore command failed: {}", printable(&reason)))?;
         if load.request.load.is_trial {

@@ -8,13 +8,16 @@ mod dumps;
 mod files;
 mod keys;
 mod services;
+pub(super) mod volume;
 
 use super::{KeyFileArg, SelectionArgs, describe, format_age, new_runtime, open};
 use crate::CliResult;
 use clap::{ArgGroup, Args};
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use synod_backup::{History, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
+use synod_jobs::VolumeKey;
 use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
@@ -98,9 +101,15 @@ struct Recovery<'a> {
     dry_run: bool,
     /// Whether to ask before destroying anything.
     asks: bool,
+    /// If set, only these volumes are recovered, and each gets a new directory.
+    only: Option<BTreeSet<VolumeKey>>,
 }
 
 impl Recovery<'_> {
+    fn includes(&self, key: &VolumeKey) -> bool {
+        self.only.as_ref().is_none_or(|keys| keys.contains(key))
+    }
+
     /// Runs one request to the cluster.
     fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> CliResult<T> {
         super::cluster::call(&self.runtime, self.connect, request)
@@ -151,11 +160,21 @@ pub(super) fn run(args: &RecoverArgs) -> CliResult {
     let history = &repository.history(args.selection.get()).map_err(|e| e.to_string())?;
     let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
     note(&format!("recovering from {}", describe(manifest)));
-    let RecoverArgs { ref connect, replace, dry_run, yes, .. } = *args;
+    let RecoverArgs { replace, dry_run, yes, .. } = *args;
+    let connect = &super::cluster::reachable_first(&args.connect)?;
     let asks = !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     let runtime = new_runtime()?;
-    let recovery =
-        Recovery { repository, manifest, history, runtime, connect, replace, dry_run, asks };
+    let recovery = Recovery {
+        repository,
+        manifest,
+        history,
+        runtime,
+        connect,
+        replace,
+        dry_run,
+        asks,
+        only: None,
+    };
     let counts = if let Some(bucket) = &args.bucket {
         let into = args.into.as_ref().unwrap_or(bucket);
         vec![("objects", bucket::recover(&recovery, bucket, into)?)]

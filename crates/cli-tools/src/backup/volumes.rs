@@ -9,7 +9,9 @@ use synod_backup::{
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
-use synod_jobs::{DumpAction, DumpTarget, JobClient, JobSnapshot, VolumeId};
+use synod_jobs::{
+    AUTOMATIC_DUMP_VARIABLE, DumpAction, DumpTarget, JobClient, JobSnapshot, Script, VolumeId,
+};
 use synod_supervisor::access::connect as connect_client;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
@@ -54,6 +56,11 @@ struct DumpBudget {
 }
 
 impl DumpBudget {
+    fn new(view: &JobSnapshot, application: &str) -> DumpBudget {
+        let (seconds, bytes) = view.application(application).dump_limits();
+        DumpBudget { application: application.into(), time: Duration::from_secs(seconds), bytes }
+    }
+
     fn exceeded(&self, what: &str) -> String {
         let application = &self.application;
         format!(
@@ -71,12 +78,17 @@ impl RemoteCommand {
         connect: &ConnectArgs,
         view: &JobSnapshot,
         (service, instance): (&str, u32),
-        command: &str,
+        Script { command, input }: &Script,
     ) -> CliResult<RemoteCommand> {
         let argv = shell_argv(command);
-        RemoteCommand::open(true, |frames| {
+        let running = RemoteCommand::open(true, |frames| {
             exec::start(connect, view, service, instance, argv, frames)
-        })
+        })?;
+        for piece in input.as_bytes().chunks(FRAME_BYTES_MAX) {
+            // The queue has room for more than a job's command.
+            let _ = running.input.try_send(FrameKind::Stdin.encode(piece));
+        }
+        Ok(running)
     }
 
     pub fn start_transfer(
@@ -104,7 +116,7 @@ impl RemoteCommand {
 
     /// Sends one frame of input, and discards the output meanwhile. Returns false if the command has
     /// ended.
-    fn send(&mut self, data: &[u8]) -> CliResult<bool> {
+    pub fn send(&mut self, data: &[u8]) -> CliResult<bool> {
         let (input, stdout) = (&self.input, &mut self.stdout);
         let sent = async {
             let ended = async { while stdout.recv().await.is_some() {} };
@@ -118,7 +130,7 @@ impl RemoteCommand {
     }
 
     /// Returns the next piece of stdout, or `None` when the command has ended.
-    fn next_output(&mut self) -> CliResult<Option<Vec<u8>>> {
+    pub fn next_output(&mut self) -> CliResult<Option<Vec<u8>>> {
         let stdout = &mut self.stdout;
         let next = async { tokio::time::timeout(IDLE_TIMEOUT, stdout.recv()).await };
         self.runtime.block_on(next).map_err(|_| stall_error())
@@ -164,7 +176,7 @@ impl RemoteCommand {
         progress: ProgressFn<'_>,
     ) -> Result<CliResult<Dump>, BackupError> {
         let mut writer = DumpWriter::new(repository);
-        // The queue is empty, so this neither waits nor discards any output.
+        // The queue has room, so this neither waits nor discards any output.
         let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
         let next = loop {
             let (started, stdout) = (Instant::now(), &mut self.stdout);
@@ -224,32 +236,42 @@ pub(super) fn dump_all(
             let removed = || DumpAction::Fail(format!("service {service} was changed meanwhile"));
             action = view.dump_action(&service, instance).unwrap_or_else(removed);
         }
-        let (seconds, bytes) = view.application(&application).dump_limits();
         // The services without an application are unrelated, so each has its own budget.
         let key = (
             application.clone(),
             (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone()),
         );
-        let budget = DumpBudget { application, time: Duration::from_secs(seconds), bytes };
-        let budget = budgets.entry(key).or_insert(budget);
-        let mut save = |started: CliResult<RemoteCommand>| match started {
-            Ok(running) => running.dump(repository, budget, progress),
-            Err(reason) => Ok(Err(reason)),
+        // Nobody has asked for the automatic dumps, so they must not use up the budget of the rest.
+        let mut save = |is_automatic: bool, started: CliResult<RemoteCommand>| {
+            let budget = budgets
+                .entry((key.clone(), is_automatic))
+                .or_insert_with(|| DumpBudget::new(&view, &application));
+            started.map_or_else(
+                |reason| Ok(Err(reason)),
+                |running| running.dump(repository, budget, progress),
+            )
+        };
+        let automatic = match &action {
+            DumpAction::CopyFiles(_, ids) => view.automatic_dumps(ids),
+            _ => Vec::new(),
         };
         let is_files = matches!(action, DumpAction::CopyFiles(..));
         let data = match action {
             DumpAction::Skip(reason) => VolumeData::Skipped(reason),
             DumpAction::Fail(reason) => VolumeData::Failed(reason),
             DumpAction::Run(command) => {
-                let dumped =
-                    save(RemoteCommand::start(connect, &view, (&service, instance), &command))?;
+                let script = Script { command, input: String::new() };
+                let dumped = save(
+                    false,
+                    RemoteCommand::start(connect, &view, (&service, instance), &script),
+                )?;
                 let failed = |reason| format!("the dump of service {service} failed: {reason}");
                 dumped.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
             }
             DumpAction::CopyFiles(node, ids) => {
                 let request = || (VolumeOperation::Snapshot, ids.clone());
                 let mut copy =
-                    || save(RemoteCommand::start_transfer(connect, &view, &node, request()));
+                    || save(false, RemoteCommand::start_transfer(connect, &view, &node, request()));
                 // A task that starts during the pause spoils a copy.
                 let copied = match copy()? {
                     Err(_) => copy()?,
@@ -260,14 +282,93 @@ pub(super) fn dump_all(
             }
         };
         let names = created_ms.keys().cloned().collect();
-        volumes.push(InstanceVolumes { service, instance, names, created_ms, data, is_files });
+        let (database, remark) = (None, None);
+        let first = InstanceVolumes {
+            service,
+            instance,
+            names,
+            created_ms,
+            data,
+            is_files,
+            database,
+            remark,
+        };
+        let mut dumps = Vec::new();
+        for (job, database, is_preferred) in automatic {
+            let started =
+                RemoteCommand::start(connect, &view, (&job.name, 0), &database.dump_script(job));
+            let mut created_ms = first.created_ms.clone();
+            created_ms.retain(|name, _| job.volume_keys(0).any(|key| key.0 == *name));
+            let dump = InstanceVolumes {
+                service: job.name.clone(),
+                names: created_ms.keys().cloned().collect(),
+                created_ms,
+                data: save(true, started)?.map_or_else(VolumeData::Failed, VolumeData::Dump),
+                is_files: false,
+                database: Some(database.name().into()),
+                ..first.clone()
+            };
+            dumps.push((dump, is_preferred));
+        }
+        volumes.extend(with_automatic_dumps(first, dumps));
     }
     Ok(volumes)
+}
+
+/// Orders a copy of files and its automatic dumps by preference. If one kind has failed and the
+/// other stands in for it, the failure is only a remark.
+fn with_automatic_dumps(
+    mut files: InstanceVolumes,
+    dumps: Vec<(InstanceVolumes, bool)>,
+) -> Vec<InstanceVolumes> {
+    let (mut before, mut after) = (Vec::new(), Vec::new());
+    for (mut dump, is_preferred) in dumps {
+        match (dump.omission_reason(), files.omission_reason()) {
+            (Some(reason), _) => {
+                files.remark = Some(format!(
+                    "the automatic dump of service {} failed ({AUTOMATIC_DUMP_VARIABLE}=off turns it off): {reason}",
+                    dump.service
+                ));
+            }
+            (None, Some(reason)) if dump.names == files.names => {
+                dump.remark = Some(format!("it has only a dump, because {reason}"));
+                return vec![dump];
+            }
+            _ if is_preferred => before.push(dump),
+            _ => after.push(dump),
+        }
+    }
+    before.into_iter().chain([files]).chain(after).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_kind_of_copy_stands_in_for_the_other() {
+        let copy = |is_files: bool, is_saved: bool| InstanceVolumes {
+            service: "db".into(),
+            instance: 0,
+            names: vec!["data".into()],
+            created_ms: Default::default(),
+            data: match is_saved {
+                true => VolumeData::Dump(Dump { bytes: 1, chunks: Vec::new() }),
+                false => VolumeData::Failed("no".into()),
+            },
+            is_files,
+            database: None,
+            remark: None,
+        };
+        let stored = |files: bool, dump: bool| -> Vec<_> {
+            let all = with_automatic_dumps(copy(true, files), vec![(copy(false, dump), false)]);
+            all.iter().map(|v| (v.is_files, v.dump().is_some(), v.remark.is_some())).collect()
+        };
+        assert_eq!(stored(true, true), [(true, true, false), (false, true, false)]);
+        assert_eq!(stored(true, false), [(true, true, true)]);
+        assert_eq!(stored(false, true), [(false, true, true)]);
+        assert_eq!(stored(false, false), [(true, false, true)]);
+    }
 
     #[test]
     fn failure_inside_a_pipe_fails_the_command() {

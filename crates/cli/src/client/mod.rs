@@ -84,6 +84,8 @@ use tonic::transport::Endpoint;
 /// Delay before also trying the next endpoint (a hedged request).
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an endpoint may take to accept a connection before the next one is tried too.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Exit code for contention, such as a lock that is already held (`EX_TEMPFAIL`).
 const EXIT_TEMPFAIL: i32 = 75;
@@ -250,6 +252,28 @@ pub struct ConnectArgs {
     pub timeout: u64,
     #[command(flatten)]
     _access: access::AccessArgs,
+}
+
+impl ConnectArgs {
+    /// Returns these options with an endpoint in front that accepts connections. Otherwise each
+    /// request that tries the endpoints in order would first wait for a dead machine.
+    pub async fn reachable_first(&self) -> ConnectArgs {
+        let mut connect = self.clone();
+        let probes = self.endpoints.iter().enumerate().map(|(index, endpoint)| {
+            Box::pin(async move {
+                tokio::time::sleep(HEAD_START * index as u32).await;
+                let dialled =
+                    tokio::time::timeout(DIAL_TIMEOUT, access::access().dial(endpoint, "http/1.1"));
+                dialled.await?.map(|_| index)
+            })
+        });
+        if self.endpoints.len() > 1
+            && let Ok((index, _)) = futures_util::future::select_ok(probes).await
+        {
+            connect.endpoints.rotate_left(index);
+        }
+        connect
+    }
 }
 
 /// Output format.

@@ -27,6 +27,9 @@ pub(super) struct DrainArgs {
     /// Drain even if the node holds volumes; their instances stop and wait until --off
     #[arg(long, conflicts_with = "off")]
     leave_volumes: bool,
+    /// First move the node's volumes, each to the node with the fewest volumes that has room
+    #[arg(long, conflicts_with_all = ["off", "leave_volumes", "detach"])]
+    move_volumes: bool,
     /// Stop draining, so that the node accepts tasks again
     #[arg(long)]
     off: bool,
@@ -37,6 +40,9 @@ pub(super) struct DrainArgs {
 
 impl DrainArgs {
     pub async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
+        if self.move_volumes {
+            super::volume_move::move_all(connect, jobs, &self.node).await?;
+        }
         let drain = (!self.off).then(|| Drain {
             force: self.now,
             leave_volumes: self.leave_volumes,

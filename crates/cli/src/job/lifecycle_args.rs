@@ -1,6 +1,7 @@
 //! Flags for how a task runs, is checked and is stopped.
 
 use clap::Args;
+use synod_jobs::model::spec::units::parse_bytes;
 use synod_jobs::{CheckSettings, Job, Port, StopSettings, VolumeMount};
 
 /// How a task's process runs and stops.
@@ -33,7 +34,8 @@ impl ProcessArgs {
 #[derive(Args)]
 pub(super) struct ServiceArgs {
     /// Store data in a local volume. Containers mount it at PATH; other programs find it in
-    /// $SYNOD_VOLUME_NAME and through the link PATH in their working directory
+    /// $SYNOD_VOLUME_NAME and through the link PATH in their working directory. A suffix such as
+    /// :size=10GiB limits its size
     #[arg(long = "volume", value_parser = parse_volume, value_name = "NAME[:PATH]")]
     volumes: Vec<VolumeMount>,
     /// Detach a volume. Its data is kept until `synod volume remove`
@@ -142,9 +144,13 @@ pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
 }
 
 fn parse_volume(text: &str) -> Result<VolumeMount, String> {
+    let (text, size) =
+        text.rsplit_once(":size=").map_or((text, None), |(text, size)| (text, Some(size)));
+    let invalid = |_| "expected a size such as size=10GiB".to_owned();
+    let limit = size.map(parse_bytes).transpose().map_err(invalid)?;
     let (name, path) = text.split_once(':').unwrap_or((text, ""));
     if name.starts_with(['/', '.', '~']) {
         return Err("expected a volume name, such as data; host paths cannot be mounted".into());
     }
-    Ok(VolumeMount::new(name, path))
+    Ok(VolumeMount { limit, ..VolumeMount::new(name, path) })
 }

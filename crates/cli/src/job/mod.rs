@@ -40,7 +40,8 @@ use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
 use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope};
 use synod_supervisor::{note, terminal};
-pub use volume_command::{VolumeArgs, run as run_volume};
+pub use volume_command::{VolumeCommand, run as run_volume};
+pub use volume_move::select as select_volume;
 
 /// Arguments of `synod job`.
 #[derive(Args)]

@@ -4,7 +4,7 @@ use crate::CliResult;
 use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb::MemberListRequest;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_client::{Access, Page, address_of};
@@ -18,6 +18,9 @@ const TICKETS_MAX: usize = 20_000;
 /// A search of the archive may take this many times the command's timeout.
 const ARCHIVE_TIMEOUT_FACTOR: u32 = 6;
 
+/// A node that has taken this long to fail a request is not asked again for twice as long.
+const SLOW_FAILURE: Duration = Duration::from_secs(2);
+
 /// A client for task output. Clones share the ticket cache.
 #[derive(Clone)]
 pub(crate) struct OutputClient {
@@ -26,6 +29,8 @@ pub(crate) struct OutputClient {
     tickets: Arc<Mutex<BTreeMap<String, String>>>,
     /// The members' client URLs, read on first use.
     members: Arc<OnceCell<Vec<String>>>,
+    /// The time and the error of each address's last slow failure.
+    failures: Arc<Mutex<BTreeMap<String, (Instant, String)>>>,
 }
 
 impl OutputClient {
@@ -34,6 +39,7 @@ impl OutputClient {
             connect: Arc::new(connect.clone()),
             tickets: Arc::default(),
             members: Arc::default(),
+            failures: Arc::default(),
         }
     }
 
@@ -89,7 +95,7 @@ impl OutputClient {
         let timeout =
             Duration::from_secs(self.connect.timeout).saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
         let (mut failure, mut has_answered) = (None, false);
-        for endpoint in &self.connect.endpoints {
+        for endpoint in &self.connect.reachable_first().await.endpoints {
             match tokio::time::timeout(timeout, node_http::get_bytes(endpoint, &path)).await {
                 Ok(Ok((200, _, body))) => {
                     return serde_json::from_slice(&body).map_err(|e| e.to_string());
@@ -129,7 +135,19 @@ impl OutputClient {
         let address = &self.safe_url(address).await.map_err(std::io::Error::other)?;
         let path = format!("{OUTPUT_PATH}?task={run}&{query}&ticket=");
         let cached = self.tickets().get(run).cloned().unwrap_or_default();
-        let response = node_http::get_bytes(address, &format!("{path}{cached}")).await?;
+        // A dead machine would otherwise delay each stream of each of its tasks.
+        let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        failures().retain(|_, (at, _)| at.elapsed() < 2 * SLOW_FAILURE);
+        if let Some((_, error)) = failures().get(address) {
+            return Err(std::io::Error::other(error.clone()));
+        }
+        let started = Instant::now();
+        let response = node_http::get_bytes(address, &format!("{path}{cached}")).await;
+        let response = response.inspect_err(|e| {
+            if started.elapsed() > SLOW_FAILURE {
+                failures().insert(address.clone(), (Instant::now(), e.to_string()));
+            }
+        })?;
         if response.0 != 401 {
             return Ok(response);
         }

@@ -4,7 +4,7 @@ use super::logs::watch_views;
 use super::with_timeout;
 use crate::CliResult;
 use crate::client::{ConnectArgs, table};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 use std::time::Duration;
 use synod_jobs::JobChange;
@@ -12,20 +12,13 @@ use synod_jobs::{
     Job, JobClient, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
     volume_label as label,
 };
+use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note, printable};
 
-/// Arguments of `synod volume`.
-#[derive(Args)]
-pub struct VolumeArgs {
-    #[command(subcommand)]
-    command: VolumeCommand,
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
-
+/// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
-enum VolumeCommand {
-    /// List all volumes, with their nodes and the services that use them, and the orphans
+pub enum VolumeCommand {
+    /// List all volumes, with their nodes, sizes and services, and the orphans
     List,
     /// Move a volume to another node, with the volumes and services that are tied to it. The services
     /// stop only for the last changes
@@ -75,7 +68,7 @@ enum VolumeCommand {
 }
 
 /// Runs `synod volume`.
-pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> CliResult {
+pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -91,7 +84,7 @@ pub fn run(VolumeArgs { command, connect }: VolumeArgs) -> CliResult {
             }
             VolumeCommand::Move { volume, node, health_timeout } => {
                 super::volume_move::run(
-                    &connect,
+                    &connect.reachable_first().await,
                     &jobs,
                     &volume,
                     &node,
@@ -136,12 +129,17 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 }
 
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
-    let mut rows = Vec::new();
+    let (mut rows, limits) = (Vec::new(), view.volume_limits());
     let mut add = |key: &VolumeKey, node: &str, state: &str, users: &[&str], created_ms| {
+        let (bytes, limit) = match state {
+            "orphan" => (None, None),
+            _ => (view.volume_bytes(key), limits.get(key.0.as_str()).copied()),
+        };
         if connect.is_json() {
             let volume = json!({
                 "volume": key.0, "instance": key.1, "node": node, "state": state,
                 "service": users.first(), "services": users, "created_ms": created_ms,
+                "bytes": bytes, "limit_bytes": limit,
             });
             println!("{volume}");
         } else {
@@ -149,7 +147,9 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
                 "orphan" => format!("(created {created_ms})"),
                 _ => users.join(", "),
             };
-            rows.push([label(key), node.to_owned(), state.to_owned(), service]);
+            let limit = limit.map(|limit| format!(" of {}", format_bytes(limit)));
+            let size = bytes.map_or("-".into(), format_bytes) + &limit.unwrap_or_default();
+            rows.push([label(key), node.to_owned(), state.to_owned(), service, size]);
         }
     };
     for (key, Stored { record, .. }) in &view.volumes {
@@ -167,7 +167,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     for (node, orphan) in view.orphaned_volumes() {
         add(&orphan.key(), node, "orphan", &[], orphan.created_ms);
     }
-    table::print(["VOLUME", "NODE", "STATE", "SERVICE"], &rows);
+    table::print(["VOLUME", "NODE", "STATE", "SERVICE", "SIZE"], &rows);
 }
 
 /// Prints where a job's volumes are, as part of its status.

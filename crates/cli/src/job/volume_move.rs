@@ -16,6 +16,8 @@ use tokio::task::JoinHandle;
 /// The capacity of each queue of frames.
 const QUEUE_MAX: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a drain waits for the services of each group to be healthy again.
+const DRAIN_HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operation that runs on a node. It hangs up when `input` is dropped.
@@ -87,12 +89,13 @@ impl Relay {
     }
 }
 
-fn select(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
+/// Returns the one volume that the user wrote as `NAME` or `NAME/NUMBER`.
+pub fn select(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
     let mut keys = view.volumes.keys().filter(|key| key.0 == volume || volume_label(key) == volume);
     match (keys.next(), keys.next()) {
         (Some(key), None) => Ok(key.clone()),
         (Some(key), Some(_)) => Err(format!(
-            "volume {volume} has several instances: move one, such as {}",
+            "volume {volume} has several instances: name one, such as {}",
             volume_label(key)
         )),
         (None, _) => {
@@ -151,6 +154,28 @@ async fn wait_until_healthy(
     }
 }
 
+/// Moves all volumes off a node, one group at a time.
+pub(super) async fn move_all(connect: &ConnectArgs, jobs: &JobClient, node: &str) -> CliResult {
+    let connect = &connect.reachable_first().await;
+    loop {
+        let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
+        let volumes =
+            view.volumes.iter().filter(|(_, v)| v.record.node == node && !v.record.removing);
+        let plan = |(key, _)| {
+            let label = volume_label(key);
+            match view.plan_move_away(key, now_ms()) {
+                Ok(switch) => Ok((label, switch.node)),
+                Err(reason) => Err(format!("volume {label} cannot leave {node}: {reason}")),
+            }
+        };
+        // No service is interrupted for a drain that is known to fail.
+        let moves = volumes.map(plan).collect::<CliResult<Vec<_>>>()?;
+        let Some((volume, target)) = moves.first() else { return Ok(()) };
+        let jobs = jobs.scoped(synod_jobs::Scope::Volumes);
+        run(connect, &jobs, volume, target, DRAIN_HEALTH_TIMEOUT).await?;
+    }
+}
+
 /// Moves a volume, and those that are tied to it, to `node`.
 pub(super) async fn run(
     connect: &ConnectArgs,
@@ -196,6 +221,7 @@ pub(super) async fn run(
     }
     let stopped = Instant::now();
     let last_pass = async {
+        note("copying the last changes");
         let _ = relay.source.input.send(FrameKind::Stdin.encode(&[])).await;
         relay.run(true).await.map_err(not_moved)
     };
@@ -215,6 +241,9 @@ pub(super) async fn run(
             sources.iter().map(adopt).collect::<String>()
         )
     };
+    if !users.is_empty() {
+        note(&format!("starting {} on {node}", users.join(", ")));
+    }
     let healthy = wait_until_healthy(connect, jobs, &switch, health_timeout).await.map_err(kept)?;
     let deletion = (VolumeOperation::DeleteReplaced { by_ms: switch.created_ms }, sources.clone());
     let deleted = async { Remote::start(connect, &view, from, deletion).await?.finish().await };

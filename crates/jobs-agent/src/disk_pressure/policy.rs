@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_disk::{DiskSpace, GrowthLedger, WriteClass, reserve};
+use synod_jobs::{VolumeKey, VolumeSize, volume_label};
 use synod_jobs_placement::format_bytes;
 
 /// How far ahead the tasks' rate of growth is projected. It covers measuring and killing.
@@ -22,6 +23,13 @@ const REPORT_STEP_MIN: u64 = 1 << 20;
 /// Bytes by application.
 pub(crate) type Usage = BTreeMap<String, u64>;
 
+/// The measurements for a node's offer.
+#[derive(Clone, Default)]
+pub(crate) struct Report {
+    pub usage: Usage,
+    pub sizes: Vec<VolumeSize>,
+}
+
 /// How a run's volumes and working directory have changed since the last measurement.
 pub(super) struct Growth {
     pub run: String,
@@ -38,11 +46,23 @@ pub(super) struct QuotaUse {
     pub used: u64,
 }
 
+/// A volume with a limit, and the runs that can write to it.
+pub(super) struct LimitUse {
+    pub volume: VolumeKey,
+    pub limit: u64,
+    pub bytes: u64,
+    /// The change since the last measurement.
+    pub growth: i64,
+    pub writers: Vec<String>,
+}
+
 /// Why a run is killed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Cause {
     /// The named application is over its quota.
     Quota(String),
+    /// The volume is over this limit.
+    Limit(VolumeKey, u64),
     /// The disk is short, until this many bytes are free above the reserve.
     Disk(u64),
 }
@@ -57,6 +77,7 @@ pub(super) struct Verdict {
 #[derive(Default)]
 pub(super) struct Policy {
     over_quota: BTreeMap<String, GrowthLedger>,
+    over_limit: BTreeMap<VolumeKey, GrowthLedger>,
     disk: GrowthLedger,
     time_with_room: Duration,
 }
@@ -91,6 +112,34 @@ impl Policy {
                 verdicts.push(Verdict { run, cause: Cause::Quota(name.clone()), reason });
             }
             self.over_quota.insert(name.clone(), ledger);
+        }
+        verdicts
+    }
+
+    /// Returns verdicts for all writers of a volume that keeps growing over its limit. Its files do
+    /// not tell which of them has written.
+    pub fn judge_limits(&mut self, volumes: &[LimitUse]) -> Vec<Verdict> {
+        let mut before = std::mem::take(&mut self.over_limit);
+        let mut verdicts = Vec::new();
+        for LimitUse { volume, limit, bytes, growth, writers } in
+            volumes.iter().filter(|v| v.bytes > v.limit)
+        {
+            let mut ledger = before.remove(volume).unwrap_or_default();
+            if ledger.record([("", *growth)], limit / ALLOWANCE_DIVISOR).is_some() {
+                let [used, max] = [*bytes, *limit].map(format_bytes);
+                let reason = format!(
+                    "volume {} exceeds its size limit: it takes {used} of {max}",
+                    volume_label(volume)
+                );
+                let cause = Cause::Limit(volume.clone(), *limit);
+                let verdict = |run: &String| Verdict {
+                    run: run.clone(),
+                    cause: cause.clone(),
+                    reason: reason.clone(),
+                };
+                verdicts.extend(writers.iter().map(verdict));
+            }
+            self.over_limit.insert(volume.clone(), ledger);
         }
         verdicts
     }
@@ -142,11 +191,20 @@ impl LastScan {
 
 /// Returns whether usage has changed enough to rewrite the node's offer, which makes the scheduler
 /// repeat any placement in progress.
-pub(super) fn is_worth_reporting(reported: &Usage, current: &Usage) -> bool {
-    reported.keys().chain(current.keys()).any(|name| {
-        let [old, new] = [reported, current].map(|usage| usage.get(name).copied().unwrap_or(0));
+pub(super) fn is_worth_reporting(reported: &Report, current: &Report) -> bool {
+    let differs = |old: u64, new: u64| {
         old.abs_diff(new) >= (old / 32).max(REPORT_STEP_MIN) || old > 0 && new == 0
-    })
+    };
+    let mut names = reported.usage.keys().chain(current.usage.keys());
+    let mut sizes = reported.sizes.iter().zip(&current.sizes);
+    let bytes = |report: &Report, name: &String| report.usage.get(name).copied().unwrap_or(0);
+    names.any(|name| differs(bytes(reported, name), bytes(current, name)))
+        || reported.sizes.len() != current.sizes.len()
+        || sizes.any(|(old, new)| {
+            old.volume != new.volume
+                || differs(old.bytes, new.bytes)
+                || old.bytes == 0 && new.bytes > 0
+        })
 }
 
 #[cfg(test)]
@@ -171,6 +229,24 @@ mod tests {
         let verdicts = policy.judge_quotas(&growths, &quotas(2 << 30));
         assert!(verdicts.iter().map(|verdict| &verdict.run).eq(["a-hog"]));
         assert_eq!(policy.judge_quotas(&growths[..1], &quotas(2 << 30)), []);
+    }
+
+    #[test]
+    fn writers_are_killed_only_if_their_volume_grows_over_its_limit() {
+        let mut policy = Policy::default();
+        let mut judge = |mib: u64, growth: i64| {
+            let (volume, writers) = (("data".into(), 0), vec!["a".into(), "b".into()]);
+            let used = LimitUse {
+                volume,
+                limit: 160 << 20,
+                bytes: mib << 20,
+                growth: growth * MIB,
+                writers,
+            };
+            policy.judge_limits(&[used]).len()
+        };
+        let killed = [judge(160, 100), judge(166, 6), judge(166, 0), judge(172, 6), judge(170, -2)];
+        assert_eq!(killed, [0, 0, 0, 2, 0]);
     }
 
     #[test]

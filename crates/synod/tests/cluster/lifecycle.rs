@@ -137,7 +137,11 @@ fn three_etcd_members_keep_their_data_through_an_update_and_a_reboot() {
     assert_eq!(members.iter().collect::<BTreeSet<_>>().len(), 3, "{members:?}");
     let membership = ask_etcd(&members[0], "member list");
     assert!((0..3).all(|n| membership.contains(&format!("started, etcd-{n},"))), "{membership}");
-    let volumes = succeeds(&endpoints, "volume list", &[]);
+    let list_volumes = || -> Vec<String> {
+        let without_size = |row: &str| Vec::from_iter(row.split_whitespace().take(4)).join(" ");
+        succeeds(&endpoints, "volume list", &[]).lines().map(without_size).collect()
+    };
+    let volumes = list_volumes();
 
     // Keep writing, to one member after the other, while they are replaced.
     let mut written = 0;
@@ -165,10 +169,7 @@ fn three_etcd_members_keep_their_data_through_an_update_and_a_reboot() {
         assert_eq!(keys.matches("key").count(), written, "{member}");
     }
     assert_eq!(ask_etcd(&members[1], "member list"), membership);
-    assert_eq!(
-        (client_addresses(&endpoints), succeeds(&endpoints, "volume list", &[])),
-        (members, volumes)
-    );
+    assert_eq!((client_addresses(&endpoints), list_volumes()), (members, volumes));
 }
 
 #[test]

@@ -93,7 +93,10 @@ fn postgres_keeps_its_rows_through_restarts_and_an_update() {
     assert_eq!(query("SELECT count(*) FROM orders"), "4");
 
     let listed = || succeeds(&at, "volume list", &[]);
-    assert_eq!(listed().split_whitespace().collect::<Vec<_>>(), ["pg/0", "n0", "in-use", "db"]);
+    assert_eq!(
+        listed().split_whitespace().take(4).collect::<Vec<_>>(),
+        ["pg/0", "n0", "in-use", "db"]
+    );
     fails_with(&at, "volume remove pg", &[], "in use by service \"db\"");
     fails_with(&at, "deploy other --volume pg --command true", &[], "cannot be shared");
     fails_with(&at, "job drain n0", &[], "pg/0");

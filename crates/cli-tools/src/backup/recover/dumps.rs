@@ -8,7 +8,7 @@ use crate::backup::load::{Load, Loader, POLL_INTERVAL, volumes_label};
 use crate::backup::saved::Saved;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::{Duration, Instant};
-use synod_backup::VolumeCopy;
+use synod_backup::{Manifest, VolumeCopy};
 use synod_jobs::{
     DUMP_VARIABLE, Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey, now_ms,
     volume_label,
@@ -106,12 +106,14 @@ impl<'a> Plan<'a> {
         for job in services.iter().filter(|job| job.owns_volumes()) {
             let orphans = plan.view.describe_namesake_orphans(job);
             plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
-            for instance in 0..job.count {
+            let is_included = |n: &u32| job.volume_keys(*n).any(|key| recovery.includes(&key));
+            for instance in (0..job.count).filter(is_included) {
                 if let Err(reason) = plan.add(job, instance) {
                     plan.fail(&volumes_label(job, instance), &reason);
                 }
             }
             let dumped = recovery.manifest.dumps().map(|(volumes, _)| volumes);
+            let dumped = dumped.filter(|_| recovery.only.is_none());
             for volumes in dumped.filter(|v| v.service == job.name && v.instance >= job.count) {
                 let reason =
                     format!("service {} has no such instance: raise its --count", job.name);
@@ -119,6 +121,15 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(plan)
+    }
+
+    /// Returns the backup whose copy a volume gets.
+    pub fn source_of(&self, key: &VolumeKey) -> Option<&'a Manifest> {
+        let restored = self.restores.iter().find_map(|restore| restore.source_of(key));
+        let covers = |load: &&Load<'a>| {
+            load.request.job.volume_keys(load.request.instance).any(|own| own == *key)
+        };
+        restored.or_else(|| self.loads.iter().find(covers).map(|load| load.copy.backup))
     }
 
     pub(super) fn fail(&mut self, label: &str, reason: &str) {
@@ -170,7 +181,9 @@ impl<'a> Plan<'a> {
         let conditions: Vec<_> = job.volume_keys(instance).map(condition).collect();
         let Some(copy) = self.find_copy(job, instance) else {
             let mut rest = conditions;
-            rest.retain(|(_, key)| files::last_copy(self, key).is_none());
+            rest.retain(|(_, key)| {
+                self.recovery.includes(key) && files::last_copy(self, key).is_none()
+            });
             return if rest.is_empty() { Ok(()) } else { self.add_without_copy(job, &rest) };
         };
         self.check_copy(job, &copy)?;
@@ -185,6 +198,13 @@ impl<'a> Plan<'a> {
                 }
                 VolumeCondition::Stranded(node) => {
                     effects.push(format!("leaves {label} on {node} as an orphan"));
+                }
+                // An automatic dump is made to be loaded into a new instance.
+                _ if condition.has_data()
+                    && (self.recovery.only.is_some() || copy.volumes.database.is_some()) =>
+                {
+                    load.request.abandon.push(key.clone());
+                    effects.push(format!("replaces the data in {label}, which becomes an orphan"));
                 }
                 _ if condition.has_data() => {
                     effects.push(format!("overwrites the data in {label}"))
@@ -209,8 +229,8 @@ impl<'a> Plan<'a> {
         let shrinkages = self.recovery.history.shrinkages();
         let warnings = shrinkages.iter().filter(|shrinkage| shrinkage.concerns(&copy));
         self.lines.extend(warnings.map(|shrinkage| format!("  warning: {shrinkage}")));
-        let mut names = job.volumes.iter().map(|mount| &mount.name);
-        if job.volumes.len() != copy.volumes.names.len()
+        let mut names = job.own_volumes().map(|mount| &mount.name);
+        if job.own_volumes().count() != copy.volumes.names.len()
             || !names.all(|name| copy.volumes.names.contains(name))
         {
             let labels = copy.volumes.labels().join(", ");

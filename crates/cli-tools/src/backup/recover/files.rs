@@ -6,8 +6,8 @@ use crate::CliResult;
 use crate::backup::load::Loader;
 use crate::backup::volumes::RemoteCommand;
 use crate::backup::{describe_copy, progress_printer};
-use std::collections::{BTreeMap, BTreeSet};
-use synod_backup::VolumeCopy;
+use std::collections::BTreeMap;
+use synod_backup::{Manifest, VolumeCopy};
 use synod_cli::job::volume_transfer;
 use synod_jobs::exec::VolumeOperation;
 use synod_jobs::{
@@ -38,6 +38,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, jobs: &[&Job]) {
     for job in jobs {
         users.extend((0..job.count).flat_map(|task| job.mounted_keys(task)).map(|key| (key, *job)));
     }
+    users.retain(|key, _| plan.recovery.includes(key));
     for (key, job) in users {
         let condition = plan.view.volume_condition(&job.name, &key);
         let has_owner = jobs.iter().any(|job| job.volume_keys(key.1).any(|own| own == key));
@@ -138,49 +139,17 @@ fn add<'a>(
     Ok(())
 }
 
-impl Restore<'_> {
+impl<'a> Restore<'a> {
     fn label(&self) -> String {
         format!("volume {}", Vec::from_iter(self.records.keys().map(volume_label)).join(", "))
     }
 
-    /// Chooses the node: that of the group's intact volumes, or else the one with the fewest volumes
-    /// that has room.
+    pub fn source_of(&self, key: &VolumeKey) -> Option<&'a Manifest> {
+        self.records.contains_key(key).then_some(self.copy.backup)
+    }
+
     fn plan_switch(&self, view: &JobSnapshot) -> CliResult<VolumeSwitch> {
-        let is_tied = |job: &&Job, task: &u32| {
-            job.mounted_keys(*task).any(|key| self.records.contains_key(&key))
-        };
-        let tasks = self.jobs.iter().flat_map(|job| {
-            (0..job.count).filter(move |task| is_tied(&job, task)).map(move |task| (job, task))
-        });
-        let mut group: BTreeSet<VolumeKey> =
-            tasks.flat_map(|(job, task)| job.colocated_keys(task)).collect();
-        group.extend(self.records.keys().cloned());
-        let homes: BTreeSet<&String> =
-            group.iter().filter_map(|key| Some(&view.volumes.get(key)?.record.node)).collect();
-        let mut nodes: Vec<&String> =
-            homes.into_iter().filter(|node| view.offers.contains_key(*node)).collect();
-        if nodes.is_empty() {
-            nodes.extend(view.offers.keys());
-            nodes.sort_by_key(|node| {
-                view.volumes.values().filter(|v| v.record.node == **node).count()
-            });
-        }
-        // The group's other volumes are lost too, and follow when their own copies are restored.
-        let mut view = view.clone();
-        let offers = view.offers.clone();
-        view.volumes.retain(|key, v| {
-            self.records.contains_key(key)
-                || !group.contains(key)
-                || offers.contains_key(&v.record.node)
-        });
-        let (jobs, mut reasons) = (Vec::from_iter(&self.jobs), Vec::new());
-        for node in nodes {
-            match view.plan_switch(self.records.clone(), &jobs, node, now_ms()) {
-                Ok(switch) => return Ok(switch),
-                Err(reason) => reasons.push(reason),
-            }
-        }
-        Err(reasons.into_iter().next().unwrap_or_else(|| "no node runs jobs".into()))
+        view.plan_replacement(&self.records, &Vec::from_iter(&self.jobs), now_ms())
     }
 
     /// Sends the files to a node, and switches the volumes to them.

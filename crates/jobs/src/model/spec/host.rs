@@ -53,7 +53,9 @@ impl Job {
 
     /// Returns whether the job may run only on nodes with [`HOST_ATTRIBUTE`].
     pub(crate) fn needs_v4_record(&self) -> bool {
-        self.uses_host() || self.restart_limit.is_some()
+        self.uses_host()
+            || self.restart_limit.is_some()
+            || self.volumes.iter().any(|mount| mount.limit.is_some())
     }
 
     pub(crate) fn validate_host_network(&self) -> Result<(), String> {
@@ -86,8 +88,8 @@ impl JobSnapshot {
         // Any node may become the scheduler, and an older one would stop the job.
         if let Some(node) = self.node_without_host_support().filter(|_| job.needs_v4_record()) {
             return Err(format!(
-                "host paths, devices, the host network and restart limits need every job node to be \
-                 upgraded, and {node:?} runs an older release"
+                "host paths, devices, the host network, restart limits and sizes of volumes need \
+                 every job node to be upgraded, and {node:?} runs an older release"
             ));
         }
         match job.host_resources().next() {

@@ -8,6 +8,8 @@ use synod_jobs_placement::validate_name;
 const VOLUMES_MAX: usize = 32;
 /// Maximum names in [`Job::volume_group`].
 const GROUP_MAX: usize = 200;
+/// The smallest limit on a volume's size, bytes.
+const LIMIT_MIN: u64 = 1 << 20;
 /// Maximum length of a mount path, bytes.
 const PATH_MAX: usize = 255;
 
@@ -25,12 +27,15 @@ pub struct VolumeMount {
     /// application that mount it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
+    /// The size in bytes above which the tasks that add to the volume are killed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
 }
 
 impl VolumeMount {
     /// Creates the mount of a volume that the job owns.
     pub fn new(name: impl Into<String>, path: impl Into<String>) -> VolumeMount {
-        VolumeMount { name: name.into(), path: path.into(), shared: false }
+        VolumeMount { name: name.into(), path: path.into(), shared: false, limit: None }
     }
 
     /// Returns the volume that a task mounts.
@@ -48,6 +53,9 @@ impl VolumeMount {
     fn validate(&self, in_image: bool) -> Result<(), String> {
         let VolumeMount { name, path, .. } = self;
         validate_name("volume", name)?;
+        if self.limit.is_some_and(|limit| limit < LIMIT_MIN) {
+            return Err(format!("volume {name}: its size must be at least 1MiB"));
+        }
         let is_file_name = |part: &str| !["", ".", ".."].contains(&part) && !part.contains('/');
         if path.len() > PATH_MAX || path.contains(|c: char| c.is_control() || c == ':') {
             return Err(format!(

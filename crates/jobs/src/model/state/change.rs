@@ -311,8 +311,8 @@ impl JobSnapshot {
         let volumes = self.volumes_on(node);
         if drain.is_some_and(|drain| !drain.leave_volumes) && !volumes.is_empty() {
             return Err(format!(
-                "node {node:?} holds volumes: {}. Move them first, with `synod volume move`. With `synod \
-                 job drain --leave-volumes`, their instances stop and wait until the drain ends",
+                "node {node:?} holds volumes: {}. Add `--move-volumes`, or move them first with \
+                 `synod volume move`. With `--leave-volumes`, their instances stop and wait until the drain ends",
                 volumes.join(", ")
             ));
         }

@@ -50,6 +50,9 @@ pub struct NodeOffer {
     /// The approximate bytes of each application's volumes and writable layers on the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_bytes: BTreeMap<String, u64>,
+    /// The approximate sizes of the node's volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_sizes: Vec<crate::VolumeSize>,
 }
 
 /// A cluster-wide licence pool.

@@ -202,7 +202,9 @@ impl Selection<'_> {
                 // Orphans have no owner, and their names may be those of any application.
                 Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
                     let mut offer: NodeOffer = decode(&entry.value).unwrap_or_default();
-                    let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty();
+                    let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty()
+                        || !offer.volume_sizes.is_empty();
+                    offer.volume_sizes.retain(|size| visibility.includes(&size.application));
                     let missing = offer.missing_volumes.iter().flatten();
                     if has_usage || offer.orphaned_volumes.iter().chain(missing).next().is_some() {
                         let (orphaned_volumes, missing_volumes) = (Vec::new(), None);

@@ -84,6 +84,8 @@ pub struct JobTotals {
     pub unschedulable: Vec<(String, String)>,
     /// Those of them that have a volume on a node that is down.
     pub without_volume: Vec<String>,
+    /// The services that have a pending instance, or none that runs.
+    pub incomplete: Vec<String>,
     /// Pending tasks in all unschedulable jobs.
     pub unschedulable_tasks: usize,
     /// Services with a crash-looping or unhealthy instance, each with a description.
@@ -275,7 +277,13 @@ impl JobSnapshot {
         };
         let reported = unplaceable.iter().take(UNSCHEDULABLE_MAX);
         let jobs = reported.clone().map(|request| request.job.clone());
+        let services = self.jobs.values().map(|stored| &stored.record);
+        let incomplete = services.filter(|r| r.job.is_service && !r.stopped).filter(|record| {
+            let [waiting, running, _, failed] = self.task_counts(record);
+            waiting > 0 || running == 0 && failed > 0
+        });
         JobTotals {
+            incomplete: incomplete.take(SERVICES_MAX).map(|r| r.job.name.clone()).collect(),
             without_volume: jobs.filter(|job| self.describe_lost_volume(job).is_some()).collect(),
             nodes: state.offers.len(),
             running: self.grants.len() + self.reservations.len(),

@@ -246,6 +246,8 @@ impl Site {
                 created_ms,
                 data,
                 is_files: false,
+                database: None,
+                remark: None,
             });
         }
         let created = Manifest::format_time(self.now_ms);

@@ -1,7 +1,8 @@
 //! Chooses how a backup saves each volume: by its owner's dump command, or else as files.
 
 use crate::{
-    DEFAULT_APPLICATION, DUMP_VARIABLE, Job, JobSnapshot, VolumeId, VolumeKey, VolumeRecord,
+    DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, VolumeId, VolumeKey,
+    VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
@@ -62,6 +63,20 @@ impl JobSnapshot {
             return Some(DumpAction::Fail(UNLOADED.into()));
         }
         Some(DumpAction::Run(job.command_in(DUMP_VARIABLE)?.to_owned()))
+    }
+
+    /// Lists the automatic dumps that accompany the files of these volumes: each with its service,
+    /// and whether a restore should take it instead of the files.
+    pub fn automatic_dumps(&self, copied: &[VolumeId]) -> Vec<(&Job, Database, bool)> {
+        let keys: BTreeSet<VolumeKey> = copied.iter().map(VolumeId::key).collect();
+        let mut dumps = Vec::new();
+        for job in self.jobs_with(&keys) {
+            let own: BTreeSet<VolumeKey> = job.volume_keys(0).collect();
+            if let Some(database) = job.automatic_dump().filter(|_| own.is_subset(&keys)) {
+                dumps.push((job, database, own == keys && database.prefers_dump(job)));
+            }
+        }
+        dumps
     }
 
     /// Returns why the files of a volume are not copied, if they are not.

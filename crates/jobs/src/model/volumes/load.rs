@@ -13,6 +13,7 @@ use crate::{
     Job, JobSnapshot, JobWrite, StopReason, Stored, TaskRecord, TaskState, VolumeKey, VolumeRecord,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use synod_base::is_planted;
 use synod_client::{Change, Condition};
 
@@ -51,7 +52,8 @@ pub struct LoadRequest {
     pub load: PendingLoad,
     /// Whether existing data may be overwritten.
     pub replace: bool,
-    /// The volumes that may be abandoned because their node is down.
+    /// The volumes that may be abandoned because their node is down. With `replace`, these also get
+    /// a new directory instead of being overwritten.
     pub abandon: Vec<VolumeKey>,
 }
 
@@ -236,6 +238,7 @@ impl JobSnapshot {
                 VolumeCondition::Stranded(_)
                 | VolumeCondition::NodeDown(_)
                 | VolumeCondition::Missing => lost.push(key),
+                _ if condition.has_data() && *replace && abandon.contains(&key) => lost.push(key),
                 VolumeCondition::InUse
                 | VolumeCondition::Unconfirmed
                 | VolumeCondition::Doubtful => with_data.push(label),
@@ -275,7 +278,14 @@ impl JobSnapshot {
             write.changes.extend(lost.contains(&key).then_some(Change::Delete(record)));
             write.changes.push(Change::Put(mark, encode(&request.load), 0));
         }
-        write.restart(self, &request.job.name, request.instance);
+        // The tasks that share a volume must not go on with its old directory.
+        let sharers = lost.iter().flat_map(|key| self.grants_with(key));
+        let mut tasks: BTreeSet<(&str, u32)> =
+            sharers.map(|((_, job, task), _)| (job.as_str(), *task)).collect();
+        tasks.insert((&request.job.name, request.instance));
+        for (job, task) in tasks {
+            write.restart(self, job, task);
+        }
         write
     }
 

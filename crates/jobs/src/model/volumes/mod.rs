@@ -1,8 +1,10 @@
 //! Volumes: their nodes, their backups and loads, their moves and their orphans.
 
 pub(crate) mod backup;
+pub(crate) mod databases;
 pub(crate) mod load;
 pub(crate) mod orphans;
 pub mod placement;
 pub mod stateful;
+pub(crate) mod status;
 pub(crate) mod switch;

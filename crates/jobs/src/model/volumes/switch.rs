@@ -20,6 +20,8 @@ use synod_jobs_placement::{RunningTask, explain, plan};
 
 /// Maximum volumes in one switch. Each needs three changes, and a server accepts 128.
 const VOLUMES_MAX: usize = 40;
+/// Maximum nodes for which an error says why they cannot take a volume.
+const REASONS_MAX: usize = 3;
 
 /// A request to switch volumes to new directories on one node.
 #[derive(Clone, PartialEq, Debug)]
@@ -52,6 +54,22 @@ impl VolumeSwitch {
     pub fn copies(&self) -> Vec<VolumeId> {
         self.records.iter().map(|(key, record)| VolumeId::new(key, record)).collect()
     }
+}
+
+/// Returns the first plan that is possible, or the reasons against the first few.
+fn first_plan(
+    plans: impl Iterator<Item = Result<VolumeSwitch, String>>,
+) -> Result<VolumeSwitch, String> {
+    let mut reasons = Vec::new();
+    for plan in plans {
+        match plan {
+            Ok(switch) => return Ok(switch),
+            Err(reason) => reasons.push(reason),
+        }
+    }
+    reasons.dedup();
+    reasons.truncate(REASONS_MAX);
+    Err(if reasons.is_empty() { "no other node runs jobs".into() } else { reasons.join("; ") })
 }
 
 impl JobSnapshot {
@@ -154,8 +172,7 @@ impl JobSnapshot {
             let record = &stored.ok_or_else(|| format!("volume {label:?} not found"))?.record;
             if !self.offers.contains_key(&record.node) {
                 return Err(format!(
-                    "volume {label} is on {}, which is down. Start that node, or restore the volume \
-                     with `synod backup recover --volumes`",
+                    "volume {label} is on {}, which is down. Start that node, or see `synod explain`",
                     record.node
                 ));
             }
@@ -171,6 +188,52 @@ impl JobSnapshot {
             );
         }
         self.plan_switch(records, &self.jobs_with(&group), node, now_ms)
+    }
+
+    /// Returns the nodes that are up, those with the fewest volumes first.
+    fn nodes_by_volumes(&self) -> Vec<&String> {
+        let mut nodes: Vec<&String> = self.offers.keys().collect();
+        nodes.sort_by_cached_key(|node| self.volumes_on(node).len());
+        nodes
+    }
+
+    /// Chooses the node to which a drain moves a volume's group.
+    pub fn plan_move_away(&self, key: &VolumeKey, now_ms: u64) -> Result<VolumeSwitch, String> {
+        let home = self.volumes.get(key).map(|stored| &stored.record.node);
+        let others = self.nodes_by_volumes().into_iter().filter(|node| Some(*node) != home);
+        first_plan(others.map(|node| self.plan_move(key, node, now_ms)))
+    }
+
+    /// Plans to give volumes new data, on the node of their group's intact volumes, or else on the
+    /// one with the fewest volumes that has room.
+    pub fn plan_replacement(
+        &self,
+        records: &BTreeMap<VolumeKey, VolumeRecord>,
+        jobs: &[&Job],
+        now_ms: u64,
+    ) -> Result<VolumeSwitch, String> {
+        let tasks = jobs.iter().flat_map(|job| (0..job.count).map(move |task| (*job, task)));
+        let tied = tasks
+            .filter(|(job, task)| job.mounted_keys(*task).any(|key| records.contains_key(&key)));
+        let mut group: BTreeSet<VolumeKey> =
+            tied.flat_map(|(job, task)| job.colocated_keys(task)).collect();
+        group.extend(records.keys().cloned());
+        let homes: BTreeSet<&String> =
+            self.volume_records(group.iter().cloned()).map(|volume| &volume.node).collect();
+        let mut nodes = self.nodes_by_volumes();
+        if nodes.iter().any(|node| homes.contains(node)) {
+            nodes.retain(|node| homes.contains(node));
+        }
+        // The group's other volumes are lost too, and follow when their own copies are restored.
+        let mut view = self.clone();
+        view.volumes.retain(|key, v| {
+            records.contains_key(key)
+                || !group.contains(key)
+                || self.offers.contains_key(&v.record.node)
+        });
+        first_plan(
+            nodes.into_iter().map(|node| view.plan_switch(records.clone(), jobs, node, now_ms)),
+        )
     }
 
     /// Checks that the tasks that mount the volumes would be placed after the switch.

@@ -142,6 +142,30 @@ fn files_of_running_programs_are_backed_up_and_moved_intact() {
     run("copies.py", &[], &[crate::common::postgres::programs().display().to_string()]);
 }
 
+fn data(case: &str) {
+    run("data.py", &["deb/busybox-static"], &[case.to_owned()]);
+}
+
+#[test]
+fn services_of_a_lost_machine_come_back_with_the_advised_command() {
+    data("loss");
+}
+
+#[test]
+fn volumes_are_imported_exported_restored_drained_and_limited() {
+    data("transfer");
+}
+
+#[test]
+fn move_loses_nothing_whenever_either_machine_dies() {
+    data("kills");
+}
+
+#[test]
+fn official_databases_are_dumped_without_being_asked() {
+    run("databases.py", &["deb/busybox-static"], &[]);
+}
+
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");

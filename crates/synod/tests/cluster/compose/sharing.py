@@ -89,7 +89,7 @@ def test() -> None:
     new.lose()
     wait_for("the loss", lambda: "node-down" in synod("volume", "list"), 60)
     advice = f"is on {new.name}, which is down"
-    wait_for("the diagnosis", lambda: advice in (said := synod("explain", check=False)) and "recover --volumes" in said, 90)
+    wait_for("the diagnosis", lambda: advice in (said := synod("explain", check=False)) and "volume recover" in said, 90)
     assert "dumps: 1 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")
     assert home() != new.name and wait_for("the proxy", files, 90) == before
     assert "dumps: 0 recovered" in synod("backup", "recover", "--from", *BACKUP, "--volumes")

@@ -1,0 +1,319 @@
+//! `synod volume restore` and `synod volume recover`. Neither writes to a directory that has data:
+//! whatever they displace remains as an orphan.
+
+use super::dumps::Plan;
+use super::{Counts, Recovery, files};
+use crate::CliResult;
+use crate::backup::cluster::Jobs;
+use crate::backup::load::Loader;
+use crate::backup::saved::Saved;
+use crate::backup::transfer::{note_orphan, parse_key};
+use crate::backup::{KeyFileArg, KindArg, SelectionArgs, new_runtime, open};
+use clap::Args;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+use synod_backup::{History, Manifest, Repository};
+use synod_cli::client::ConnectArgs;
+use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
+use synod_supervisor::{line, note};
+
+#[derive(Args)]
+pub(in crate::backup) struct RestoreArgs {
+    /// Volume to restore
+    #[arg(value_name = "NAME[/NUMBER]")]
+    volume: String,
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    kind: KindArg,
+    /// Restore the volume even if it has data, or its node is down. That data is kept as an orphan
+    #[arg(long)]
+    replace: bool,
+    /// Show what would be restored, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Args)]
+pub(in crate::backup) struct RecoverNodeArgs {
+    /// Node that is down
+    node: String,
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+    #[arg(long, value_name = "TARGET", requires = "key_file")]
+    from: Option<String>,
+    /// Backup encryption key file, from `synod backup key`
+    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Accept the loss of what was written since this time, such as 2026-03-01T03:00:00Z. Nothing is
+    /// changed if a volume's last copy is older
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    accept_loss_since: Option<u64>,
+    /// Accept that these volumes start empty: replicas, and volumes that are in no backup
+    #[arg(long, value_name = "NAME/NUMBER", value_delimiter = ',')]
+    start_empty: Vec<String>,
+    /// Show what would be restored and lost, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn parse_time(text: &str) -> Result<u64, String> {
+    let time = humantime::parse_rfc3339(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
+    time.map(|time| time.as_millis() as u64)
+        .ok_or("expected a time such as 2026-03-01T03:00:00Z".into())
+}
+
+impl<'a> Recovery<'a> {
+    fn of_volumes(
+        (repository, history): (&'a Repository, &'a History),
+        connect: &'a ConnectArgs,
+        volumes: BTreeSet<VolumeKey>,
+        (replace, dry_run): (bool, bool),
+    ) -> CliResult<Recovery<'a>> {
+        let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
+        let (runtime, only) = (new_runtime()?, Some(volumes));
+        Ok(Recovery {
+            repository,
+            manifest,
+            history,
+            runtime,
+            connect,
+            replace,
+            dry_run,
+            asks: false,
+            only,
+        })
+    }
+
+    /// Plans the recovery of the selected volumes, and fails unless each of them gets a copy.
+    fn plan(&'a self, loader: &Loader<'_>, jobs: &[&Job]) -> CliResult<Plan<'a>> {
+        let plan =
+            Plan::new(self, loader, jobs, &Saved::read(self.repository, self.manifest)?.jobs)?;
+        if !plan.counts.failures.is_empty() {
+            return Err(format!("nothing was changed:\n  {}", plan.counts.failures.join("\n  ")));
+        }
+        match self.only.iter().flatten().find(|key| plan.source_of(key).is_none()) {
+            Some(key) => Err(format!(
+                "nothing was changed: the backups have no copy that volume {} can take",
+                volume_label(key)
+            )),
+            None => Ok(plan),
+        }
+    }
+}
+
+/// Prints the result, and fails if a volume was not recovered.
+fn report(connect: &ConnectArgs, counts: Counts, emptied: &[String], dry_run: bool) -> CliResult {
+    if connect.is_json() {
+        println!(
+            "{}",
+            json!({ "volumes": counts.details, "emptied": emptied, "dry_run": dry_run })
+        );
+    } else if !dry_run {
+        for copy in counts.details.iter().filter(|copy| copy["loaded"] == true) {
+            let names =
+                copy["names"].as_array().into_iter().flatten().filter_map(|name| name.as_str());
+            let labels: Vec<String> =
+                names.map(|name| format!("{name}/{}", copy["instance"])).collect();
+            line!(
+                "restored {} as of {}",
+                labels.join(", "),
+                copy["created"].as_str().unwrap_or_default()
+            );
+        }
+        for label in emptied {
+            line!("{label} starts empty");
+        }
+    }
+    match counts.failures.is_empty() {
+        true => Ok(()),
+        false => Err(format!("not everything is recovered:\n  {}", counts.failures.join("\n  "))),
+    }
+}
+
+impl RestoreArgs {
+    pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
+        let view = Jobs::connect(connect)?.view()?;
+        let key = parse_key(&view, &self.volume)?;
+        let (label, mut jobs) = (volume_label(&key), view.jobs_with([&key]));
+        let is_used = !jobs.is_empty();
+        if !is_used {
+            let specs =
+                view.jobs.values().filter(|s| s.record.job.mounted_keys(key.1).any(|k| k == key));
+            jobs.extend(
+                specs.max_by_key(|stored| stored.modified).map(|stored| &stored.record.job),
+            );
+        }
+        let Some(job) = jobs.first() else {
+            return Err(format!(
+                "no service mounts volume {label}: recover its service with `synod backup recover --service`"
+            ));
+        };
+        let condition = view.volume_condition(&job.name, &key);
+        if !self.replace
+            && (condition.has_data() || matches!(condition, VolumeCondition::NodeDown(_)))
+        {
+            return Err(format!(
+                "volume {label} has data. With --replace, its services switch to the copy, and that data becomes an orphan"
+            ));
+        }
+        let repository = open(&self.from, &self.key.key_file)?;
+        let history =
+            self.kind.filter(repository.history(self.selection.get()).map_err(|e| e.to_string())?);
+        let flags = (self.replace, self.dry_run);
+        let recovery =
+            Recovery::of_volumes((&repository, &history), connect, [key.clone()].into(), flags)?;
+        let loader = Loader::connect(&repository, &recovery.runtime, connect)?;
+        let mut plan = recovery.plan(&loader, &jobs)?;
+        if !is_used && !plan.loads.is_empty() {
+            return Err(format!(
+                "only a running service can load the dump of {label}: start {} first",
+                job.name
+            ));
+        }
+        if recovery.review(&plan.lines, false)? {
+            files::restore_all(&mut plan, &loader);
+            loader.finish(&mut plan.loads);
+        }
+        let (counts, now) = (plan.into_counts(), loader.view().unwrap_or_else(|_| view.clone()));
+        let created_ms = |view: &JobSnapshot| view.volumes.get(&key).map(|s| s.record.created_ms);
+        if let Some(old) = view.volumes.get(&key).filter(|_| condition.has_data())
+            && created_ms(&now) != created_ms(&view)
+        {
+            note_orphan(&key, &old.record);
+        }
+        report(connect, counts, &[], self.dry_run)
+    }
+}
+
+impl RecoverNodeArgs {
+    /// Divides the node's volumes into those that start empty, and those that need a copy.
+    fn divide(
+        &self,
+        view: &JobSnapshot,
+        history: Option<&History>,
+    ) -> CliResult<[BTreeSet<VolumeKey>; 2]> {
+        let (node, mut lost) = (&self.node, view.lost_volumes());
+        lost.retain(|volume| volume.node == *node);
+        if view.offers.contains_key(node) {
+            return Err(format!(
+                "node {node} is up: `synod job drain {node} --move-volumes` loses nothing"
+            ));
+        }
+        if lost.is_empty() {
+            return Err(format!(
+                "no service waits for a volume on {node:?}; see `synod volume list`"
+            ));
+        }
+        let labels: Vec<String> = lost.iter().map(|volume| volume_label(&volume.key)).collect();
+        if let Some(other) = self.start_empty.iter().find(|label| !labels.contains(label)) {
+            return Err(format!(
+                "--start-empty {other}: the volumes on {node} are {}",
+                labels.join(", ")
+            ));
+        }
+        let (mut empty, mut restored, mut refusals) =
+            (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        for (LostVolume { key, has_data, is_replica, .. }, label) in lost.into_iter().zip(labels) {
+            let has_copy = history.is_some_and(|h| h.last_copy(&key.0, key.1, None).is_some());
+            let flag = format!("`--start-empty {label}`");
+            match (self.start_empty.contains(&label), is_replica, has_copy) {
+                _ if !has_data => drop(empty.insert(key)),
+                (true, true, _) | (true, false, false) => drop(empty.insert(key)),
+                (false, false, true) => drop(restored.insert(key)),
+                (true, false, true) => refusals.push(format!("{label} has a copy: leave it out of --start-empty")),
+                (false, true, _) => refusals.push(format!(
+                    "{label} has healthy peers. If they replicate to it, add {flag}. If not, run `synod volume restore {label}` first"
+                )),
+                (false, false, false) => refusals.push(format!(
+                    "{label} needs --from with a backup that has it, or {flag}, which loses all its data"
+                )),
+            }
+        }
+        match refusals.is_empty() {
+            true => Ok([empty, restored]),
+            false => Err(format!("nothing was changed:\n  {}", refusals.join("\n  "))),
+        }
+    }
+
+    /// Fails unless the user has accepted the loss of all that is newer than the oldest copy.
+    fn check_loss(&self, oldest: &Manifest) -> CliResult {
+        if self.accept_loss_since.is_some_and(|since_ms| since_ms <= oldest.created_ms()) {
+            return Ok(());
+        }
+        Err(format!(
+            "nothing was changed: to accept the loss of what was written after these copies, pass `--accept-loss-since {}`",
+            oldest.created
+        ))
+    }
+
+    /// Abandons volumes, so that their instances start with new ones. Returns those that it did.
+    fn abandon(
+        &self,
+        jobs: &Jobs<'_>,
+        view: &JobSnapshot,
+        keys: &BTreeSet<VolumeKey>,
+        failures: &mut Vec<String>,
+    ) -> Vec<String> {
+        let mut emptied = Vec::new();
+        for key in keys {
+            let (label, created) = (volume_label(key), view.volumes[key].created);
+            note(&format!("volume {label}: start empty; this abandons it on {}", self.node));
+            let result = if self.dry_run {
+                Ok(())
+            } else {
+                jobs.call(jobs.client.remove_volume(key, created, true))
+            };
+            match result {
+                Ok(()) => emptied.push(label),
+                Err(reason) => failures.push(format!("volume {label}: {reason}")),
+            }
+        }
+        emptied
+    }
+
+    pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
+        let jobs = Jobs::connect(connect)?;
+        let source = self.from.as_ref().zip(self.key_file.as_ref());
+        let repository = source.map(|(from, key_file)| open(from, key_file)).transpose()?;
+        let history =
+            repository.as_ref().map(|repository| repository.history(self.selection.get()));
+        let (history, view) = (history.transpose().map_err(|e| e.to_string())?, jobs.view()?);
+        let [empty, restored] = self.divide(&view, history.as_ref())?;
+        let Some(source) =
+            repository.as_ref().zip(history.as_ref()).filter(|_| !restored.is_empty())
+        else {
+            let mut counts = Counts::default();
+            let emptied = self.abandon(&jobs, &view, &empty, &mut counts.failures);
+            return report(connect, counts, &emptied, self.dry_run);
+        };
+        let recovery =
+            Recovery::of_volumes(source, connect, restored.clone(), (false, self.dry_run))?;
+        let loader = Loader::connect(source.0, &recovery.runtime, connect)?;
+        let mut plan = recovery.plan(&loader, &view.jobs_with(&restored))?;
+        if plan.view.offers.contains_key(&self.node) {
+            return Err(format!("nothing was changed: node {} has returned", self.node));
+        }
+        if recovery.review(&plan.lines, false)? {
+            let sources = restored.iter().filter_map(|key| plan.source_of(key));
+            sources
+                .min_by_key(|backup| backup.created_ms())
+                .map_or(Ok(()), |b| self.check_loss(b))?;
+            files::restore_all(&mut plan, &loader);
+        }
+        // An instance that loads a dump may also mount one of these.
+        let emptied = self.abandon(&jobs, &view, &empty, &mut plan.counts.failures);
+        if !self.dry_run {
+            loader.finish(&mut plan.loads);
+        }
+        report(connect, plan.into_counts(), &emptied, self.dry_run)
+    }
+}

@@ -1,0 +1,145 @@
+//! Says what to do about volumes whose node is down, and about those that near their limit.
+
+use crate::diagnosis::Warning;
+use crate::signals::JobSignals;
+use crate::workers::format_since;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// A volume that services wait for, because its node is down.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct WaitingVolume {
+    /// The volume, as `NAME/NUMBER`.
+    pub volume: String,
+    pub node: String,
+    pub services: Vec<String>,
+    /// Whether anything can have been written to it.
+    pub has_data: bool,
+    /// Whether its service has a healthy instance with a volume of its own.
+    pub is_replica: bool,
+    /// The start of the last backup that has a copy of it, in RFC 3339.
+    pub copied_at: Option<String>,
+    pub copy_age_s: u64,
+}
+
+/// A volume that is near or over its limit. The sizes have units.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FullVolume {
+    pub volume: String,
+    pub services: Vec<String>,
+    pub used: String,
+    pub limit: String,
+}
+
+impl WaitingVolume {
+    /// Returns the time of the copy that a recovery would restore.
+    fn restored_from(&self) -> Option<&String> {
+        self.copied_at.as_ref().filter(|_| self.has_data && !self.is_replica)
+    }
+
+    fn describe_loss(&self) -> String {
+        let volume = &self.volume;
+        match self.restored_from() {
+            Some(_) => format!(
+                "{volume} loses what was written since its last copy,{}",
+                format_since(self.copy_age_s.max(1))
+            ),
+            None if !self.has_data => format!("{volume} was never used"),
+            None if self.is_replica => format!(
+                "{volume} starts empty on a machine without another instance, and must get its data from the healthy ones"
+            ),
+            None => {
+                format!("{volume} is in no backup that the cluster knows of, and loses everything")
+            }
+        }
+    }
+}
+
+/// Returns the remedy for the loss of a node: the command that recovers its services, and its price.
+fn remedy(jobs: &JobSignals, node: &str) -> String {
+    let volumes = || jobs.lost_volumes.iter().filter(|volume| volume.node == node);
+    // The command is meant to be pasted into a shell.
+    let is_plain = node.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
+    let mut command = format!("synod volume recover {}", if is_plain { node } else { "NODE" });
+    if let Some(oldest) = volumes().filter_map(WaitingVolume::restored_from).min() {
+        command += &format!(" --from BACKUPS --key-file KEY --accept-loss-since {oldest}");
+    }
+    let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
+    let empty: Vec<&str> = empty.map(|volume| volume.volume.as_str()).collect();
+    if !empty.is_empty() {
+        command += &format!(" --start-empty {}", empty.join(","));
+    }
+    let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
+    format!(
+        "start {node}, which loses nothing. If it will not return, `{command}` moves its services to other nodes: {}",
+        losses.join("; ")
+    )
+}
+
+/// Returns the remedy for a job that waits for a volume.
+pub(crate) fn remedy_for(jobs: &JobSignals, job: &str) -> Option<String> {
+    let volume =
+        jobs.lost_volumes.iter().find(|volume| volume.services.iter().any(|s| s == job))?;
+    Some(remedy(jobs, &volume.node))
+}
+
+pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
+    let nodes: BTreeSet<&str> =
+        jobs.lost_volumes.iter().map(|volume| volume.node.as_str()).collect();
+    let lost = nodes.into_iter().map(|node| {
+        let volumes = jobs.lost_volumes.iter().filter(|volume| volume.node == node);
+        let services: BTreeSet<&str> =
+            volumes.flat_map(|v| &v.services).map(String::as_str).collect();
+        let services = Vec::from_iter(services).join(", ");
+        Warning {
+            summary: format!("The data of {services} is on {node}, which is down"),
+            remedy: remedy(jobs, node),
+        }
+    });
+    let full =
+        jobs.full_volumes.iter().map(|FullVolume { volume, services, used, limit }| Warning {
+            summary: format!("Volume {volume} takes {used}, and its limit is {limit}"),
+            remedy: format!(
+                "delete data, or deploy a larger size: above the limit, writing more kills {}",
+                services.join(", ")
+            ),
+        });
+    lost.chain(full).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_command_accepts_the_oldest_copy_and_loads_none_into_a_replica() {
+        let volume = |name: &str, copied_at: Option<&str>, is_replica| WaitingVolume {
+            volume: format!("{name}/0"),
+            node: "n2".into(),
+            services: vec![name.into()],
+            has_data: true,
+            is_replica,
+            copied_at: copied_at.map(str::to_owned),
+            copy_age_s: 7_200,
+        };
+        let lost_volumes = vec![
+            volume("pg", Some("T1"), true),
+            volume("files", Some("T3"), false),
+            volume("db", Some("T2"), false),
+            volume("cache", None, false),
+        ];
+        let mut jobs = JobSignals { lost_volumes, ..JobSignals::default() };
+        let [Warning { remedy, .. }] = &warnings(&jobs)[..] else { panic!("one warning per node") };
+        assert!(remedy.contains("--accept-loss-since T2 --start-empty pg/0,cache/0`"), "{remedy}");
+        assert!(remedy.contains("db/0 loses what was written since its last copy, 2 h ago"));
+        assert!(remedy.contains("cache/0 is in no backup"), "{remedy}");
+        jobs.lost_volumes.truncate(1);
+        assert!(
+            remedy_for(&jobs, "pg")
+                .unwrap()
+                .contains("`synod volume recover n2 --start-empty pg/0`")
+        );
+    }
+}

@@ -1,0 +1,11 @@
+set -e
+fail() { echo "$1" >&2; exit 1; }
+setting() {
+    eval "value=\$$1 file=\$$1_FILE"
+    if [ -n "$file" ]; then cat "$file"; else printf %s "${value:-$2}"; fi
+}
+option() { IFS= read -r word; eval "$1=$word"; }
+await() {
+    for _ in $(seq 3000); do "$@" </dev/null && return; sleep 0.2; done
+    fail "gave up waiting for: $*"
+}

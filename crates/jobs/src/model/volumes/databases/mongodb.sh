@@ -1,0 +1,21 @@
+option port
+port=${port:-27017} user=$(setting MONGO_INITDB_ROOT_USERNAME)
+tool() {
+    set -- "$@" --host 127.0.0.1 --port "$port" --archive
+    [ -z "$user" ] || set -- "$@" --username "$user" --authenticationDatabase admin --config /dev/fd/3
+    "$@" 3<<END
+password: '$(setting MONGO_INITDB_ROOT_PASSWORD | sed "s/'/''/g")'
+END
+}
+# The server that runs the image's init scripts listens only on the loopback address.
+is_ready() { grep -Eqs ": 0+:$(printf %04X "$port") " /proc/net/tcp /proc/net/tcp6; }
+dump() { tool mongodump; }
+load() {
+    file=$(mktemp 2>/dev/null || mktemp -p /data/db)
+    trap 'rm -f "$file"' EXIT
+    cat >"$file"
+    await is_ready
+    # Replacing the users ends the login, so they come after the indexes.
+    tool mongorestore --drop --stopOnError --nsExclude 'admin.*' <"$file"
+    tool mongorestore --drop --stopOnError --nsInclude 'admin.*' <"$file"
+}
