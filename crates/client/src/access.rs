@@ -21,6 +21,19 @@ use tonic::{Request, Status};
 /// dead machine would use up the whole timeout of a request.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Connects to the first of a host's addresses that accepts in time.
+async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let mut error = io::Error::other("the host has no address");
+    for address in tokio::net::lookup_host(address).await? {
+        error = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(e)) => e,
+            Err(_) => io::ErrorKind::TimedOut.into(),
+        };
+    }
+    Err(error)
+}
+
 /// A gRPC channel that attaches credentials to every request.
 pub type Connection = InterceptedService<Channel, Credentials>;
 
@@ -188,7 +201,7 @@ impl Access {
                 ));
             }
         };
-        let stream = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await??;
+        let stream = connect_tcp(address).await?;
         stream.set_nodelay(true)?;
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         match tls {

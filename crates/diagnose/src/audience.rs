@@ -133,7 +133,7 @@ impl Audience {
         let mut incidents = services::incidents(&services);
         incidents.extend(jobs::service_incidents(&leader, &services));
         let incidents = suffering::merge(incidents, &findings);
-        let mut warnings = services::warnings(&services);
+        let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
         let summary = match (incidents.first(), has_cluster_fault) {
             (Some(worst), false) => format!("{}.", worst.summary),

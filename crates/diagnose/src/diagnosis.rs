@@ -196,7 +196,8 @@ pub fn analyze_with(
             }
         }
     };
-    let mut warnings = warnings(&nodes);
+    // A report shows only the first few warnings.
+    let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();
     warnings.extend(harmless.into_iter().map(|slow| Warning {
         summary: format!("{}'s disk is slow, although the node is nearly idle", slow.node),
         remedy: "check what else uses the device before the load increases".into(),

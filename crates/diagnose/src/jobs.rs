@@ -149,6 +149,11 @@ pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
     Some(format!("an instance of service {service} is not running"))
 }
 
+/// Warns about volumes that are out of reach or nearly full.
+pub(crate) fn volume_warnings(nodes: &[Node]) -> Vec<Warning> {
+    leader_jobs(nodes).map(volumes::warnings).unwrap_or_default()
+}
+
 /// Warns about unschedulable, long-pending and crashing jobs.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.has_scheduler) else {
@@ -188,8 +193,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         summary: format!("Service {job} has an unhealthy instance: {detail}"),
         remedy: format!("`synod job status {job}` shows its last output"),
     });
-    let others = overflow.into_iter().chain(unschedulable).chain(long_pending).chain(crashing);
-    volumes::warnings(jobs).into_iter().chain(others).collect()
+    overflow.into_iter().chain(unschedulable).chain(long_pending).chain(crashing).collect()
 }
 
 #[cfg(test)]

@@ -18,8 +18,9 @@ const TICKETS_MAX: usize = 20_000;
 /// A search of the archive may take this many times the command's timeout.
 const ARCHIVE_TIMEOUT_FACTOR: u32 = 6;
 
-/// A node that has taken this long to fail a request is not asked again for twice as long.
+/// A node that has taken this long to fail a request is not asked again for [`FAILURE_TTL`].
 const SLOW_FAILURE: Duration = Duration::from_secs(2);
+const FAILURE_TTL: Duration = Duration::from_secs(10);
 
 /// A client for task output. Clones share the ticket cache.
 #[derive(Clone)]
@@ -137,7 +138,7 @@ impl OutputClient {
         let cached = self.tickets().get(run).cloned().unwrap_or_default();
         // A dead machine would otherwise delay each stream of each of its tasks.
         let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        failures().retain(|_, (at, _)| at.elapsed() < 2 * SLOW_FAILURE);
+        failures().retain(|_, (at, _)| at.elapsed() < FAILURE_TTL);
         if let Some((_, error)) = failures().get(address) {
             return Err(std::io::Error::other(error.clone()));
         }

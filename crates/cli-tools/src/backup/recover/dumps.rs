@@ -203,7 +203,7 @@ impl<'a> Plan<'a> {
                 _ if condition.has_data()
                     && (self.recovery.only.is_some() || copy.volumes.database.is_some()) =>
                 {
-                    load.request.abandon.push(key.clone());
+                    load.request.abandon.extend(self.recovery.replace.then(|| key.clone()));
                     effects.push(format!("replaces the data in {label}, which becomes an orphan"));
                 }
                 _ if condition.has_data() => {

@@ -18,7 +18,7 @@ WRITER = f"(while :; do echo $RANDOM >>/data/log; sleep 0.2; done) & {IDLE}"
 
 
 def cluster(count: int = 3) -> list[Machine]:
-    machines = start_cluster(count, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)
+    machines = start_cluster(count, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True, has_ids=True)
     push_box(f"{machines[0].address}:9000", key_pair())
     synod("backup", "key", "backup.key")
     return machines
@@ -89,9 +89,9 @@ def loss() -> None:
 
     run("ip", "link", "set", lost.name, "down")
     said = explained("synod volume recover")
-    print(said)
     assert "fewer resources" not in said and "shop_cache/0 is in no backup" in said, said
     assert "shop_rows/0 loses what was written since its last copy" in said, said
+    # This backup fails, and must not make the cluster forget the earlier copies.
     for command in (["backup", "create", "--to", *BACKUP], ["logs", "shop"], ["job", "logs", "peers"]):
         began = time.monotonic()
         synod(*command, check=False)
@@ -165,12 +165,12 @@ def transfer() -> None:
     assert "is drained" in synod("job", "drain", old, "--move-volumes")
     assert volumes()["shop_data/0"]["node"] != old and shell("web", "cat /data/file") == "one"
 
-    shell("web", "head -c 14M /dev/urandom >/data/large")
+    shell("web", f"head -c {14 << 20} /dev/urandom >/data/large")
     explained("and its limit is 16")
     volume = volumes()["shop_data/0"]
     assert 14 << 20 < volume["bytes"] < volume["limit_bytes"] == 16 << 20, volume
     assert 'synod_volume_bytes{volume="shop_data/0"}' in "".join(get(f"{one.address}:2379", "/metrics") for one in machines)
-    synod("job", "exec", "shop-web", "--", "sh", "-c", "head -c 8M /dev/urandom >/data/more", input="", check=False)
+    synod("job", "exec", "shop-web", "--", "sh", "-c", f"head -c {8 << 20} /dev/urandom >/data/more", input="", check=False)
     wait_for("the kill", lambda: "exceeds its size limit" in synod("job", "status", "shop-web", check=False))
     assert "All is well" not in explained("shop-web")
     deploy({"web": box(IDLE, "data:/data"), "side": box(IDLE, "data:/data")}, data={"x-synod": {"size": "1g"}})

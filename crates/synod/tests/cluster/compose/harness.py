@@ -94,6 +94,13 @@ class Machine:
         for device in ("lo", "eth0"):
             run(*self.enter, "ip", "link", "set", device, "up")
 
+    def give_own_id(self) -> None:
+        """Makes the scheduler count it as a separate machine, as replicas with volumes need."""
+        boot_id = Path(f"{self.name}.boot_id").resolve()
+        boot_id.write_text(self.name)
+        script = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+        self.enter += ["unshare", "--mount", "sh", "-c", script, str(boot_id)]
+
     def start_node(self, members: str, options: Sequence[str]) -> None:
         ports = {"client": 2379, "peer": 2380, "s3": 9000}
         urls = [f"--listen-{api}-urls=http://{self.address}:{port}" for api, port in ports.items()]
@@ -122,10 +129,12 @@ class Machine:
             run("kill", "-KILL", pid, check=False)
 
 
-def start_cluster(count: int, *options: str, is_apart: bool = False) -> list[Machine]:
+def start_cluster(count: int, *options: str, is_apart: bool = False, has_ids: bool = False) -> list[Machine]:
     machines = [Machine(number, is_apart) for number in range(1, count + 1)]
     members = ",".join(f"{one.name}=http://{one.address}:2380" for one in machines)
     for machine in machines:
+        if has_ids:
+            machine.give_own_id()
         machine.start_node(members, options)
     os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one.address}:2379" for one in machines)
     wait_for("the object store", key_pair)
