@@ -342,12 +342,15 @@ impl Site {
         let (_, copy) = source.dumped.clone().expect("the backup has a dump");
         assert!(self.last_good_copy().is_none_or(|last| last == copy), "an older copy was chosen");
         let load = PendingLoad { backup, attempt: self.next_number(), ..PendingLoad::default() };
+        let node = view.volumes.get(&key()).map(|stored| &stored.record.node);
+        let is_down = node.is_some_and(|node| !view.offers.contains_key(node));
         let request = LoadRequest {
             job: self.service.clone(),
             instance: 0,
             load,
             replace,
-            abandon: vec![key()],
+            // Like `synod backup recover`, which overwrites a volume whose node is up.
+            abandon: Vec::from_iter((!replace || is_down).then(key)),
         };
         let (mut has_begun, is_marked) = (false, view.pending_loads.contains_key(&key()));
         let may_load = replace || is_marked || self.data().is_none();

@@ -15,7 +15,7 @@ sys.path.append(str(REFERENCE))
 from push import Registry
 
 ARCHIVES = {name: path for path in build_images() for name in ("postgres", "redis") if name in Path(path).name}
-PASSWORD = "it's $ecret"
+PASSWORD = "it's $xyzzy"
 REDIS = {
     "plain": ["redis-server", "--port", "6380", "--requirepass", PASSWORD.replace("$", "$$")],
     "appends": ["sh", "-c", 'exec redis-server --appendonly yes --requirepass "$$PASSWORD"'],
@@ -101,7 +101,7 @@ def test() -> None:
 
     assert redis("appends", "CONFIG SET requirepass changed") == "OK"
     [copy] = back_up()["appends"]
-    assert copy["kind"] == "files" and "automatic dump" in copy["remark"] and "ecret" not in copy["remark"], copy
+    assert copy["kind"] == "files" and "automatic dump" in copy["remark"] and "xyzzy" not in copy["remark"], copy
 
     [lost] = [machine for machine in machines if machine.name == volumes()["shop_plain/0"]["node"]]
     for name in ("db", "appends"):
@@ -110,7 +110,7 @@ def test() -> None:
     explained("volume recover")
     synod("volume", "recover", lost.name, "--from", *BACKUP, "--accept-loss-since=2020-01-01T00:00:00Z")
     wait_for("the databases", assert_intact, 90)
-    assert all("ecret" not in log.read_text() for log in Path().glob("n?.log"))
+    assert all("xyzzy" not in log.read_text() for log in Path().glob("n?.log"))
 
 
 main(test)
