@@ -10,7 +10,8 @@ use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
 use synod_jobs::{
-    AUTOMATIC_DUMP_VARIABLE, DumpAction, DumpTarget, JobClient, JobSnapshot, Script, VolumeId,
+    AUTOMATIC_DUMP_VARIABLE, Database, DumpAction, DumpTarget, Job, JobClient, JobSnapshot, Script,
+    VolumeId,
 };
 use synod_supervisor::access::connect as connect_client;
 use tokio::io::DuplexStream;
@@ -216,12 +217,7 @@ pub(super) fn dump_all(
     repository: &Repository,
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InstanceVolumes>, BackupError> {
-    let read_view = || {
-        block_on(runtime, Duration::from_secs(connect.timeout), async {
-            let jobs = JobClient::new(connect_client(&connect.endpoints).await?);
-            jobs.view().await.map_err(|e| e.to_string())
-        })
-    };
+    let read_view = || read_view(runtime, connect);
     let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
     let mut read_at = Instant::now();
     let (mut volumes, mut budgets) = (Vec::new(), std::collections::BTreeMap::new());
@@ -297,22 +293,40 @@ pub(super) fn dump_all(
         for (job, database, is_preferred) in automatic {
             let started =
                 RemoteCommand::start(connect, &view, (&job.name, 0), &database.dump_script(job));
-            let mut created_ms = first.created_ms.clone();
-            created_ms.retain(|name, _| job.volume_keys(0).any(|key| key.0 == *name));
-            let dump = InstanceVolumes {
-                service: job.name.clone(),
-                names: created_ms.keys().cloned().collect(),
-                created_ms,
-                data: save(true, started)?.map_or_else(VolumeData::Failed, VolumeData::Dump),
-                is_files: false,
-                database: Some(database.name().into()),
-                ..first.clone()
-            };
-            dumps.push((dump, is_preferred));
+            dumps
+                .push((automatic_entry(&first, job, database, save(true, started)?), is_preferred));
         }
         volumes.extend(with_automatic_dumps(first, dumps));
     }
     Ok(volumes)
+}
+
+fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> CliResult<JobSnapshot> {
+    block_on(runtime, Duration::from_secs(connect.timeout), async {
+        let jobs = JobClient::new(connect_client(&connect.endpoints).await?);
+        jobs.view().await.map_err(|e| e.to_string())
+    })
+}
+
+/// Describes the automatic dump of a service whose volumes are among `files`.
+fn automatic_entry(
+    files: &InstanceVolumes,
+    job: &Job,
+    database: Database,
+    dump: CliResult<Dump>,
+) -> InstanceVolumes {
+    let mut created_ms = files.created_ms.clone();
+    created_ms.retain(|name, _| job.volume_keys(0).any(|key| key.0 == *name));
+    InstanceVolumes {
+        service: job.name.clone(),
+        instance: 0,
+        names: created_ms.keys().cloned().collect(),
+        created_ms,
+        data: dump.map_or_else(VolumeData::Failed, VolumeData::Dump),
+        is_files: false,
+        database: Some(database.name().into()),
+        remark: None,
+    }
 }
 
 /// Orders a copy of files and its automatic dumps by preference. If one kind has failed and the
