@@ -57,6 +57,7 @@ impl Job {
             || self.restart_limit.is_some()
             || self.is_replicated()
             || self.uses_gateway()
+            || self.volumes.iter().any(|mount| mount.limit.is_some())
     }
 
     pub(crate) fn validate_host_network(&self) -> Result<(), String> {
@@ -89,8 +90,8 @@ impl JobSnapshot {
         // Any node may become the scheduler, and an older one would stop the job.
         if let Some(node) = self.node_without_host_support().filter(|_| job.needs_v4_record()) {
             return Err(format!(
-                "host paths, devices, the host network, restart limits and the settings of replicated \
-                 databases need every job node to be upgraded, and {node:?} runs an older release"
+                "host paths, devices, the host network, restart limits, sizes of volumes and the settings of \
+                 replicated databases need every job node to be upgraded, and {node:?} runs an older release"
             ));
         }
         match job.host_resources().next() {
