@@ -85,8 +85,9 @@ IMAGES = (
         sources="app",
     ),
 )
-# The images of `failover.yaml`. `patroni` has what `deploy/postgres.yaml` adds to the official image.
+# Images that only some tests need. `patroni` has what `deploy/postgres.yaml` adds to the official one.
 VARIANTS = (
+    Image("mariadb", ("mariadb-server",), ("mariadbd",), 3306, volume="/var/lib/mysql"),
     replace(
         IMAGES[3],
         name="app-s3",

@@ -1,4 +1,4 @@
-"""The automatic dumps of PostgreSQL and Redis, with the reference images under the official names."""
+"""The automatic dumps of PostgreSQL, MariaDB and Redis, with the reference images under the official names."""
 
 import io
 import json
@@ -14,7 +14,8 @@ from judge import REFERENCE, build_images
 sys.path.append(str(REFERENCE))
 from push import Registry
 
-ARCHIVES = {name: path for path in build_images() for name in ("postgres", "redis") if name in Path(path).name}
+IMAGES = ("postgres", "mariadb", "redis")
+ARCHIVES = dict(zip(IMAGES, build_images(*IMAGES), strict=True))
 PASSWORD = "it's $xyzzy"
 REDIS = {
     "plain": ["redis-server", "--port", "6380", "--requirepass", PASSWORD.replace("$", "$$")],
@@ -46,6 +47,10 @@ def sql(text: str, database: str = "postgres") -> str:
     return synod("job", "exec", "shop-db", "--", *psql, input=text).strip()
 
 
+def maria(text: str) -> str:
+    return shell("maria", f'MYSQL_PWD="$MARIADB_ROOT_PASSWORD" mariadb -uroot -N -e "{text}"')
+
+
 def redis(name: str, command: str) -> str:
     return shell(name, f'REDISCLI_AUTH="$PASSWORD" redis-cli -p {6380 if name == "plain" else 6379} {command}')
 
@@ -62,6 +67,7 @@ def assert_intact() -> bool:
     assert sql("SELECT note FROM notes") == "CREATE ROLE é"
     assert sql("SELECT count(*), min(tableowner) FROM rows, pg_tables WHERE tablename = 'rows'", "other") == "1000|o'hara"
     assert sql("SELECT count(*) FROM pg_authid WHERE rolname = 'o''hara' AND rolpassword IS NOT NULL") == "1"
+    assert maria("SELECT hex(b) FROM other.blobs; SELECT user FROM mysql.user WHERE user = 'ann'").split() == ["00FF", "ann"]
     for name in REDIS:
         assert (redis(name, "-n 3 GET key"), redis(name, "GET late"), redis(name, "SET probe 1")) == ("saved", "", "OK")
     return True
@@ -74,6 +80,7 @@ def test() -> None:
     secret = {"PASSWORD": PASSWORD.replace("$", "$$")}
     services: dict[str, Any] = {
         "db": {"image": "postgres:1", "volumes": ["db:/var/lib/postgresql/data"], "environment": {"POSTGRES_PASSWORD": "x"}},
+        "maria": {"image": "mariadb:1", "volumes": ["maria:/var/lib/mysql"], "environment": {"MARIADB_ROOT_PASSWORD": "xyzzy $$a"}},
         "off": {"image": "redis:1", "volumes": ["off:/data"], "environment": {"SYNOD_BACKUP_AUTO_DUMP": "off"}},
     }
     for name, command in REDIS.items():
@@ -81,20 +88,24 @@ def test() -> None:
     deploy(services, **{name: {} for name in services})
     wait_for("PostgreSQL", lambda: sql("SELECT 1"), 60)
     sql(SCHEMA)
+    wait_for("MariaDB", lambda: maria("SELECT 1"), 60)
+    maria("CREATE USER ann; CREATE DATABASE other; CREATE TABLE other.blobs AS SELECT x'00ff' AS b")
     for name in REDIS:
         assert redis(name, "-n 3 SET key saved") == "OK"
     copies = back_up()
     kinds = {name: [one["kind"] for one in found] for name, found in copies.items()}
-    assert kinds == {"db": ["files", "dump"], "appends": ["files", "dump"], "plain": ["dump", "files"], "off": ["files"]}, copies
+    both = ["files", "dump"]
+    assert kinds == {"db": both, "maria": both, "appends": both, "plain": ["dump", "files"], "off": ["files"]}, copies
     assert "CREATE DATABASE other" in synod("backup", "dump", "--from", *BACKUP, "shop_db", "-")
 
     sql("DROP TABLE notes")
-    for name in ("db", *REDIS):
-        assert name == "db" or redis(name, "SET late 1") == "OK"
+    maria("DROP USER ann; DROP DATABASE other")
+    for name in ("db", "maria", *REDIS):
+        assert name not in REDIS or redis(name, "SET late 1") == "OK"
         refused("--replace", "volume", "restore", f"shop_{name}", "--from", *BACKUP)
         synod("volume", "restore", f"shop_{name}", "--from", *BACKUP, "--kind=dump", "--replace")
     assert_intact()
-    wait_for("the orphans", lambda: len(volumes(orphans=True)) == 3)
+    wait_for("the orphans", lambda: len(volumes(orphans=True)) == 4)
     # What was loaded must be on the disk.
     for name in REDIS:
         assert shell(name, "grep -rl saved /data")
@@ -104,7 +115,7 @@ def test() -> None:
     assert copy["kind"] == "files" and "automatic dump" in copy["remark"] and "xyzzy" not in copy["remark"], copy
 
     [lost] = [machine for machine in machines if machine.name == volumes()["shop_plain/0"]["node"]]
-    for name in ("db", "appends"):
+    for name in ("db", "maria", "appends"):
         synod("volume", "move", f"shop_{name}", lost.name)
     lost.lose()
     explained("volume recover")

@@ -49,8 +49,8 @@ services:
 """
 
 
-def request(machine: Booted, path: str, body: bytes | None = None) -> bytes:
-    connection = http.client.HTTPConnection(machine.address, timeout=2)
+def request(machine: Booted, path: str, body: bytes | None = None, timeout: float = 2) -> bytes:
+    connection = http.client.HTTPConnection(machine.address, timeout=timeout)
     connection.request("GET" if body is None else "POST", path, body, {"Host": HOST})
     response = connection.getresponse()
     answer = response.read()
@@ -67,6 +67,7 @@ class Customers:
         self.numbers: list[int] = []
         self.uploads: dict[str, bytes] = {}
         self.stop = threading.Event()
+        self.order_timeout = 2
         actions = {self.read: 1, self.order: 0.5, self.upload: 8}
         self.threads = [
             threading.Thread(target=self.repeat, args=(action, machine, pause), daemon=True)
@@ -89,7 +90,7 @@ class Customers:
 
     def order(self, machine: Booted) -> None:
         started = time.time()
-        self.numbers.append(int(request(machine, "/orders", b"")))
+        self.numbers.append(int(request(machine, "/orders", b"", self.order_timeout)))
         self.orders.append((started, time.time()))
 
     def upload(self, machine: Booted) -> None:
@@ -190,12 +191,14 @@ def timeline(machine: Booted) -> int:
 
 
 def update(cluster: list[Booted], customers: Customers) -> None:
-    before, started = timeline(cluster[0]), time.time()
+    # An order that waits for the new primary shows the moment at which that takes writes.
+    before, started, customers.order_timeout = timeline(cluster[0]), time.time(), 20
     file = Path("share/shop/postgres.yaml")
     file.write_text(file.read_text().replace("shm_size: 256m", "shm_size: 128m"))
     cluster[0].run(f"{DEPLOY} compose.yaml")
     settled_primary(cluster)
     assert timeline(cluster[0]) == before + 1, "an update causes exactly one switchover"
+    customers.order_timeout = 2
     times = sorted([started, *(end for _, end in customers.orders if end > started), time.time()])
     print(f"update: at most {max(b - a for a, b in itertools.pairwise(times)):.1f} s without an order")
 
