@@ -32,6 +32,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-volume-archive", 2, &[]),
     ("synod-http", 3, &[]),
     ("synod-health", 3, &[]),
+    ("synod-jobs-relay", 3, &[]),
     ("synod-api-etcd", 4, &[]),
     ("synod-monitor", 4, &[]),
     ("synod-api-zookeeper", 4, &[]),

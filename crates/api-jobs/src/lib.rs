@@ -27,6 +27,7 @@ mod workers;
 mod writes;
 
 pub use applications::find_quota;
+pub use relay_secret::balancer_secret;
 pub use service::JobApi;
 pub use shells::Authority;
 

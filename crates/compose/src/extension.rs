@@ -6,7 +6,7 @@ use crate::{Findings, Service};
 use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, PrimaryCheck, ScalingPolicy, Schedule};
 
 /// The name of the port that the balancer serves, if the file does not publish it.
-const HTTP_PORT: &str = "http";
+const HTTP_PORT: &str = synod_jobs::BALANCER_PORT;
 
 pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut Findings) {
     service.routes = section.strings("hosts", findings);

@@ -192,10 +192,10 @@ impl Container {
         let mut isolated = None;
         if let Some(isolation) = &job.isolation {
             let peers = containers.directory.peers(&shared.client, isolation).await?;
-            let (node, image) = (&shared.settings.address, &cached_image.config);
+            let (node, image) = (&shared.settings, &cached_image.config);
             let task =
                 IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
-            isolated = Some((task.map_err(|e| e.to_string())?, peers.services));
+            isolated = Some((task.map_err(|e| e.to_string())?, peers));
         }
         let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
         let options = options.unwrap_or_default();
@@ -226,8 +226,8 @@ impl Container {
         let (runtime, unpacked) = (containers.runtime.clone(), cached_image.clone());
         let prepared = tokio::task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
         let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
-        if let Some(((isolated, services), isolation)) = isolated.zip(job.isolation.as_ref()) {
-            let saved = isolated.save(isolation, &services);
+        if let Some(((isolated, peers), isolation)) = isolated.zip(job.isolation.as_ref()) {
+            let saved = isolated.save(isolation, &peers);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
             // The instances of a replicated service need each other's ports to become ready.
             let closed_while = load_gate::closed_marker(&spec.dir).filter(|_| job.count == 1);

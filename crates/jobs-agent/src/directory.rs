@@ -8,13 +8,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Client, InstanceRecord, Mirror};
 use synod_jobs::api::RELAY_SECRET_PATH;
-use synod_jobs::model::services::applications::{Applications, applications, reachable};
+use synod_jobs::model::services::applications::{
+    Applications, applications, calls_in_clear_text, reachable,
+};
+use synod_jobs::model::state::keys::OFFERS;
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{Isolation, Job, JobRecord};
+use synod_jobs::{Isolation, Job, JobRecord, NodeOffer};
 use synod_jobs_containers::Services;
 use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
 
 /// Delay before retrying a failed read or write.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -24,15 +28,22 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
 /// fail any calls.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long clear text is still accepted after the last node that needs it is gone. A node has no
+/// offer while it restarts, but its containers keep running.
+const CLEAR_TEXT_GRACE: Duration = Duration::from_secs(60);
 
-/// The latest relay secret and list of services, or `None` until both have been read.
-type Updates = watch::Receiver<Option<(String, Applications)>>;
+/// The relay secret, the services, and whether the cluster has relays without TLS.
+type Listing = (String, Applications, bool);
+/// The latest listing, or `None` until all of it has been read.
+type Updates = watch::Receiver<Option<Listing>>;
 
 /// The data that a container needs to call the services of its application, and to be called.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Peers {
     pub secret: String,
     pub services: Services,
+    /// Whether relays of release 0.2 may call it.
+    pub has_old_relays: bool,
 }
 
 /// A node's view of the applications. It starts watching the cluster on first use, so it costs
@@ -79,10 +90,10 @@ impl Directory {
 
 fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
     let latest = updates.borrow_and_update();
-    let (secret, applications) = latest.as_ref()?;
+    let (secret, applications, has_old_relays) = latest.as_ref()?;
     let mut services = reachable(applications, isolation);
     services.extend(crate::gateway::names(isolation).map(|name| (name.to_owned(), Vec::new())));
-    Some(Peers { secret: secret.clone(), services })
+    Some(Peers { secret: secret.clone(), services, has_old_relays: *has_old_relays })
 }
 
 /// Polls the relay secret. It is not stored in a key, so it cannot be watched.
@@ -103,29 +114,62 @@ async fn poll_secret(client: Client, sender: watch::Sender<Option<String>>) {
     }
 }
 
+/// Reports whether any node has relays that call others without TLS.
+async fn watch_old_relays(mut offers: Mirror, sender: watch::Sender<Option<bool>>) {
+    let report = |is_old: bool| sender.send_if_modified(|old| old.replace(is_old) != Some(is_old));
+    let mut grace_ends = None;
+    loop {
+        let changed = tokio::select! {
+            changed = offers.changed() => changed,
+            () = sleep_until(grace_ends.unwrap_or_else(Instant::now)), if grace_ends.is_some() => {
+                grace_ends = None;
+                report(false);
+                continue;
+            }
+        };
+        if let Err(e) = changed {
+            tracing::debug!(error = %e, "cannot watch the offers of nodes");
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        }
+        let mut all =
+            offers.entries().values().filter_map(|entry| decode::<NodeOffer>(&entry.value));
+        let is_old = all.any(|offer| calls_in_clear_text(&offer));
+        if !is_old && *sender.borrow() == Some(true) {
+            grace_ends.get_or_insert(Instant::now() + CLEAR_TEXT_GRACE);
+        } else {
+            grace_ends = None;
+            report(is_old);
+        }
+    }
+}
+
 /// Mirrors the jobs and their instances. Keeps the last list while the cluster is unreachable.
-async fn follow(client: &Client, sender: &watch::Sender<Option<(String, Applications)>>) {
+async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
     let (secret_sender, mut secrets) = watch::channel(None);
     let mut poller = JoinSet::new();
     poller.spawn(poll_secret(client.clone(), secret_sender));
+    let (old_sender, mut old_relays) = watch::channel(None);
+    poller.spawn(watch_old_relays(client.mirror(OFFERS), old_sender));
     let mut jobs = Vec::new();
     loop {
         let changed = tokio::select! {
             changed = records.changed() => changed.map(|()| jobs = isolated_jobs(&records)),
             changed = instances.changed() => changed,
             Ok(()) = secrets.changed() => Ok(()),
+            Ok(()) = old_relays.changed() => Ok(()),
         };
-        let secret = secrets.borrow().clone();
+        let known = secrets.borrow().clone().zip(*old_relays.borrow());
         if let Err(e) = changed {
             tracing::debug!(error = %e, "cannot watch the services of applications");
             tokio::time::sleep(RETRY_DELAY).await;
-        } else if let Some(secret) = secret
+        } else if let Some((secret, has_old_relays)) = known
             && records.revision() > 0
             && instances.revision() > 0
         {
             let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
-            let latest = Some((secret, by_application));
+            let latest = Some((secret, by_application, has_old_relays));
             if *sender.borrow() != latest {
                 sender.send_replace(latest);
             }
@@ -154,7 +198,7 @@ async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
     loop {
         let peers = peers_of(&mut updates, &isolation);
         if let Some(new) = peers.as_ref().filter(|_| peers != written)
-            && let Err(e) = IsolatedTask::update(&bundle, &new.secret, &new.services)
+            && let Err(e) = IsolatedTask::update(&bundle, new)
         {
             if !std::mem::replace(&mut has_warned, true) {
                 let file = bundle.display();

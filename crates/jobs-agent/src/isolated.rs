@@ -1,6 +1,8 @@
 //! The agent's side of an isolated container: its network settings and its health checks.
 
+use crate::NodeSettings;
 use crate::container::bundle_dir;
+use crate::directory::Peers;
 use crate::registration::host_of;
 use crate::task_runner::AgentContext;
 use serde::{Deserialize, Serialize};
@@ -15,7 +17,8 @@ use synod_jobs::model::services::applications::relay_tag;
 use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{Isolation, Job, PrimaryCheck, RELAY_PORT};
-use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
+use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
+use synod_jobs_relay::{RelayKeys, TlsSupport, derive_key};
 use synod_oci::ImageConfig;
 use tokio::sync::mpsc;
 
@@ -39,6 +42,12 @@ pub(crate) struct IsolatedTask {
     primary_check: Option<PrimaryCheck>,
     #[serde(default)]
     is_replica: bool,
+    /// Whether it was started with [`crate::MachineSettings::private_ports`].
+    #[serde(default)]
+    requires_tls: bool,
+    /// Whether that setting has moved its first port to the loopback address.
+    #[serde(default)]
+    has_private_port: bool,
 }
 
 impl IsolatedTask {
@@ -49,14 +58,19 @@ impl IsolatedTask {
         isolation: &Isolation,
         image: &ImageConfig,
         bundle: &Path,
-        node_address: &str,
+        node: &NodeSettings,
         secret: &str,
         env: &mut BTreeMap<String, String>,
     ) -> io::Result<IsolatedTask> {
         let relay_id = NetworkSpec::random_key()?;
-        let key = NetworkSpec::derive_key(secret, &relay_id);
-        let is_internal = isolation.internal;
-        let mut network = NetworkSpec { key, is_internal, ..NetworkSpec::new(bundle)? };
+        let mut network = NetworkSpec {
+            key: derive_key(secret, &relay_id),
+            tls_keys: Some(RelayKeys::derive(secret, &relay_id)),
+            is_internal: isolation.internal,
+            ..NetworkSpec::new(bundle)?
+        };
+        let requires_tls = node.overrides.private_ports;
+        let has_private_port = requires_tls && job.balancer_port().is_some();
         // `PORT` normally holds the job's first port, but is unset if that port maps to a container
         // port, which the image chooses.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
@@ -66,7 +80,7 @@ impl IsolatedTask {
                 io::Error::other("no host port was allocated for one of the task's ports")
             })?;
             if port.name == RELAY_PORT {
-                network.relay = Some(SocketAddr::new(relay_ip(node_address), host));
+                network.relay = Some(SocketAddr::new(relay_ip(&node.address), host));
                 continue;
             }
             network.addresses.extend(isolation.addresses.get(&port.name).map(|ip| (host, *ip)));
@@ -80,6 +94,13 @@ impl IsolatedTask {
             keeps_port |= index == 0 && target.is_none();
             let target = target.unwrap_or(host);
             network.published.push((host, target));
+            // A port that the job keeps on loopback is not for balancers.
+            if index == 0 && !isolation.addresses.get(&port.name).is_some_and(IpAddr::is_loopback) {
+                network.served_port = Some(target);
+                network
+                    .addresses
+                    .extend(has_private_port.then_some((host, Ipv4Addr::LOCALHOST.into())));
+            }
             env.insert(port.variable(), target.to_string());
         }
         if !keeps_port {
@@ -95,19 +116,30 @@ impl IsolatedTask {
             hostname,
             network,
             relay_id,
+            requires_tls,
+            has_private_port,
             has_host_network: job.has_host_network(),
             check: ContainerCheck::for_job(job, &image.health_check()),
         })
     }
 
     /// Writes the settings and the name resolution files into the bundle.
-    pub fn save(&self, isolation: &Isolation, services: &Services) -> io::Result<()> {
+    pub fn save(&self, isolation: &Isolation, peers: &Peers) -> io::Result<()> {
         let bundle = &self.network.dir;
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
         let table = NameTable::create(bundle, &self.hostname, &names, &extra.collect::<Vec<_>>())?;
-        table.with_services(services).save(bundle)?;
+        self.save_peers(&table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
+    }
+
+    fn save_peers(&self, table: &NameTable, peers: &Peers) -> io::Result<()> {
+        let mut table = table.with_services(&peers.services);
+        table.admission = Some(Admission {
+            keys: RelayKeys::derive(&peers.secret, &self.relay_id),
+            accepts_clear_text: peers.has_old_relays && !self.requires_tls,
+        });
+        table.save(&self.network.dir)
     }
 
     fn load(bundle: &Path) -> io::Result<IsolatedTask> {
@@ -115,14 +147,33 @@ impl IsolatedTask {
         decode(&settings).ok_or_else(|| io::Error::other(format!("{SETTINGS_FILE} is invalid")))
     }
 
-    /// Updates the relay's key and the service names of the running container in `bundle`.
-    pub fn update(bundle: &Path, secret: &str, services: &Services) -> io::Result<()> {
+    /// Updates the relay's keys and the service names of the running container in `bundle`.
+    pub fn update(bundle: &Path, peers: &Peers) -> io::Result<()> {
         let task = IsolatedTask::load(bundle)?;
-        let key = NetworkSpec::derive_key(secret, &task.relay_id);
+        let key = derive_key(&peers.secret, &task.relay_id);
         if key != task.network.current_key() {
             task.network.replace_key(&key)?;
         }
-        NameTable::load(bundle)?.with_services(services).save(bundle)
+        task.save_peers(&NameTable::load(bundle)?, peers)
+    }
+
+    /// Returns whether `bundle` has a container whose relay cannot use TLS.
+    pub fn has_old_relay(bundle: &Path) -> bool {
+        IsolatedTask::load(bundle).is_ok_and(|task| task.network.tls_keys.is_none())
+    }
+
+    /// Returns whether the registered port of the container in `bundle` listens only on loopback.
+    pub fn has_private_port(bundle: &Path) -> bool {
+        IsolatedTask::load(bundle).is_ok_and(|task| task.has_private_port)
+    }
+
+    fn tls_support(&self) -> TlsSupport {
+        match (&self.network.tls_keys, self.network.served_port) {
+            (None, _) => TlsSupport::None,
+            (_, None) => TlsSupport::Calls,
+            _ if self.requires_tls => TlsSupport::Required,
+            _ => TlsSupport::Balancers,
+        }
     }
 
     fn own_relay(&self) -> Option<Endpoint> {
@@ -248,7 +299,8 @@ impl IsolatedInstance {
     ) -> Option<IsolatedInstance> {
         let task = Arc::new(IsolatedTask::load(&bundle_dir(run_dir)).ok()?);
         let tag = relay_tag(task.network.relay?.port(), &task.relay_id);
-        let tags = Vec::from_iter((!task.has_host_network).then_some(tag));
+        let tags = [tag].into_iter().chain(task.tls_support().tag());
+        let tags = tags.filter(|_| !task.has_host_network).collect();
         let runtime = shared.containers.as_ref()?.runtime().clone();
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
         let roles = task.clone().watch_role(runtime.clone(), name.clone());
@@ -291,12 +343,41 @@ mod tests {
         let extras = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
         let job = Job { name: "web".into(), extras, ..Job::default() };
         let image = ImageConfig::parse(image.as_bytes()).unwrap();
-        let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", "s", &mut env);
+        let (bundle, node) = (Path::new("/b"), NodeSettings::default());
+        let task = IsolatedTask::new(&job, &isolation, &image, bundle, &node, "s", &mut env);
         let network = task.unwrap().network;
         assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
         assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());
         assert_eq!(env["HOSTNAME"], "web-0");
         (network.published, env.contains_key("PORT"))
+    }
+
+    /// Returns what the relay of a service with this port announces, and the port's bind address.
+    fn exposure(
+        name: &str,
+        address: Option<IpAddr>,
+        is_private: bool,
+    ) -> (TlsSupport, Vec<IpAddr>) {
+        let addresses = address.iter().map(|ip| (name.to_owned(), *ip)).collect();
+        let isolation = Isolation { addresses, ..Isolation::default() };
+        let mut job = Job { isolation: Some(isolation.clone()), ..Job::service("web") };
+        job.extras.ports = vec![Port { name: name.into(), number: None }];
+        let mut env = BTreeMap::from([(job.extras.ports[0].variable(), "20001".to_owned())]);
+        let (image, mut node) = (ImageConfig::parse(b"{}").unwrap(), NodeSettings::default());
+        node.overrides.private_ports = is_private;
+        let task = IsolatedTask::new(&job, &isolation, &image, "/b".as_ref(), &node, "s", &mut env);
+        let task = task.unwrap();
+        (task.tls_support(), task.network.addresses.iter().map(|(_, ip)| *ip).collect())
+    }
+
+    #[test]
+    fn only_the_balancers_port_is_private_and_balancers_get_no_loopback_port() {
+        let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+        assert_eq!(exposure("http", None, false), (TlsSupport::Balancers, vec![]));
+        assert_eq!(exposure("http", None, true), (TlsSupport::Required, vec![loopback]));
+        assert_eq!(exposure("p80", None, true), (TlsSupport::Required, vec![]));
+        assert_eq!(exposure("p80", Some(loopback), true), (TlsSupport::Calls, vec![loopback]));
+        assert_eq!(exposure(RELAY_PORT, None, true), (TlsSupport::Calls, vec![]));
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub(crate) async fn complete(
     job: &Job,
     spec: &mut LaunchSpec,
 ) -> Result<(), String> {
+    let settings = &runner.shared.settings;
+    let user = choose_user(job, settings.overrides.task_user.as_deref(), &settings.name)?;
     crate::disk_pressure::admit(runner).await?;
     spec.env.extend(read_env(&runner.shared, job).await?);
     spec.env.extend(runner.assigned_variables(job));
@@ -43,19 +45,41 @@ pub(crate) async fn complete(
     }
     load_gate::close_if_unloaded(runner, job, &spec.dir).await?;
     // The container runtime handles an image's mounts and user.
-    if job.image.is_some() || !job.needs_volume_support() {
+    if job.image.is_some() || (job.volumes.is_empty() && user.is_none()) {
         return Ok(());
     }
     let work = spec.dir.join(WORK_DIR);
     let data: Vec<PathBuf> = spec.volumes.iter().map(|dir| dir.join(DATA_DIR)).collect();
-    if let Some(user) = &job.user {
+    if let Some(user) = user {
         let dirs = data.iter().chain([&work]).cloned().collect();
-        let node = &runner.shared.settings.name;
+        let node = &settings.name;
         spec.run_as = RunAs::resolve(user, dirs)
             .map_err(|error| format!("cannot run as {user} on {node}: {error}"))?;
     }
     prepare_dirs(job, &work, &data, spec.run_as.as_ref())
         .map_err(|e| format!("cannot prepare {}: {e}", work.display()))
+}
+
+/// Returns the user of a program without an image. With `task_user`, refuses a task that could read
+/// the machine's keys. A container that is not isolated could, through the other processes' `/proc`.
+fn choose_user<'a>(
+    job: &'a Job,
+    task_user: Option<&'a str>,
+    node: &str,
+) -> Result<Option<&'a str>, String> {
+    match (task_user, job.user.as_deref()) {
+        (None, user) => Ok(user),
+        _ if job.isolation.is_some() => Ok(None),
+        _ if job.image.is_some() => Err(format!(
+            "{node} runs only isolated containers, because its worker has --task-user: pass \
+             --isolate to `synod deploy`, or --application NAME to `synod job run`"
+        )),
+        (Some(only), Some(user)) if user != only => Err(format!(
+            "{node} runs programs only as {only}, because its worker has --task-user: leave out \
+             --run-as {user}, or use an isolated container"
+        )),
+        _ => Ok(task_user),
+    }
 }
 
 /// Creates the working directory with its links to the volumes, and makes the task's user its

@@ -1,4 +1,4 @@
-//! Operator overrides for the resources a node offers to jobs.
+//! Operator overrides for the resources a node offers to jobs, and its restrictions on tasks.
 
 use std::collections::BTreeMap;
 use synod_jobs::Gpu;
@@ -28,6 +28,11 @@ pub struct MachineSettings {
     pub gpus: Option<Vec<Gpu>>,
     /// Custom attributes for job constraints.
     pub attributes: BTreeMap<String, String>,
+    /// Whether other machines reach isolated containers only by TLS, except at the ports that a job
+    /// publishes on purpose.
+    pub private_ports: bool,
+    /// The only user as which a task that is not isolated may run.
+    pub task_user: Option<String>,
 }
 
 fn split_list(list: &str) -> impl Iterator<Item = &str> {

@@ -1,6 +1,8 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
 use crate::adopt::{AdoptableRuns, RunManifest};
+use crate::container::bundle_dir;
+use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
 use crate::{disk_pressure, health, volume_transfer, volumes};
@@ -10,6 +12,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Error};
+use synod_jobs::model::services::applications::RELAY_TLS_ATTRIBUTE;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::state::runs::run_name;
@@ -36,6 +39,8 @@ pub(crate) struct Agent {
     /// Command channels by run name ([`run_name`]). An entry lives as long as its grant.
     commands: BTreeMap<String, mpsc::Sender<TaskCommand>>,
     runners: JoinSet<Option<Handover>>,
+    /// The bundles of the adopted runs whose relays may lack TLS.
+    old_bundles: Vec<PathBuf>,
 }
 
 impl Agent {
@@ -46,7 +51,11 @@ impl Agent {
         adoptable: AdoptableRuns,
         granted: impl Fn(&str) -> bool,
     ) -> Agent {
-        let mut agent = Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new() };
+        let bundles = adoptable.keys().map(|run| bundle_dir(&shared.settings.dir.join(run)));
+        let old_bundles = bundles.collect();
+        let mut agent =
+            Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new(), old_bundles };
+        agent.advertise_relay_tls();
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
             let (shared, name) = (agent.shared.clone(), job.name.clone());
             let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
@@ -63,6 +72,17 @@ impl Agent {
             agent.runners.spawn(runner.adopt(job, shim, receiver));
         }
         agent
+    }
+
+    /// Adds [`RELAY_TLS_ATTRIBUTE`] to the offer once the last old relay has ended. Returns whether
+    /// that changed the offer.
+    fn advertise_relay_tls(&mut self) -> bool {
+        self.old_bundles.retain(|bundle| IsolatedTask::has_old_relay(bundle));
+        let mut offer = self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (name, value) = RELAY_TLS_ATTRIBUTE;
+        self.old_bundles.is_empty()
+            && self.shared.containers.is_some()
+            && offer.attributes.insert(name.into(), value.into()).is_none()
     }
 
     /// Runs tasks until the session ends. Shims kill the tasks that must not outlive the session.
@@ -88,7 +108,12 @@ impl Agent {
         loop {
             let result = tokio::select! {
                 () = shared.session.over() => return,
-                Some(_) = self.runners.join_next(), if !self.runners.is_empty() => Ok(()),
+                Some(_) = self.runners.join_next(), if !self.runners.is_empty() => {
+                    if self.advertise_relay_tls() {
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    }
+                    Ok(())
+                }
                 Ok(()) = states.changed() => {
                     if let Some(state) = *states.borrow_and_update() {
                         shared.offer.lock().unwrap_or_else(PoisonError::into_inner).set_state(state);

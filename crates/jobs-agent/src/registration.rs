@@ -1,13 +1,15 @@
 //! Registers and health-checks a task as a service instance. Before the task is stopped, its
 //! connections are drained and it is deregistered.
 
-use crate::isolated::IsolatedInstance;
+use crate::isolated::{IsolatedInstance, IsolatedTask};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use synod_client::{
     Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
 };
 use synod_health::{Check, CheckFailure, CheckFlags, CheckResult, HttpTarget};
 use synod_jobs::CheckSettings;
+use synod_jobs_containers::has_balancer_connections;
 use synod_kv_coordination::{HealthTracker, ServiceMode};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -48,6 +50,8 @@ pub(crate) struct InstanceSpec {
     pub check: CheckSettings,
     /// Whether its connections may last forever, so that a drain does not wait for them.
     pub is_tcp: bool,
+    /// The bundle of its container, if it has one.
+    pub bundle: PathBuf,
 }
 
 impl InstanceSpec {
@@ -63,11 +67,15 @@ impl InstanceSpec {
         if let Some(verdicts) = verdicts {
             return (verdicts, HealthTracker::new(1, 1));
         }
-        let (address, settings) = (self.address(), &self.check);
+        let (mut address, settings) = (self.address(), &self.check);
+        let mut host = settings.host.clone();
+        if IsolatedTask::has_private_port(&self.bundle) {
+            host.get_or_insert(address);
+            address = format!("127.0.0.1:{}", self.port);
+        }
         let check = match self.path.clone() {
             Some(path) => {
-                let headers =
-                    settings.host.iter().map(|host| ("host".into(), host.clone())).collect();
+                let headers = host.into_iter().map(|host| ("host".into(), host)).collect();
                 Check::Http(HttpTarget {
                     headers,
                     ..HttpTarget::get(format!("http://{address}{path}"))
@@ -112,6 +120,7 @@ pub(crate) struct InstanceStatus {
 /// A handle to a running task's registration.
 pub(crate) struct Registration {
     port: u16,
+    bundle: PathBuf,
     is_tcp: bool,
     /// Whether calls go only to a primary. No other instance can take them until that has stopped.
     has_primary: bool,
@@ -145,6 +154,7 @@ impl Registration {
         let IsolatedInstance { tags, check_results, roles, is_replica } =
             isolated.unwrap_or_default();
         let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
+        let bundle = spec.bundle.clone();
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
         let record = InstanceRecord { address, mode, version, tags, ..Default::default() };
         let (status, statuses) = watch::channel(InstanceStatus::default());
@@ -165,6 +175,7 @@ impl Registration {
         };
         Registration {
             port,
+            bundle,
             is_tcp,
             has_primary,
             status: statuses,
@@ -200,9 +211,11 @@ impl Registration {
             let _ = self.stop.send(Directive::Drain);
             let (port, is_tcp, propagation_delay) =
                 (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
+            let bundle = &self.bundle;
             let wait_for_idle = async {
                 tokio::time::sleep(propagation_delay).await;
-                while !is_tcp && has_socket(port, ESTABLISHED) {
+                while !is_tcp && (has_socket(port, ESTABLISHED) || has_balancer_connections(bundle))
+                {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };

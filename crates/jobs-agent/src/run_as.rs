@@ -22,6 +22,18 @@ pub struct RunAs {
     pub dirs: Vec<PathBuf>,
 }
 
+/// Checks the setting `--task-user`. Errors are user-facing messages.
+pub fn check_task_user(user: &str) -> Result<(), String> {
+    let problem = match RunAs::resolve(user, Vec::new()) {
+        Ok(Some(found)) if found.uid != 0 => return Ok(()),
+        Ok(_) => "this user can read the worker's key".to_owned(),
+        Err(reason) => reason,
+    };
+    Err(format!(
+        "--task-user {user}: {problem}; run the worker as root, and name a user without privileges"
+    ))
+}
+
 impl RunAs {
     /// Looks up `USER[:GROUP]` on this machine. Returns `None` if the node is unprivileged and
     /// already runs as that user.
@@ -73,6 +85,13 @@ impl RunAs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn task_user_must_exist_and_differ_from_the_workers() {
+        for user in ["0", "no-such-user", &geteuid().as_raw().to_string()] {
+            assert!(check_task_user(user).is_err(), "{user}");
+        }
+    }
 
     #[test]
     fn users_do_not_inherit_root_ids() {

@@ -28,8 +28,8 @@ mod volumes;
 pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
 pub use network::{
-    Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, Route, S3_HOST, Services,
-    Upstreams,
+    Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, Route, S3_HOST,
+    Services, Upstreams, has_balancer_connections,
 };
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};

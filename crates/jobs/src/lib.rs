@@ -40,7 +40,9 @@ pub use model::services::release::ReleaseStep;
 pub use model::services::versions::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::spec::application::{Amounts, Application, QuotaKind};
 pub use model::spec::host::HOST_NETWORK;
-pub use model::spec::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
+pub use model::spec::isolation::{
+    BALANCER_PORT, CommandCheck, Isolation, NetworkMembership, PRIVATE_PORTS_ATTRIBUTE, RELAY_PORT,
+};
 pub use model::spec::job::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use model::spec::lifecycle::{CheckSettings, StopSettings};
 pub use model::spec::locality::{DataLocality, S3_URL_VARIABLE};

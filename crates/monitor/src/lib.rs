@@ -49,7 +49,7 @@ pub use scrape::discovery::Registry;
 pub use scrape::exposition::{ExpositionError, MetricMetadata, SampleLine, parse};
 pub use scrape::manager::ClusterContext;
 pub use scrape::shares::SeriesQuotaFn;
-pub use scrape::targets::{APPLICATION, Health, INTERVAL, NODE, Target, TargetStatus};
+pub use scrape::targets::{APPLICATION, Health, INTERVAL, NODE, RELAY, Target, TargetStatus};
 pub use storage::disk_guard::DiskUsageFn;
 pub use traces::TRACE_PATHS;
 pub use transport::client::Client;

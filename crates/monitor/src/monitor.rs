@@ -9,7 +9,7 @@ use crate::metrics::MonitorMetrics;
 use crate::remote_write::{self, ReceiverStatus, WriteQueue};
 use crate::rules::{self, RuleManager, RuleSettings};
 use crate::scrape::exposition::MetricMetadata;
-use crate::scrape::manager::{self, ClusterContext};
+use crate::scrape::manager::{self, ClusterContext, SecretFn};
 use crate::scrape::shares::SeriesShares;
 use crate::scrape::targets::{TargetKey, TargetStatus};
 use crate::storage::disk_guard::{DiskGuard, IngestLevel};
@@ -125,6 +125,7 @@ pub(crate) struct Shared {
     peer_backoffs: PeerBackoffs,
     /// Client for requests to other cluster nodes.
     client: Client,
+    balancer_secret: SecretFn,
     pub rules: RuleManager,
     /// Remote-write queues.
     write_queues: RwLock<Vec<Arc<WriteQueue>>>,
@@ -186,6 +187,7 @@ impl Monitor {
             peers: cluster.peers.clone(),
             peer_backoffs: PeerBackoffs::default(),
             client: Client::new(&cluster.job.http).map_err(StartError)?,
+            balancer_secret: cluster.balancer_secret.clone(),
             rules: RuleManager::default(),
             write_queues: RwLock::default(),
             started: SystemTime::now(),
@@ -454,6 +456,10 @@ impl Monitor {
 
     pub(crate) fn client(&self) -> &Client {
         &self.0.client
+    }
+
+    pub(crate) fn balancer_secret(&self) -> &SecretFn {
+        &self.0.balancer_secret
     }
 
     pub(crate) fn metrics(&self) -> &MonitorMetrics {

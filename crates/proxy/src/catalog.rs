@@ -10,6 +10,7 @@ use crate::route_table::{ROUTES, RouteTable};
 use crate::settings::{Clock, Settings};
 use crate::trace::TraceStore;
 use crate::traffic::Traffic;
+use crate::upstream::relay::RelayAccess;
 use crate::upstream::service::Service;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -61,6 +62,7 @@ pub struct Catalog {
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) requests: Arc<RequestSeries>,
     pub(crate) callers: Callers,
+    relays: Arc<RelayAccess>,
     services: RwLock<Arc<Services>>,
     /// Lowercase to original name, for services with capitals: host names are case-insensitive.
     capitalized: RwLock<BTreeMap<String, String>>,
@@ -114,6 +116,7 @@ impl Catalog {
             frontend: Arc::default(),
             traces: TraceStore::default(),
             certificates: Arc::default(),
+            relays: Arc::default(),
             services: RwLock::default(),
             capitalized: RwLock::default(),
             rules: RwLock::default(),
@@ -129,8 +132,14 @@ impl Catalog {
         tokio::select! {
             () = self.watch(client) => {}
             () = self.watch_routes(client) => {}
+            () = self.relays.follow(client) => {}
             () = self.probe(client) => {}
         }
+    }
+
+    /// Sets the secret with which containers are reached through their relays, or why there is none.
+    pub fn set_balancer_secret(&self, secret: Result<String, String>) {
+        self.relays.set(secret);
     }
 
     async fn watch_routes(&self, client: &Client) {
@@ -236,12 +245,12 @@ impl Catalog {
                 Service::new(&name, self.settings.balance, seed, self.clock, self.requests.clone())
             };
             let service = before.get(&name).cloned().unwrap_or_else(|| Arc::new(new()));
-            service.set(instances);
+            service.set(instances, &self.relays);
             services.insert(name, service);
         }
         // In-flight requests may still reference a removed service.
         for (name, service) in before.iter().filter(|(name, _)| !services.contains_key(*name)) {
-            service.set(Vec::new());
+            service.set(Vec::new(), &self.relays);
             tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
         }
         let names = services.keys().map(|name| (name.to_ascii_lowercase(), name.clone()));

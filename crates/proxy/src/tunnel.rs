@@ -8,6 +8,7 @@ use crate::http1::MessageReader;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::dispatch::Dispatcher;
 use crate::upstream::service::{InFlight, PickedInstance};
+use crate::upstream::stream::InstanceStream;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -15,7 +16,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 /// Read size, and the maximum bytes buffered per direction.
@@ -83,7 +83,7 @@ pub(crate) struct TunnelGuards {
 /// longer the active one. Supports half-close.
 async fn tunnel(
     mut client: ClientStream,
-    mut instance: TcpStream,
+    mut instance: InstanceStream,
     [mut upstream, mut downstream]: [Direction; 2],
     connection: &ClientConnection,
     idle: Duration,

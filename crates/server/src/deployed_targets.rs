@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use synod_jobs::{Job, JobRecord};
-use synod_kv_coordination::JOB_RECORDS;
+use synod_jobs_relay::Announcement;
 use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{InstanceRecord, JOB_RECORDS};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 use synod_promql::Labels;
@@ -27,15 +28,26 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
         else {
             continue;
         };
-        targets.push(Labels::new([
+        let labels = Labels::new([
             ("__address__", instance.record.address.as_str()),
             ("__metrics_path__", path.as_str()),
             (synod_monitor::APPLICATION, application.as_str()),
             ("service", instance.service.as_str()),
             ("task", instance.instance.as_str()),
-        ]));
+        ]);
+        targets.push(with_relay(labels, &instance.record));
     }
     targets
+}
+
+/// Adds the label that makes the monitor scrape an instance through its relay, if it has one.
+pub(crate) fn with_relay(labels: Labels, instance: &InstanceRecord) -> Labels {
+    match Announcement::of(instance).filter(|relay| relay.tls.serves_balancers()) {
+        Some(relay) => {
+            labels.with(synod_monitor::RELAY, &format!("{}/{}", relay.address, relay.id))
+        }
+        None => labels,
+    }
 }
 
 /// Returns a job's metrics path: empty if it has to be probed, or `None` if the job is not scraped.

@@ -11,7 +11,7 @@ use synod_diagnose_collector::FetchFn;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_kv_coordination::{Instance, RequiredAccess};
 use synod_kv_runtime::MemberHandle;
-use synod_kv_services::registry;
+use synod_kv_services::{Keyspace, registry};
 use synod_monitor::config::Job;
 use synod_monitor::{
     BUILTIN_ALERTS, ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings, SeriesScope,
@@ -139,11 +139,12 @@ fn route_otlp_grpc(router: &mut Router, monitor: &Monitor) {
 }
 
 /// Starts the node's monitor, if enabled.
-pub fn start(settings: &Settings, handle: &MemberHandle) -> CliResult<Option<Monitor>> {
+pub fn start(settings: &Settings, keyspace: &Keyspace) -> CliResult<Option<Monitor>> {
     if !settings.monitor {
         return Ok(None);
     }
-    let options = monitor_settings(settings)?;
+    let (options, handle, keyspace) =
+        (monitor_settings(settings)?, keyspace.handle(), keyspace.clone());
     let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
     let (data, deployed, quotas) = (settings.data_dir.clone(), handle.clone(), handle.clone());
@@ -153,6 +154,9 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> CliResult<Option<Mon
         members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
         deployed: Arc::new(move || crate::deployed_targets::list(&deployed)),
+        balancer_secret: Arc::new(move || {
+            synod_api_jobs::balancer_secret(&keyspace).map_err(|e| e.to_string())
+        }),
         series_quota: Arc::new(move |name, used, needed| {
             let quota = synod_api_jobs::find_quota(&quotas, name, synod_jobs::QuotaKind::Series);
             quota.map(|(_, check)| check(used, needed))
@@ -306,14 +310,15 @@ fn instances(handle: &MemberHandle, service: &str) -> Result<Vec<Labels>, String
             Some(false) => "false",
             None => "unknown",
         };
-        Labels::new([
+        let labels = Labels::new([
             ("__address__", &*record.address),
             ("__meta_synod_service", service),
             ("__meta_synod_instance", &instance.instance),
             ("__meta_synod_mode", &record.mode.to_string()),
             ("__meta_synod_active", if record.active { "true" } else { "false" }),
             ("__meta_synod_healthy", healthy),
-        ])
+        ]);
+        crate::deployed_targets::with_relay(labels, &record)
     };
     Ok(found.into_iter().filter(|i| !i.record.address.is_empty()).map(labels).collect())
 }

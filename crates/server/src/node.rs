@@ -144,9 +144,9 @@ async fn serve(settings: &Settings) -> CliResult {
     let token_path = settings.data_dir.join(MEMBER_TOKEN);
     write_secret(&token_path, "")
         .map_err(|e| format!("cannot write {}: {e}", token_path.display()))?;
-    let monitor = monitor::start(settings, &handle)?;
     let object_slot = object_store::ObjectStoreSlot::default();
     let etcd = start_etcd(settings, &handle)?;
+    let monitor = monitor::start(settings, etcd.keyspace())?;
     let offered = job_agent::add_readiness_check(settings, &etcd);
     let (keyspace, clients) = (etcd.keyspace().clone(), etcd.connections().clone());
     start_keyspace_tasks(settings, &keyspace);

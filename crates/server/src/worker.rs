@@ -38,6 +38,14 @@ pub struct WorkerArgs {
     /// elsewhere, from 3 to 600
     #[arg(long, env = "SYNOD_JOB_SESSION_TTL_S", default_value_t = synod_jobs_agent::DEFAULT_SESSION_TTL_S, value_name = "SECONDS")]
     job_session_ttl_s: u64,
+    /// Let other machines reach isolated containers only by TLS, except at the ports that a job
+    /// publishes. Relays and balancers of release 0.2 then cannot reach them
+    #[arg(long, env = "SYNOD_PRIVATE_PORTS", value_parser = clap::builder::BoolishValueParser::new())]
+    private_ports: bool,
+    /// Run programs without an image only as this user, and refuse containers that are not isolated,
+    /// so that tasks cannot read this machine's keys
+    #[arg(long, env = "SYNOD_TASK_USER", value_name = "USER")]
+    task_user: Option<String>,
     /// Directory for job output, for objects, and for the certificate from --join
     #[arg(long, default_value = "synod-worker", value_name = "DIR")]
     data_dir: PathBuf,
@@ -91,10 +99,20 @@ async fn interrupt_agent(agent: AgentHandle, interruption: Interruption, program
     }
 }
 
+fn machine_settings(args: &WorkerArgs) -> CliResult<MachineSettings> {
+    args.task_user.as_deref().map(synod_jobs_agent::run_as::check_task_user).transpose()?;
+    Ok(MachineSettings {
+        private_ports: args.private_ports,
+        task_user: args.task_user.clone(),
+        ..MachineSettings::parse(&args.job_offer, &args.job_attributes)?
+    })
+}
+
 async fn serve(mut args: WorkerArgs) -> CliResult {
     if let Some(file) = args.members.access.cluster_file() {
         return Err(job_agent::cluster_file_error(file));
     }
+    let overrides = machine_settings(&args)?;
     let Presence { name, listen: address, advertise_url, identity } =
         args.join.resolve(&mut args.members, &args.data_dir).await?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
@@ -109,7 +127,6 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
         protocols: vec!["http/1.1"],
         ..TlsOptions::default()
     });
-    let overrides = MachineSettings::parse(&args.job_offer, &args.job_attributes)?;
     let session_ttl = synod_jobs_agent::session_ttl(args.job_session_ttl_s)?;
     let tls = tls_options.map(Tls::open).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };

@@ -4,7 +4,7 @@ use crate::error::{Error, Result};
 use crate::inspect;
 use crate::layout::{
     BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE, FOUNDED, FOUNDING, Machine, NODE_USER,
-    RECORD_FILE, Service, UNIT_DIR, WORKER_DIR, balancer_settings,
+    RECORD_FILE, Service, UNIT_DIR, WORKER_DIR, balancer_settings, worker_settings,
 };
 use crate::plan::Step;
 use crate::system::{self, UnitState, io_error, run};
@@ -110,7 +110,7 @@ impl Setup {
             Step::WriteSettings(service) => {
                 let text = match service {
                     Service::Node => self.machine.node_settings(&[]),
-                    Service::Worker => service.packaged_settings().to_owned(),
+                    Service::Worker => worker_settings(),
                     Service::Balancer => balancer_settings(),
                 };
                 write(service.settings_file(), &text)

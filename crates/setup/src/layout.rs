@@ -15,7 +15,9 @@ pub const WORKER_DIR: &str = "/var/lib/synod-container-worker";
 pub const BALANCER_DIR: &str = "/var/lib/synod-proxy";
 
 pub const NODE_USER: &str = "synod";
-pub const USERS: [&str; 2] = [NODE_USER, "synod-proxy"];
+/// The user of tasks that run outside containers.
+const TASK_USER: &str = "synod-task";
+pub const USERS: [&str; 3] = [NODE_USER, "synod-proxy", TASK_USER];
 
 /// The balancer's status page.
 pub const BALANCER_PAGES: SocketAddr = loopback(8404);
@@ -149,6 +151,18 @@ auto-compaction-s = 86400
 "#
         )
     }
+}
+
+/// Returns the worker's settings.
+pub fn worker_settings() -> String {
+    let packaged = Service::Worker.packaged_settings();
+    format!(
+        "{packaged}
+# These protect the cluster: docs/operate/init.md.
+SYNOD_PRIVATE_PORTS=true
+SYNOD_TASK_USER={TASK_USER}
+"
+    )
 }
 
 /// Returns the balancer's settings.

@@ -34,9 +34,8 @@ impl Plan {
         };
         let warning = is_public(address).then(|| {
             format!(
-                "{address} is a public address. Requests to containers on other machines are not \
-                 encrypted, and the containers' ports are open on it. If the machines have a private \
-                 network, pass this machine's address there with --address"
+                "{address} is a public address, so the ports that Compose files publish, and those of \
+                 programs outside containers, are open to the Internet"
             )
         });
         let (steps, warnings) =

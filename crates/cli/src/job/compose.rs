@@ -299,6 +299,11 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
         for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.stop_reason.is_none()) {
             for (port, number) in job.extras.ports.iter().zip(&grant.record.extras.ports) {
                 let Some(target) = isolation.published.get(&port.name) else { continue };
+                let offer = view.offers.get(node).filter(|_| job.balancer_port() == Some(port));
+                let key = synod_jobs::PRIVATE_PORTS_ATTRIBUTE.0;
+                if offer.is_some_and(|offer| offer.record.attributes.contains_key(key)) {
+                    continue;
+                }
                 let address = isolation.addresses.get(&port.name);
                 match connect.is_json() {
                     true => println!(

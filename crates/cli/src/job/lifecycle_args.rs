@@ -127,7 +127,7 @@ impl ServiceArgs {
         let needs_port =
             job.tcp || job.check_path.is_some() || !job.check.is_default() || !hosts.is_empty();
         if job.extras.ports.is_empty() && (needs_port || !is_worker) {
-            job.extras.ports.push(Port { name: "http".into(), number: None });
+            job.extras.ports.push(Port { name: synod_jobs::BALANCER_PORT.into(), number: None });
         }
         job
     }

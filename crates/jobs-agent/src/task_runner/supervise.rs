@@ -197,6 +197,7 @@ impl TaskRunner {
             path: job.check_path.clone(),
             check: job.check.clone(),
             is_tcp: job.tcp,
+            bundle: crate::container::bundle_dir(&self.dir()),
         })
     }
 

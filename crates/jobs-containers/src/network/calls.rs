@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 use synod_metrics::requests::{BOUNDS_US, CLASSES, Tally};
+use synod_tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 /// The file in the bundle through which the relay passes its counts to the agent.
 const FILE: &str = "calls.json";
@@ -142,14 +142,14 @@ impl Meter<'_> {
 
 /// A connection to a service that counts its requests.
 pub(super) struct MeteredStream<'a> {
-    stream: &'a mut TcpStream,
+    stream: &'a mut Stream,
     meter: Meter<'a>,
     /// The status to record for a request that gets no response.
     unanswered_status: u16,
 }
 
 impl<'a> MeteredStream<'a> {
-    pub fn new(stream: &'a mut TcpStream, log: &'a CallLog, callee: Callee) -> MeteredStream<'a> {
+    pub fn new(stream: &'a mut Stream, log: &'a CallLog, callee: Callee) -> MeteredStream<'a> {
         let meter = Meter { log, callee, parser: Parser::default(), pending_since: None };
         MeteredStream { stream, meter, unanswered_status: CLIENT_CLOSED }
     }

@@ -5,7 +5,6 @@
 //! reply carries the connected socket. The abstract socket's name is derived from the relay's key,
 //! so that no other process can claim it first.
 
-use super::NetworkSpec;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -13,12 +12,13 @@ use rustix::net::{
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
+use synod_jobs_relay::derive_key;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 
 /// Returns the socket's address. The leading NUL makes it abstract.
 fn address(key: &str) -> String {
-    format!("\0synod-relay-{}", NetworkSpec::derive_key(key, "handoff"))
+    format!("\0synod-relay-{}", derive_key(key, "handoff"))
 }
 
 pub(super) fn listen(key: &str) -> io::Result<UnixListener> {
@@ -60,6 +60,7 @@ pub(super) async fn receive_socket(channel: &UnixStream) -> io::Result<TcpStream
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::NetworkSpec;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

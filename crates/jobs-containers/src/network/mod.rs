@@ -11,6 +11,7 @@
 mod calls;
 mod datagram;
 mod dns;
+mod encryption;
 mod gateway;
 mod handoff;
 mod liveness;
@@ -21,13 +22,13 @@ mod relay;
 mod udp;
 
 pub use calls::Calls;
+pub use encryption::{Admission, has_balancer_connections};
 pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
 pub use names::{NameTable, Services};
 pub use relay::{Endpoint, Route};
 
 use namespace::Namespace;
 use relay::Relay;
-use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -36,6 +37,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_jobs_relay::RelayKeys;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -75,8 +77,14 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct NetworkSpec {
     /// The container's bundle directory.
     pub dir: PathBuf,
-    /// The key that other relays must present, until [`NetworkSpec::replace_key`] is called.
+    /// The key that callers without TLS must present, until [`NetworkSpec::replace_key`] is called.
     pub key: String,
+    /// The keys for TLS, unless the [`NameTable`] has later ones. A relay of release 0.2 has none.
+    #[serde(default)]
+    pub tls_keys: Option<RelayKeys>,
+    /// The container port that balancers reach through the relay.
+    #[serde(default)]
+    pub served_port: Option<u16>,
     /// The address at which other relays connect, if the container is a service.
     pub relay: Option<SocketAddr>,
     /// The published ports, as (host port, container port).
@@ -109,7 +117,7 @@ impl NetworkSpec {
         SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port)
     }
 
-    /// Returns the key that other relays must present now.
+    /// Returns the key that callers without TLS must present now.
     pub fn current_key(&self) -> String {
         std::fs::read_to_string(self.dir.join(KEY_FILE)).unwrap_or_else(|_| self.key.clone())
     }
@@ -128,14 +136,6 @@ impl NetworkSpec {
             .fill(&mut bytes)
             .map_err(|_| io::Error::other("the system random number generator failed"))?;
         Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
-    }
-
-    /// Derives a relay's key from the cluster's secret and the relay's public ID. Relays of
-    /// different releases talk to each other, so this must not change.
-    pub fn derive_key(secret: &str, id: &str) -> String {
-        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), id.as_bytes());
-        let prefix = tag.as_ref().iter().take(16);
-        format!("{:032x}", prefix.fold(0_u128, |bits, byte| (bits << 8) | u128::from(*byte)))
     }
 }
 

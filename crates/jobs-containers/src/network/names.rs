@@ -1,6 +1,6 @@
 //! The names that a container resolves, and the instances behind them.
 
-use super::{DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS};
+use super::{Admission, DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -42,6 +42,9 @@ pub struct NameTable {
     /// services in its `/etc/hosts`. Any other container may edit that file.
     #[serde(default)]
     has_dns: bool,
+    /// An agent of release 0.2 drops this field, so the relay accepts clear text after a downgrade.
+    #[serde(default)]
+    pub admission: Option<Admission>,
 }
 
 impl NameTable {
@@ -87,7 +90,8 @@ impl NameTable {
         let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
         let retired =
             existing_names().filter(|name| !services.contains_key(*name)).cloned().collect();
-        NameTable { own_names, services: names.map(entry).collect(), retired, extra_hosts, ..*self }
+        let (services, admission) = (names.map(entry).collect(), self.admission.clone());
+        NameTable { own_names, services, retired, extra_hosts, admission, ..*self }
     }
 
     /// Returns the name that has a virtual address, and the healthy instances behind it.

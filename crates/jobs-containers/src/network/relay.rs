@@ -1,10 +1,11 @@
 //! Carries TCP connections into a container, and from it to the services of its application.
 //!
-//! A relay that connects to another sends that relay's key and the container port as two bytes in
-//! network order. The answer is one byte. After [`CONNECTED`], the connection carries the programs'
-//! bytes unchanged. Relays of different releases talk to each other, so this must not change.
+//! Callers on other machines use TLS, as [`synod_jobs_relay`] describes. A caller without TLS sends
+//! the relay's key before the port, and gets the same reply. Relays of release 0.2 do that, so it must
+//! not change.
 
 use super::calls::{self, CallLog, Callee, MeteredStream};
+use super::encryption::{BalancerLock, TlsCache};
 use super::gateway::Gateway;
 use super::handoff;
 use super::liveness::{Peer, until_stale};
@@ -19,6 +20,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use synod_jobs_relay::{Request, read_reply, send_reply};
+use synod_tls::{HANDSHAKE_BYTE, Stream};
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_sizes,
 };
@@ -26,9 +29,6 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A relay's reply codes.
-const CONNECTED: u8 = 0;
-const REFUSED: u8 = 1;
 /// The time limit for a request to arrive, and for one attempt to reach an instance.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection waits for an instance that accepts it. The caller's `connect` has already
@@ -53,8 +53,11 @@ const UNAVAILABLE: u16 = 503;
 pub struct Endpoint {
     /// The relay's `HOST:PORT`.
     pub address: String,
-    /// The relay's secret key.
+    /// The relay's secret key for a handoff, and for a connection without TLS.
     pub key: String,
+    /// The relay's secret key for TLS. A relay of release 0.2 has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<String>,
     /// The instance's job, used to label request metrics.
     #[serde(default)]
     pub service: String,
@@ -81,36 +84,36 @@ pub enum Route {
 }
 
 impl Endpoint {
-    /// Opens a connection to a port of the instance's container. Port 0 reaches only the relay.
+    /// Opens a connection without TLS to a port of the instance's container. Port 0 reaches only the
+    /// relay.
     pub async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(self.address.as_str()).await?;
         stream.write_all(&self.request(port)).await?;
-        match stream.read_u8().await? {
-            CONNECTED => Ok(stream),
-            _ => Err(io::Error::new(
-                ErrorKind::ConnectionRefused,
-                format!("nothing in the container listens on 0.0.0.0:{port}"),
-            )),
-        }
+        read_reply(&mut stream, Some(port)).await.map(|()| stream)
     }
 
     fn request(&self, port: u16) -> Vec<u8> {
         [self.key.as_bytes(), &port.to_be_bytes()[..]].concat()
     }
 
-    /// Like [`Endpoint::connect`], but uses a [`handoff`] if the instance runs on this machine.
-    async fn connect_from_relay(&self, port: u16) -> io::Result<ServiceConnection> {
+    /// Connects by a [`handoff`] if the instance runs on this machine, and otherwise by TLS if its
+    /// relay has that. A failed handshake never leads to clear text.
+    async fn connect_from_relay(&self, port: u16, tls: &TlsCache) -> io::Result<ServiceConnection> {
         let Ok(mut channel) = handoff::connect(&self.key).await else {
-            return Ok(ServiceConnection { stream: self.connect(port).await?, handoff: None });
+            let stream = match &self.tls_key {
+                Some(key) => tls.dialer(key)?.connect(&self.address, port).await?,
+                None => Stream::Plain(self.connect(port).await?),
+            };
+            return Ok(ServiceConnection { stream, handoff: None });
         };
         channel.write_all(&self.request(port)).await?;
-        let stream = handoff::receive_socket(&channel).await?;
+        let stream = Stream::Plain(handoff::receive_socket(&channel).await?);
         Ok(ServiceConnection { stream, handoff: Some(channel) })
     }
 }
 
 struct ServiceConnection {
-    stream: TcpStream,
+    stream: Stream,
     /// Kept open for the connection's lifetime. The instance's relay counts the connection until
     /// this closes.
     handoff: Option<UnixStream>,
@@ -134,7 +137,7 @@ async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::R
 enum Source {
     /// The container, connecting to a virtual address.
     Container,
-    /// Another container's relay.
+    /// Another container's relay, a balancer or a monitor, or the agent's health check.
     Relay,
     /// A client of the published port that maps to this container port.
     Published(u16),
@@ -150,6 +153,8 @@ pub(super) struct Relay {
     calls: CallLog,
     names: NameCache,
     gateway: Gateway,
+    tls: TlsCache,
+    balancers: BalancerLock,
     /// The job that each virtual address last resolved to, used to attribute calls while it has no
     /// instance.
     last_called: Mutex<BTreeMap<Ipv4Addr, String>>,
@@ -170,7 +175,7 @@ impl Relay {
         for &(port, target) in &spec.published {
             listeners.push((listen_on_host(spec.host_address(port))?, Source::Published(target)));
         }
-        let (round_robin, calls, names, gateway, last_called) = Default::default();
+        let (round_robin, calls, names, gateway, tls, balancers, last_called) = Default::default();
         let relay = Arc::new(Relay {
             namespace,
             spec,
@@ -179,6 +184,8 @@ impl Relay {
             calls,
             names,
             gateway,
+            tls,
+            balancers,
             last_called,
         });
         tokio::spawn(relay.clone().save_calls());
@@ -271,31 +278,56 @@ impl Relay {
 
     async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
         set_socket_options(client)?;
-        let (mut server, peer) = match source {
-            Source::Container => return self.call(client).await,
-            Source::Published(_) if self.spec.closed_while.as_ref().is_some_and(|f| f.exists()) => {
-                return Err(ErrorKind::ConnectionRefused.into());
-            }
+        match source {
+            Source::Container => self.call(client).await,
+            Source::Relay => self.admit(client).await,
             Source::Published(port) => {
-                (self.connect_for(client.peer_addr()?.ip(), port).await?, None)
+                let server = self.connect_published(client.peer_addr()?.ip(), port).await?;
+                carry_in(client, server, None).await
             }
-            Source::Relay => {
-                let key = self.spec.current_key();
-                let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
-                if port == 0 {
-                    return client.write_u8(CONNECTED).await;
-                }
-                let Ok(server) = self.connect_to_container(port).await else {
-                    return client.write_u8(REFUSED).await;
-                };
-                client.write_u8(CONNECTED).await?;
-                (server, Some(Peer::watch(client)?))
+        }
+    }
+
+    /// Authenticates a caller at the relay's port, and carries its connection.
+    async fn admit(&self, client: &mut TcpStream) -> io::Result<()> {
+        let (from, peer) = (client.peer_addr()?.ip().to_canonical(), Peer::watch(client)?);
+        let mut first = [0];
+        timeout(CONNECT_TIMEOUT, client.peek(&mut first)).await??;
+        let admission = self.names.load(&self.spec.dir)?.admission.clone();
+        if first == [HANDSHAKE_BYTE] {
+            let keys = admission.as_ref().map(|now| &now.keys).or(self.spec.tls_keys.as_ref());
+            let acceptor = self.tls.acceptor(keys.ok_or(ErrorKind::Unsupported)?)?;
+            let (request, mut stream) = timeout(CONNECT_TIMEOUT, acceptor.accept(client)).await??;
+            return self.answer(&mut stream, request, from, peer).await;
+        }
+        let is_local = from.is_loopback() || from == client.local_addr()?.ip().to_canonical();
+        if !is_local && admission.is_some_and(|admission| !admission.accepts_clear_text) {
+            return Err(ErrorKind::PermissionDenied.into());
+        }
+        let key = self.spec.current_key();
+        let port = timeout(CONNECT_TIMEOUT, read_request(client, &key)).await??;
+        self.answer(client, Request::Port(port), from, peer).await
+    }
+
+    async fn answer(
+        &self,
+        client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        request: Request,
+        from: IpAddr,
+        peer: Peer,
+    ) -> io::Result<()> {
+        let (server, _lock) = match (request, self.spec.served_port) {
+            (Request::Port(0), _) => return send_reply(client, true).await,
+            (Request::Port(port), _) => (self.connect_to_container(port).await, None),
+            (Request::Served, None) => return send_reply(client, false).await,
+            (Request::Served, Some(port)) => {
+                let lock = self.balancers.share(&self.spec.dir);
+                (self.connect_published(from, port).await, lock)
             }
         };
-        set_socket_options(&server)?;
-        let stale = peer.map(|peer| until_stale(Some(peer), || false));
-        let copied = copy(client, &mut server, stale).await;
-        copied.inspect_err(|_| drop(server.set_zero_linger()))
+        send_reply(client, server.is_ok()).await?;
+        let Ok(server) = server else { return Ok(()) };
+        carry_in(client, server, Some(peer)).await
     }
 
     /// Carries a connection that the container has opened to a virtual address.
@@ -310,8 +342,8 @@ impl Relay {
         drop(table);
         let (ServiceConnection { stream: mut server, handoff }, instance) =
             self.connect_to_service(destination).await?;
-        set_socket_options(&server)?;
-        let peer = handoff.is_none().then(|| Peer::watch(&server)).transpose()?;
+        server.tcp().map(set_socket_options).transpose()?;
+        let peer = server.tcp().filter(|_| handoff.is_none()).map(Peer::watch).transpose()?;
         let is_primary = instance.route == Route::Primary;
         let is_replaced = || is_primary && self.has_other_primary(*destination.ip(), &instance);
         let stale = (peer.is_some() || is_primary).then(|| until_stale(peer, is_replaced));
@@ -319,7 +351,7 @@ impl Relay {
         let mut metered = MeteredStream::new(&mut server, &self.calls, callee);
         let copied = copy(client, &mut metered, stale).await;
         drop(metered);
-        copied.inspect_err(|_| drop(server.set_zero_linger()))
+        copied.inspect_err(|_| drop(server.tcp().map(TcpStream::set_zero_linger)))
     }
 
     /// Returns whether a name has moved on from its primary. A name that leads nowhere has not,
@@ -334,6 +366,14 @@ impl Relay {
     /// such as PostgreSQL trust the clients there.
     async fn connect_to_container(&self, port: u16) -> io::Result<TcpStream> {
         self.connect_for(OWN_ADDRESS.into(), port).await
+    }
+
+    /// Connects a client of a published port, unless those ports are closed.
+    async fn connect_published(&self, client: IpAddr, port: u16) -> io::Result<TcpStream> {
+        if self.spec.closed_while.as_ref().is_some_and(|marker| marker.exists()) {
+            return Err(ErrorKind::ConnectionRefused.into());
+        }
+        self.connect_for(client, port).await
     }
 
     /// Connects to the container, which sees `client` as the connection's source.
@@ -358,9 +398,8 @@ impl Relay {
             let (last, first) = instances.split_at(turn % instances.len().max(1));
             for instance in first.iter().chain(last) {
                 last_called().insert(*destination.ip(), instance.service.clone());
-                if let Ok(Ok(connection)) =
-                    timeout(CONNECT_TIMEOUT, instance.connect_from_relay(destination.port())).await
-                {
+                let connecting = instance.connect_from_relay(destination.port(), &self.tls);
+                if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connecting).await {
                     return Ok((connection, instance.clone()));
                 }
             }
@@ -377,9 +416,21 @@ impl Relay {
     }
 }
 
+/// Carries a connection into the container, which gets a reset if it fails.
+async fn carry_in(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    mut server: TcpStream,
+    peer: Option<Peer>,
+) -> io::Result<()> {
+    set_socket_options(&server)?;
+    let stale = peer.map(|peer| until_stale(Some(peer), || false));
+    let copied = copy(client, &mut server, stale).await;
+    copied.inspect_err(|_| drop(server.set_zero_linger()))
+}
+
 /// Copies in both directions until both have ended, or `stale` completes.
 async fn copy(
-    client: &mut TcpStream,
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
     server: &mut (impl AsyncRead + AsyncWrite + Unpin),
     stale: Option<impl Future<Output = io::Error>>,
 ) -> io::Result<()> {
@@ -436,7 +487,7 @@ mod tests {
             let answer = async {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let port = read_request(&mut stream, "right").await.ok()?;
-                stream.write_u8(CONNECTED).await.unwrap();
+                send_reply(&mut stream, true).await.unwrap();
                 Some(port)
             };
             let (connected, port) = tokio::join!(endpoint.connect(5_432), answer);

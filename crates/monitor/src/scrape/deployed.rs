@@ -7,7 +7,7 @@ use crate::config::{Job, ScrapeLimits};
 use crate::relabel::{Action, Pattern, Rule};
 use crate::scrape::discovery::ADDRESS;
 use crate::scrape::exposition::parse;
-use crate::scrape::manager::{ClusterContext, fetch};
+use crate::scrape::manager::{ClusterContext, SecretFn, fetch};
 use crate::scrape::targets::{APPLICATION, PATH, Target};
 use crate::transport::client::Client;
 use std::collections::HashMap;
@@ -83,7 +83,10 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
                 && let Ok(Some(target)) = Target::new(&job, labels)
             {
                 let (client, labels) = (client.clone(), labels.clone());
-                probes.spawn(async move { (labels, delay, has_metrics(&client, &target).await) });
+                let secret = cluster.balancer_secret.clone();
+                probes.spawn(async move {
+                    (labels, delay, has_metrics(&client, &target, &secret).await)
+                });
             }
             probe_results.insert(labels.clone(), probe);
         }
@@ -115,8 +118,9 @@ fn take_fairly(instances: impl Iterator<Item = Labels>, count: usize) -> Vec<Lab
     ranked.into_iter().take(count).map(|(_, labels)| labels).collect()
 }
 
-async fn has_metrics(client: &Client, target: &Target) -> bool {
-    let Ok(Ok(page)) = tokio::time::timeout(target.timeout, fetch(client, target)).await else {
+async fn has_metrics(client: &Client, target: &Target, secret: &SecretFn) -> bool {
+    let fetching = fetch(client, target, secret);
+    let Ok(Ok(page)) = tokio::time::timeout(target.timeout, fetching).await else {
         return false;
     };
     let text = String::from_utf8_lossy(&page.text);

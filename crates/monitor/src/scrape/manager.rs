@@ -10,7 +10,7 @@ use crate::scrape::shares::{PRUNE_INTERVAL, SeriesQuotaFn};
 use crate::scrape::targets::{APPLICATION, Health, Target, TargetKey, TargetStatus};
 use crate::scrape::{deployed, protobuf};
 use crate::storage::disk_guard::DiskUsageFn;
-use crate::transport::client::Client;
+use crate::transport::client::{Client, Relay};
 use bytes::Bytes;
 use http::{HeaderMap, Request, header};
 use std::collections::HashMap;
@@ -18,6 +18,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
+use synod_jobs_relay::BalancerDialer;
 use synod_metrics::progress::Progress;
 use synod_promql::Labels;
 use tokio::sync::watch;
@@ -34,6 +35,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of dropped targets per job whose labels the API shows.
 const DROPPED_TARGETS_MAX: usize = 100;
+
+/// Returns the secret with which containers are scraped through their relays.
+pub(crate) type SecretFn = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
+
 /// The monitor's interface to its cluster.
 #[derive(Clone)]
 pub struct ClusterContext {
@@ -47,6 +52,7 @@ pub struct ClusterContext {
     pub registry: Registry,
     /// Returns the labels of each deployed instance that may serve metrics. It may block.
     pub deployed: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
+    pub balancer_secret: SecretFn,
     pub series_quota: SeriesQuotaFn,
     /// Returns the other nodes, to which queries fan out.
     pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
@@ -63,6 +69,7 @@ impl ClusterContext {
             members: Arc::new(Vec::new),
             registry: Arc::new(|_| Ok(Vec::new())),
             deployed: Arc::new(Vec::new),
+            balancer_secret: Arc::new(|| Err("this monitor has no cluster".into())),
             series_quota: Arc::new(|_, _, _| None),
             peers: Arc::new(Vec::new),
             disk: Arc::new(|| None),
@@ -347,7 +354,10 @@ async fn scrape_loop(
             let limit = target.job.limits.targets;
             Err(format!("target_limit exceeded: the job has more than {limit} targets"))
         } else {
-            with_timeout(&target, async { fetch(&client?, &target).await }).await
+            with_timeout(&target, async {
+                fetch(&client?, &target, monitor.balancer_secret()).await
+            })
+            .await
         };
         let elapsed = started.elapsed();
         record_scrape(&monitor, &target, elapsed, scraper.ingest(timestamp_ms, elapsed, fetched));
@@ -385,7 +395,11 @@ fn update_status(targets: &mut Targets, target: &Target, elapsed: Duration, scra
     }
 }
 
-pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPage, String> {
+pub(crate) async fn fetch(
+    client: &Client,
+    target: &Target,
+    secret: &SecretFn,
+) -> Result<ScrapedPage, String> {
     let encoding = if target.job.compressed { "gzip" } else { "identity" };
     let mut request = Request::get(&*target.url);
     // A stopping instance waits until its connections have closed, so none may stay in the pool.
@@ -403,7 +417,12 @@ pub(crate) async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPag
         limit => limit,
     };
     let compressed_limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut response = client.send(request, compressed_limit).await?;
+    let mut relay = None;
+    if let Some((address, id)) = target.relay() {
+        let dialer = BalancerDialer::new(&secret()?, id).map_err(|e| e.to_string())?;
+        relay = Some(Relay { dialer, address });
+    }
+    let mut response = client.send_through(relay, request, compressed_limit).await?;
     let status = response.status();
     if !status.is_success() {
         return Err(format!("server returned HTTP status {status}"));

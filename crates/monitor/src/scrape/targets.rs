@@ -18,6 +18,8 @@ const PARAM: &str = "__param_";
 pub const NODE: &str = "__meta_synod_node";
 /// The discovery label that holds the application of a deployed instance.
 pub const APPLICATION: &str = "__meta_synod_application";
+/// The discovery label that holds the `HOST:PORT/ID` of the relay that leads to an instance's address.
+pub const RELAY: &str = "__meta_synod_relay";
 
 /// A scrape target.
 #[derive(Clone, Debug)]
@@ -43,6 +45,7 @@ impl PartialEq for Target {
             && self.labels == other.labels
             && self.node() == other.node()
             && self.discovered.get(APPLICATION) == other.discovered.get(APPLICATION)
+            && self.relay() == other.relay()
             && self.url == other.url
             && self.interval == other.interval
             && self.timeout == other.timeout
@@ -88,6 +91,13 @@ impl Target {
     /// Returns the node name if the target is a cluster node, or else an empty string.
     pub fn node(&self) -> &str {
         self.discovered.get(NODE)
+    }
+
+    /// Returns the address and the ID of the target's relay, unless relabelling has chosen another
+    /// address or scheme.
+    pub(crate) fn relay(&self) -> Option<(&str, &str)> {
+        let relay = self.discovered.get(RELAY).split_once('/')?;
+        self.url.starts_with(&format!("http://{}/", self.discovered.get(ADDRESS))).then_some(relay)
     }
 
     pub(crate) fn key(&self) -> TargetKey {

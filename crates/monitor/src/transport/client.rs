@@ -4,18 +4,19 @@
 use crate::transport::oauth::OAuth;
 use crate::transport::proxy::{Dialer, Proxies};
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION};
+use http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_jobs_relay::BalancerDialer;
 use synod_monitor_config::{Http, Tls};
 use synod_tls::InsecureVerifier;
 
@@ -32,6 +33,30 @@ pub struct Client {
     http: Arc<Http>,
     proxies: Option<Arc<Proxies>>,
     oauth: Option<OAuth>,
+}
+
+/// The relay of a container, which leads to a request's address by TLS.
+pub(crate) struct Relay<'a> {
+    pub dialer: BalancerDialer,
+    pub address: &'a str,
+}
+
+impl Relay<'_> {
+    /// Sends a request on a connection of its own, which closes with the response.
+    async fn request(
+        &self,
+        mut request: Request<Full<Bytes>>,
+    ) -> Result<Response<hyper::body::Incoming>, Box<dyn Error + Send + Sync>> {
+        let uri = std::mem::take(request.uri_mut());
+        let host = HeaderValue::try_from(uri.authority().map_or("", |host| host.as_str()))?;
+        request.headers_mut().entry(HOST).or_insert(host);
+        request.headers_mut().remove(PROXY_AUTHORIZATION);
+        *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        let stream = TokioIo::new(self.dialer.connect(self.address).await?);
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+        tokio::spawn(connection);
+        Ok(sender.send_request(request).await?)
+    }
 }
 
 impl Client {
@@ -71,6 +96,16 @@ impl Client {
         request: Request<Bytes>,
         limit: usize,
     ) -> Result<Response<Bytes>, String> {
+        self.send_through(None, request, limit).await
+    }
+
+    /// Like [`Client::send`], but reaches the request's origin through `relay`, if there is one.
+    pub(crate) async fn send_through(
+        &self,
+        mut relay: Option<Relay<'_>>,
+        request: Request<Bytes>,
+        limit: usize,
+    ) -> Result<Response<Bytes>, String> {
         let (mut parts, body) = request.into_parts();
         parts.headers.entry(http::header::USER_AGENT).or_insert(DEFAULT_USER_AGENT);
         for (name, values) in &self.http.http_headers {
@@ -98,7 +133,10 @@ impl Client {
             if let Some(secret) = secret {
                 request.headers_mut().insert(PROXY_AUTHORIZATION, secret);
             }
-            let response = self.inner.request(request).await.map_err(|e| error_chain(&e))?;
+            let response = match &relay {
+                Some(relay) => relay.request(request).await.map_err(|e| error_chain(&*e))?,
+                None => self.inner.request(request).await.map_err(|e| error_chain(&e))?,
+            };
             match redirect_target(&parts.uri, &response) {
                 Some((to, keeps_method))
                     if self.http.follow_redirects
@@ -106,6 +144,7 @@ impl Client {
                 {
                     let origin = |uri: &Uri| (uri.scheme().cloned(), uri.authority().cloned());
                     if origin(&to) != origin(&parts.uri) {
+                        relay = None;
                         // Do not leak credentials to another origin.
                         parts.headers.remove(AUTHORIZATION);
                         for name in self.http.http_headers.keys() {

@@ -6,7 +6,7 @@ use crate::headers;
 use crate::http1::server::Connection;
 use crate::http1::{MessageReader, MessageWriter};
 use crate::message::{Request, Response};
-use crate::upstream::tcp_info::bytes_acked;
+use crate::upstream::stream::InstanceStream;
 use bytes::Bytes;
 use http::Method;
 use http_body::{Body, Frame};
@@ -17,7 +17,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::AsyncWrite;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Maximum body bytes buffered for replay in case the instance never read them.
@@ -27,13 +26,15 @@ const INTERIM_MAX: usize = 1_000;
 
 /// An upstream HTTP/1.1 connection.
 pub(crate) struct Http1Connection {
-    stream: TcpStream,
+    stream: InstanceStream,
     reader: MessageReader,
     writer: MessageWriter,
     /// Total bytes sent.
     sent: u64,
     /// The peer reset the connection.
     was_reset: bool,
+    /// TLS may still hold written bytes.
+    is_flushing: bool,
     /// Shared by all requests, because resetting a timer is much cheaper than creating one.
     timer: Pin<Box<Sleep>>,
     current: RequestState,
@@ -108,13 +109,14 @@ impl RequestState {
 }
 
 impl Http1Connection {
-    pub fn new(stream: TcpStream) -> Box<Http1Connection> {
+    pub fn new(stream: InstanceStream) -> Box<Http1Connection> {
         Box::new(Http1Connection {
             stream,
             reader: Default::default(),
             writer: Default::default(),
             sent: 0,
             was_reset: false,
+            is_flushing: false,
             timer: Box::pin(sleep(Duration::ZERO)),
             current: RequestState::new(0),
         })
@@ -122,11 +124,11 @@ impl Http1Connection {
 
     /// Returns whether the instance has neither closed the connection nor sent unsolicited data.
     pub fn is_usable(&mut self) -> bool {
-        self.stream.try_read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock)
+        self.stream.is_silent()
     }
 
     /// Returns the buffered input and the stream, for a protocol upgrade.
-    pub fn into_parts(self) -> (MessageReader, TcpStream) {
+    pub fn into_parts(self) -> (MessageReader, InstanceStream) {
         (self.reader, self.stream)
     }
 
@@ -175,9 +177,9 @@ impl Http1Connection {
             let is_silent = !self.was_reset && self.reader.buffered().is_empty();
             before > 0
                 && is_silent
-                && bytes_acked(&self.stream).is_some_and(|acked| acked <= before)
+                && self.stream.bytes_acked().is_some_and(|acked| acked <= before)
         };
-        let is_unread = self.sent == before || is_unacked();
+        let is_unread = self.stream.is_plain() && (self.sent == before || is_unacked());
         let (replay, _) = self.current.replay.take().filter(|_| is_unread)?;
         let rest = self.current.upload.0.take().unwrap_or(RequestBody::Empty);
         Some(if replay.is_empty() { rest } else { RequestBody::Replay(replay, Box::new(rest)) })
@@ -194,8 +196,9 @@ impl Http1Connection {
                     Poll::Ready(None) => self.writer.end(),
                 }
             }
-            let flushed = ready!(self.writer.poll_flush(&mut self.stream, cx, &mut self.sent));
-            flushed.map_err(|e| self.record_reset(e))?;
+            let flushed = self.writer.poll_flush(&mut self.stream, cx, &mut self.sent);
+            self.is_flushing = flushed.is_pending();
+            ready!(flushed).map_err(|e| self.record_reset(e))?;
             match self.current.upload.0 {
                 None => return Poll::Ready(Ok(())),
                 Some(_) if is_pending => return Poll::Pending,
@@ -271,7 +274,7 @@ impl Http1Connection {
     }
 
     fn is_sent(&self) -> bool {
-        self.current.upload.0.is_none() && self.writer.is_empty()
+        self.current.upload.0.is_none() && self.writer.is_empty() && !self.is_flushing
     }
 
     /// Returns whether the connection can take another request.
@@ -288,7 +291,11 @@ mod tests {
     use http::{StatusCode, Version};
     use http_body_util::BodyExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
+
+    fn plain(stream: TcpStream) -> Box<Http1Connection> {
+        Http1Connection::new(InstanceStream(synod_tls::Stream::Plain(stream)))
+    }
 
     fn request(method: Method, length: u64) -> Request {
         let (target, fields) = ("/a?b".to_owned(), Fields::from_pairs(&[("host", "x")]));
@@ -330,7 +337,7 @@ mod tests {
             }
             Ok::<_, Error>(String::from_utf8_lossy(&request[..count]).into_owned())
         });
-        let mut connection = Http1Connection::new(TcpStream::connect(address).await?);
+        let mut connection = plain(TcpStream::connect(address).await?);
         let status =
             exchange(&mut connection, &request(method, 0), RequestBody::Empty).await?.status;
         let (mut bytes, mut trailers) = (Vec::new(), 0);
@@ -404,7 +411,7 @@ mod tests {
             }
             Ok::<_, Error>(())
         });
-        let mut connection = Http1Connection::new(TcpStream::connect(address).await.unwrap());
+        let mut connection = plain(TcpStream::connect(address).await.unwrap());
         exchange(&mut connection, &request(Method::POST, 0), RequestBody::Empty).await.unwrap();
         assert!(connection.is_reusable());
         if !reads {

@@ -10,13 +10,13 @@ use crate::request_series::RequestRecord;
 use crate::trace::Attempt;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::service::{PickedInstance, SLOW_RESPONSE, Service, micros};
+use crate::upstream::stream::InstanceStream;
 use crate::{headers, http2};
 use http::StatusCode;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_proxy_balance::{EndpointId, Outcome, PickError};
-use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
 /// Maximum instances tried per request.
@@ -68,7 +68,7 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
-    pub async fn connect(&mut self) -> Result<(TcpStream, PickedInstance), ProxyError> {
+    pub async fn connect(&mut self) -> Result<(InstanceStream, PickedInstance), ProxyError> {
         loop {
             let (pick, started) = (self.pick_instance().await?, Instant::now());
             let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await

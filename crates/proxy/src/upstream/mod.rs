@@ -3,5 +3,7 @@
 pub(crate) mod connection;
 pub(crate) mod dispatch;
 pub(crate) mod pool;
+pub(crate) mod relay;
 pub(crate) mod service;
+pub(crate) mod stream;
 pub(crate) mod tcp_info;

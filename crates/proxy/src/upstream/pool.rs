@@ -6,6 +6,8 @@ use crate::metrics::ServerCounters;
 use crate::request_series::RequestCounters;
 use crate::settings::{Clock, to_millis};
 use crate::upstream::connection::Http1Connection;
+use crate::upstream::relay::{RelayAccess, RelayRoute};
+use crate::upstream::stream::InstanceStream;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http2};
@@ -16,6 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_base::Tick;
+use synod_jobs_relay::Announcement;
+use synod_tls::Stream;
 use tokio::net::TcpStream;
 
 /// Maximum idle connections per instance.
@@ -81,6 +85,7 @@ pub(crate) struct InstancePool {
     /// Display name: `instance (address)`.
     pub name: String,
     address: String,
+    relay: Mutex<Option<Arc<RelayRoute>>>,
     clock: Clock,
     idle: Mutex<Vec<(Box<Http1Connection>, Tick)>>,
     /// Locked while connecting, so that concurrent callers share the new connection.
@@ -118,6 +123,7 @@ impl InstancePool {
         InstancePool {
             name: format!("{instance} ({address})"),
             address: address.to_owned(),
+            relay: Mutex::default(),
             clock,
             idle: Mutex::default(),
             calls: tokio::sync::Mutex::default(),
@@ -126,6 +132,14 @@ impl InstancePool {
             draining: AtomicBool::new(false),
             counters: ServerCounters::default(),
             requests,
+        }
+    }
+
+    /// Sets the instance's relay, which a restart replaces even if the address stays.
+    pub fn set_relay(&self, relay: Option<Announcement>, access: &Arc<RelayAccess>) {
+        let mut route = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
+        if route.as_ref().map(|route| &route.relay) != relay.as_ref() {
+            *route = relay.map(|relay| Arc::new(RelayRoute::new(relay, access)));
         }
     }
 
@@ -172,21 +186,29 @@ impl InstancePool {
         AttemptFailure { kind: FailureKind::NotConnected, reason }
     }
 
-    /// Opens a TCP connection.
-    pub async fn connect(&self, timeout: Duration) -> Result<TcpStream, AttemptFailure> {
+    /// Opens a connection.
+    pub async fn connect(&self, timeout: Duration) -> Result<InstanceStream, AttemptFailure> {
         self.counters.connections.inc();
-        let connecting = tokio::time::timeout(timeout, TcpStream::connect(&self.address)).await;
-        let stream = match connecting {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(e)) => return Err(self.unreachable(&e.to_string())),
+        match tokio::time::timeout(timeout, self.dial()).await {
+            Ok(Ok(stream)) => Ok(InstanceStream(stream)),
+            Ok(Err(e)) => Err(self.unreachable(&e.to_string())),
             Err(_) => {
-                return Err(
-                    self.unreachable(&format!("no response within {} ms", to_millis(timeout)))
-                );
+                Err(self.unreachable(&format!("no response within {} ms", to_millis(timeout))))
             }
-        };
+        }
+    }
+
+    async fn dial(&self) -> std::io::Result<Stream> {
+        let route = self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        // Boxed, because a handshake's state would enlarge the future of every tunnel.
+        if let Some(route) = route
+            && let Some(stream) = Box::pin(route.connect()).await?
+        {
+            return Ok(stream);
+        }
+        let stream = TcpStream::connect(&self.address).await?;
         let _ = stream.set_nodelay(true);
-        Ok(stream)
+        Ok(Stream::Plain(stream))
     }
 
     /// Reserves a slot for a gRPC call on a shared connection.

@@ -6,10 +6,12 @@ use crate::request_series::{RequestCounters, RequestSeries};
 use crate::settings::Clock;
 use crate::traffic::{Traffic, round_latency};
 use crate::upstream::pool::{InstancePool, host_port};
+use crate::upstream::relay::RelayAccess;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::Tick;
+use synod_jobs_relay::Announcement;
 use synod_kv_coordination::{Instance, ServiceMode};
 use synod_metrics::Histogram;
 use synod_metrics::requests::BOUNDS_US;
@@ -123,7 +125,7 @@ impl Service {
     }
 
     /// Replaces the instances with the registry's current list.
-    pub fn set(&self, instances: Vec<Instance>) {
+    pub fn set(&self, instances: Vec<Instance>, access: &Arc<RelayAccess>) {
         let exclusive = instances.iter().any(|i| i.record.mode == ServiceMode::ActivePassive);
         // If two instances appear active, the higher token wins.
         let token = instances.iter().map(|i| i.record.token).max().unwrap_or(0);
@@ -138,6 +140,12 @@ impl Service {
             |i: &Instance| Some((i.instance.clone(), i.record.version.parse().ok()?));
         let versions: BTreeMap<String, u64> =
             instances.iter().filter_map(numeric_version).collect();
+        let relay = |i: &Instance| {
+            let relay = Announcement::of(&i.record).filter(|relay| relay.tls.serves_balancers())?;
+            Some((i.instance.clone(), relay))
+        };
+        let mut relays: BTreeMap<String, Announcement> =
+            instances.iter().filter_map(relay).collect();
         let now = self.clock.now();
         self.update(|state| {
             state.named_targets.clear();
@@ -152,6 +160,7 @@ impl Service {
                 let target = before.remove(&e.id).unwrap_or_else(new);
                 target.set_draining(e.member.weight == 0);
                 let name = &e.member.name;
+                target.set_relay(relays.remove(name), access);
                 state.named_targets.push((
                     name.clone(),
                     versions.get(name).copied(),

@@ -23,7 +23,7 @@ type Answer = http_body_util::combinators::BoxBody<Bytes, hyper::Error>;
 
 /// Starts a gRPC server. `/echo.Echo/Both` echoes the request stream, `/echo.Echo/Wait` never
 /// responds, and other methods end with trailers.
-async fn calls() -> (Web, Arc<AtomicUsize>) {
+pub async fn calls() -> (Web, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // Only its name and address are used.
     let mut web = Web::start_ok("calls").await;
@@ -79,7 +79,7 @@ impl Body for Sent {
     }
 }
 
-async fn connect<B>(to: SocketAddr) -> SendRequest<B>
+pub async fn connect<B>(to: SocketAddr) -> SendRequest<B>
 where
     B: Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
 {
@@ -90,7 +90,7 @@ where
     sender
 }
 
-fn call<B>(path: &str, body: B) -> Request<B> {
+pub fn call<B>(path: &str, body: B) -> Request<B> {
     Request::post(format!("http://echo{path}"))
         .header("content-type", "application/grpc+proto")
         .header("te", "trailers")

@@ -9,6 +9,7 @@ mod grpc;
 mod limits;
 mod observability;
 mod public;
+mod relays;
 mod trusted_proxies;
 mod tunnels;
 

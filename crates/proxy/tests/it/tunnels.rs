@@ -8,11 +8,11 @@ use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: web\r\nConnection: keep-alive, Upgrade\r\n\
+pub const UPGRADE_REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: web\r\nConnection: keep-alive, Upgrade\r\n\
                    Upgrade: websocket\r\nSec-WebSocket-Key: x\r\n\r\n";
 
 /// Starts a server that accepts an upgrade, echoes its input, and sends `goodbye` at EOF.
-async fn websocket_backend() -> Web {
+pub async fn websocket_backend() -> Web {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut web = Web::start_ok("chat").await;
     web.address = listener.local_addr().unwrap();
@@ -54,7 +54,7 @@ async fn open(to: SocketAddr) -> (TcpStream, String) {
     (stream, buffer)
 }
 
-async fn read_until(stream: &mut TcpStream, mut text: String, end: &str) {
+pub async fn read_until(stream: &mut TcpStream, mut text: String, end: &str) {
     while !text.ends_with(end) {
         let mut piece = [0; 1024];
         let read = tokio::time::timeout(scaled(LONG), stream.read(&mut piece)).await;

@@ -234,8 +234,7 @@ pub fn plan(facts: &Facts, goal: &Machine, is_member: bool) -> Result<Vec<Step>>
         add(is_member && !node.is_running, Step::Start(Service::Node));
     }
     add(is_member, Step::Promote);
-    // A joined worker needs nothing but the package's settings.
-    add(worker.settings == Settings::Missing, Step::WriteSettings(Service::Worker));
+    add(worker.settings != Settings::Custom, Step::WriteSettings(Service::Worker));
     add(!worker.is_running, Step::Start(Service::Worker));
     add(balancer.settings != Settings::Custom, Step::WriteSettings(Service::Balancer));
     add(!balancer.is_running, Step::Start(Service::Balancer));

@@ -33,9 +33,7 @@ fn states(facts: &Facts, goal: &Machine, is_member: bool, step: &Step) -> Vec<Fa
         }
         Step::WriteSettings(which) => {
             assert_ne!(facts.service(*which).settings, Settings::Custom);
-            let is_packaged = *which == Service::Worker;
-            service(&mut facts, *which).settings =
-                if is_packaged { Settings::Packaged } else { Settings::Custom };
+            service(&mut facts, *which).settings = Settings::Custom;
             facts.may_found |= *which == Service::Node;
         }
         Step::Start(which) => {

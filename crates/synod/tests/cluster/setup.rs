@@ -23,6 +23,11 @@ fn killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machin
 }
 
 #[test]
+fn capture_between_machines_shows_no_data_and_tasks_read_no_key() {
+    run_on_machines("encryption.py", &[]);
+}
+
+#[test]
 fn init_sets_up_three_machines_over_ssh() {
     require_program("ssh", "apt-get install openssh-client");
     run_on_machines("setup_ssh.py", &["deb/openssh-server", "deb/libwrap0"]);

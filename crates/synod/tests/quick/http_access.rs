@@ -95,6 +95,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/job/ticket?task=a.0.1", "jobs"),
     ("POST", "/synod/v1/job/ping", "*"),
     ("GET", "/synod/job/relay-secret", "jobs"),
+    ("GET", "/synod/job/balancer-secret", "jobs"),
     ("GET", "/synod/job/etcd-access", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),

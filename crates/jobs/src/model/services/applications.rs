@@ -2,13 +2,18 @@
 //! instances that each network's service names resolve to.
 
 use crate::model::spec::isolation::instance_host;
-use crate::{Isolation, Job, JobRecord, JobSnapshot};
+use crate::{Isolation, Job, JobRecord, JobSnapshot, NodeOffer};
 use std::collections::BTreeMap;
-use synod_jobs_containers::{Endpoint, NetworkSpec, Route, Services};
+use synod_jobs_containers::{Endpoint, Route, Services};
+use synod_jobs_placement::ISOLATION_ATTRIBUTE;
+use synod_jobs_relay::{Announcement, RelayKeys, TlsSupport, derive_key};
 use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 
 /// The number of a service's instances that have a name of their own.
 const NAMED_INSTANCES_MAX: u32 = 128;
+
+/// The attribute of a node on which every relay calls others by TLS.
+pub const RELAY_TLS_ATTRIBUTE: (&str, &str) = ("synod.relay-tls", "1");
 
 /// The services on each application network, by network ID.
 pub type Applications = BTreeMap<String, Services>;
@@ -18,14 +23,19 @@ pub fn relay_tag(port: u16, id: &str) -> String {
     format!("{RELAY_TAG}{port}/{id}")
 }
 
+/// Returns whether a node has, or may start, a relay that calls others without TLS.
+pub fn calls_in_clear_text(NodeOffer { attributes, .. }: &NodeOffer) -> bool {
+    attributes.contains_key(ISOLATION_ATTRIBUTE.0)
+        && !attributes.contains_key(RELAY_TLS_ATTRIBUTE.0)
+}
+
 /// Returns an instance's relay, if it has one.
 fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> Option<Endpoint> {
-    let (host, _) = instance.address.rsplit_once(':')?;
-    let tag = instance.tags.iter().find_map(|tag| tag.strip_prefix(RELAY_TAG))?;
-    let (port, id) = tag.split_once('/')?;
+    let Announcement { address, id, tls } = Announcement::of(instance)?;
     Some(Endpoint {
-        address: format!("{host}:{port}"),
-        key: NetworkSpec::derive_key(secret, id),
+        address,
+        key: derive_key(secret, &id),
+        tls_key: (tls != TlsSupport::None).then(|| RelayKeys::for_containers(secret, &id)),
         service: job.to_owned(),
         instance: name.to_owned(),
         route: Route::Any,
@@ -330,6 +340,15 @@ mod tests {
     }
 
     #[test]
+    fn relay_that_announces_tls_is_called_with_a_key_that_no_old_relay_sends() {
+        let tags = vec![relay_tag(2, "id"), TlsSupport::Calls.tag().unwrap()];
+        let instance = InstanceRecord { address: "a:1".into(), tags, ..Default::default() };
+        let found = endpoint("db", "0@n1", &instance, "secret").unwrap();
+        assert_eq!(found.tls_key, Some(RelayKeys::derive("secret", "id").containers));
+        assert_ne!(found.tls_key, Some(found.key));
+    }
+
+    #[test]
     fn name_leads_to_the_primary_only_if_there_is_exactly_one() {
         let (names, primary_check) = (vec!["db".into()], Some(Default::default()));
         let isolation = Some(Isolation { names, primary_check, ..Isolation::default() });
@@ -382,11 +401,12 @@ mod tests {
             }
             _ => Vec::new(),
         });
-        let key = NetworkSpec::derive_key("secret", "id");
-        assert_ne!(key, NetworkSpec::derive_key("other", "id"));
+        let key = derive_key("secret", "id");
+        assert_ne!(key, derive_key("other", "id"));
         let healthy = Endpoint {
             address: "[::1]:3".into(),
             key,
+            tls_key: None,
             service: "shop-db".into(),
             instance: "0@n1".into(),
             route: Route::Any,

@@ -1,6 +1,6 @@
 //! The part of the job spec that gives containers namespaces and a network of their own.
 
-use crate::{HOST_NETWORK, Job, PrimaryCheck};
+use crate::{HOST_NETWORK, Job, Port, PrimaryCheck};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -10,6 +10,10 @@ use synod_oci::{ContainerOptions, MountSource};
 /// The name of the dynamic port on which an isolated service accepts connections from the other
 /// containers of its application. It is appended to the job's ports when the job is stored.
 pub const RELAY_PORT: &str = "synod-relay";
+/// The name of the dynamic port that a service gets so that balancers can reach it.
+pub const BALANCER_PORT: &str = "http";
+/// The attribute of a node that opens [`Job::balancer_port`] only on its loopback address.
+pub const PRIVATE_PORTS_ATTRIBUTE: (&str, &str) = ("synod.private-ports", "1");
 /// Maximum number of names per service.
 const NAMES_MAX: usize = 32;
 /// Maximum number of networks per container.
@@ -145,6 +149,17 @@ impl CommandCheck {
 pub(crate) fn instance_host(job: &str, task: &str) -> String {
     let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
     format!("{job:.max_len$}-{task}")
+}
+
+impl Job {
+    /// Returns the port of an isolated service that exists only so that balancers can reach it.
+    pub fn balancer_port(&self) -> Option<&Port> {
+        let isolation = self.isolation.as_ref().filter(|_| self.is_service)?;
+        let is_chosen = isolation.addresses.contains_key(BALANCER_PORT)
+            || isolation.published_udp.contains_key(BALANCER_PORT);
+        let first = self.extras.ports.first().filter(|_| !is_chosen);
+        first.filter(|port| port.name == BALANCER_PORT && port.number.is_none())
+    }
 }
 
 impl Isolation {

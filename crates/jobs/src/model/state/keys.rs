@@ -13,7 +13,8 @@ pub const PLACEMENT_FENCE: &str = "synod/job/turn";
 /// The latest results of the autoscaling queries.
 pub const QUERY_RESULTS: &str = "synod/job/measured";
 
-const OFFERS: &str = "synod/job/offer/";
+/// The prefix of the nodes' offers.
+pub const OFFERS: &str = "synod/job/offer/";
 const NODES: &str = "synod/job/node/";
 pub(crate) const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
 pub(crate) const TASKS: &str = "synod/job/task/";

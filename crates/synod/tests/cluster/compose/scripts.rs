@@ -182,6 +182,13 @@ fn team_uses_the_everyday_commands_for_two_days() {
 }
 
 #[test]
+fn relays_accept_clear_text_only_while_an_old_worker_runs() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("old_relays.py", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn crash_loop_is_notified_once_although_the_sender_dies() {
     run("notifications.py", &[], &[]);
 }

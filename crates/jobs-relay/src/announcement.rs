@@ -1,0 +1,56 @@
+//! The tags by which a service instance announces its relay.
+
+use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
+
+/// The callers that a relay accepts by TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TlsSupport {
+    /// None: it is a relay of release 0.2.
+    None,
+    /// Other relays. The instance has no port for balancers.
+    Calls,
+    /// Balancers too, which may instead connect to the instance's registered address.
+    Balancers,
+    /// Balancers too, which must not connect to the registered address.
+    Required,
+}
+
+const TAGS: [(TlsSupport, &str); 3] = [
+    (TlsSupport::Calls, "synod-relay-tls=calls"),
+    (TlsSupport::Balancers, "synod-relay-tls=balancers"),
+    (TlsSupport::Required, "synod-relay-tls=required"),
+];
+
+impl TlsSupport {
+    /// Returns the tag that announces it.
+    pub fn tag(self) -> Option<String> {
+        TAGS.iter().find(|(support, _)| *support == self).map(|(_, tag)| (*tag).to_owned())
+    }
+
+    /// Returns whether balancers and monitors can reach the instance through its relay.
+    pub fn serves_balancers(self) -> bool {
+        matches!(self, TlsSupport::Balancers | TlsSupport::Required)
+    }
+}
+
+/// An instance's relay.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Announcement {
+    /// The relay's `HOST:PORT`.
+    pub address: String,
+    /// The public ID from which its keys are derived.
+    pub id: String,
+    pub tls: TlsSupport,
+}
+
+impl Announcement {
+    /// Returns an instance's relay, if it has one.
+    pub fn of(instance: &InstanceRecord) -> Option<Announcement> {
+        let (host, _) = instance.address.rsplit_once(':')?;
+        let tag = instance.tags.iter().find_map(|tag| tag.strip_prefix(RELAY_TAG))?;
+        let (port, id) = tag.split_once('/')?;
+        let found = TAGS.iter().find(|(_, tag)| instance.tags.iter().any(|own| own == tag));
+        let tls = found.map_or(TlsSupport::None, |(support, _)| *support);
+        Some(Announcement { address: format!("{host}:{port}"), id: id.to_owned(), tls })
+    }
+}

@@ -1,0 +1,28 @@
+//! Encrypted connections to the relay of an isolated container: how an instance announces its relay,
+//! the keys, and both ends of the handshake.
+//!
+//! A connection is TLS 1.3 with raw public keys. Both ends derive both key pairs from a key that they
+//! share, and accept no other. Another relay then sends a container port, as two bytes in network
+//! order. The relay answers with one byte, and carries the programs' bytes from then on. Releases talk
+//! to each other, so none of this may change.
+//!
+//! **Why a crate**: balancers and monitors call relays, and must not depend on the container runtime.
+//!
+//! **Invariants**
+//! - No key of a TLS connection crosses the network, or follows from one that does.
+//! - A balancer names no port. Its key neither leads to another port, nor lets it pose as the relay to
+//!   a container.
+//!
+//! **Must not know**: containers, jobs, what a connection carries.
+
+mod announcement;
+mod connection;
+mod keys;
+mod pinned;
+
+pub use announcement::{Announcement, TlsSupport};
+pub use connection::{Acceptor, BalancerDialer, ContainerDialer, Request, read_reply, send_reply};
+pub use keys::{RelayKeys, balancer_secret, derive_key};
+
+/// The path at which nodes serve the [`balancer_secret`].
+pub const BALANCER_SECRET_PATH: &str = "/synod/job/balancer-secret";

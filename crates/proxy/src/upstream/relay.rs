@@ -1,0 +1,158 @@
+//! Reaches isolated containers by TLS, through their relays.
+//!
+//! **Invariant**: a failed handshake never leads to clear text. Only a balancer that the cluster has
+//! not given the secret uses an instance's registered address, and only if the instance allows that.
+
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use synod_client::Client;
+use synod_jobs_relay::{Announcement, BALANCER_SECRET_PATH, BalancerDialer, TlsSupport};
+use synod_tls::Stream;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+
+/// The time between two fetches of the secret, unless a relay rejects it, and the least such time.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// Delay before retrying a fetch that no node has answered.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long the previous secret is tried after a rotation, which relays learn of one by one.
+const ROTATION_GRACE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Default)]
+struct Secrets {
+    /// The secret, or why there is none. `None` until the first fetch has ended.
+    current: Option<Result<String, String>>,
+    /// The secret before that, and when it was replaced.
+    previous: Option<(String, Instant)>,
+}
+
+/// The balancers' secret. It is fetched only once an instance needs it.
+#[derive(Default)]
+pub(crate) struct RelayAccess {
+    secrets: watch::Sender<Secrets>,
+    wanted: Notify,
+}
+
+impl RelayAccess {
+    /// Keeps the secret current for as long as the future is polled.
+    pub async fn follow(&self, client: &Client) {
+        if self.secrets.borrow().current.is_none() {
+            self.wanted.notified().await;
+        }
+        loop {
+            let fetched = client.fetch(BALANCER_SECRET_PATH).await.map_err(|e| e.to_string());
+            let is_refusal = |e: &String| e.contains(": status 401") || e.contains(": status 403");
+            let is_answered = fetched.as_ref().err().is_none_or(is_refusal);
+            if is_answered || !matches!(self.secrets.borrow().current, Some(Ok(_))) {
+                self.set(fetched.map(|body| String::from_utf8_lossy(&body).into_owned()));
+            } else {
+                // Connections that wait for this fetch can try other instances now.
+                self.secrets.send_modify(|_| {});
+            }
+            sleep(FETCH_INTERVAL_MIN).await;
+            let pause = if is_answered { POLL_INTERVAL } else { RETRY_DELAY };
+            let _ = timeout(pause, self.wanted.notified()).await;
+        }
+    }
+
+    pub fn set(&self, fetched: Result<String, String>) {
+        self.secrets.send_modify(|secrets| {
+            match (secrets.current.replace(fetched.clone()), fetched) {
+                (Some(Ok(old)), Ok(new)) if old != new => {
+                    secrets.previous = Some((old, Instant::now()))
+                }
+                (None | Some(Ok(_)), Err(error)) => tracing::warn!(
+                    target: "synod::proxy",
+                    error,
+                    "cannot get the secret that encrypts requests to containers, which needs write \
+                     permission on synod/job/load/; using clear text where workers allow it"
+                ),
+                _ => {}
+            }
+        });
+    }
+}
+
+/// The way to one instance through its relay.
+pub(crate) struct RelayRoute {
+    pub relay: Announcement,
+    /// Whether the instance is on this machine, and has an open port.
+    is_direct: bool,
+    access: Arc<RelayAccess>,
+    /// The dialer for a secret. It holds the sessions that can be resumed.
+    dialer: Mutex<Option<(String, BalancerDialer)>>,
+}
+
+impl RelayRoute {
+    pub fn new(relay: Announcement, access: &Arc<RelayAccess>) -> RelayRoute {
+        let is_direct = relay.tls != TlsSupport::Required && is_local(&relay.address);
+        if !is_direct && access.secrets.borrow().current.is_none() {
+            access.wanted.notify_one();
+        }
+        RelayRoute { relay, is_direct, access: access.clone(), dialer: Mutex::default() }
+    }
+
+    /// Connects to the instance, or returns `None` if its registered address is to be used.
+    pub async fn connect(&self) -> io::Result<Option<Stream>> {
+        if self.is_direct {
+            return Ok(None);
+        }
+        let mut updates = self.access.secrets.subscribe();
+        let known = updates.wait_for(|secrets| secrets.current.is_some()).await.map(|s| s.clone());
+        match self.try_secrets(known.map_err(io::Error::other)?).await {
+            Err(e) if e.kind() == ErrorKind::PermissionDenied => {
+                // The relay may have learned of a rotation first.
+                self.access.wanted.notify_one();
+                updates.changed().await.map_err(io::Error::other)?;
+                let known = updates.borrow().clone();
+                self.try_secrets(known).await
+            }
+            connected => connected,
+        }
+    }
+
+    async fn try_secrets(&self, secrets: Secrets) -> io::Result<Option<Stream>> {
+        let Announcement { address, id, tls } = &self.relay;
+        let current = match secrets.current.unwrap_or(Err(String::new())) {
+            Ok(secret) => secret,
+            Err(_) if *tls != TlsSupport::Required => return Ok(None),
+            Err(reason) => {
+                let message =
+                    format!("its worker requires TLS, and the secret is missing: {reason}");
+                return Err(io::Error::new(ErrorKind::PermissionDenied, message));
+            }
+        };
+        let previous = secrets.previous.filter(|(_, since)| since.elapsed() < ROTATION_GRACE);
+        match (self.dialer(current)?.connect(address).await, previous) {
+            (Err(e), Some((secret, _))) if e.kind() == ErrorKind::PermissionDenied => {
+                BalancerDialer::new(&secret, id)?.connect(address).await.map(Some)
+            }
+            (connected, _) => connected.map(Some),
+        }
+    }
+
+    fn dialer(&self, secret: String) -> io::Result<BalancerDialer> {
+        let mut cached = self.dialer.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, dialer)) = cached.as_ref().filter(|(known, _)| *known == secret) {
+            return Ok(dialer.clone());
+        }
+        let dialer = BalancerDialer::new(&secret, &self.relay.id)?;
+        *cached = Some((secret, dialer.clone()));
+        Ok(dialer)
+    }
+}
+
+/// Returns whether `address` belongs to this machine. Binding to it would prove nothing where
+/// `ip_nonlocal_bind` is set. Connecting a UDP socket looks up the route, and sends nothing.
+fn is_local(address: &str) -> bool {
+    let Ok(address) = address.parse::<SocketAddr>() else { return false };
+    let source = || {
+        let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+        socket.connect(address)?;
+        socket.local_addr()
+    };
+    address.ip().is_loopback() || source().is_ok_and(|source| source.ip() == address.ip())
+}
