@@ -1,5 +1,5 @@
 """A cluster that was set up by hand encrypts calls too, and keeps its containers' ports open. Its
-relays accept the clear text of release 0.2 only while a worker of that release is connected."""
+relays accept the clear text of release 0.2 only while a container of that release runs."""
 
 import hmac
 import json
@@ -7,7 +7,7 @@ import re
 import socket
 from pathlib import Path
 
-from boxes import box, push_box, serve
+from boxes import IDLE, box, push_box, serve
 from capture import Capture
 from harness import SCALE, SYNOD, get, key_pair, main, run, start, start_cluster, synod, wait_for
 
@@ -30,7 +30,9 @@ def test() -> None:
     web = box(f"echo {PAGE} >/index.html; {serve('/')}", image="box:1", pull_policy="never")
     web["deploy"] = {"placement": placement, "update_config": {"monitor": "1s"}}
     web["x-synod"] = {"hosts": ["shop.example"], "port": 80}
-    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
+    old = box(IDLE, image="box:1", pull_policy="never")
+    old["deploy"] = {"placement": {"constraints": ["node.hostname == n2"]}, "update_config": {"monitor": "1s"}}
+    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web, "old": old}}))
     synod("deploy", "compose.yaml")
     record = json.loads(synod("get", "synod/service/shop-web/", "--prefix", "--print-value-only"))
     assert PAGE in get(record["address"], "/")
@@ -52,11 +54,15 @@ def test() -> None:
         return call_as_old_relay(first.address, int(port), key)
 
     assert not accepts()
-    offer = {"address": "", "machine": "old", "cores_milli": 0, "memory": 0}
-    synod("put", "synod/job/offer/old", json.dumps(offer | {"attributes": {"synod.isolation": "1"}}))
+    # The next agent adopts the container with the settings that release 0.2 would have left.
+    (file,) = Path().glob("**/shop-old.*/*/container/isolation.json")
+    settings = json.loads(file.read_text())
+    del settings["network"]["tls_keys"]
+    file.write_text(json.dumps(settings))
+    second.crash()
     wait_for("clear text", accepts)
     assert not call_as_old_relay(first.address, int(port), key[::-1])
-    synod("del", "synod/job/offer/old")
+    synod("job", "stop", "shop-old")
     wait_for("the end of the upgrade", lambda: not accepts(), 120)
 
 

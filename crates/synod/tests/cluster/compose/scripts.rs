@@ -182,7 +182,7 @@ fn team_uses_the_everyday_commands_for_two_days() {
 }
 
 #[test]
-fn relays_accept_clear_text_only_while_an_old_worker_runs() {
+fn relays_accept_clear_text_only_while_an_old_container_runs() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     run("old_relays.py", &["deb/runc", "deb/busybox-static"], &[]);
