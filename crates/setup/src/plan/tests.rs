@@ -134,7 +134,10 @@ fn package_is_used_as_it_is() {
     }
     let steps = plan(&facts, &machine(false), false).unwrap();
     let actions: Vec<_> = steps.iter().map(Step::action).collect();
-    assert_eq!(actions, ["write_record", "enroll", "start", "write_settings", "start", "verify"]);
+    assert_eq!(
+        actions,
+        ["write_record", "enroll", "write_settings", "start", "write_settings", "start", "verify"]
+    );
 }
 
 #[test]
