@@ -58,7 +58,7 @@ class Capture:
             self.streams[source, destination] += segment[4 * (segment[12] >> 4) :]
 
     def has(self, text: str) -> bool:
-        return any(text.encode() in data for data in [*self.frames, *self.streams.values()])
+        return any(text.encode() in data for data in [*self.frames, *map(bytes, self.streams.values())])
 
     def servers(self, is_tls: bool) -> set[tuple[str, Address]]:
         """Returns the clients' hosts and the servers of the connections that begin with TLS, or do not."""
