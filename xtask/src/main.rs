@@ -117,6 +117,8 @@ fn clear_cargo_env(command: &mut Command) {
             command.env_remove(name);
         }
     }
+    // A test must never reach the cluster that its developer has logged in to.
+    command.env("SYNOD_CONTEXT", "local").env_remove("SYNOD_CREDENTIAL");
 }
 
 fn run_with(dir: &Path, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), String> {

@@ -85,8 +85,9 @@ const DOCKER: [(&str, &str); 7] = [
     ("docker.io", "20.10."),
     ("containerd", "1.6."),
 ];
-/// The SSH server of the machines that `synod init` sets up, and its library.
-const SSH: [(&str, &str); 2] = [("openssh-server", "1%3a9.2"), ("libwrap0", "7.6.")];
+/// The SSH server of the machines that `synod init` sets up, its library, and sudo.
+const SSH: [(&str, &str); 3] =
+    [("openssh-server", "1%3a9.2"), ("libwrap0", "7.6."), ("sudo", "1.9.")];
 /// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
 const CONTAINERS: [(&str, &str); 6] = [
     ("runc", "1.1."),

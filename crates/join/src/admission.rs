@@ -2,8 +2,8 @@
 //! its worker and balancer their users, and promotes learners.
 
 use crate::messages::{
-    Admission, Enrollment, JoinRequest, MachineCredentials, MachineRequest, Members, NodeSeed,
-    PEER_PORT, TokenScope, VOTERS,
+    Admission, BACKUP_FILES, Enrollment, JoinRequest, MachineCredentials, MachineRequest, Members,
+    NodeSeed, PEER_PORT, TokenScope, VOTERS,
 };
 use crate::records::{MachineRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms};
 use crate::service::{JoinService, Refusal, choose_host, name_taken, parse_key};
@@ -70,10 +70,8 @@ fn choose_seat(members: &[MemberInfo], candidate: Candidate<'_>) -> Result<Seat,
         _ if is_founder => conflict(format!("the cluster has no member {name:?} at {peer_url}")),
         Some(_) if is_repeated && scope == TokenScope::Member => Ok(Seat::Reserved),
         Some(member) => conflict(format!(
-            "the cluster already has a member at {peer_url}. Replacing a machine in one step is not \
-             built: if that member is gone for good, run `synod member remove {}` and `synod job \
-             revoke-node NAME` on another machine, and join with a new token",
-            member.id
+            "the cluster already has a member at {peer_url}. If that member is gone for good, run \
+             `synod machine remove NAME` on another machine, and join with a new token"
         )),
         None if scope == TokenScope::Member && members.len() < VOTERS => Ok(Seat::New),
         None => Ok(Seat::None),
@@ -204,7 +202,14 @@ impl JoinService {
         let others = others.filter(|member| !member.name.is_empty() && member.name != name);
         let peers =
             others.filter_map(|member| Some((member.name, member.peer_urls.into_iter().next()?)));
-        Ok(NodeSeed { cluster_file: text.ok_or_else(unreadable)?, peers: peers.collect() })
+        let [settings, key] = BACKUP_FILES.map(|name| {
+            std::fs::read_to_string(self.cluster_file.as_ref()?.with_file_name(name)).ok()
+        });
+        Ok(NodeSeed {
+            cluster_file: text.ok_or_else(unreadable)?,
+            peers: peers.collect(),
+            backup_files: settings.zip(key).map(Into::into),
+        })
     }
 
     /// Signs the key of a machine's balancer. The certificate names no host, so a balancer cannot

@@ -35,6 +35,10 @@ const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 /// The hint shown when a worker's certificate is unusable.
 const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`";
 
+/// The errors with which a revoked worker and a revoked balancer exit, or their beginnings.
+pub const WORKER_REVOKED: &str = "this worker is revoked";
+pub const BALANCER_REVOKED: &str = "this balancer's machine is revoked";
+
 /// The process that an identity belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub enum Holder {
@@ -289,6 +293,11 @@ impl Identity {
         Access::default().with_tls(&ca, Some((&cert, &key))).map_err(|e| e.to_string())
     }
 
+    /// Returns whether the holder has learned that it is revoked.
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked
+    }
+
     /// Returns the certificates of the CAs that the holder trusts.
     pub fn ca(&self) -> CliResult<String> {
         Ok(load(&self.dir, CA_FILE)?.unwrap_or_default())
@@ -314,7 +323,7 @@ impl Identity {
             }
         }
         if stored.is_revoked {
-            return Err(format!("this worker is revoked; {JOIN_AGAIN}"));
+            return Err(format!("{WORKER_REVOKED}; {JOIN_AGAIN}"));
         }
         let advice = format!("run `synod job revoke-node {}`, and {JOIN_AGAIN}", stored.name);
         if stored.time_left().is_zero() {
@@ -448,8 +457,8 @@ impl Identity {
         }
         self.is_revoked = true;
         let reason = match self.holder {
-            Holder::Worker => format!("this worker is revoked; {JOIN_AGAIN}"),
-            Holder::Balancer => "this balancer's machine is revoked".to_owned(),
+            Holder::Worker => format!("{WORKER_REVOKED}; {JOIN_AGAIN}"),
+            Holder::Balancer => BALANCER_REVOKED.to_owned(),
         };
         Interruption::Revoked(self.save_record().err().unwrap_or(reason))
     }

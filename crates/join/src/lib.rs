@@ -3,7 +3,8 @@
 //! The token names the cluster's CA by its hash, so the new machine can verify the cluster. The machine
 //! sends the token's secret and a public key. A node, which has the CA's key in its cluster file, signs
 //! that key and adds a user for the worker. A whole machine also gets a user for its balancer, and
-//! becomes a member if the cluster has fewer than three.
+//! becomes a member if the cluster has fewer than three. People and CI get a [`credential`] from the
+//! same CA.
 //!
 //! **Invariants**
 //! - The secret is sent only to a verified node, and only its hash is stored.
@@ -17,8 +18,10 @@
 
 mod admission;
 mod attempts;
+pub mod credential;
 mod etcd_access;
 pub mod identity;
+mod issuing;
 pub mod machine;
 pub mod messages;
 mod records;

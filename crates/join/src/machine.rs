@@ -3,16 +3,16 @@
 use crate::identity::{CallError, Holder, Identity, JOIN_TIMEOUT, call, present_token, public_key};
 use crate::messages::{
     Admission, CLIENT_PORT, JoinRequest, MACHINE_PATH, MachineCredentials, MachineRequest, Members,
-    NewToken, NodeSeed, PROMOTE_PATH, TOKENS_PATH, TokenRequest,
+    NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, Revocation, TOKENS_PATH, TokenRequest,
 };
-use crate::records::hash_secret;
+use crate::records::{WorkerRecord, hash_secret, worker_key};
 use crate::token::JoinToken;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
-use synod_client::Access;
+use synod_client::{Access, Client};
 use synod_supervisor::CliResult;
 
 /// How long a dry run keeps trying an unavailable cluster. Somebody is waiting for its plan.
@@ -126,7 +126,7 @@ impl Admitted {
 }
 
 /// Posts to each endpoint in turn, until one is available.
-async fn post<T: DeserializeOwned>(
+pub(crate) async fn post<T: DeserializeOwned>(
     access: &Access,
     endpoints: &[String],
     path: &str,
@@ -154,4 +154,17 @@ pub async fn create_token(
 /// Has the cluster promote its learners if that makes three voters, as root.
 pub async fn promote(access: &Access, endpoints: &[String]) -> CliResult<Members> {
     post(access, endpoints, PROMOTE_PATH, "").await
+}
+
+/// Returns the host of a machine or worker that has joined and is not revoked, as root.
+pub async fn host_of(client: &Client, name: &str) -> CliResult<Option<String>> {
+    let stored = client.get(&worker_key(name)).await.map_err(|e| e.to_string())?;
+    let record = stored.and_then(|stored| serde_json::from_slice::<WorkerRecord>(&stored).ok());
+    Ok(record.map(|record| record.host))
+}
+
+/// Revokes a machine's worker and balancer, as root.
+pub async fn revoke(access: &Access, endpoints: &[String], name: &str) -> CliResult {
+    let body = json!(Revocation::Worker(name.to_owned())).to_string();
+    post::<serde_json::Value>(access, endpoints, REVOKE_PATH, &body).await.map(drop)
 }

@@ -18,6 +18,15 @@ pub const PROMOTE_PATH: &str = "/synod/join/promote";
 pub const TOKENS_PATH: &str = "/synod/join/tokens";
 /// `POST` takes a [`Revocation`].
 pub const REVOKE_PATH: &str = "/synod/join/revoke";
+/// `GET` returns a list of [`CredentialInfo`]. `POST` takes a [`CredentialRequest`], and returns an
+/// [`IssuedCredential`].
+pub const CREDENTIALS_PATH: &str = "/synod/join/credentials";
+/// `POST` takes a credential's ID.
+pub const REVOKE_CREDENTIAL_PATH: &str = "/synod/join/revoke-credential";
+
+/// The files beside the cluster file in which `synod init` keeps the settings and the key of
+/// scheduled backups.
+pub const BACKUP_FILES: [&str; 2] = ["backup.env", "backup.key"];
 
 /// The number of machines that become members. Later machines run no node.
 pub const VOTERS: usize = 3;
@@ -31,7 +40,7 @@ pub const PEER_PORT: u16 = 2380;
 pub struct ClusterInfo {
     /// The certificates of the trusted CAs, as PEM.
     pub ca: String,
-    /// The members' client URLs. Only workers and balancers that have joined get them.
+    /// The members' client URLs. Only authenticated callers get them.
     pub endpoints: Vec<String>,
 }
 
@@ -102,6 +111,9 @@ pub struct NodeSeed {
     pub cluster_file: String,
     /// The name and peer URL of each other member that has started.
     pub peers: Vec<(String, String)>,
+    /// The texts of the [`BACKUP_FILES`], if the node has them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_files: Option<[String; 2]>,
 }
 
 /// The names of the members that have started.
@@ -199,4 +211,40 @@ pub enum Revocation {
     Token(String),
     /// The worker with this name.
     Worker(String),
+}
+
+/// A request for a credential.
+#[derive(Serialize, Deserialize)]
+pub struct CredentialRequest {
+    /// Who holds it, such as `ci`.
+    pub name: String,
+    /// The user as whom it acts, if that is not the caller.
+    pub user: Option<String>,
+    /// Its lifetime in seconds.
+    pub ttl_s: u64,
+    /// Its public key, in Base64.
+    pub public_key: String,
+}
+
+/// The record of a credential. It holds no secret.
+#[derive(Serialize, Deserialize)]
+pub struct CredentialInfo {
+    pub id: String,
+    pub name: String,
+    /// The user as whom it acts.
+    pub user: String,
+    pub created_by: String,
+    /// The expiry time in Unix ms.
+    pub expires_ms: u64,
+    /// The serial number of its certificate.
+    pub serial: String,
+}
+
+/// The response to a [`CredentialRequest`].
+#[derive(Serialize, Deserialize)]
+pub struct IssuedCredential {
+    pub info: CredentialInfo,
+    /// The certificate, as PEM.
+    pub certificate: String,
+    pub cluster: ClusterInfo,
 }

@@ -15,6 +15,10 @@ pub(super) fn worker_key(name: &str) -> String {
     format!("{JOINS}worker/{name}")
 }
 
+pub(super) fn credential_key(id: &str) -> String {
+    format!("{JOINS}credential/{id}")
+}
+
 /// Hashes a token's secret. It is random and long, so it needs no salt and no slow hash.
 pub(super) fn hash_secret(secret: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))

@@ -3,8 +3,9 @@
 use crate::admission::balancer_name;
 use crate::attempts::Attempts;
 use crate::messages::{
-    CLUSTER_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH, MachineRequest,
-    PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_PATH, Revocation, TOKENS_PATH,
+    CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH,
+    MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_CREDENTIAL_PATH,
+    REVOKE_PATH, Revocation, TOKENS_PATH,
 };
 use crate::records::balancer_user;
 use crate::service::{JoinService, Refusal};
@@ -52,6 +53,7 @@ fn permission(request: &Request) -> RequiredAccess {
         (CLUSTER_PATH, &Method::GET) | (ENROLL_PATH | MACHINE_PATH, &Method::POST) => {
             RequiredAccess::Public
         }
+        (REVOKE_CREDENTIAL_PATH, &Method::POST) => RequiredAccess::User,
         (RENEW_BALANCER_PATH, &Method::POST) => RequiredAccess::REPORT_REQUESTS,
         (RENEW_PATH, &Method::POST) | (ETCD_ACCESS_PATH, &Method::GET) => RequiredAccess::Worker,
         _ => RequiredAccess::Root,
@@ -164,6 +166,7 @@ fn audit<T>(caller: &Caller, method: &str, key: &str, result: &Result<T, Refusal
 impl Routes {
     async fn handle(&self, request: Request, caller: &Caller) -> Result<Value, Refusal> {
         let (path, method) = (request.uri().path().to_owned(), request.method().clone());
+        let user = caller.identity.user().map_or("", |user| &**user);
         match (path.as_str(), method) {
             (CLUSTER_PATH, Method::GET) => Ok(json!(self.cluster(caller).await?)),
             (ENROLL_PATH, Method::POST) => {
@@ -200,7 +203,6 @@ impl Routes {
             }
             (TOKENS_PATH, Method::GET) => Ok(json!(self.service.tokens().await?)),
             (TOKENS_PATH, Method::POST) => {
-                let user = caller.identity.user().map_or("", |user| &**user);
                 let result = self.service.create_token(parse(request).await?, user).await;
                 let id = result.as_ref().map_or("", |new| new.info.id.as_str());
                 audit(caller, "JoinTokenCreate", id, &result);
@@ -219,6 +221,19 @@ impl Routes {
                 audit(caller, method, key, &done);
                 done.map(|()| json!({}))
             }
+            (CREDENTIALS_PATH, Method::GET) => Ok(json!(self.service.credentials().await?)),
+            (CREDENTIALS_PATH, Method::POST) => {
+                let result = self.service.issue_credential(parse(request).await?, user).await;
+                let key = result.as_ref().map(|new| format!("{} {}", new.info.user, new.info.id));
+                audit(caller, "CredentialCreate", &key.unwrap_or_default(), &result);
+                Ok(json!(result?))
+            }
+            (REVOKE_CREDENTIAL_PATH, Method::POST) => {
+                let id: String = parse(request).await?;
+                let done = self.service.revoke_credential(&id, user).await;
+                audit(caller, "CredentialRevoke", &id, &done);
+                done.map(|()| json!({}))
+            }
             _ => Err(Refusal::Invalid("unknown method".into())),
         }
     }
@@ -228,10 +243,10 @@ impl Routes {
         if caller.certificate.as_ref().is_some_and(|cert| is_revoked(keyspace, cert)) {
             return Err(Refusal::Revoked);
         }
-        let (users, identity) = (keyspace.users(), &caller.identity);
-        let has_joined =
-            worker_name(&users, identity).or(balancer_name(&users, identity)).is_some();
-        let endpoints = if has_joined { self.service.endpoints() } else { Vec::new() };
+        // Every user may list the members.
+        let is_user =
+            caller.identity.user().is_some_and(|user| keyspace.users().users.contains_key(&**user));
+        let endpoints = if is_user { self.service.endpoints() } else { Vec::new() };
         Ok(ClusterInfo { ca: self.service.ca()?, endpoints })
     }
 

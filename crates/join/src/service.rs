@@ -144,18 +144,18 @@ impl JoinService {
         urls.map(|url| address_of(url).to_owned()).collect()
     }
 
-    fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>, Refusal> {
+    pub fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>, Refusal> {
         let found = self.keyspace.handle().published().page(range, usize::MAX, usize::MAX);
         found.map_err(|e| Refusal::Unavailable(e.to_string()))
     }
 
     /// Returns a record, and its revision or 0.
-    fn read<T: DeserializeOwned>(&self, key: String) -> Result<(Option<T>, i64), Refusal> {
+    pub fn read<T: DeserializeOwned>(&self, key: String) -> Result<(Option<T>, i64), Refusal> {
         let found = self.page(&single_key(key))?.pop();
         Ok(found.map_or((None, 0), |kv| (serde_json::from_slice(&kv.value).ok(), kv.mod_revision)))
     }
 
-    async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
+    pub async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
         match self.keyspace.commit(&Command::Txn(txn)).await?.0 {
             Outcome::Txn(result) if result.succeeded => Ok(()),
             _ => Err(Refusal::Unavailable("conflict with a concurrent request; try again".into())),

@@ -45,6 +45,17 @@ pub use worker::{WorkerArgs, run as run_worker};
 use synod_metrics::Family;
 use synod_supervisor::CliResult;
 
+/// The exit status of a node, worker or balancer that its cluster has removed (`EX_CONFIG`). The
+/// systemd units do not restart it.
+pub const EXIT_REMOVED: u8 = 78;
+
+/// Returns whether a process has failed because its cluster has removed it.
+pub fn is_removal(error: &str) -> bool {
+    use synod_join::identity::{BALANCER_REVOKED, WORKER_REVOKED};
+    let reasons = ["this member was removed from the cluster", WORKER_REVOKED, BALANCER_REVOKED];
+    reasons.iter().any(|reason| error.starts_with(reason))
+}
+
 /// All of a node's metric families, grouped by component.
 pub const METRICS: [&[Family]; 13] = [
     synod_api_etcd::METRICS,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
-use synod_join::identity::{Holder, Identity, Interruption};
+use synod_join::identity::{BALANCER_REVOKED, Holder, Identity, Interruption};
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,
     TrustedProxies, maintain_certificates,
@@ -219,6 +219,9 @@ fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
     let identity = Identity::stored(dir, Holder::Balancer)?.ok_or_else(|| {
         format!("{} has no certificate: `synod init` and `synod join` store one", dir.display())
     })?;
+    if identity.is_revoked() {
+        return Err(BALANCER_REVOKED.into());
+    }
     identity.adopt(&mut args.members)?;
     Ok(Some(identity))
 }

@@ -3,11 +3,11 @@
 use crate::error::{Error, Result};
 use crate::inspect;
 use crate::layout::{
-    BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE, FOUNDED, FOUNDING, Machine, NODE_USER,
-    RECORD_FILE, Service, UNIT_DIR, WORKER_DIR, balancer_settings,
+    BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE,
+    FOUNDED, FOUNDING, Machine, NODE_USER, RECORD_FILE, Service, WORKER_DIR, balancer_settings,
 };
 use crate::plan::Step;
-use crate::system::{self, UnitState, io_error, run};
+use crate::system::{self, OWN_BINARY, UnitState, io_error, run};
 use serde_json::json;
 use std::fs::File;
 use std::path::Path;
@@ -25,6 +25,7 @@ use synod_tls::ClusterCa;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of one attempt during such a wait, and the delay before the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(35);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The lifetime of the token with which the first machine enrols itself.
 const OWN_TOKEN_TTL_S: u64 = 300;
@@ -34,23 +35,28 @@ const APT_LOCK_TIMEOUT: &str = "-oDPkg::Lock::Timeout=300";
 const PUBLIC: u32 = 0o644;
 
 /// The outcome of an attempt that has not failed for good: its result, or why to try again.
-type Attempt<T> = std::result::Result<T, String>;
+pub type Attempt<T> = std::result::Result<T, String>;
 
 /// Repeats an attempt until it has a result, fails, or the time is up.
-async fn wait_for<T>(mut attempt: impl AsyncFnMut() -> Result<Attempt<T>>) -> Result<T> {
+pub async fn wait_for<T>(attempt: impl AsyncFnMut() -> Result<Attempt<T>>) -> Result<T> {
+    wait_within(WAIT_TIMEOUT, attempt).await
+}
+
+/// Like [`wait_for`], with another timeout.
+pub async fn wait_within<T>(
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> Result<Attempt<T>>,
+) -> Result<T> {
     let started = Instant::now();
     loop {
-        let reason = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await {
+        let reason = match tokio::time::timeout(ATTEMPT_TIMEOUT.min(timeout), attempt()).await {
             Ok(Ok(Ok(done))) => return Ok(done),
             Ok(Ok(Err(reason))) => reason,
             Ok(Err(e)) => return Err(e),
             Err(_) => "the cluster does not answer".to_owned(),
         };
-        if started.elapsed() > WAIT_TIMEOUT {
-            return Err(Error::Cluster(format!(
-                "gave up after {} s: {reason}",
-                WAIT_TIMEOUT.as_secs()
-            )));
+        if started.elapsed() > timeout {
+            return Err(Error::Cluster(format!("{reason} (after {} s)", timeout.as_secs())));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -91,21 +97,11 @@ impl Setup {
         match step {
             Step::WriteRecord => write(RECORD_FILE, &format!("{}\n", json!(self.machine))),
             Step::InstallPackages(packages) => install_packages(packages),
-            Step::InstallBinary => {
-                let own = system::own_binary()?;
-                system::write(
-                    BINARY,
-                    File::open(&own).map_err(io_error("read", &own))?,
-                    0o755,
-                    None,
-                )
-            }
+            Step::InstallBinary => copy_program(OWN_BINARY, BINARY),
             Step::AddUser(user) => add_user(user),
-            Step::WriteUnit(service) => {
-                write(&format!("{UNIT_DIR}/{}", service.unit()), service.unit_text())
-            }
+            Step::WriteUnit(service) => write_unit(*service),
             Step::CreateClusterFile => {
-                write_cluster_file(&ClusterCa::generate().map_err(Error::System)?)
+                write_secret(CLUSTER_FILE, &ClusterCa::generate().map_err(Error::System)?)
             }
             Step::WriteSettings(service) => {
                 let text = match service {
@@ -156,7 +152,14 @@ impl Setup {
         let admitted = applicant.enroll(&token).await.map_err(Error::Cluster)?;
         if let Some(seed) = admitted.node() {
             if !system::exists(CLUSTER_FILE)? {
-                write_cluster_file(&seed.cluster_file)?;
+                write_secret(CLUSTER_FILE, &seed.cluster_file)?;
+            }
+            if let Some([settings, key]) = &seed.backup_files {
+                for (file, text) in [(BACKUP_KEY_FILE, key), (BACKUP_SETTINGS_FILE, settings)] {
+                    if !system::exists(file)? {
+                        write_secret(file, text)?;
+                    }
+                }
             }
             let file = Service::Node.settings_file();
             if system::read(file)?.is_none_or(|text| Service::Node.is_packaged(&text)) {
@@ -190,7 +193,15 @@ impl Setup {
     }
 }
 
-fn install_packages(packages: &[&str]) -> Result {
+pub fn copy_program(from: &str, to: &str) -> Result {
+    system::write(to, File::open(from).map_err(io_error("read", from))?, 0o755, None)
+}
+
+pub fn write_unit(service: Service) -> Result {
+    system::write(&service.unit_file(), service.unit_text().as_bytes(), PUBLIC, None)
+}
+
+pub fn install_packages(packages: &[&str]) -> Result {
     // A new machine has no package lists. If only some sources fail, the installation may still work.
     let updated = run("apt-get", &[APT_LOCK_TIMEOUT, "update"]);
     let args = [
@@ -219,10 +230,11 @@ fn add_user(user: &str) -> Result {
     run("useradd", &args).map(drop)
 }
 
-fn write_cluster_file(text: &str) -> Result {
+/// Writes a file that only the node can read.
+pub fn write_secret(path: &str, text: &str) -> Result {
     let owner = system::user_id(NODE_USER)
         .ok_or_else(|| Error::System(format!("there is no user {NODE_USER}")))?;
-    system::write(CLUSTER_FILE, text.as_bytes(), 0o400, Some(owner))
+    system::write(path, text.as_bytes(), 0o400, Some(owner))
 }
 
 async fn start(service: Service) -> Result {
@@ -247,7 +259,7 @@ async fn start(service: Service) -> Result {
 }
 
 /// Waits until the machine can do its work. It asks with the worker's credentials, which tests them too.
-async fn verify() -> Result {
+pub async fn verify() -> Result {
     let identity = worker_identity()?;
     let access = identity.access().map_err(Error::System)?;
     let client = Client::connect_as(&identity.endpoints, &access).await;
@@ -264,7 +276,7 @@ async fn verify() -> Result {
     wait_for(async || Ok(balancer_is_current().await)).await
 }
 
-async fn worker_offer(client: &Client, name: &str) -> Attempt<NodeOffer> {
+pub async fn worker_offer(client: &Client, name: &str) -> Attempt<NodeOffer> {
     let offer = client.get(&format!("{JOBS}offer/{name}")).await.map_err(|e| e.to_string())?;
     let offer = offer.ok_or_else(|| {
         format!("the worker accepts no jobs; see `journalctl -u {}`", Service::Worker.unit())
@@ -272,7 +284,7 @@ async fn worker_offer(client: &Client, name: &str) -> Attempt<NodeOffer> {
     serde_json::from_slice(&offer).map_err(|e| e.to_string())
 }
 
-async fn balancer_is_current() -> Attempt<()> {
+pub async fn balancer_is_current() -> Attempt<()> {
     let page = Access::default().get(&BALANCER_PAGES.to_string(), "/").await;
     let (_, _, page) =
         page.map_err(|e| format!("the balancer's status page at {BALANCER_PAGES}: {e}"))?;
@@ -283,4 +295,27 @@ async fn balancer_is_current() -> Attempt<()> {
     } else {
         Err(format!("the balancer says: {state}"))
     }
+}
+
+/// Checks that a voter serves all requests, or that a learner serves those that it can.
+pub async fn node_is_ready(access: &Access, endpoint: &str) -> Attempt<()> {
+    let page = tokio::time::timeout(PROBE_TIMEOUT, access.get(endpoint, "/readyz")).await;
+    let reason = match page.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        Ok((200, ..)) => return Ok(()),
+        Ok((_, _, checks)) => {
+            let checks = String::from_utf8_lossy(&checks).into_owned();
+            let failed: Vec<_> =
+                checks.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
+            let has_failed = |name: &str| failed.iter().any(|check| check.starts_with(name));
+            if has_failed("non_learner")
+                && !has_failed("serializable_read")
+                && !has_failed("data_corruption")
+            {
+                return Ok(());
+            }
+            failed.join("; ")
+        }
+        Err(e) => e.to_string(),
+    };
+    Err(format!("the node at {endpoint} is not ready: {reason}"))
 }

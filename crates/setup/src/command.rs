@@ -2,10 +2,13 @@
 
 use crate::apply::Setup;
 use crate::error::{Error, Result};
-use crate::layout::Machine;
+use crate::layout::{BACKUP_SETTINGS_FILE, Machine};
+use crate::machines::RemoteInit;
 use crate::plan::{self, Step};
+use crate::protection::{self, Protection, ProtectionArgs};
 use crate::report::{Outcome, Plan};
-use crate::{inspect, ssh, system};
+use crate::ssh::Host;
+use crate::{inspect, system};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -21,11 +24,30 @@ use synod_supervisor::{line, note};
 const TOKEN_TTL_S: u64 = 3_600;
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+pub(crate) enum Format {
     /// Human-readable text
     Text,
     /// JSON, one value per line
     Json,
+}
+
+/// The options of a command that shows a plan.
+#[derive(Args)]
+pub(crate) struct Consent {
+    /// Make the checks and show the plan, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Carry out the plan without asking
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// How a command deals with its user.
+#[derive(Clone, Copy)]
+pub(crate) struct Mode {
+    pub dry_run: bool,
+    yes: bool,
+    pub is_json: bool,
 }
 
 /// The options of both commands.
@@ -38,12 +60,8 @@ pub(crate) struct Options {
     /// address of the route to the cluster, or of the default route]
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// Check the machine and show the plan, but change nothing
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Carry out the plan without asking
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -52,9 +70,21 @@ pub(crate) struct Options {
 /// Arguments of `synod init`.
 #[derive(Args)]
 pub struct InitArgs {
-    /// Set up these machines through `ssh` instead of this one. The first three become voters
-    #[arg(value_name = "USER@HOST", conflicts_with_all = ["name", "address"])]
+    /// Set up these machines through `ssh` instead of this one, and log in. The first three become
+    /// voters. =IP chooses the address at which the others reach a machine
+    #[arg(value_name = "USER@HOST[=IP]", conflicts_with_all = ["name", "address"])]
     hosts: Vec<String>,
+    /// Name of the context that the login stores [default: the first host]
+    #[arg(long, value_name = "NAME", requires = "hosts")]
+    context: Option<String>,
+    /// Do not log in from this computer
+    #[arg(long, requires = "hosts", conflicts_with = "context")]
+    no_login: bool,
+    #[command(flatten)]
+    protection: ProtectionArgs,
+    /// Only schedule the backups that standard input describes
+    #[arg(long, hide = true)]
+    schedule_backups: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -73,12 +103,33 @@ pub struct JoinArgs {
 impl InitArgs {
     /// Founds a cluster.
     pub fn run(self) -> std::result::Result<(), Error> {
-        if self.hosts.is_empty() {
-            set_up(&self.options, true, None)
-        } else {
-            ssh::run(&self.hosts, &self.options)
+        if self.schedule_backups {
+            return protection::schedule_backups();
         }
+        let (mode, protection) = (self.options.mode(), self.protection.check()?);
+        if self.hosts.is_empty() {
+            return found(&self.options, protection);
+        }
+        let (logs_in, context) = (!self.no_login, self.context.as_deref());
+        RemoteInit { mode, protection, logs_in, context }.run(&self.hosts)
     }
+}
+
+/// Founds a cluster on this machine. Later members get the settings of backups when they join.
+fn found(options: &Options, protection: Protection) -> Result {
+    protection.announce();
+    let Some(outcome) = set_up(options, true, None)? else { return Ok(()) };
+    let is_alone =
+        outcome.members.as_ref().is_some_and(|all| all.voters.len() + all.learners.len() == 1);
+    if protection.has_backups() && !is_alone {
+        let reason =
+            "every member needs the settings of --backup-to: name all machines, as USER@HOST";
+        return Err(Error::BadArgument(reason.into()));
+    }
+    let offers_backups = is_alone && !outcome.has_backups;
+    let is_scheduled = protection.set_up(&[&Host::local()], offers_backups, options.mode())?;
+    options.print_outcome(&Outcome { has_backups: outcome.has_backups || is_scheduled, ..outcome });
+    Ok(())
 }
 
 impl JoinArgs {
@@ -94,23 +145,33 @@ impl JoinArgs {
             Error::BadArgument(reason.into())
         };
         let token = text.map(|text| Token::parse(&text).ok_or_else(invalid)).transpose()?;
-        set_up(&self.options, false, token)
+        if let Some(outcome) = set_up(&self.options, false, token)? {
+            self.options.print_outcome(&outcome);
+        }
+        Ok(())
     }
 }
 
-fn read_line() -> Result<String> {
+pub(crate) fn read_line() -> Result<String> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).map_err(system::io_error("read", "standard input"))?;
     Ok(line)
 }
 
-impl Options {
-    pub fn is_json(&self) -> bool {
-        self.output == Format::Json
+impl Consent {
+    pub fn mode(&self, is_json: bool) -> Mode {
+        Mode { dry_run: self.dry_run, yes: self.yes, is_json }
+    }
+}
+
+impl Mode {
+    /// Returns whether somebody is there to answer optional questions.
+    pub fn may_ask(self) -> bool {
+        !self.yes && !self.is_json && std::io::stdin().is_terminal()
     }
 
-    pub fn print(&self, report: &(impl Serialize + Display)) {
-        if self.is_json() {
+    pub fn print(self, report: &(impl Serialize + Display)) {
+        if self.is_json {
             println!("{}", serde_json::json!(report));
         } else {
             report.to_string().lines().for_each(|text| line!("{text}"));
@@ -118,7 +179,7 @@ impl Options {
     }
 
     /// Gets the user's consent to the plan that was printed.
-    pub fn confirm(&self) -> Result {
+    pub fn confirm(self) -> Result {
         if self.yes {
             return Ok(());
         }
@@ -128,6 +189,19 @@ impl Options {
         eprint!("Continue? [y/N] ");
         let answer = read_line()?.trim().to_ascii_lowercase();
         if answer == "y" || answer == "yes" { Ok(()) } else { Err(Error::Declined) }
+    }
+}
+
+impl Options {
+    fn mode(&self) -> Mode {
+        self.consent.mode(self.output == Format::Json)
+    }
+
+    fn print_outcome(&self, outcome: &Outcome) {
+        if self.output == Format::Text {
+            println!();
+        }
+        self.mode().print(outcome);
     }
 
     /// Returns what the machine is to become. An earlier run's choices are the defaults.
@@ -146,37 +220,32 @@ impl Options {
     }
 }
 
-fn set_up(options: &Options, is_founder: bool, token: Option<Token>) -> Result {
-    inspect::check_access()?;
-    let _lock = (!options.dry_run).then(system::lock).transpose()?;
-    // The services run as other users, and must be able to enter the directories.
-    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+/// Returns `None` after a dry run.
+fn set_up(options: &Options, is_founder: bool, token: Option<Token>) -> Result<Option<Outcome>> {
+    let (_lock, mode) = (system::take_machine()?, options.mode());
     let mut setup =
         Setup { machine: options.goal(is_founder, token.as_ref())?, token, members: None };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(system::io_error("start", "a runtime"))?.block_on(async {
-        let (is_member, steps) = prepare(&setup, options.dry_run).await?;
-        options.print(&Plan::new(&setup.machine, is_member, &steps, options.dry_run));
-        if options.dry_run {
-            return Ok(());
+    system::block_on(async {
+        let (is_member, steps) = prepare(&setup, mode.dry_run).await?;
+        mode.print(&Plan::new(&setup.machine, is_member, &steps, mode.dry_run));
+        if mode.dry_run {
+            return Ok(None);
         }
         if steps.iter().any(Step::is_change) {
-            options.confirm()?;
+            mode.confirm()?;
         }
         carry_out(&mut setup, steps.into()).await?;
-        let outcome = conclude(setup).await?;
-        if !options.is_json() {
-            println!();
-        }
-        options.print(&outcome);
-        Ok(())
-    })
+        conclude(setup).await.map(Some)
+    })?
 }
 
 /// Returns whether the machine will be a member, and the steps that it needs.
 async fn prepare(setup: &Setup, dry_run: bool) -> Result<(bool, Vec<Step>)> {
     let (goal, facts) = (&setup.machine, inspect::facts(setup.machine.address)?);
     plan::check(&facts, goal)?;
+    if inspect::worker_identity()?.is_some_and(|identity| identity.is_revoked()) {
+        return Err(Error::Removed);
+    }
     let is_member = match &setup.token {
         Some(token) if facts.claim().is_some() && !token.is_for(&inspect::cluster_ca()?) => {
             return Err(Error::AlreadySetUp("has joined another cluster than the token's".into()));
@@ -196,9 +265,7 @@ async fn prepare(setup: &Setup, dry_run: bool) -> Result<(bool, Vec<Step>)> {
 async fn carry_out(setup: &mut Setup, mut steps: VecDeque<Step>) -> Result {
     while let Some(step) = steps.pop_front() {
         note(&format!("{}: {step}", setup.machine.name));
-        let incomplete =
-            |cause| Error::Incomplete { step: step.to_string(), cause: Box::new(cause) };
-        setup.apply(&step).await.map_err(incomplete)?;
+        setup.apply(&step).await.map_err(|e| e.during(&step))?;
         if step == Step::Enroll {
             // Another machine may have taken the last vote since the plan was made.
             let facts = inspect::facts(setup.machine.address)?;
@@ -216,5 +283,6 @@ async fn conclude(setup: Setup) -> Result<Outcome> {
         join = Some(setup.create_token(missing.max(1) as u32, TOKEN_TTL_S, Vec::new()).await?);
     }
     let Machine { name, address, .. } = setup.machine;
-    Ok(Outcome { name, address, members: setup.members, join })
+    let has_backups = system::exists(BACKUP_SETTINGS_FILE)?;
+    Ok(Outcome { name, address, members: setup.members, join, has_backups })
 }

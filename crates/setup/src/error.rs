@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// The reason that `synod init` or `synod join` failed.
+/// The reason that a command of this crate failed.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Error {
     NotRoot,
@@ -17,6 +17,8 @@ pub enum Error {
     ExistingData(Vec<String>),
     /// The machine is part of a cluster in a way that contradicts the command. The text says how.
     AlreadySetUp(String),
+    /// The cluster has removed the machine.
+    Removed,
     /// The machine runs a node, but its cluster file is gone.
     LostClusterFile,
     /// The first machine's node has lost its data.
@@ -53,6 +55,13 @@ pub enum Error {
     },
 }
 
+impl Error {
+    /// Turns the failure of a step into an error that tells the user to run the command again.
+    pub(crate) fn during(self, step: impl ToString) -> Error {
+        Error::Incomplete { step: step.to_string(), cause: Box::new(self) }
+    }
+}
+
 fn list<T: ToString>(items: &[T], separator: &str) -> String {
     items.iter().map(T::to_string).collect::<Vec<_>>().join(separator)
 }
@@ -65,7 +74,7 @@ impl fmt::Display for Error {
                 "this machine does not run systemd: start `synod server`, `synod worker` and `synod \
                  proxy` by hand (docs/operate/cluster.md), or try `synod up`",
             ),
-            Error::AlreadyRunning => f.write_str("another `synod init` or `synod join` is running on this machine"),
+            Error::AlreadyRunning => f.write_str("another `synod init`, `synod join` or `synod upgrade` is running on this machine"),
             Error::ExistingData(found) => write!(
                 f,
                 "nothing was changed, because this machine already has data or settings of Synod:\n  {}\n\
@@ -73,6 +82,10 @@ impl fmt::Display for Error {
                 list(found, "\n  ")
             ),
             Error::AlreadySetUp(how) => write!(f, "nothing was changed, because this machine {how}"),
+            Error::Removed => f.write_str(
+                "nothing was changed, because this machine was removed from its cluster. To use it \
+                 again, start over (docs/operate/init.md)",
+            ),
             Error::LostClusterFile => write!(
                 f,
                 "{CLUSTER_FILE} is missing: copy it from another voting machine or from your own copy, \
@@ -86,7 +99,7 @@ impl fmt::Display for Error {
             Error::OtherBinary => write!(
                 f,
                 "{BINARY} is another build of Synod, and the services would run that one: run this \
-                 command with {BINARY}, or replace that file first"
+                 command with {BINARY}, or run `synod upgrade` or replace that file first"
             ),
             Error::MissingPackages(packages) => {
                 write!(f, "install these packages, and run this command again: {}", list(packages, " "))

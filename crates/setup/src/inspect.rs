@@ -2,11 +2,11 @@
 
 use crate::error::{Error, Result};
 use crate::layout::{
-    BALANCER_DIR, BINARY, CLUSTER_FILE, FOUNDING, Machine, NODE_DIR, RECORD_FILE, Service,
-    UNIT_DIR, USERS, WORKER_DIR,
+    BALANCER_DIR, BINARY, CLUSTER_FILE, FOUNDING, Machine, NODE_DIR, RECORD_FILE, Service, USERS,
+    WORKER_DIR,
 };
 use crate::plan::{Binary, Facts, ServiceFacts, Settings};
-use crate::system::{self, UnitState, exists, has_program, io_error, optional};
+use crate::system::{self, OWN_BINARY, UnitState, exists, has_program, io_error, optional};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::{IpAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -17,6 +17,8 @@ use synod_join::identity::{self, Holder, Identity};
 /// The packages that a container worker needs, each with the programs that satisfy the need.
 const PROGRAMS: [(&str, &[&str]); 3] =
     [("runc", &["runc", "crun"]), ("slirp4netns", &["slirp4netns"]), ("nftables", &["nft"])];
+/// The package for Compose's `init: true`, with its programs. Containers run without it.
+const INIT_PROGRAMS: (&str, &[&str]) = ("tini", &["tini-static", "catatonit", "docker-init"]);
 /// The places of the system's CA certificates, with which the balancer verifies an ACME server.
 const CA_BUNDLES: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
@@ -28,14 +30,6 @@ const PLAIN_WORKER_UNIT: &str = "synod-worker.service";
 const PLAIN_WORKER_DIR: &str = "/var/lib/synod-worker";
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
 pub const BEYOND_DEFAULT_ROUTE: [&str; 2] = ["192.0.2.1:9", "[2001:db8::1]:9"];
-
-/// Checks that this process can set up this machine at all.
-pub fn check_access() -> Result {
-    if !rustix::process::geteuid().is_root() {
-        return Err(Error::NotRoot);
-    }
-    if Path::new("/run/systemd/system").is_dir() { Ok(()) } else { Err(Error::NoSystemd) }
-}
 
 /// Returns the host name without its domain.
 pub fn host_name() -> String {
@@ -99,18 +93,21 @@ fn credentials() -> Result<Facts> {
     })
 }
 
+/// Returns the packages that are missing. An optional one counts only if it can be installed.
+pub fn missing_packages() -> Vec<&'static str> {
+    let wanted = PROGRAMS.into_iter().chain(has_program("apt-get").then_some(INIT_PROGRAMS));
+    let missing = wanted.filter(|(_, programs)| !programs.iter().copied().any(has_program));
+    let has_roots = CA_BUNDLES.iter().any(|file| Path::new(file).exists());
+    missing.map(|(package, _)| package).chain((!has_roots).then_some("ca-certificates")).collect()
+}
+
 /// Returns the facts about a machine that is to listen on `address`.
 pub fn facts(address: IpAddr) -> Result<Facts> {
-    let missing =
-        PROGRAMS.into_iter().filter(|(_, programs)| !programs.iter().copied().any(has_program));
-    let has_roots = CA_BUNDLES.iter().any(|file| Path::new(file).exists());
-    let missing =
-        missing.map(|(package, _)| package).chain((!has_roots).then_some("ca-certificates"));
     let services =
         Service::ALL.into_iter().map(|service| Ok((service, service_facts(service, address)?)));
     let node_settings = system::read(Service::Node.settings_file())?.unwrap_or_default();
     Ok(Facts {
-        missing_packages: missing.collect(),
+        missing_packages: missing_packages(),
         has_apt: has_program("apt-get"),
         binary: binary()?,
         missing_users: USERS.into_iter().filter(|user| system::user_id(user).is_none()).collect(),
@@ -135,7 +132,7 @@ fn service_facts(service: Service, address: IpAddr) -> Result<ServiceFacts> {
         TcpListener::bind(listener).is_err_and(|e| e.kind() == ErrorKind::AddrInUse)
     });
     Ok(ServiceFacts {
-        has_unit: exists(&format!("{UNIT_DIR}/{}", service.unit()))?,
+        has_unit: exists(&service.unit_file())?,
         settings,
         is_running: state.active == "active" && state.is_enabled,
         busy_ports: listeners.iter().map(|listener| listener.port()).collect(),
@@ -168,12 +165,19 @@ fn other_traces() -> Result<Vec<String>> {
     Ok(traces)
 }
 
+/// Returns whether a file is a copy of this program, or `None` if there is no such file.
+pub fn is_this_program(path: &str) -> Result<Option<bool>> {
+    let Some(other) = optional(File::open(path), path)? else { return Ok(None) };
+    let own = File::open(OWN_BINARY).map_err(io_error("read", OWN_BINARY))?;
+    is_same_content(own, other).map(Some).map_err(io_error("read", path))
+}
+
 fn binary() -> Result<Binary> {
-    let Some(installed) = optional(File::open(BINARY), BINARY)? else { return Ok(Binary::Missing) };
-    let path = system::own_binary()?;
-    let own = File::open(&path).map_err(io_error("read", &path))?;
-    let is_same = is_same_content(own, installed).map_err(io_error("read", BINARY))?;
-    Ok(if is_same { Binary::Same } else { Binary::Other })
+    Ok(match is_this_program(BINARY)? {
+        None => Binary::Missing,
+        Some(true) => Binary::Same,
+        Some(false) => Binary::Other,
+    })
 }
 
 fn is_same_content(left: File, right: File) -> io::Result<bool> {

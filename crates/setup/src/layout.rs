@@ -6,10 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use synod_join::messages::{CLIENT_PORT, PEER_PORT};
 
 pub const BINARY: &str = "/usr/bin/synod";
+/// The binary that `synod upgrade` has replaced.
+pub const PREVIOUS_BINARY: &str = "/usr/lib/synod/synod.previous";
 pub const UNIT_DIR: &str = "/usr/lib/systemd/system";
 /// The stored [`Machine`]. It holds no secret.
 pub const RECORD_FILE: &str = "/etc/synod/machine.json";
 pub const CLUSTER_FILE: &str = "/etc/synod/cluster.pem";
+pub const BACKUP_SETTINGS_FILE: &str = "/etc/synod/backup.env";
+pub const BACKUP_KEY_FILE: &str = "/etc/synod/backup.key";
 pub const NODE_DIR: &str = "/var/lib/synod";
 pub const WORKER_DIR: &str = "/var/lib/synod-container-worker";
 pub const BALANCER_DIR: &str = "/var/lib/synod-proxy";
@@ -61,6 +65,10 @@ impl Service {
             Service::Worker => "synod-container-worker.service",
             Service::Balancer => "synod-proxy.service",
         }
+    }
+
+    pub fn unit_file(self) -> String {
+        format!("{UNIT_DIR}/{}", self.unit())
     }
 
     pub fn unit_text(self) -> &'static str {
@@ -184,6 +192,16 @@ mod tests {
             let mut users = unit.lines().filter_map(|line| line.strip_prefix("User="));
             assert!(users.all(|user| USERS.contains(&user)), "{unit}");
         }
+    }
+
+    #[test]
+    fn node_reads_the_backup_files_that_it_passes_to_new_members() {
+        let passed = synod_join::messages::BACKUP_FILES
+            .map(|name| CLUSTER_FILE.replace("cluster.pem", name));
+        assert_eq!(passed, [BACKUP_SETTINGS_FILE, BACKUP_KEY_FILE]);
+        assert!(
+            Service::Node.unit_text().contains(&format!("EnvironmentFile=-{BACKUP_SETTINGS_FILE}"))
+        );
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! node, a container worker and a balancer.
 //!
 //! `inspect` gathers facts about the machine, `plan` turns them into the steps that are missing, and
-//! `apply` takes those steps. `plan`, `layout` and `report` are pure.
+//! `apply` takes those steps. `plan`, `layout` and `report` are pure. `upgrade` and `removal` have pure
+//! plans too. `context` holds the logins with which other computers reach the cluster.
 //!
 //! **Invariants**
 //! - Nothing changes before the plan is accepted.
@@ -16,15 +17,21 @@
 
 mod apply;
 mod command;
+mod context;
 mod error;
 mod inspect;
 mod layout;
-mod local;
+mod machines;
 mod plan;
+mod protection;
+mod removal;
 mod report;
 mod ssh;
 mod system;
+mod upgrade;
 
 pub use command::{InitArgs, JoinArgs};
+pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster};
 pub use error::Error;
-pub use local::local_cluster;
+pub use machines::MachineArgs;
+pub use upgrade::UpgradeArgs;

@@ -1,6 +1,6 @@
 //! The plan and the outcome, as text and as JSON.
 
-use crate::layout::{CLUSTER_FILE, Machine, Service};
+use crate::layout::{BACKUP_KEY_FILE, CLUSTER_FILE, Machine, Service};
 use crate::plan::{Step, is_public};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -25,13 +25,26 @@ pub struct PlannedStep {
     pub description: String,
 }
 
+impl PlannedStep {
+    pub fn new(action: &str, description: impl ToString) -> PlannedStep {
+        PlannedStep { action: action.into(), description: description.to_string() }
+    }
+}
+
+/// Writes the lines that follow a plan's heading.
+pub fn write_steps(
+    f: &mut fmt::Formatter<'_>,
+    steps: &[PlannedStep],
+    warnings: &[String],
+) -> fmt::Result {
+    steps.iter().try_for_each(|step| write!(f, "\n  {}", step.description))?;
+    warnings.iter().try_for_each(|warning| write!(f, "\nWarning: {warning}."))
+}
+
 impl Plan {
     pub fn new(machine: &Machine, member: bool, steps: &[Step], dry_run: bool) -> Plan {
         let Machine { name, address, .. } = machine.clone();
-        let describe = |step: &Step| PlannedStep {
-            action: step.action().into(),
-            description: step.to_string(),
-        };
+        let describe = |step: &Step| PlannedStep::new(step.action(), step);
         let warning = is_public(address).then(|| {
             format!(
                 "{address} is a public address. Requests to containers on other machines are not \
@@ -62,8 +75,7 @@ impl fmt::Display for Plan {
             "{} at {} will run {node}a container worker and a balancer:",
             self.name, self.address
         )?;
-        self.steps.iter().try_for_each(|step| write!(f, "\n  {}", step.description))?;
-        self.warnings.iter().try_for_each(|warning| write!(f, "\nWarning: {warning}."))
+        write_steps(f, &self.steps, &self.warnings)
     }
 }
 
@@ -78,6 +90,9 @@ pub struct Outcome {
     /// The token for the next machines, after `synod init`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<NewToken>,
+    /// Whether the machine has the settings of `synod init --backup-to`.
+    #[serde(default, rename = "backups")]
+    pub has_backups: bool,
 }
 
 /// Says how many failures the cluster survives, and what would improve that.
@@ -97,14 +112,39 @@ pub fn describe_members(Members { voters, learners }: &Members) -> String {
     }
 }
 
-/// Returns the advice that ends `synod init`. `machine` is where the reader finds the cluster file.
-pub fn closing_advice(machine: &str) -> String {
-    format!(
-        "Keep a copy of {CLUSTER_FILE} in a safe place outside the cluster. Whoever has it controls\n\
-         the cluster, and you cannot restore a backup without it.\n\n\
-         Next, run `synod deploy compose.yaml` as root on {machine}. Nothing is backed up and nobody is\n\
-         notified until you set that up: see docs/operate/backup.md and `synod notify add --help`."
-    )
+/// The advice that ends `synod init`.
+pub struct Advice<'a> {
+    /// Where the reader finds the cluster file.
+    pub machine: &'a str,
+    /// The context with which this computer reaches the cluster.
+    pub context: Option<&'a str>,
+    pub has_backups: bool,
+}
+
+impl fmt::Display for Advice<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let machine = self.machine;
+        writeln!(
+            f,
+            "Keep a copy of {CLUSTER_FILE} from {machine} in a safe place outside the cluster.\n\
+             Whoever has it controls the cluster, and you cannot restore a backup without it."
+        )?;
+        match self.has_backups {
+            true => writeln!(
+                f,
+                "Keep a copy of {BACKUP_KEY_FILE} too: no backup can be read without it."
+            )?,
+            false => writeln!(f, "To schedule backups, run this command again with --backup-to.")?,
+        }
+        f.write_str("`synod notify list` shows who gets alerts, and `synod notify add` adds a receiver.\n\n")?;
+        match self.context {
+            Some(name) => write!(
+                f,
+                "You are logged in, with the context {name}. Next, run `synod deploy compose.yaml`."
+            ),
+            None => write!(f, "Next, run `synod deploy compose.yaml` as root on {machine}."),
+        }
+    }
 }
 
 impl fmt::Display for Outcome {
@@ -132,7 +172,7 @@ impl fmt::Display for Outcome {
         write!(
             f,
             "\n`synod join-token create --machines` prints another.\n\n{}",
-            closing_advice("this machine")
+            Advice { machine: "this machine", context: None, has_backups: self.has_backups }
         )
     }
 }

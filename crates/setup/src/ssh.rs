@@ -1,142 +1,174 @@
-//! `synod init USER@HOST...`: copies this program to each machine with the user's own `ssh`, and runs
-//! `synod init` on the first and `synod join` on the others.
+//! Runs this program as root on other machines, with the user's own `ssh`.
 
-use crate::command::Options;
 use crate::error::{Error, Result};
-use crate::report::{Outcome, Plan, closing_advice, describe_members};
-use crate::system::{self, io_error};
+use crate::layout::BINARY;
+use crate::system::{OWN_BINARY, io_error};
 use serde::de::DeserializeOwned;
-use std::io::Read;
+use std::io::{IsTerminal, Read};
+use std::net::IpAddr;
 use std::process::{Command, Stdio};
-use synod_join::messages::VOTERS;
-use synod_supervisor::{line, note};
+use synod_cli::client::ask_hidden;
+use synod_supervisor::note;
 
 /// The copy of this program, relative to the remote user's home. A later run replaces a leftover.
-const UPLOAD: &str = ".synod-setup";
+const UPLOAD: &str = "./.synod-setup";
 
-/// A machine that `ssh` can log in to.
-struct Host<'a> {
-    destination: &'a str,
-    /// The prefix with which a command runs as root.
-    sudo: &'static str,
+/// How a command becomes root.
+enum Sudo {
+    Unneeded,
+    WithoutPassword,
+    WithPassword(String),
 }
 
-impl<'a> Host<'a> {
-    /// Logs in, and checks that this program can run there.
-    fn connect(destination: &'a str) -> Result<Host<'a>> {
-        let host = Host { destination, sudo: "" };
-        let output = host.shell("uname -sm && id -u", std::io::empty())?;
-        let own = format!("Linux {}", std::env::consts::ARCH);
-        // A login script may print lines before these.
-        match output.lines().collect::<Vec<_>>()[..] {
-            [.., system, "0"] if system == own => Ok(host),
-            [.., system, _] if system == own => Ok(Host { sudo: "sudo -n ", ..host }),
-            [.., system, _] => Err(host.error(format!(
-                "it runs {system}, and this program is built for {own}. Fetching another build is not \
-                 built: install Synod there, and run `synod init` and `synod join` on the machines"
-            ))),
-            _ => Err(host.error(format!("unexpected output of `uname` and `id`: {output:?}"))),
-        }
+/// A machine that `ssh` can log in to, or this one.
+pub struct Host {
+    /// Empty for this machine.
+    pub destination: String,
+    /// The address that the user has chosen for it.
+    pub address: Option<IpAddr>,
+    /// The output of `uname -sm`.
+    system: String,
+    sudo: Sudo,
+    program: &'static str,
+}
+
+/// Splits `USER@HOST[=ADDRESS]`.
+pub fn parse_destination(text: &str) -> Result<(&str, Option<IpAddr>)> {
+    let Some((destination, address)) = text.split_once('=') else { return Ok((text, None)) };
+    let invalid = || Error::BadArgument(format!("{text}: expected USER@HOST or USER@HOST=IP"));
+    Ok((destination, Some(address.parse().map_err(|_| invalid())?)))
+}
+
+impl Host {
+    /// Returns this machine, on which this process must be root.
+    pub fn local() -> Host {
+        let (destination, system) = Default::default();
+        Host { destination, address: None, system, sudo: Sudo::Unneeded, program: BINARY }
     }
 
-    fn error(&self, reason: String) -> Error {
-        Error::Remote { host: self.destination.to_owned(), reason }
+    /// Logs in, and finds out how to become root.
+    pub fn connect(text: &str) -> Result<Host> {
+        let (destination, address) = parse_destination(text)?;
+        if destination.is_empty() {
+            return Err(Error::BadArgument("a destination is empty: expected USER@HOST".into()));
+        }
+        let mut host = Host { destination: destination.to_owned(), address, ..Host::local() };
+        let script = "uname -sm; if [ \"$(id -u)\" = 0 ]; then echo root; \
+                      elif sudo -n true 2>/dev/null; then echo sudo; else command -v sudo || echo none; fi";
+        // The user's shell may have another syntax.
+        let output = host.shell(&format!("sh -c '{script}'"), "log in", std::io::empty())?;
+        // A login script may print lines before these.
+        let [.., system, rights] = output.lines().collect::<Vec<_>>()[..] else {
+            return Err(host.error(format!("unexpected output of `uname`: {output:?}")));
+        };
+        host.system = system.to_owned();
+        host.sudo = match rights {
+            "root" => Sudo::Unneeded,
+            "sudo" => Sudo::WithoutPassword,
+            "none" => {
+                return Err(host.error("the user is not root, and sudo is not installed".into()));
+            }
+            _ if std::io::stdin().is_terminal() => {
+                let question = format!("sudo password for {destination}");
+                Sudo::WithPassword(ask_hidden(&question).map_err(Error::BadArgument)?)
+            }
+            _ => {
+                let reason =
+                    "sudo needs a password: run this command at a terminal, or log in as root";
+                return Err(host.error(reason.into()));
+            }
+        };
+        if matches!(host.sudo, Sudo::WithPassword(_)) {
+            host.as_root("true", "use sudo", "")?;
+        }
+        Ok(host)
+    }
+
+    pub fn error(&self, reason: String) -> Error {
+        match self.destination.clone() {
+            host if host.is_empty() => Error::System(reason),
+            host => Error::Remote { host, reason },
+        }
     }
 
     /// Runs a script, and returns its output. Its progress and errors go to this process's stderr.
-    fn shell(&self, script: &str, mut input: impl Read) -> Result<String> {
-        let mut ssh = Command::new("ssh");
-        ssh.args(["-T", "--", self.destination, script])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let mut child = ssh.spawn().map_err(io_error("run", "ssh"))?;
+    fn shell(&self, script: &str, purpose: &str, mut input: impl Read) -> Result<String> {
+        let (program, args) = match &*self.destination {
+            "" => ("sh", vec!["-c"]),
+            destination => ("ssh", vec!["-T", "--", destination]),
+        };
+        let mut command = Command::new(program);
+        command.args(args).arg(script).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().map_err(io_error("run", program))?;
         let sent = child.stdin.take().map(|mut stdin| std::io::copy(&mut input, &mut stdin));
-        let output = child.wait_with_output().map_err(io_error("wait for", "ssh"))?;
+        let output = child.wait_with_output().map_err(io_error("wait for", program))?;
         if !output.status.success() {
-            return Err(self.error(format!("`{script}` failed ({})", output.status)));
+            return Err(self.error(format!("cannot {purpose} ({})", output.status)));
         }
-        sent.transpose()
-            .map_err(|e| self.error(format!("cannot send the input of `{script}`: {e}")))?;
+        sent.transpose().map_err(|e| self.error(format!("cannot {purpose}: {e}")))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn upload(&self) -> Result {
-        note(&format!("{}: copy this program", self.destination));
-        let path = system::own_binary()?;
-        let binary = std::fs::File::open(&path).map_err(io_error("read", &path))?;
-        let script = format!("umask 077 && rm -f {UPLOAD} && cat >{UPLOAD} && chmod 700 {UPLOAD}");
-        self.shell(&script, binary).map(drop)
+    fn as_root(&self, command: &str, purpose: &str, input: &str) -> Result<String> {
+        let (prefix, password) = match &self.sudo {
+            Sudo::Unneeded => ("", String::new()),
+            Sudo::WithoutPassword => ("sudo -n ", String::new()),
+            // With -k, sudo always reads the password, so that it never reaches the command.
+            Sudo::WithPassword(password) => ("sudo -k -S -p '' ", format!("{password}\n")),
+        };
+        self.shell(&format!("{prefix}{command}"), purpose, (password + input).as_bytes())
     }
 
-    /// Runs the copy as root, and returns the last line that it prints. Secrets go in `input`, which
-    /// no process list shows.
-    fn synod<T: DeserializeOwned>(&self, args: &str, input: &str) -> Result<T> {
-        let output =
-            self.shell(&format!("{}./{UPLOAD} {args} --output json", self.sudo), input.as_bytes())?;
-        let last = output.lines().last().unwrap_or_default();
-        serde_json::from_str(last)
-            .map_err(|e| self.error(format!("unexpected output of `synod {args}`: {e}")))
+    /// Runs `synod` as root against the machine's own cluster, and returns its lines of JSON. Secrets
+    /// go in `input`, which no process list shows.
+    pub fn synod_lines(&self, args: &str, input: &str) -> Result<String> {
+        let variables = "SYNOD_CONTEXT=local SYNOD_CREDENTIAL= SYNOD_ENDPOINTS= SYNOD_NOTIFY=";
+        let command = format!("env {variables} {} {args} --output json", self.program);
+        self.as_root(&command, &format!("run `synod {args}`"), input)
+    }
+
+    /// Like [`Host::synod_lines`], but parses the last line.
+    pub fn synod<T: DeserializeOwned>(&self, args: &str, input: &str) -> Result<T> {
+        let output = self.synod_lines(args, input)?;
+        serde_json::from_str(output.lines().last().unwrap_or_default())
+            .map_err(|_| self.error(format!("unexpected output of `synod {args}`")))
+    }
+
+    /// Returns the option that passes the chosen address on, or nothing.
+    pub fn address_option(&self, option: &str) -> String {
+        self.address.map(|address| format!(" {option} {address}")).unwrap_or_default()
+    }
+
+    fn upload(&mut self) -> Result {
+        let own = format!("Linux {}", std::env::consts::ARCH);
+        if self.system != own {
+            return Err(self.error(format!(
+                "it runs {}, and this program is built for {own}. Fetching another build is not built: \
+                 copy one there, and run `synod init`, `synod join` or `synod upgrade --this-machine` there",
+                self.system
+            )));
+        }
+        note(&format!("{}: copy this program", self.destination));
+        let binary = std::fs::File::open(OWN_BINARY).map_err(io_error("read", OWN_BINARY))?;
+        let script = format!("umask 077 && rm -f {UPLOAD} && cat >{UPLOAD} && chmod 700 {UPLOAD}");
+        self.program = UPLOAD;
+        self.shell(&script, "copy this program", binary).map(drop)
     }
 }
 
-pub(crate) fn run(destinations: &[String], options: &Options) -> Result {
-    let hosts = destinations.iter().map(|one| Host::connect(one)).collect::<Result<Vec<_>>>()?;
-    let result = hosts.iter().try_for_each(Host::upload).and_then(|()| set_up(&hosts, options));
-    for host in &hosts {
-        if let Err(e) = host.shell(&format!("rm -f {UPLOAD}"), std::io::empty()) {
+/// Runs `work` while each machine has a copy of this program.
+pub fn with_copies<T>(
+    destinations: &[String],
+    work: impl FnOnce(&[Host]) -> Result<T>,
+) -> Result<T> {
+    let mut hosts =
+        destinations.iter().map(|one| Host::connect(one)).collect::<Result<Vec<_>>>()?;
+    let result = hosts.iter_mut().try_for_each(Host::upload).and_then(|()| work(&hosts));
+    for host in hosts.iter().filter(|host| host.program == UPLOAD) {
+        if let Err(e) = host.shell(&format!("rm -f {UPLOAD}"), "delete the copy", std::io::empty())
+        {
             note(&e.to_string());
         }
     }
     result
-}
-
-/// Checks all machines before any is changed.
-fn plan(hosts: &[Host<'_>], dry_run: bool) -> Result<Vec<Plan>> {
-    let mut plans: Vec<Plan> = Vec::new();
-    for host in hosts {
-        let command = if plans.is_empty() { "init --dry-run" } else { "join --dry-run" };
-        let mut plan = Plan { dry_run, ..host.synod(command, "")? };
-        if plans.iter().any(|other| other.name == plan.name || other.address == plan.address) {
-            return Err(host.error(format!(
-                "an earlier machine also has the name {} or the address {}. Change it, or run `synod \
-                 init` and `synod join` on the machines, with --name and --address",
-                plan.name, plan.address
-            )));
-        }
-        if plans.len() >= VOTERS {
-            plan.leave_out_node();
-        }
-        plans.push(plan);
-    }
-    Ok(plans)
-}
-
-fn set_up(hosts: &[Host<'_>], options: &Options) -> Result {
-    plan(hosts, options.dry_run)?.iter().for_each(|plan| options.print(plan));
-    let Some((first, others)) = hosts.split_first().filter(|_| !options.dry_run) else {
-        return Ok(());
-    };
-    options.confirm()?;
-    // Each machine gets a token of its own, so nobody needs the one that `init` prints.
-    let mut outcomes = vec![Outcome { join: None, ..first.synod("init --yes", "")? }];
-    for host in others {
-        let new: synod_join::messages::NewToken =
-            first.synod("join-token create --machines", "")?;
-        outcomes.push(host.synod("join --yes -", &format!("{}\n", new.token))?);
-    }
-    if options.is_json() {
-        outcomes.iter().for_each(|outcome| options.print(outcome));
-        return Ok(());
-    }
-    let names: Vec<&str> = outcomes.iter().map(|outcome| &*outcome.name).collect();
-    println!();
-    line!("Containers run, and ports 80 and 443 are served, on {}.", names.join(", "));
-    if let Some(members) = outcomes.iter().rev().find_map(|outcome| outcome.members.as_ref()) {
-        line!("{}", describe_members(members));
-    }
-    println!(
-        "To add machines, repeat this command with them at its end.\n\n{}",
-        closing_advice(names[0])
-    );
-    Ok(())
 }

@@ -4,13 +4,18 @@ use crate::error::{Error, Result};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
+use synod_supervisor::note;
 
 /// The search path of systemd's services. The user's own may lack `sbin`, or have programs that the
 /// services would not find.
 const SERVICE_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const LOCK_FILE: &str = "/run/synod-setup.lock";
+const LOCK_TIMEOUT_S: u32 = 600;
+/// The file of this program, even after its path was deleted or replaced.
+pub const OWN_BINARY: &str = "/proc/self/exe";
 /// Maximum lines of a program's output in an error message.
 const OUTPUT_LINES_MAX: usize = 12;
 
@@ -53,29 +58,64 @@ pub fn write(path: &str, mut content: impl Read, mode: u32, owner: Option<u32>) 
     write().map_err(io_error("write", path))
 }
 
-/// Keeps other runs out until the file is closed.
-pub fn lock() -> Result<File> {
+/// Checks that this process may change the machine, and keeps other runs out until the file is closed.
+/// It waits for another run, because one that has lost its SSH connection goes on by itself.
+pub fn take_machine() -> Result<File> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Error::NotRoot);
+    }
+    if !Path::new("/run/systemd/system").is_dir() {
+        return Err(Error::NoSystemd);
+    }
+    // The services run as other users, and must be able to enter the directories.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(LOCK_FILE);
     let file = file.map_err(io_error("create", LOCK_FILE))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(Error::AlreadyRunning),
-        Err(TryLockError::Error(e)) => Err(io_error("lock", LOCK_FILE)(e)),
+    for waited_s in 0..LOCK_TIMEOUT_S {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::WouldBlock) if waited_s == 0 => {
+                note("waiting for an earlier run on this machine")
+            }
+            Err(TryLockError::WouldBlock) => {}
+            Err(TryLockError::Error(e)) => return Err(io_error("lock", LOCK_FILE)(e)),
+        }
+        std::thread::sleep(Duration::from_secs(1));
     }
+    Err(Error::AlreadyRunning)
+}
+
+/// Runs a future in a runtime of its own.
+pub fn block_on<T>(future: impl Future<Output = T>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(io_error("start", "a runtime"))?;
+    let output = runtime.block_on(future);
+    // A lookup of a host name may still hang.
+    runtime.shutdown_background();
+    Ok(output)
 }
 
 pub fn has_program(name: &str) -> bool {
     SERVICE_PATH.split(':').any(|dir| Path::new(dir).join(name).is_file())
 }
 
-/// Returns the file of this program.
-pub fn own_binary() -> Result<PathBuf> {
-    std::env::current_exe().map_err(io_error("find", "this program"))
-}
-
 /// Runs a program, and returns its output. If it fails, the error has its last lines.
 pub fn run(program: &str, args: &[&str]) -> Result<String> {
+    execute(Command::new(program), program, args)
+}
+
+/// Like [`run`], but with only these variables, as a service would have.
+pub fn run_with<'a>(
+    program: &str,
+    args: &[&str],
+    variables: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<String> {
     let mut command = Command::new(program);
+    command.env_clear().envs(variables);
+    execute(command, program, args)
+}
+
+fn execute(mut command: Command, program: &str, args: &[&str]) -> Result<String> {
     command.args(args).env("PATH", SERVICE_PATH).env("DEBIAN_FRONTEND", "noninteractive");
     let output = command.stdin(Stdio::null()).output().map_err(io_error("run", program))?;
     let [stdout, stderr] =
@@ -102,15 +142,19 @@ pub struct UnitState {
     /// Such as `active`, `activating`, `inactive` or `failed`.
     pub active: String,
     pub is_enabled: bool,
+    /// The ID of its main process, or 0.
+    pub process: u32,
 }
 
 impl UnitState {
     pub fn of(unit: &str) -> Result<UnitState> {
-        let text = run("systemctl", &["show", "--property=ActiveState,UnitFileState", unit])?;
+        let text =
+            run("systemctl", &["show", "--property=ActiveState,UnitFileState,MainPID", unit])?;
         let value = |key| text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
         Ok(UnitState {
             active: value("ActiveState=").to_owned(),
             is_enabled: value("UnitFileState=") == "enabled",
+            process: value("MainPID=").parse().unwrap_or(0),
         })
     }
 

@@ -117,27 +117,37 @@ static ACCESS: OnceLock<Access> = OnceLock::new();
 static OBTAINED_ACCESS: OnceLock<Access> = OnceLock::new();
 /// Whether the endpoints were given explicitly.
 static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
-/// The cluster that this machine belongs to, if the command fell back on it.
-static LOCAL_CLUSTER: OnceLock<LocalCluster> = OnceLock::new();
+/// The cluster that the command fell back on.
+static DEFAULT_CLUSTER: OnceLock<DefaultCluster> = OnceLock::new();
 
-/// The cluster that `synod init` or `synod join` has made this machine a part of.
-pub enum LocalCluster {
-    /// This process may read the cluster file.
-    Usable {
+/// The cluster of a command that is given no TLS files.
+pub enum DefaultCluster {
+    /// The one that `synod init` or `synod join` has made this machine a part of.
+    Machine {
         /// Comma-separated addresses of the members.
         endpoints: String,
         /// The path of the cluster file.
         cluster_file: &'static str,
     },
-    /// This process has no credentials for it. The text tells the user what to do.
+    /// The one that the user has logged in to.
+    Login {
+        /// Comma-separated addresses of the members.
+        endpoints: String,
+        /// The file with its CAs.
+        ca: PathBuf,
+        /// The file with the user's certificate and its key.
+        identity: PathBuf,
+    },
+    /// This process has no credentials for the machine's cluster. The text tells the user what to do.
     Unusable(&'static str),
 }
 
-/// Returns the machine's own cluster file, if the command uses it by default.
-pub fn local_cluster_file() -> Option<&'static str> {
-    match LOCAL_CLUSTER.get()? {
-        LocalCluster::Usable { cluster_file, .. } => Some(cluster_file),
-        LocalCluster::Unusable(_) => None,
+/// Returns the file with the CAs of the default cluster, if the command uses that cluster.
+pub fn default_ca_file() -> Option<&'static Path> {
+    match DEFAULT_CLUSTER.get()? {
+        DefaultCluster::Machine { cluster_file, .. } => Some(Path::new(cluster_file)),
+        DefaultCluster::Login { ca, .. } => Some(ca),
+        DefaultCluster::Unusable(_) => None,
     }
 }
 
@@ -151,7 +161,7 @@ pub fn hint_for(failure: &str) -> Option<&'static str> {
     let needs_tls =
         failure.contains(synod_client::NO_GRPC) || failure.contains(synod_client::http::NO_HTTP);
     let is_unanswered = failure.contains("no endpoint answers");
-    if let Some(LocalCluster::Unusable(advice)) = LOCAL_CLUSTER.get()
+    if let Some(DefaultCluster::Unusable(advice)) = DEFAULT_CLUSTER.get()
         && (needs_tls || is_unanswered)
     {
         return Some(advice);
@@ -176,12 +186,11 @@ pub fn hint_for(failure: &str) -> Option<&'static str> {
         );
     }
     is_unanswered.then(|| {
-        if has_explicit_endpoints() || local_cluster_file().is_some() {
+        if has_explicit_endpoints() || default_ca_file().is_some() {
             "check that the nodes are running and reachable at these addresses"
         } else {
-            "set the cluster's address with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start a \
-             local cluster with \
-             `synod up`"
+            "run `synod login`, set the cluster's address with --endpoints HOST:PORT or \
+             SYNOD_ENDPOINTS, or start a local cluster with `synod up`"
         }
     })
 }
@@ -210,12 +219,12 @@ fn with_default(command: Command, id: &str, value: &'static str) -> Command {
 }
 
 /// Parses the command line, and stores its access settings for all later connections. If the user
-/// names no endpoints, `local_cluster` gets the command's name, and can supply the defaults.
+/// names no TLS files, `default_cluster` gets the command's name, and can supply the defaults.
 pub fn parse<C: FromArgMatches>(
     build_command: impl Fn() -> Command,
     args_os: &[OsString],
     with_tip: fn(clap::Error) -> clap::Error,
-    local_cluster: fn(&str) -> Option<LocalCluster>,
+    default_cluster: fn(&str) -> CliResult<Option<DefaultCluster>>,
 ) -> CliResult<C> {
     let parse_with = |mut command: Command| {
         let matches = command.try_get_matches_from_mut(args_os);
@@ -227,24 +236,34 @@ pub fn parse<C: FromArgMatches>(
         has_argument(command, id)
             && given.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue)
     };
-    let has_own_tls = ["cluster_file", "cacert", "own_cert"].into_iter().any(is_given);
+    let has_own_tls = ["cluster_file", "cacert", "own_cert", "own_key"].into_iter().any(is_given);
     let _ = EXPLICIT_ENDPOINTS.set(is_given("endpoints"));
     // Hidden commands start tasks, which must never get the machine's credentials.
-    let may_use_local = has_argument(command, "endpoints")
+    let may_use_default = has_argument(command, "endpoints")
         && has_argument(command, "own_cert")
         && !command.is_hide_set()
-        && !has_explicit_endpoints()
         && !has_own_tls;
-    let local = matches.subcommand_name().filter(|_| may_use_local).and_then(local_cluster);
-    if let Some(LocalCluster::Usable { endpoints, cluster_file }) =
-        local.map(|local| LOCAL_CLUSTER.get_or_init(|| local))
+    let found = matches.subcommand_name().filter(|_| may_use_default).map(default_cluster);
+    let found = found.transpose()?.flatten().map(|found| DEFAULT_CLUSTER.get_or_init(|| found));
+    if let Some(
+        DefaultCluster::Machine { endpoints, .. } | DefaultCluster::Login { endpoints, .. },
+    ) = found
     {
-        let command = with_default(build_command(), "endpoints", endpoints);
-        (root, matches) = parse_with(with_default(command, "cluster_file", cluster_file));
+        (root, matches) = parse_with(with_default(build_command(), "endpoints", endpoints));
     }
     let (command, innermost) = innermost(&root, &matches);
     if has_argument(command, "cacert") && has_argument(command, "own_cert") {
-        let args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
+        let mut args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
+        match found {
+            Some(DefaultCluster::Machine { cluster_file, .. }) => {
+                args.cluster_file = Some(cluster_file.into());
+            }
+            Some(DefaultCluster::Login { ca, identity, .. }) => {
+                args.cacert = Some(ca.clone());
+                (args.own_cert, args.own_key) = (Some(identity.clone()), Some(identity.clone()));
+            }
+            Some(DefaultCluster::Unusable(_)) | None => {}
+        }
         // `ACCESS` is still unset, because nothing has connected yet.
         let _ = ACCESS.set(args.open()?);
     }

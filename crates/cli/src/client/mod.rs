@@ -7,6 +7,8 @@ mod alerts;
 mod application_roles;
 mod bundle;
 mod cells;
+mod console;
+mod credentials;
 mod dashboards;
 mod diagnosis;
 mod elect;
@@ -43,6 +45,8 @@ mod zones;
 pub use alarms::AlarmArgs;
 pub use alerts::{AlertsArgs, RulesArgs};
 pub use cells::CellArgs;
+pub use console::ConsoleArgs;
+pub use credentials::CredentialArgs;
 pub use dashboards::DashboardArgs;
 pub use elect::ElectArgs;
 pub use endpoint::EndpointArgs;
@@ -132,6 +136,10 @@ pub enum ClientCommand {
     Secrets(SecretsArgs),
     /// Create, list and revoke the tokens with which workers join
     JoinToken(JoinTokenArgs),
+    /// Create, list and revoke the credentials of people and CI
+    Credential(CredentialArgs),
+    /// Open the web console in your browser, logged in
+    Console(ConsoleArgs),
     /// Manage cells: keyspaces with their own log and leader
     Cell(CellArgs),
     /// Show cluster health and each member's role, indexes and lag
@@ -203,6 +211,8 @@ impl ClientCommand {
                 ClientCommand::Auth(a) => a.run().await,
                 ClientCommand::Secrets(a) => a.run().await,
                 ClientCommand::JoinToken(a) => a.run().await,
+                ClientCommand::Credential(a) => a.run().await,
+                ClientCommand::Console(a) => a.run().await,
                 ClientCommand::Cell(a) => a.run().await,
                 ClientCommand::Status(a) => a.run().await,
                 ClientCommand::Endpoint(a) => a.run().await,

@@ -35,6 +35,24 @@ pub(super) struct DrainArgs {
     detach: bool,
 }
 
+/// Drains a node, and waits until it is empty.
+pub async fn drain_node(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    node: &str,
+    drain: Drain,
+) -> CliResult {
+    with_timeout(connect, jobs.drain(node, Some(drain))).await?;
+    let args = DrainArgs {
+        node: node.into(),
+        now: false,
+        leave_volumes: false,
+        off: false,
+        detach: false,
+    };
+    args.wait_drained(connect, jobs).await
+}
+
 impl DrainArgs {
     pub async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         let drain = (!self.off).then(|| Drain {

@@ -32,6 +32,7 @@ use crate::client::ConnectArgs;
 pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
+pub use drain::drain_node;
 pub use everyday::EverydayCommand;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;

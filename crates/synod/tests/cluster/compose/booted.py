@@ -1,18 +1,20 @@
 """Machines that run systemd, in `systemd-nspawn` containers on the script's bridge.
 
 A machine sees the host's `/usr` and `/etc` through overlays, without the host's services, and has
-its own `/var`. It has no Synod, and apt's only source is a directory with the package of runc.
+its own `/var`. It has no Synod, and apt's only source is a directory with the packages of runc and tini.
 """
 
 import hashlib
 import io
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
 import tarfile
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -42,12 +44,19 @@ def control_groups(name: str) -> list[Path]:
 
 def make_share() -> None:
     """Creates the directory that all machines have at `/mnt`."""
-    package = next(PEERS.glob("runc_*.deb"))
     Path("share/apt").mkdir(parents=True)
-    shutil.copy(package, "share/apt/runc.deb")
-    data, fields = package.read_bytes(), run("dpkg-deb", "--field", package)
-    place = f"Filename: ./runc.deb\nSize: {len(data)}\nSHA256: {hashlib.sha256(data).hexdigest()}\n"
-    Path("share/apt/Packages").write_text(fields + place)
+    entries = []
+    for name in ("runc", "tini"):
+        package = next(PEERS.glob(f"{name}_*.deb"))
+        shutil.copy(package, f"share/apt/{name}.deb")
+        data, fields = package.read_bytes(), run("dpkg-deb", "--field", package)
+        digest = hashlib.sha256(data).hexdigest()
+        entries.append(f"{fields}Filename: ./{name}.deb\nSize: {len(data)}\nSHA256: {digest}\n")
+    Path("share/apt/Packages").write_text("\n".join(entries))
+
+
+def phase(text: str) -> None:
+    print(f"{time.strftime('%T')} {text}")
 
 
 class Booted(Machine):
@@ -132,6 +141,33 @@ class Booted(Machine):
     def refuses(self, script: str, reason: str) -> None:
         output = self.run(f"! {{ {script}; }} 2>&1")
         assert reason in output, f"{script}: {output}"
+
+    def run_or_kill(self, script: str, is_due: Callable[[str], bool]) -> str | None:
+        """Kills a script and its children soon after the first line of its progress that is due.
+        Returns its output if it has finished instead."""
+        process = subprocess.Popen(
+            self.command(script),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+        )
+        assert process.stderr
+        printed = ""
+        for line in process.stderr:
+            printed += line
+            if is_due(line.strip()):
+                delay = random.choice([0, 0.01, 0.05, 0.2])
+                time.sleep(delay)
+                os.killpg(process.pid, signal.SIGKILL)
+                print(f"killed {delay} s after {line.strip()}")
+                break
+        output, rest = process.communicate()
+        if process.returncode == -signal.SIGKILL:
+            return None
+        assert process.returncode == 0, f"{script}: {output}{printed}{rest}"
+        return output
 
     def members(self) -> tuple[list[str], int]:
         """Returns the names of the voters, and the number of learners."""

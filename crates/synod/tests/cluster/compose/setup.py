@@ -3,21 +3,15 @@ HTTPS, although they are killed again and again. The cluster then replaces its f
 
 import base64
 import json
-import os
-import random
 import re
-import signal
-import socket
-import ssl
-import subprocess
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-from booted import DOWNLOAD, GATEWAY, Booted, machines
-from harness import HERE, SCALE, get, main, wait_for
-from pebble import point, start_pebble
+from booted import DOWNLOAD, Booted, machines, phase
+from harness import HERE, get, main, wait_for
+from pebble import point
+from public import use_pebble, wait_for_https
 
 PLAIN_HOST, SECURE_HOST = "plain.example", "shop.example"
 COMPOSE_FILE = f"""
@@ -36,49 +30,27 @@ services:
       placement: {{ constraints: [node.hostname != d] }}
     x-synod: {{ hosts: [{PLAIN_HOST}], port: 80 }}
 """
-ACME_SETTINGS = f"""[Service]
-Environment=SYNOD_ACME_DIRECTORY=https://{GATEWAY}:14000/dir SYNOD_ACME_CACERT=/mnt/pebble.pem
-"""
 #: Lists everything that the commands may write.
 FOOTPRINT = "ls -R /etc/synod /var/lib/synod* /usr/bin/synod /usr/lib/systemd/system/synod* 2>&1; "
 FOOTPRINT += "cat /etc/passwd; command -v runc; true"
-
-
-def phase(text: str) -> None:
-    print(f"{time.strftime('%T')} {text}")
 
 
 def run_with_kills(machine: Booted, command: str, check: Callable[[], None] = lambda: None) -> str:
     """Kills a command and its children in each step that it has not announced before, until it
     finishes. Returns its last output."""
     seen: set[str] = set()
+
+    def is_new_step(line: str) -> bool:
+        is_new = line.startswith(f"synod: {machine.host_name}: ") and line not in seen
+        seen.add(line)
+        return is_new
+
     kills = 0
-    while True:
-        process = subprocess.Popen(
-            machine.command(f"{DOWNLOAD} {command} --yes"),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        )
-        assert process.stderr
-        printed = ""
-        for line in process.stderr:
-            printed += line
-            if line.startswith(f"synod: {machine.host_name}: ") and line not in seen:
-                seen.add(line)
-                delay = random.choice([0, 0.01, 0.05, 0.2])
-                time.sleep(delay)
-                os.killpg(process.pid, signal.SIGKILL)
-                print(f"killed {delay} s after {line.strip()}")
-                break
-        output, rest = process.communicate()
-        if process.returncode != -signal.SIGKILL:
-            assert process.returncode == 0 and kills >= 5, f"{kills} kills: {output}{printed}{rest}"
-            return output
+    while (output := machine.run_or_kill(f"{DOWNLOAD} {command} --yes", is_new_step)) is None:
         kills += 1
         check()
+    assert kills >= 5, f"{kills} kills: {output}"
+    return output
 
 
 def new_token(member: Booted, options: str = "--machines") -> str:
@@ -167,13 +139,6 @@ def grow(a: Booted, b: Booted, c: Booted, d: Booted, token: str) -> None:
         wait_for("the status", partial(member.run, "synod status | grep '3 of 3'"))
 
 
-def page_by_https(context: ssl.SSLContext, machine: Booted) -> bool:
-    plain = socket.create_connection((machine.address, 443), 10 * SCALE)
-    with context.wrap_socket(plain, server_hostname=SECURE_HOST) as stream:
-        stream.sendall(f"GET / HTTP/1.0\r\nHost: {SECURE_HOST}\r\n\r\n".encode())
-        return b"\r\n\r\nhello" in stream.makefile("rb").read()
-
-
 def wait_for_page(machine: Booted, text: str, host: str = PLAIN_HOST) -> None:
     wait_for(f"port 80 of {machine.host_name}", lambda: get(machine.address, "/", host) == text, 60)
 
@@ -237,7 +202,7 @@ def lose_first_node(a: Booted, b: Booted) -> None:
 
 def replace_first_machine(b: Booted, d: Booted) -> None:
     """The revoked machine starts over, and gets the vote of the dead one."""
-    b.run("synod job revoke-node a && synod member remove a && synod job forget-node a")
+    b.run("synod machine remove a --yes")
     d.run("systemctl disable --now synod-container-worker synod-proxy")
     d.run("rm -r /etc/synod /var/lib/synod-container-worker /var/lib/synod-proxy")
     assert "3 voters (b, c, d)" in d.run(f"synod join --yes {new_token(b)}")
@@ -249,10 +214,7 @@ def replace_first_machine(b: Booted, d: Booted) -> None:
 
 def test() -> None:
     with machines("a", "b", "c", "d") as (a, b, c, d):
-        context = start_pebble(3_600, GATEWAY)
-        Path("share/pebble.pem").write_text(Path("pebble.pem").read_text())
-        for machine in (a, b, c, d):
-            machine.write("/etc/systemd/system/synod-proxy.service.d/acme.conf", ACME_SETTINGS)
+        context = use_pebble(a, b, c, d)
         phase("init")
         token = found(a)
         check_refusals(a, d, token)
@@ -266,7 +228,7 @@ def test() -> None:
         c.run(f"synod route set {SECURE_HOST} shop-web --certificate auto")
         for machine in (a, b, c, d):
             wait_for_page(machine, "hello")
-            wait_for("HTTPS", partial(page_by_https, context, machine), 60)
+            wait_for_https(context, machine, SECURE_HOST, "hello")
         check_security(a, d)
 
         phase("a revoked machine")
@@ -280,7 +242,7 @@ def test() -> None:
         a.power_off()
         for machine in (b, c):
             wait_for_page(machine, "hello")
-            wait_for("HTTPS", partial(page_by_https, context, machine), 60)
+            wait_for_https(context, machine, SECURE_HOST, "hello")
         deploy(c, "again")
         wait_for_page(b, "again")
         phase("its replacement")

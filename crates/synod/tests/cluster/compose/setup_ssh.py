@@ -1,74 +1,94 @@
-"""One command on a laptop sets up three machines that have only systemd and sshd."""
+"""`synod init` on a laptop sets up three machines that have only systemd and sshd, as a user of sudo
+and on a second network. It is killed at five random points, and finishes when it runs again."""
 
 import json
+import random
 import shutil
-import time
+from pathlib import Path
 
-from booted import DOWNLOAD, Booted, machines
-from harness import get, main, packaged, wait_for
+from booted import DOWNLOAD, Booted, machines, phase
+from harness import PEERS, main
+from laptop import (
+    BUCKET,
+    S3_URL,
+    WEBHOOK,
+    check_backups,
+    connect,
+    converse,
+    start_bucket,
+    start_webhook,
+    wait_for_sshd,
+)
 
-#: As in docs/operate/init.md.
-INIT = """
-synod init root@a root@b root@c
-""".strip()
-COMPOSE_FILE = """
-name: shop
-services:
-  web:
-    image: busybox:1
-    pull_policy: never
-    command: [/bin/busybox, httpd, -f, -p, "80", -h, /etc]
-    x-synod: { hosts: [shop.example], port: 80 }
-"""
+INIT = "synod init ann@a=198.19.0.1 ann@b=198.19.0.2 ann@c=198.19.0.3"
+PASSWORD = "correct horse"
 
 
-def start_sshd(server: Booted, laptop: Booted) -> None:
-    server.write("/root/.ssh/authorized_keys", laptop.run("cat .ssh/id_ed25519.pub"))
-    server.run("ssh-keygen -q -t ed25519 -N '' -f host_key && mkdir /run/sshd")
-    server.run("id sshd || useradd --system sshd")
-    sshd = "/mnt/sshd -D -e -f /dev/null -h /root/host_key"
-    server.run(f"systemd-run --unit sshd --setenv LD_LIBRARY_PATH=/mnt {sshd}")
-    laptop.run(f"echo {server.address} {server.host_name} >>/etc/hosts")
-    laptop.run(
-        f"echo {server.host_name} {server.run('cat host_key.pub').strip()} >>.ssh/known_hosts"
-    )
-    wait_for("sshd", lambda: laptop.run(f"ssh root@{server.host_name} hostname"))
+def add_sudo_user(server: Booted) -> None:
+    server.run("dpkg --install /mnt/sudo.deb && useradd --create-home --shell /bin/sh ann")
+    server.run(f"echo 'ann:{PASSWORD}' | chpasswd && cp -r .ssh ~ann && chown -R ann ~ann")
+    server.write("/etc/sudoers.d/ann", "ann ALL=(ALL) NOPASSWD: ALL\n")
+
+
+def kill_five_times(laptop: Booted, servers: list[Booted]) -> None:
+    plans = map(json.loads, laptop.run(f"{INIT} --dry-run --output json").splitlines())
+    steps = [f"synod: {plan['name']}: {step['description']}" for plan in plans for step in plan["steps"]]
+    for index in sorted(random.sample(range(len(steps)), 5)):
+        # An earlier run may have taken the step, but every run ends with the last.
+        assert laptop.run_or_kill(f"{INIT} --yes", set(steps[index:]).__contains__) is None
+        if random.random() < 0.5:
+            print("and with it the commands on the machines")
+            for server in servers:
+                server.run("systemctl kill --signal=KILL sshd")
+                wait_for_sshd(laptop, server)
 
 
 def test() -> None:
     with machines("a", "b", "c", "laptop") as (a, b, c, laptop):
-        shutil.copy(packaged("openssh-server", "usr/sbin/sshd"), "share")
-        shutil.copy(next(packaged("libwrap0", "usr/lib").glob("*/libwrap.so.0")), "share")
-        laptop.run(f"ln -s {DOWNLOAD} /usr/bin/synod")
-        laptop.run("mkdir -p .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
+        connect(laptop, a, b, c)
+        shutil.copy(next(PEERS.glob("sudo_*.deb")), Path("share/sudo.deb"))
+        for number, machine in enumerate((a, b, c, laptop), 1):
+            machine.run(f"ip address add 198.19.0.{number}/24 dev eth0")
         for server in (a, b, c):
-            start_sshd(server, laptop)
+            add_sudo_user(server)
 
+        phase("refusals")
+        laptop.refuses("synod init ann@a=198.19.0.1 ann@b --yes", "for every machine, or for none")
+        laptop.refuses(f"{INIT} --yes --backup-to {BUCKET}", "need AWS_ACCESS_KEY_ID")
         # A problem on the last machine keeps the first one untouched.
         c.write("/var/lib/synod/member.json", "precious")
         laptop.refuses(f"{INIT} --yes", "already has data")
-        assert not any(
-            one.has(path) for one in (a, b, c) for path in ("/etc/synod", "/root/.synod-setup")
-        )
+        assert not any(one.has("/etc/synod") for one in (a, b, c))
+        assert not any(one.run("ls -A ~ann | grep synod; true") for one in (a, b, c))
         c.run("rm -r /var/lib/synod")
 
-        started = time.monotonic()
+        phase("kills")
+        kill_five_times(laptop, [a, b, c])
         output = laptop.run(f"{INIT} --yes")
-        print(output, f"The command took {time.monotonic() - started:.0f} s.")
-        assert "3 voters (a, b, c)" in output and "synod1." not in output
-        assert c.members() == (["a", "b", "c"], 0) and not laptop.has("/etc/synod")
+        assert "3 voters (a, b, c)" in output and "synod1." not in output, output
+        assert laptop.members() == (["a", "b", "c"], 0) and not laptop.has("/etc/synod")
+        assert laptop.run("synod member list").count("https://198.19.0.") == 6
 
-        a.push_busybox("busybox", "1")
-        a.write("/root/compose.yaml", COMPOSE_FILE)
-        laptop.run("ssh root@a synod deploy compose.yaml")
-        wait_for("the page", lambda: "localhost" in get(c.address, "/hosts", "shop.example"))
+        phase("questions")
+        (key, secret), messages = start_bucket(), start_webhook()
+        b.write("/etc/sudoers.d/ann", "ann ALL=(ALL) ALL\n")
+        laptop.refuses(f"{INIT} --yes", "sudo needs a password")
+        dialogue = [("password for ann@b", PASSWORD), ("Continue?", "y"), ("Bucket for", BUCKET)]
+        dialogue += [("URL of the S3", S3_URL), ("Region", ""), ("Access key", key), ("Secret key", secret)]
+        shown = converse(laptop, INIT, *dialogue, ("URL of a chat", WEBHOOK))
+        print(shown)
+        assert "/etc/synod/backup.key" in shown and secret not in shown and PASSWORD not in shown
+        assert messages and "ops" in c.run("synod notify list")
+        check_backups(a, b, c)
 
-        again = list(map(json.loads, laptop.run(f"{INIT} --yes --output json").splitlines()))
-        assert {step["action"] for plan in again[:3] for step in plan["steps"]} == {
-            "promote",
-            "verify",
-        }
-        assert [outcome["members"]["voters"] for outcome in again[3:]] == [["a", "b", "c"]] * 3
+        phase("a finished cluster")
+        again = laptop.run(f"{INIT.replace('ann@', 'root@')} --yes --output json")
+        lines = list(map(json.loads, again.splitlines()))
+        assert {step["action"] for plan in lines[:3] for step in plan["steps"]} == {"promote", "verify"}
+        assert [(one["members"]["voters"], one["backups"]) for one in lines[3:]] == [(["a", "b", "c"], True)] * 3
+        laptop.run("synod login ann@c")
+        assert len(laptop.run("synod context").splitlines()) == 1
+        assert len(laptop.run("synod credential list").splitlines()) == 1
 
         # A machine that has joined one cluster is never moved to another.
         laptop.run("rm /usr/bin/synod")

@@ -1,0 +1,107 @@
+//! The node side of credentials: signs their keys, lists them and revokes them.
+
+use crate::messages::{ClusterInfo, CredentialInfo, CredentialRequest, IssuedCredential};
+use crate::records::credential_key;
+use crate::service::{JoinService, Refusal, parse_key};
+use serde_json::json;
+use std::time::{Duration, UNIX_EPOCH};
+use synod_jobs::now_ms;
+use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
+use synod_kv_coordination::{REVOKED_PREFIX, UserDeletion, prefix_range};
+use synod_kv_services::users;
+use synod_kv_state::AuthChange;
+use synod_tls::MEMBER_COMMON_NAME;
+
+const TTL_MAX_DAYS: u64 = 1_825;
+/// Maximum credentials that have not expired.
+const CREDENTIALS_MAX: usize = 1_000;
+/// Maximum expired records that one request deletes.
+const DELETIONS_MAX: usize = 100;
+const NAME_BYTES_MAX: usize = 100;
+/// The ID is the end of the serial number, which is random.
+const ID_DIGITS: usize = 12;
+
+/// Returns a certificate's serial number in the form of [`REVOKED_PREFIX`].
+fn serial_of(certificate: &str) -> Option<String> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
+    let digits = pem.parse_x509().ok()?.raw_serial_as_string().replace(':', "");
+    Some(digits.trim_start_matches('0').to_owned())
+}
+
+impl JoinService {
+    /// Lists the credentials, sorted by expiry.
+    pub async fn credentials(&self) -> Result<Vec<CredentialInfo>, Refusal> {
+        self.keyspace.barrier().await?;
+        let pairs = self.page(&prefix_range(credential_key("").as_bytes()))?;
+        let mut all: Vec<CredentialInfo> =
+            pairs.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect();
+        all.sort_by_key(|info| info.expires_ms);
+        Ok(all)
+    }
+
+    /// Issues a credential, and deletes the records of those that have expired.
+    pub async fn issue_credential(
+        &self,
+        request: CredentialRequest,
+        caller: &str,
+    ) -> Result<IssuedCredential, Refusal> {
+        let CredentialRequest { name, user, ttl_s, public_key } = request;
+        let authority = self.authority().map_err(|refusal| match refusal {
+            Refusal::Conflict(_) => Refusal::Conflict(
+                "credentials need a cluster with users, whose nodes use only their cluster-file for TLS".into(),
+            ),
+            other => other,
+        })?;
+        let (known, users, now_ms) = (self.credentials().await?, self.keyspace.users(), now_ms());
+        let (expired, live) = known.split_at(known.partition_point(|one| one.expires_ms <= now_ms));
+        let user = user.unwrap_or_else(|| caller.to_owned());
+        let invalid = |reason: String| Err(Refusal::Invalid(reason));
+        if !(1..=TTL_MAX_DAYS * 86_400).contains(&ttl_s) {
+            return invalid(format!("--ttl must be between 1 second and {TTL_MAX_DAYS} days"));
+        } else if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            return invalid(format!("the name must have 1 to {NAME_BYTES_MAX} bytes"));
+        } else if !users.users.contains_key(&user) || user == MEMBER_COMMON_NAME {
+            return invalid(format!("there is no user {user:?}; `synod user list` shows them"));
+        } else if live.len() >= CREDENTIALS_MAX {
+            return invalid(format!(
+                "the limit of {CREDENTIALS_MAX} credentials is reached: revoke some"
+            ));
+        }
+        // The node that deleted an earlier user of this name may have a clock that is ahead.
+        let deleted_ms = UserDeletion::last(&users, &user).map_or(0, |deletion| deletion.at_ms);
+        let issued = UNIX_EPOCH + Duration::from_millis(now_ms.max(deleted_ms + 1));
+        let (lifetime, key) = (Duration::from_secs(ttl_s), parse_key(&public_key)?);
+        let certificate = authority.certify(&user, Vec::new(), lifetime, issued, &key);
+        let certificate = certificate.map_err(Refusal::Invalid)?;
+        let serial = serial_of(&certificate)
+            .ok_or_else(|| Refusal::Unavailable("cannot read the new certificate".into()))?;
+        let id = serial[serial.len().saturating_sub(ID_DIGITS)..].to_owned();
+        let (key, expires_ms) = (credential_key(&id), now_ms + ttl_s * 1_000);
+        let info = CredentialInfo { id, name, user, created_by: caller.into(), expires_ms, serial };
+        let deletions = expired.iter().take(DELETIONS_MAX);
+        let deletions = deletions.map(|one| delete(single_key(credential_key(&one.id))));
+        let changes = deletions.chain([put(key.clone(), json!(info).to_string(), 0)]).collect();
+        self.commit(change_if(vec![mod_revision_eq(key, 0)], changes)).await?;
+        let cluster = ClusterInfo { ca: authority.pem(), endpoints: self.endpoints() };
+        Ok(IssuedCredential { info, certificate, cluster })
+    }
+
+    /// Revokes a credential of the caller or, if the caller has the role `root`, of anyone.
+    pub async fn revoke_credential(&self, id: &str, caller: &str) -> Result<(), Refusal> {
+        self.keyspace.barrier().await?;
+        let (users, key) = (self.keyspace.users(), credential_key(id));
+        let info = self.read::<CredentialInfo>(key.clone())?.0;
+        let info =
+            info.filter(|info| info.user == caller || users.is_root(caller)).ok_or_else(|| {
+                Refusal::Invalid(format!(
+                    "credential {id:?} not found; `synod credential list` shows the IDs"
+                ))
+            })?;
+        // The record goes last, so that a credential that works is always listed.
+        let revocation = format!("{REVOKED_PREFIX}{}", info.serial);
+        if !users.roles.contains_key(&revocation) {
+            users::change(&self.keyspace, AuthChange::AddRole(revocation)).await?;
+        }
+        self.commit(change_if(Vec::new(), vec![delete(single_key(key))])).await
+    }
+}

@@ -1,0 +1,277 @@
+//! `synod login`, `synod logout` and `synod context`.
+
+use super::select::active_name;
+use super::store::{self, Context, LOCAL, Store, check_name};
+use crate::command::{Format, read_line};
+use crate::error::{Error, Result};
+use crate::ssh::Host;
+use crate::{inspect, system};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use synod_cli::client::{ask_hidden, table};
+use synod_jobs::now_ms;
+use synod_join::credential::{self, Credential, Standing};
+use synod_supervisor::shell::shell_quote;
+use synod_supervisor::{line, note};
+
+/// Arguments of `synod login`.
+#[derive(Args)]
+pub struct LoginArgs {
+    /// A voting machine, on which `ssh` and root's rights create a credential; or - to read one from
+    /// standard input, as `synod credential create` prints it
+    #[arg(value_name = "USER@HOST")]
+    source: String,
+    /// Name of the context [default: the host]
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+/// Arguments of `synod logout`.
+#[derive(Args)]
+pub struct LogoutArgs {
+    /// The context [default: the current one]
+    name: Option<String>,
+    /// Only delete the context, and leave its credential valid
+    #[arg(long)]
+    forget: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+/// Arguments of `synod context`.
+#[derive(Args)]
+pub struct ContextArgs {
+    #[command(subcommand)]
+    command: Option<ContextCommand>,
+    /// Output format
+    #[arg(short, long, global = true, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+#[derive(Subcommand)]
+enum ContextCommand {
+    /// List the contexts; * marks the current one
+    List,
+    /// Make a context the current one. SYNOD_CONTEXT=NAME overrides it
+    Use {
+        /// The context, or `local` for none
+        name: String,
+    },
+}
+
+fn check(credential: &Credential) -> Result<Standing> {
+    system::block_on(credential.check(&store::open(credential)?.0))
+}
+
+/// Revokes a credential, unless it is useless already.
+fn revoke(credential: &Credential) -> Result {
+    if credential.expires_ms <= now_ms() {
+        return Ok(());
+    }
+    let endpoints = match check(credential)? {
+        Standing::Revoked => return Ok(()),
+        Standing::Unknown(reason) => return Err(Error::Cluster(reason)),
+        Standing::Valid(endpoints) => endpoints,
+    };
+    let access = store::open(credential)?.0;
+    system::block_on(credential::revoke(&access, &endpoints, &credential.id))?
+        .map_err(Error::Cluster)
+}
+
+fn create_over_ssh(host: &Host) -> Result<Credential> {
+    let user = std::env::var("USER").map(|user| user + "@").unwrap_or_default();
+    let holder = shell_quote(&format!("{user}{}", inspect::host_name()));
+    let created: Value = host.synod(&format!("credential create {holder}"), "")?;
+    let credential = created["credential"].as_str().and_then(Credential::parse);
+    credential.ok_or_else(|| host.error("it sent an invalid credential".into()))
+}
+
+/// Turns the host of an SSH destination or of an endpoint into a context's name.
+fn name_after(host: &str) -> String {
+    let host = host.rsplit('@').next().unwrap_or(host).replace(':', "-").replace(['[', ']'], "");
+    if check_name(&host).is_ok() { host } else { "cluster".to_owned() }
+}
+
+/// Returns the stored context of the same cluster and user.
+fn find(store: &Store, ca: &str, user: &str, name: Option<&str>) -> Option<(String, Context)> {
+    let names = store.names().into_iter().filter(|one| name.is_none_or(|name| name == one));
+    let mut stored = names.filter_map(|name| store.load(&name).ok().map(|context| (name, context)));
+    stored.find(|(_, Context { credential, .. })| credential.ca == ca && credential.user == user)
+}
+
+fn name_taken(name: &str) -> Error {
+    Error::BadArgument(format!(
+        "context {name} belongs to another cluster or user: choose another name, or run `synod logout {name}`"
+    ))
+}
+
+/// Stores a credential as the current context, and returns that context's name. An earlier login of
+/// the same user to the same cluster is replaced.
+fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -> Result<String> {
+    let (earlier, taken) = (find(store, &credential.ca, &credential.user, name), store.names());
+    let name = match (&earlier, name) {
+        (Some((name, _)), _) => name.clone(),
+        (None, Some(name)) if taken.iter().any(|one| one == name) => return Err(name_taken(name)),
+        (None, Some(name)) => name.to_owned(),
+        (None, None) => {
+            let base = name_after(host);
+            let mut names = [base.clone()].into_iter().chain((2..).map(|n| format!("{base}-{n}")));
+            names.find(|name| !taken.contains(name)).unwrap_or_default()
+        }
+    };
+    let (old, hosts) = earlier.map(|(_, context)| (context.credential, context.hosts)).unzip();
+    let old = old.filter(|old| old.id != credential.id);
+    store.save(&name, &Context { credential, hosts: hosts.unwrap_or_default() })?;
+    store.set_current(&name)?;
+    if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old)) {
+        note(&format!("cannot revoke this context's earlier credential, {}: {e}", old.id));
+    }
+    Ok(name)
+}
+
+fn warn_unreachable(reason: &str) {
+    note(&format!(
+        "warning: this computer cannot reach the cluster ({reason}). Commands need the machines' own \
+         addresses, on the ports 2378, 2379 and 9000, and a tunnel through SSH is not built. Use a VPN, \
+         or run the commands as root on a voting machine"
+    ));
+}
+
+/// Logs in to the cluster that `synod init` has set up. Returns the
+/// context's name, and whether this computer reaches the cluster.
+pub fn log_in_after_init(
+    first: &Host,
+    name: Option<&str>,
+    hosts: BTreeMap<String, String>,
+) -> Result<(String, bool)> {
+    let store = Store::locate()?;
+    let name = save(&store, create_over_ssh(first)?, name, &first.destination)?;
+    let mut context = store.load(&name)?;
+    context.hosts.extend(hosts);
+    store.save(&name, &context)?;
+    if let Standing::Unknown(reason) = check(&context.credential)? {
+        warn_unreachable(&reason);
+        return Ok((name, false));
+    }
+    Ok((name, true))
+}
+
+impl LoginArgs {
+    /// Stores a context, and makes it the current one.
+    pub fn run(self) -> std::result::Result<(), Error> {
+        let (store, name) = (Store::locate()?, self.context.as_deref());
+        name.map(check_name).transpose()?;
+        let (credential, host) = if self.source == "-" {
+            let text = match std::io::stdin().is_terminal() {
+                true => ask_hidden("credential").map_err(Error::BadArgument)?,
+                false => read_line()?,
+            };
+            let reason = "invalid or incomplete credential; `synod credential create` prints one";
+            let credential =
+                Credential::parse(&text).ok_or_else(|| Error::BadArgument(reason.into()))?;
+            let first = credential.endpoints.first().and_then(|first| first.rsplit_once(':'));
+            let host = first.map(|(host, _)| host.to_owned()).unwrap_or_default();
+            (credential, host)
+        } else if Credential::parse(&self.source).is_some() {
+            let reason =
+                "other users can see arguments: pass -, and the credential on standard input";
+            return Err(Error::BadArgument(reason.into()));
+        } else {
+            (create_over_ssh(&Host::connect(&self.source)?)?, self.source.clone())
+        };
+        let refuse = |state| Err(Error::Cluster(format!("the credential {state}")));
+        match check(&credential)? {
+            _ if credential.expires_ms <= now_ms() => return refuse("has expired"),
+            Standing::Revoked => return refuse("is revoked"),
+            Standing::Unknown(reason) => warn_unreachable(&reason),
+            Standing::Valid(_) => {}
+        }
+        let (user, id) = (credential.user.clone(), credential.id.clone());
+        let name = save(&store, credential, name, &host)?;
+        match self.output {
+            Format::Json => println!("{}", json!({ "context": name, "user": user, "id": id })),
+            Format::Text => line!("logged in as {user}; the current context is {name}"),
+        }
+        Ok(())
+    }
+}
+
+impl LogoutArgs {
+    /// Revokes a context's credential, and deletes the context.
+    pub fn run(self) -> std::result::Result<(), Error> {
+        let store = Store::locate()?;
+        let reason = "there is no current context: `synod context` lists all";
+        let name = self.name.or_else(|| active_name(&store));
+        let name = name.ok_or_else(|| Error::BadArgument(reason.into()))?;
+        if !self.forget {
+            revoke(&store.load(&name)?.credential).map_err(|e| {
+                Error::Cluster(format!(
+                    "cannot revoke the credential: {e}\nIf the cluster is gone, run `synod logout --forget {name}`"
+                ))
+            })?;
+        }
+        store.delete(&name)?;
+        match self.output {
+            Format::Json => println!("{}", json!({ "context": name, "revoked": !self.forget })),
+            Format::Text if self.forget => {
+                line!("deleted context {name}; its credential stays valid")
+            }
+            Format::Text => line!("logged out of {name}; its credential is revoked"),
+        }
+        Ok(())
+    }
+}
+
+impl ContextArgs {
+    /// Lists the contexts, or switches to one.
+    pub fn run(self) -> std::result::Result<(), Error> {
+        let (store, is_json) = (Store::locate()?, self.output == Format::Json);
+        if let Some(ContextCommand::Use { name }) = self.command {
+            if name != LOCAL {
+                store.load(&name)?;
+            }
+            store.set_current(&name)?;
+            match is_json {
+                true => println!("{}", json!({ "context": name })),
+                false => line!("the current context is {name}"),
+            }
+            return Ok(());
+        }
+        let (names, active, mut rows) = (store.names(), active_name(&store), Vec::new());
+        if names.is_empty() && !is_json {
+            note("there are no contexts: `synod login USER@HOST` adds one");
+        }
+        for name in names {
+            let Credential { id, user, expires_ms, endpoints, .. } = store.load(&name)?.credential;
+            let current = active.as_ref() == Some(&name);
+            if is_json {
+                let entry = json!({
+                    "name": name, "current": current, "user": user, "id": id,
+                    "expires_ms": expires_ms, "endpoints": endpoints,
+                });
+                println!("{entry}");
+            } else {
+                let mark = if current { "*" } else { "-" };
+                rows.push([mark.to_owned(), name, user, id, endpoints.join(",")]);
+            }
+        }
+        table::print(["", "NAME", "USER", "CREDENTIAL", "ENDPOINTS"], &rows);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn any_host_gives_a_valid_name() {
+        let hosts = ["root@a.example.com", "10.0.0.1", "[fd00::1]", "root@local", "a/../b"];
+        let expected = ["a.example.com", "10.0.0.1", "fd00--1", "cluster", "cluster"];
+        assert_eq!(hosts.map(super::name_after), expected);
+    }
+}

@@ -1,0 +1,15 @@
+//! Contexts: the stored logins with which commands reach a cluster without flags or variables.
+//!
+//! **Invariants**
+//! - Only its owner can read a stored credential, and one from a variable never reaches a disk.
+//! - A command that uses a context which no variable names says so.
+
+mod command;
+mod select;
+mod store;
+
+pub(crate) use command::log_in_after_init;
+pub use command::{ContextArgs, LoginArgs, LogoutArgs};
+pub use select::default_cluster;
+pub(crate) use select::{change_hosts, stored_hosts};
+pub(crate) use store::check_name;

@@ -1,0 +1,189 @@
+//! Chooses the cluster of a command that is given no TLS files.
+
+use super::store::{self, LOCAL, Store};
+use crate::error::{Error, Result};
+use crate::layout::CLUSTER_FILE;
+use crate::{inspect, system};
+use std::collections::BTreeMap;
+use std::net::TcpStream;
+use std::sync::OnceLock;
+use std::time::Duration;
+use synod_jobs::now_ms;
+use synod_join::credential::{Credential, Standing};
+use synod_supervisor::access::{DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_endpoints};
+use synod_supervisor::{CliResult, note};
+
+const CONTEXT_VARIABLE: &str = "SYNOD_CONTEXT";
+const CREDENTIAL_VARIABLE: &str = "SYNOD_CREDENTIAL";
+/// The commands that take endpoints, but must never use a default's credentials: the services, which
+/// have their own identities, the demo, which has its own cluster, and the client of an etcd.
+const EXCLUDED: [&str; 4] = ["worker", "proxy", "demo", "takeover"];
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+const DAY_MS: u64 = 86_400_000;
+/// How many days before its expiry a stored credential gets a warning.
+const WARNING_DAYS: u64 = 14;
+
+/// The context that this process uses.
+static SELECTED: OnceLock<String> = OnceLock::new();
+
+#[derive(PartialEq, Eq, Debug)]
+enum Choice<'a> {
+    /// The endpoints as given, this machine's cluster, or the defaults.
+    Local,
+    /// A cluster that runs on the default ports, although this context is the current one.
+    LocalInsteadOf(&'a str),
+    /// The context that a variable names.
+    Named(&'a str),
+    Current(&'a str),
+}
+
+/// A trial cluster wins over the current context, because a command that goes to the wrong one does
+/// less harm there.
+fn choose<'a>(
+    named: Option<&'a str>,
+    current: Option<&'a str>,
+    has_endpoints: bool,
+    has_trial_cluster: impl FnOnce() -> bool,
+) -> Choice<'a> {
+    match (named, current.filter(|_| !has_endpoints)) {
+        (Some(LOCAL), _) | (None, None) => Choice::Local,
+        (Some(name), _) => Choice::Named(name),
+        (None, Some(name)) if has_trial_cluster() => Choice::LocalInsteadOf(name),
+        (None, Some(name)) => Choice::Current(name),
+    }
+}
+
+/// Returns whether something like `synod up` runs. A machine's own node has the same port.
+fn has_trial_cluster() -> bool {
+    let mut addresses = DEFAULT_ENDPOINTS.split(',').filter_map(|address| address.parse().ok());
+    !matches!(inspect::record(), Ok(Some(_)))
+        && addresses.any(|address| TcpStream::connect_timeout(&address, PROBE_TIMEOUT).is_ok())
+}
+
+/// Returns the cluster that `command` uses if it is given no TLS files.
+pub fn default_cluster(command: &str) -> CliResult<Option<DefaultCluster>> {
+    if EXCLUDED.contains(&command) {
+        return Ok(None);
+    }
+    select().map_err(|e| e.to_string())
+}
+
+fn select() -> Result<Option<DefaultCluster>> {
+    if let Ok(text) = std::env::var(CREDENTIAL_VARIABLE) {
+        let reason = "is invalid or incomplete; `synod credential create` prints a credential";
+        let invalid = || Error::BadArgument(format!("{CREDENTIAL_VARIABLE} {reason}"));
+        return connect(&mut Credential::parse(&text).ok_or_else(invalid)?).map(Some);
+    }
+    let named = std::env::var(CONTEXT_VARIABLE).ok();
+    let current = Store::locate().ok().and_then(|store| store.current());
+    let has_endpoints = has_explicit_endpoints();
+    match choose(named.as_deref(), current.as_deref(), has_endpoints, has_trial_cluster) {
+        Choice::Local => Ok(machine_cluster().filter(|_| !has_endpoints)),
+        Choice::LocalInsteadOf(name) => {
+            note(&format!(
+                "using the cluster that runs on this computer, not context {name} ({CONTEXT_VARIABLE}={name} selects that)"
+            ));
+            Ok(None)
+        }
+        Choice::Named(name) => use_context(name).map(Some),
+        Choice::Current(name) => {
+            note(&format!("using context {name}"));
+            use_context(name).map(Some)
+        }
+    }
+}
+
+fn use_context(name: &str) -> Result<DefaultCluster> {
+    let store = Store::locate()?;
+    let mut context = store.load(name)?;
+    let known = context.credential.endpoints.clone();
+    let cluster = connect(&mut context.credential)?;
+    let Credential { endpoints, expires_ms, .. } = &context.credential;
+    if endpoints.len() != known.len() || endpoints.iter().any(|one| !known.contains(one)) {
+        store.save(name, &context).unwrap_or_else(|e| note(&e.to_string()));
+    }
+    if (now_ms()..now_ms() + WARNING_DAYS * DAY_MS).contains(expires_ms) {
+        note(&format!(
+            "context {name} expires within {WARNING_DAYS} days: run `synod login` again"
+        ));
+    }
+    let _ = SELECTED.set(name.to_owned());
+    Ok(cluster)
+}
+
+/// Brings a credential's endpoints up to date. A useless credential is no error here, because the
+/// command may not need the cluster.
+fn connect(credential: &mut Credential) -> Result<DefaultCluster> {
+    let (access, [ca, identity]) = store::open(credential)?;
+    let advice = "run `synod login` again, or get a new one from `synod credential create`";
+    if credential.expires_ms <= now_ms() {
+        note(&format!("credential {} has expired: {advice}", credential.id));
+    } else if !has_explicit_endpoints() {
+        match system::block_on(credential.check(&access))? {
+            Standing::Valid(endpoints) => credential.endpoints = endpoints,
+            Standing::Revoked => {
+                note(&format!("credential {} is revoked: {advice}", credential.id))
+            }
+            Standing::Unknown(_) => {}
+        }
+    }
+    Ok(DefaultCluster::Login { endpoints: credential.endpoints.join(","), ca, identity })
+}
+
+/// Returns the cluster of a machine that `synod init` or `synod join` has set up.
+fn machine_cluster() -> Option<DefaultCluster> {
+    let machine = inspect::record().ok()??;
+    let identity = inspect::worker_identity().ok().flatten();
+    if !std::path::Path::new(CLUSTER_FILE).exists() {
+        return Some(DefaultCluster::Unusable(
+            "this machine has no credentials to manage its cluster: run the command as root on a voting machine, or run `synod login`",
+        ));
+    }
+    if !rustix::process::geteuid().is_root() {
+        return Some(DefaultCluster::Unusable(
+            "only root can use this machine's cluster without credentials: try sudo",
+        ));
+    }
+    // The worker keeps its list of the members current.
+    let endpoints =
+        identity.map_or_else(|| machine.endpoint(), |identity| identity.endpoints.join(","));
+    Some(DefaultCluster::Machine { endpoints, cluster_file: CLUSTER_FILE })
+}
+
+/// Returns the context that a variable names, or else the current one.
+pub fn active_name(store: &Store) -> Option<String> {
+    std::env::var(CONTEXT_VARIABLE).ok().or_else(|| store.current()).filter(|name| name != LOCAL)
+}
+
+/// Returns the SSH destinations that the active context knows.
+pub fn stored_hosts() -> Result<Vec<String>> {
+    let store = Store::locate()?;
+    let Some(name) = active_name(&store) else { return Ok(Vec::new()) };
+    note(&format!("using context {name}"));
+    Ok(store.load(&name)?.hosts.into_values().collect())
+}
+
+/// Changes the SSH destinations of the context that this process uses, if it uses one.
+pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Result {
+    let Some(name) = SELECTED.get() else { return Ok(()) };
+    let store = Store::locate()?;
+    let mut context = store.load(name)?;
+    change(&mut context.hosts);
+    store.save(name, &context)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_variable_puts_a_context_before_endpoints_or_a_trial_cluster() {
+        let (a, b) = (Some("a"), Some("b"));
+        assert_eq!(choose(None, a, false, || false), Choice::Current("a"));
+        assert_eq!(choose(None, a, false, || true), Choice::LocalInsteadOf("a"));
+        assert_eq!(choose(None, a, true, || unreachable!()), Choice::Local);
+        assert_eq!(choose(None, None, false, || unreachable!()), Choice::Local);
+        assert_eq!(choose(b, a, true, || unreachable!()), Choice::Named("b"));
+        assert_eq!(choose(Some(LOCAL), a, false, || unreachable!()), Choice::Local);
+    }
+}

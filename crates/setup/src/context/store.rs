@@ -1,0 +1,138 @@
+//! The files of the contexts, in the user's configuration directory.
+
+use crate::error::{Error, Result};
+use crate::system::io_error;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::IntoRawFd;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use synod_client::Access;
+use synod_jobs_placement::validate_name;
+use synod_join::credential::Credential;
+
+/// The name that stands for no context.
+pub const LOCAL: &str = "local";
+/// The file with the name of the current context.
+const CURRENT_FILE: &str = "current";
+
+/// A login to one cluster.
+#[derive(Serialize, Deserialize)]
+pub struct Context {
+    #[serde(flatten)]
+    pub credential: Credential,
+    /// The SSH destinations of the machines that were set up from here, by the machines' names.
+    #[serde(default)]
+    pub hosts: BTreeMap<String, String>,
+}
+
+/// The directory of the contexts.
+pub struct Store(PathBuf);
+
+/// Returns the path of a file that exists only in this process's memory, until the process ends.
+fn memory_file(text: &str) -> Result<PathBuf> {
+    let create = || -> io::Result<PathBuf> {
+        let mut file =
+            File::from(rustix::fs::memfd_create("synod", rustix::fs::MemfdFlags::CLOEXEC)?);
+        file.write_all(text.as_bytes())?;
+        Ok(format!("/proc/self/fd/{}", file.into_raw_fd()).into())
+    };
+    create().map_err(io_error("load", "the credential"))
+}
+
+/// Returns the settings with which a credential connects, and the files of its CAs and its identity.
+pub fn open(credential: &Credential) -> Result<(Access, [PathBuf; 2])> {
+    let (ca, identity) = (memory_file(&credential.ca)?, memory_file(&credential.identity)?);
+    let access = Access::default().with_tls(&ca, Some((&identity, &identity)));
+    let access =
+        access.map_err(|e| Error::BadArgument(format!("the credential is damaged: {e}")))?;
+    Ok((access, [ca, identity]))
+}
+
+/// Checks a name, which becomes a part of a path.
+pub fn check_name(name: &str) -> Result {
+    if name == LOCAL {
+        return Err(Error::BadArgument(format!(
+            "{LOCAL:?} stands for no context: choose another name"
+        )));
+    }
+    validate_name("context", name).map_err(Error::BadArgument)
+}
+
+impl Store {
+    /// Fails if the user has no home directory.
+    pub fn locate() -> Result<Store> {
+        let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+        let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
+        let reason = "cannot find the contexts: set HOME or XDG_CONFIG_HOME";
+        Ok(Store(config.ok_or_else(|| Error::System(reason.into()))?.join("synod/contexts")))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.join(format!("{name}.json"))
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let names =
+            files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".json")?.into()));
+        let mut names: Vec<String> = names.collect();
+        names.sort();
+        names
+    }
+
+    pub fn load(&self, name: &str) -> Result<Context> {
+        check_name(name)?;
+        let path = self.path(name);
+        let text = fs::read(&path).map_err(|e| match e.kind() {
+            ErrorKind::NotFound => Error::BadArgument(format!(
+                "there is no context {name:?}: `synod context` lists them, and `synod login` adds one"
+            )),
+            _ => io_error("read", &path)(e),
+        })?;
+        // The parser's message could quote the key.
+        serde_json::from_slice(&text).map_err(|_| {
+            Error::System(format!(
+                "{} is damaged: run `synod logout --forget {name}`",
+                path.display()
+            ))
+        })
+    }
+
+    pub fn save(&self, name: &str, context: &Context) -> Result {
+        self.write(&self.path(name), &format!("{:#}\n", serde_json::json!(context)))
+    }
+
+    /// Deletes a context. If it is the current one, no other takes its place.
+    pub fn delete(&self, name: &str) -> Result {
+        check_name(name)?;
+        if self.current().as_deref() == Some(name) {
+            self.set_current(LOCAL)?;
+        }
+        fs::remove_file(self.path(name)).map_err(io_error("delete", self.path(name)))
+    }
+
+    pub fn current(&self) -> Option<String> {
+        let name = fs::read_to_string(self.0.join(CURRENT_FILE)).ok()?.trim().to_owned();
+        (name != LOCAL).then_some(name)
+    }
+
+    pub fn set_current(&self, name: &str) -> Result {
+        self.write(&self.0.join(CURRENT_FILE), &format!("{name}\n"))
+    }
+
+    /// Replaces a file at once. A temporary file has the mode 0600.
+    fn write(&self, path: &Path, text: &str) -> Result {
+        let write = || -> io::Result<()> {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+            let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
+            file.write_all(text.as_bytes())?;
+            file.as_file().sync_all()?;
+            file.persist(path)?;
+            Ok(())
+        };
+        write().map_err(io_error("write", path))
+    }
+}

@@ -1,0 +1,234 @@
+//! Adds machines over SSH: `synod init USER@HOST...`, and `synod machine`, which also removes them.
+
+use crate::command::{Consent, Mode};
+use crate::error::{Error, Result};
+use crate::protection::Protection;
+use crate::removal::Removal;
+use crate::report::{Advice, Outcome, Plan, describe_members};
+use crate::ssh::{self, Host, parse_destination};
+use crate::{context, system};
+use clap::{Args, Subcommand};
+use synod_cli::client::ConnectArgs;
+use synod_join::machine;
+use synod_join::messages::{NewToken, TokenRequest, VOTERS};
+use synod_supervisor::access::access;
+use synod_supervisor::line;
+
+/// The lifetime of a token that is used at once.
+const TOKEN_TTL_S: u64 = 3_600;
+
+/// Arguments of `synod machine`.
+#[derive(Args)]
+pub struct MachineArgs {
+    #[command(subcommand)]
+    command: MachineCommand,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+#[derive(Subcommand)]
+enum MachineCommand {
+    /// Set up an empty machine through `ssh`. It gets a vote if the cluster has fewer than three
+    Add {
+        /// The machine, optionally with the address at which the others reach it
+        #[arg(value_name = "USER@HOST[=IP]")]
+        host: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Move a machine's tasks away, and take away its vote and its credentials
+    Remove(RemoveArgs),
+    /// Remove a machine, dead or alive, and add another
+    Replace {
+        #[command(flatten)]
+        old: RemoveArgs,
+        /// The new machine, optionally with the address at which the others reach it
+        #[arg(value_name = "USER@HOST[=IP]")]
+        host: String,
+    },
+}
+
+#[derive(Args)]
+struct RemoveArgs {
+    /// The machine's name (see `synod job nodes`)
+    name: String,
+    /// Remove it although it holds volumes. Their instances stay down until you restore the volumes
+    #[arg(long)]
+    leave_volumes: bool,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
+    let args = format!("{command} --dry-run{}", host.address_option("--address"));
+    Ok(Plan { dry_run: mode.dry_run, ..host.synod(&args, "")? })
+}
+
+fn join(host: &Host, token: &NewToken) -> Result<Outcome> {
+    let args = format!("join --yes{} -", host.address_option("--address"));
+    host.synod(&args, &format!("{}\n", token.token))
+}
+
+/// Checks all machines before any is changed.
+fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
+    let mut plans: Vec<Plan> = Vec::new();
+    for host in hosts {
+        let mut plan = dry_run(host, if plans.is_empty() { "init" } else { "join" }, mode)?;
+        if plans.iter().any(|other| other.name == plan.name || other.address == plan.address) {
+            return Err(host.error(format!(
+                "an earlier machine also has the name {} or the address {}. Change its host name, or \
+                 choose the addresses with USER@HOST=IP",
+                plan.name, plan.address
+            )));
+        }
+        if plans.len() >= VOTERS {
+            plan.leave_out_node();
+        }
+        plans.push(plan);
+    }
+    Ok(plans)
+}
+
+/// `synod init USER@HOST...`
+pub struct RemoteInit<'a> {
+    pub mode: Mode,
+    pub protection: Protection,
+    pub logs_in: bool,
+    /// The name of the context, if the user has chosen one.
+    pub context: Option<&'a str>,
+}
+
+impl RemoteInit<'_> {
+    pub fn run(self, destinations: &[String]) -> Result {
+        let parsed = destinations.iter().map(|one| parse_destination(one));
+        let parsed = parsed.collect::<Result<Vec<_>>>()?;
+        if parsed.windows(2).any(|pair| pair[0].1.is_some() != pair[1].1.is_some()) {
+            return Err(Error::BadArgument(
+                "give an address for every machine, or for none".into(),
+            ));
+        }
+        self.context.map(context::check_name).transpose()?;
+        ssh::with_copies(destinations, |hosts| self.set_up(hosts))
+    }
+
+    fn set_up(self, hosts: &[Host]) -> Result {
+        let mode = self.mode;
+        plan_all(hosts, mode)?.iter().for_each(|plan| mode.print(plan));
+        self.protection.announce();
+        let Some((first, others)) = hosts.split_first().filter(|_| !mode.dry_run) else {
+            return Ok(());
+        };
+        mode.confirm()?;
+        // Each machine gets a token of its own, so nobody needs the one that `init` prints.
+        let founded =
+            first.synod(&format!("init --yes{}", first.address_option("--address")), "")?;
+        let mut outcomes = vec![Outcome { join: None, ..founded }];
+        for host in others {
+            let create = format!("join-token create --machines{}", host.address_option("--hosts"));
+            outcomes.push(join(host, &first.synod(&create, "")?)?);
+        }
+        let machines = || hosts.iter().zip(&outcomes);
+        let known =
+            machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
+        let login =
+            self.logs_in.then(|| context::log_in_after_init(first, self.context, known.collect()));
+        let login = login.transpose().map_err(|e| e.during("log in"))?;
+        let members = machines().filter(|(_, outcome)| outcome.members.is_some());
+        let members: Vec<&Host> = members.map(|(host, _)| host).collect();
+        let had_backups = outcomes.iter().all(|one| one.has_backups || one.members.is_none());
+        let has_backups = self.protection.set_up(&members, !had_backups, mode)? || had_backups;
+        if mode.is_json {
+            for outcome in outcomes {
+                mode.print(&Outcome {
+                    has_backups: has_backups && outcome.members.is_some(),
+                    ..outcome
+                });
+            }
+            return Ok(());
+        }
+        let names: Vec<&str> = outcomes.iter().map(|outcome| &*outcome.name).collect();
+        println!();
+        line!("Containers run, and ports 80 and 443 are served, on {}.", names.join(", "));
+        if let Some(members) = outcomes.iter().rev().find_map(|outcome| outcome.members.as_ref()) {
+            line!("{}", describe_members(members));
+        }
+        let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
+        let context = context.map(|(name, _)| name.as_str());
+        println!("\n{}", Advice { machine: names[0], context, has_backups });
+        Ok(())
+    }
+}
+
+impl MachineArgs {
+    /// Adds, removes or replaces a machine.
+    pub fn run(self) -> std::result::Result<(), Error> {
+        let connect = &self.connect;
+        match self.command {
+            MachineCommand::Add { host, consent } => {
+                let mode = consent.mode(connect.is_json());
+                ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], mode))
+            }
+            MachineCommand::Remove(old) => {
+                let mode = old.consent.mode(connect.is_json());
+                let removal = Removal::plan(connect, &old.name, old.leave_volumes)?;
+                mode.print(&removal.report(mode, false));
+                if mode.dry_run {
+                    return Ok(());
+                }
+                mode.confirm()?;
+                removal.carry_out(mode)
+            }
+            MachineCommand::Replace { old, host } => {
+                let mode = old.consent.mode(connect.is_json());
+                // A refusal need not wait for the copy.
+                Removal::plan(connect, &old.name, old.leave_volumes)?;
+                ssh::with_copies(&[host], |hosts| replace(connect, Some(&old), &hosts[0], mode))
+            }
+        }
+    }
+}
+
+/// Adds a machine, after it has removed the `old` one. The new machine is checked first.
+fn replace(connect: &ConnectArgs, old: Option<&RemoveArgs>, host: &Host, mode: Mode) -> Result {
+    let mut plan = dry_run(host, "join", mode)?;
+    let removal =
+        old.map(|old| Removal::plan(connect, &old.name, old.leave_volumes)).transpose()?;
+    let address = host.address.map(|address| format!("={address}")).unwrap_or_default();
+    let add = format!("`synod machine add {}{address}`", host.destination);
+    let is_new = plan.steps.iter().any(|step| step.action == "enroll");
+    if removal.is_some() && !is_new {
+        // The old machine's name may be the new one's by now.
+        return Err(host
+            .error(format!("it has joined a cluster already; {add} finishes that, if necessary")));
+    }
+    let (members, is_taken) = crate::removal::census(connect, &plan.name)?;
+    if is_new && is_taken && old.is_some_and(|old| old.name != plan.name) {
+        return Err(
+            host.error(format!("another machine has the name {}: change the host name", plan.name))
+        );
+    }
+    if is_new
+        && members - usize::from(removal.as_ref().is_some_and(Removal::frees_a_seat)) >= VOTERS
+    {
+        plan.leave_out_node();
+    }
+    removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));
+    mode.print(&plan);
+    if mode.dry_run {
+        return Ok(());
+    }
+    mode.confirm()?;
+    removal.map(|removal| removal.carry_out(mode)).transpose()?;
+    let hosts = host.address.iter().map(ToString::to_string).collect();
+    let request =
+        TokenRequest { ttl_s: TOKEN_TTL_S, uses: 1, hosts, storage: false, machines: true };
+    let create = async || Ok(machine::create_token(access(), &connect.endpoints, &request).await);
+    let outcome =
+        system::block_on(crate::apply::wait_for(create))?.and_then(|token| join(host, &token));
+    let outcome = outcome.map_err(|e| Error::Cluster(format!("{e}\nRun {add} to continue")))?;
+    context::change_hosts(|hosts| {
+        drop(hosts.insert(outcome.name.clone(), host.destination.clone()))
+    })?;
+    mode.print(&outcome);
+    Ok(())
+}

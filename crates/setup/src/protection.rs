@@ -1,0 +1,258 @@
+//! The scheduled backups and the receiver of alerts that `synod init` sets up at its end.
+
+use crate::command::{Mode, read_line};
+use crate::error::{Error, Result};
+use crate::layout::{BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BINARY, Service};
+use crate::ssh::Host;
+use crate::{apply, system, upgrade};
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_cli::client::ask_hidden;
+use synod_supervisor::note;
+
+const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
+const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
+/// The variables that the members get, with the questions for them.
+const VARIABLES: [(&str, &str); 4] = [
+    ("AWS_ENDPOINT_URL", "URL of the S3 store (empty for AWS)"),
+    ("AWS_REGION", "Region (empty for the default)"),
+    (KEY_ID, "Access key"),
+    (SECRET_KEY, "Secret key"),
+];
+/// The variables that would not work on the members for long, or at all.
+const UNUSABLE_VARIABLES: [&str; 2] = ["AWS_SESSION_TOKEN", "AWS_CA_BUNDLE"];
+const SCHEDULE: &str = "0 3 * * *";
+const RETENTION: &str = "daily=7,weekly=4,monthly=6";
+const RECEIVER: &str = "ops";
+
+/// The options of `synod init` for backups and alerts.
+#[derive(Args)]
+pub struct ProtectionArgs {
+    /// Back up to this bucket every night. The voters get your AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    /// AWS_ENDPOINT_URL and AWS_REGION [default: ask at a terminal]
+    #[arg(long, value_name = "s3://BUCKET/PREFIX")]
+    backup_to: Option<String>,
+    /// Send alerts to this chat, pager or webhook, as `synod notify add` does [default: ask at a terminal]
+    #[arg(long, env = "SYNOD_NOTIFY", hide_env_values = true, value_name = "URL")]
+    notify: Option<String>,
+}
+
+/// The settings of scheduled backups. They hold secrets.
+#[derive(Serialize, Deserialize, Clone)]
+struct Backups {
+    target: String,
+    variables: BTreeMap<String, String>,
+    /// The encryption key, once the first member has it.
+    key: Option<String>,
+}
+
+/// What the user has asked for.
+pub struct Protection {
+    backups: Option<Backups>,
+    notify: Option<String>,
+}
+
+impl Backups {
+    fn check_target(target: &str) -> Result {
+        if target.strip_prefix("s3://").is_some_and(|rest| !rest.is_empty()) {
+            return Ok(());
+        }
+        Err(Error::BadArgument(
+            "the target of backups must be s3://BUCKET/PREFIX. A directory must be shared by the \
+             machines, so set that up by hand (docs/operate/backup.md)"
+                .into(),
+        ))
+    }
+
+    fn new(target: String, variables: BTreeMap<String, String>) -> Result<Backups> {
+        Backups::check_target(&target)?;
+        let is_quotable = |text: &String| !text.contains(|c: char| c == '\'' || c.is_control());
+        let reason = if !variables.contains_key(KEY_ID) || !variables.contains_key(SECRET_KEY) {
+            format!(
+                "backups need {KEY_ID} and {SECRET_KEY}. Set up other credentials by hand (docs/operate/backup.md)"
+            )
+        } else if !variables.values().chain([&target]).all(is_quotable) {
+            "the target and the keys of backups must not contain quotes or control characters"
+                .to_owned()
+        } else {
+            return Ok(Backups { target, variables, key: None });
+        };
+        Err(Error::BadArgument(reason))
+    }
+
+    fn from_environment(target: String) -> Result<Backups> {
+        let get = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        if let Some(name) = UNUSABLE_VARIABLES.into_iter().find(|name| get(name).is_some()) {
+            return Err(Error::BadArgument(format!(
+                "--backup-to cannot pass {name} on to the machines: unset it, or set up backups by hand (docs/operate/backup.md)"
+            )));
+        }
+        let variables =
+            VARIABLES.iter().filter_map(|(name, _)| Some(((*name).to_owned(), get(name)?)));
+        Backups::new(target, variables.collect())
+    }
+
+    fn ask() -> Result<Option<Backups>> {
+        let target = ask("Bucket for nightly backups (s3://BUCKET/PREFIX, or empty for none)")?;
+        let Some(target) = target else { return Ok(None) };
+        Backups::check_target(&target)?;
+        let mut variables = BTreeMap::new();
+        for (name, question) in VARIABLES {
+            let answer = match name {
+                SECRET_KEY => Some(ask_hidden(question).map_err(Error::BadArgument)?),
+                _ => ask(question)?,
+            };
+            variables.extend(answer.map(|answer| (name.to_owned(), answer)));
+        }
+        Backups::new(target, variables).map(Some)
+    }
+
+    fn settings(&self) -> String {
+        let own = [
+            ("SYNOD_BACKUP_TO", self.target.as_str()),
+            ("SYNOD_BACKUP_KEY_FILE", BACKUP_KEY_FILE),
+            ("SYNOD_BACKUP_SCHEDULE", SCHEDULE),
+            ("SYNOD_BACKUP_KEEP", RETENTION),
+        ];
+        let all =
+            own.into_iter().chain(self.variables.iter().map(|(name, value)| (&**name, &**value)));
+        let lines: String = all.map(|(name, value)| format!("{name}='{value}'\n")).collect();
+        format!(
+            "# Scheduled backups: docs/operate/backup.md. These settings override synod.toml, and new\n\
+             # members get a copy. Apply changes with `systemctl restart synod`, on one machine at a time.\n{lines}"
+        )
+    }
+}
+
+fn ask(question: &str) -> Result<Option<String>> {
+    eprint!("{question}: ");
+    Ok(Some(read_line()?.trim().to_owned()).filter(|answer| !answer.is_empty()))
+}
+
+impl ProtectionArgs {
+    /// Checks the options before any machine is changed.
+    pub fn check(self) -> Result<Protection> {
+        if self
+            .notify
+            .as_ref()
+            .is_some_and(|url| !url.starts_with("http://") && !url.starts_with("https://"))
+        {
+            return Err(Error::BadArgument("--notify needs an http:// or https:// URL".into()));
+        }
+        let backups = self.backup_to.map(Backups::from_environment).transpose()?;
+        Ok(Protection { backups, notify: self.notify })
+    }
+}
+
+impl Protection {
+    pub fn has_backups(&self) -> bool {
+        self.backups.is_some()
+    }
+
+    /// Completes the plan.
+    pub fn announce(&self) {
+        if let Some(Backups { target, .. }) = &self.backups {
+            note(&format!(
+                "the voters will store your {KEY_ID} and {SECRET_KEY}, and back up to {target}"
+            ));
+        }
+        if self.notify.is_some() {
+            note(&format!("the receiver {RECEIVER} will get a test message, and all alerts"));
+        }
+    }
+
+    /// Sets up what was asked for on all `members`, and offers the rest. Returns whether it has
+    /// scheduled backups.
+    pub fn set_up(self, members: &[&Host], offers_backups: bool, mode: Mode) -> Result<bool> {
+        let Some(first) = members.first() else { return Ok(false) };
+        let backups = match self.backups {
+            None if mode.may_ask() && offers_backups => Backups::ask()?,
+            backups => backups,
+        };
+        let is_scheduled = backups.is_some();
+        if let Some(mut backups) = backups {
+            for member in members {
+                let input = format!("{}\n", serde_json::json!(backups));
+                let key = member.synod("init --schedule-backups", &input);
+                backups.key = Some(key.map_err(|e| e.during("schedule backups"))?);
+            }
+        }
+        let url = match self.notify {
+            None if mode.may_ask() && first.synod_lines("notify list", "")?.trim().is_empty() => {
+                ask("URL of a chat, pager or webhook for alerts (empty for none)")?
+            }
+            url => url,
+        };
+        if let Some(url) = url {
+            let added = first.synod_lines(&format!("notify add {RECEIVER}"), &format!("{url}\n"));
+            added.map_err(|e| e.during("add the receiver of alerts"))?;
+            note(&format!("alerts go to the receiver {RECEIVER}"));
+        }
+        Ok(is_scheduled)
+    }
+}
+
+fn generate_key() -> Result<String> {
+    let mut secret = [0_u8; 32];
+    getrandom::fill(&mut secret).map_err(|e| Error::System(format!("no entropy: {e}")))?;
+    Ok(secret.map(|byte| format!("{byte:02x}")).concat() + "\n")
+}
+
+/// Schedules the backups from standard input on this member, and prints their key as JSON. The first
+/// member makes a backup, and the others read it, before either relies on the settings.
+pub fn schedule_backups() -> Result {
+    let _lock = system::take_machine()?;
+    let backups = serde_json::from_str::<Backups>(&read_line()?);
+    let backups = backups.map_err(|_| Error::BadArgument("invalid settings of backups".into()))?;
+    let file = Service::Node.settings_file();
+    if system::read(file)?.unwrap_or_default().lines().any(|line| line.starts_with("backup-to")) {
+        return Err(Error::AlreadySetUp(format!("has its own settings for backups in {file}")));
+    }
+    let key = match (system::read(BACKUP_KEY_FILE)?, backups.key.clone()) {
+        (Some(own), Some(other)) if own.trim() != other.trim() => {
+            return Err(Error::AlreadySetUp(format!(
+                "has another key than the first in {BACKUP_KEY_FILE}"
+            )));
+        }
+        (own, other) => own.or(other).map_or_else(generate_key, Ok)?,
+    };
+    apply::write_secret(BACKUP_KEY_FILE, &key)?;
+    let name = crate::inspect::claim()?.map(|machine| machine.name).unwrap_or_default();
+    let (action, trial) = match backups.key {
+        None => ("make a first backup", ["create", "--to"]),
+        Some(_) => ("read the first backup", ["list", "--from"]),
+    };
+    note(&format!("{name}: {action}"));
+    let args =
+        [&["backup"], &trial[..], &[&backups.target, "--key-file", BACKUP_KEY_FILE]].concat();
+    let variables = backups.variables.iter().map(|(name, value)| (&**name, &**value));
+    system::run_with(BINARY, &args, variables.chain([("SYNOD_CONTEXT", "local")]))?;
+    note(&format!("{name}: write {BACKUP_SETTINGS_FILE}, and restart the node"));
+    apply::write_secret(BACKUP_SETTINGS_FILE, &backups.settings())?;
+    if system::read(&Service::Node.unit_file())?
+        .is_none_or(|unit| !unit.contains(BACKUP_SETTINGS_FILE))
+    {
+        apply::write_unit(Service::Node)?;
+    }
+    system::block_on(upgrade::restart_node())??;
+    println!("{}", serde_json::json!(key));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backups_need_a_bucket_and_keys_that_the_settings_file_can_hold() {
+        let keys = |secret: &str| {
+            BTreeMap::from([(KEY_ID.into(), "id".into()), (SECRET_KEY.into(), secret.into())])
+        };
+        let backups = Backups::new("s3://b/p".into(), keys("a$\\\"b")).ok().unwrap();
+        assert!(backups.settings().ends_with("AWS_SECRET_ACCESS_KEY='a$\\\"b'\n"));
+        assert!(Backups::new("/srv/backups".into(), keys("a")).is_err());
+        assert!(Backups::new("s3://b".into(), BTreeMap::new()).is_err());
+        assert!(Backups::new("s3://b".into(), keys("a'\nOTHER='b")).is_err());
+    }
+}

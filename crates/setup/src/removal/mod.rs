@@ -1,0 +1,222 @@
+//! Removes a machine through the cluster's API, so it works for a dead machine too.
+
+mod plan;
+
+use crate::apply::{Attempt, node_is_ready, wait_for};
+use crate::command::Mode;
+use crate::error::{Error, Result};
+use crate::report::{PlannedStep, write_steps};
+use crate::{context, system};
+use plan::{Facts, Member, Step};
+use serde::Serialize;
+use std::fmt;
+use std::net::SocketAddr;
+use std::time::Duration;
+use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
+use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveRequest};
+use synod_cli::client::ConnectArgs;
+use synod_jobs::{Drain, JobClient, JobSnapshot, volume_label};
+use synod_join::machine;
+use synod_join::messages::PEER_PORT;
+use synod_s3::NodeStatus;
+use synod_supervisor::access::{self, access};
+use synod_supervisor::{CliResult, line, note};
+
+/// The removal of one machine.
+pub struct Removal {
+    /// The connection to the members that remain.
+    connect: ConnectArgs,
+    facts: Facts,
+    steps: Vec<Step>,
+}
+
+#[derive(Serialize)]
+pub struct Report {
+    remove: String,
+    dry_run: bool,
+    steps: Vec<PlannedStep>,
+    warnings: Vec<String>,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} will be removed:", self.remove)?;
+        write_steps(f, &self.steps, &self.warnings)
+    }
+}
+
+/// Runs requests within the command's timeout.
+fn ask<T>(connect: &ConnectArgs, requests: impl Future<Output = CliResult<T>>) -> Result<T> {
+    // The probes of dead members take a part of the time.
+    let timeout = Duration::from_secs(connect.timeout.saturating_mul(3));
+    let answer = system::block_on(async { tokio::time::timeout(timeout, requests).await })?;
+    let silence =
+        "the cluster does not answer; a machine can be added or removed only with a quorum";
+    answer.unwrap_or_else(|_| Err(silence.into())).map_err(Error::Cluster)
+}
+
+async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
+    let mut client = ClusterClient::new(connect.open().await?);
+    Ok(connect.call(client.member_list(MemberListRequest { linearizable: true })).await?.members)
+}
+
+async fn read_jobs(connect: &ConnectArgs) -> CliResult<(JobClient, JobSnapshot)> {
+    let jobs = JobClient::new(access::connect(&connect.endpoints).await?);
+    let view = jobs.view().await.map_err(|e| e.to_string())?;
+    Ok((jobs, view))
+}
+
+/// Returns the number of members, and whether a member or a worker has this name.
+pub fn census(connect: &ConnectArgs, name: &str) -> Result<(usize, bool)> {
+    ask(connect, async {
+        let members = list_members(connect).await?;
+        let host = machine::host_of(&access::connect(&connect.endpoints).await?, name).await?;
+        Ok((members.len(), host.is_some() || members.iter().any(|member| member.name == name)))
+    })
+}
+
+async fn gather(connect: &ConnectArgs, name: &str) -> CliResult<Facts> {
+    let listed = list_members(connect).await?;
+    let (jobs, view) = read_jobs(connect).await?;
+    let host = machine::host_of(&jobs.client(), name).await?;
+    let address = host.as_ref().and_then(|host| host.parse().ok());
+    let peer_url =
+        address.map(|address| format!("https://{}", SocketAddr::new(address, PEER_PORT)));
+    let (mut own, mut others) = (Vec::new(), Vec::new());
+    for pb::Member { id, name: its_name, peer_ur_ls, client_ur_ls, is_learner } in listed {
+        // A member gets its name when it starts.
+        let is_unstarted =
+            its_name.is_empty() && peer_url.as_ref().is_some_and(|url| peer_ur_ls.contains(url));
+        let endpoint = client_ur_ls.into_iter().next();
+        let is_up = match &endpoint {
+            Some(endpoint) => node_is_ready(access(), endpoint).await.is_ok(),
+            None => false,
+        };
+        let list = if its_name == name || is_unstarted { &mut own } else { &mut others };
+        list.push(Member { id, name: its_name, endpoint, is_voter: !is_learner, is_up });
+    }
+    if own.len() > 1 {
+        return Err(format!("several members have the name {name:?}: see `synod member list`"));
+    }
+    let volumes =
+        view.volumes.iter().filter(|(_, one)| one.record.node == name && !one.record.removing);
+    Ok(Facts {
+        name: name.to_owned(),
+        member: own.pop(),
+        others,
+        host,
+        is_connected: view.offers.contains_key(name),
+        is_listed: view.offers.contains_key(name) || view.nodes.contains_key(name),
+        volumes: volumes.map(|(key, _)| volume_label(key)).collect(),
+    })
+}
+
+impl Removal {
+    /// Fails if the machine must not be removed.
+    pub fn plan(connect: &ConnectArgs, name: &str, leave_volumes: bool) -> Result<Removal> {
+        if name.is_empty() {
+            return Err(Error::BadArgument("the machine's name is empty".into()));
+        }
+        let facts = ask(connect, gather(connect, name))?;
+        let steps = plan::plan(&facts, leave_volumes)?;
+        let remaining = facts.others.iter().filter(|member| member.is_voter && member.is_up);
+        let mut connect = connect.clone();
+        connect.endpoints = remaining.filter_map(|member| member.endpoint.clone()).collect();
+        Ok(Removal { connect, facts, steps })
+    }
+
+    pub fn frees_a_seat(&self) -> bool {
+        self.facts.member.is_some()
+    }
+
+    pub fn report(&self, mode: Mode, is_replaced: bool) -> Report {
+        Report {
+            remove: self.facts.name.clone(),
+            dry_run: mode.dry_run,
+            steps: self.steps.iter().map(|step| PlannedStep::new(step.action(), step)).collect(),
+            warnings: plan::warnings(&self.facts, is_replaced),
+        }
+    }
+
+    pub fn carry_out(self, mode: Mode) -> Result {
+        let name = &self.facts.name;
+        for step in &self.steps {
+            note(&format!("{name}: {step}"));
+            system::block_on(self.apply(*step))?.map_err(|e| e.during(step))?;
+        }
+        context::change_hosts(|hosts| drop(hosts.remove(name)))?;
+        match mode.is_json {
+            true => println!("{}", serde_json::json!({ "name": name, "removed": true })),
+            false => line!(
+                "{name} is removed. Its services stop by themselves, and its data stays on its disk."
+            ),
+        }
+        Ok(())
+    }
+
+    async fn apply(&self, step: Step) -> Result {
+        let (connect, name) = (&self.connect, &self.facts.name);
+        match step {
+            Step::AwaitReplicas => wait_for(async || Ok(self.check_replicas().await)).await,
+            Step::Drain => self.drain().await.map_err(Error::Cluster),
+            Step::RemoveMember(id) => wait_for(async || Ok(self.remove_member(id).await)).await,
+            Step::Revoke => {
+                wait_for(async || {
+                    let client =
+                        access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;
+                    Ok(match machine::host_of(&client, name).await {
+                        Ok(Some(_)) => machine::revoke(access(), &connect.endpoints, name).await,
+                        other => other.map(drop),
+                    })
+                })
+                .await
+            }
+            Step::Forget => wait_for(async || Ok(self.forget().await)).await,
+        }
+    }
+
+    /// An earlier replacement may have left objects whose only replica is on this machine.
+    async fn check_replicas(&self) -> Attempt<()> {
+        let client = access::connect(&self.connect.endpoints).await?;
+        if client.list(synod_s3::NODES).await.map_err(|e| e.to_string())?.is_empty() {
+            return Ok(());
+        }
+        let page = client.fetch("/synod/objects").await.map_err(|e| e.to_string())?;
+        let nodes: Vec<NodeStatus> = serde_json::from_slice(&page).map_err(|e| e.to_string())?;
+        let is_repairing = |node: &&NodeStatus| {
+            node.name != self.facts.name && node.status.as_ref().is_some_and(|s| s.missing > s.lost)
+        };
+        match nodes.iter().find(is_repairing) {
+            Some(node) => {
+                Err(format!("{} still fetches replicas; see `synod object status`", node.name))
+            }
+            None => Ok(()),
+        }
+    }
+
+    async fn drain(&self) -> CliResult {
+        let ((jobs, view), name) = (read_jobs(&self.connect).await?, &self.facts.name);
+        let earlier = view.drains.get(name).cloned().unwrap_or_default();
+        // The cluster refuses if the machine has got its first volume since the plan.
+        let drain = Drain { leave_volumes: !self.facts.volumes.is_empty(), ..earlier };
+        synod_cli::job::drain_node(&self.connect, &jobs, name, drain).await
+    }
+
+    async fn remove_member(&self, id: u64) -> Attempt<()> {
+        let connect = &self.connect;
+        if list_members(connect).await?.iter().all(|member| member.id != id) {
+            return Ok(());
+        }
+        let mut client = ClusterClient::new(connect.open().await?);
+        connect.call(client.member_remove(MemberRemoveRequest { id })).await.map(drop)
+    }
+
+    /// The cluster refuses until the worker's session has ended.
+    async fn forget(&self) -> Attempt<()> {
+        let ((jobs, view), name) = (read_jobs(&self.connect).await?, &self.facts.name);
+        if !view.offers.contains_key(name) && !view.nodes.contains_key(name) {
+            return Ok(());
+        }
+        jobs.forget_node(name).await.map_err(|e| e.to_string())
+    }
+}

@@ -1,0 +1,199 @@
+//! Decides how a machine leaves its cluster, or why it must stay.
+//!
+//! **Invariants**
+//! - The voters that remain and answer are a majority of those that remain.
+//! - A machine with volumes is removed only with consent to that, and no volume is deleted.
+//! - Each step leaves a trace by which a later run finds the machine, until the last.
+
+use crate::error::{Error, Result};
+use std::fmt;
+use synod_join::messages::VOTERS;
+
+#[derive(Clone, Debug, Default)]
+pub struct Member {
+    pub id: u64,
+    /// Empty if it has never started.
+    pub name: String,
+    pub endpoint: Option<String>,
+    pub is_voter: bool,
+    /// Whether it serves requests.
+    pub is_up: bool,
+}
+
+/// The cluster's state, as far as it concerns one machine.
+#[derive(Clone, Debug, Default)]
+pub struct Facts {
+    pub name: String,
+    /// Its node.
+    pub member: Option<Member>,
+    pub others: Vec<Member>,
+    /// Its address, if it has joined and is not revoked.
+    pub host: Option<String>,
+    /// Whether its worker is connected.
+    pub is_connected: bool,
+    /// Whether `synod job nodes` lists it.
+    pub is_listed: bool,
+    pub volumes: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    AwaitReplicas,
+    Drain,
+    RemoveMember(u64),
+    Revoke,
+    Forget,
+}
+
+impl Step {
+    /// Returns the step's name in JSON.
+    pub fn action(self) -> &'static str {
+        match self {
+            Step::AwaitReplicas => "await_replicas",
+            Step::Drain => "drain",
+            Step::RemoveMember(_) => "remove_member",
+            Step::Revoke => "revoke",
+            Step::Forget => "forget",
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Step::AwaitReplicas => {
+                "check that the other members have their replicas of all objects"
+            }
+            Step::Drain => "move its tasks to other machines",
+            Step::RemoveMember(_) => "remove its node from the members",
+            Step::Revoke => "revoke its worker and its balancer",
+            Step::Forget => "remove it from the list of workers",
+        })
+    }
+}
+
+impl Facts {
+    fn other_voters(&self) -> impl Iterator<Item = &Member> {
+        self.others.iter().filter(|member| member.is_voter)
+    }
+}
+
+pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
+    let Facts { name, member, volumes, .. } = facts;
+    let refuse =
+        |reason: String| Err(Error::Cluster(format!("nothing was changed, because {reason}")));
+    if member.is_none() && facts.host.is_none() && !facts.is_listed {
+        return refuse(format!(
+            "the cluster has no machine {name:?}. `synod job nodes` lists them, and `synod machine add` adds one"
+        ));
+    }
+    let down = facts.other_voters().filter(|member| !member.is_up);
+    let (down, count): (Vec<_>, _) =
+        (down.map(|member| member.name.as_str()).collect(), facts.other_voters().count());
+    if count == 0 {
+        return refuse(format!("{name} is the only voter. Add machines until there are {VOTERS}"));
+    }
+    if count - down.len() <= count / 2 {
+        return refuse(format!(
+            "the cluster would have no quorum without {name}: {} must be repaired or removed first",
+            down.join(", ")
+        ));
+    }
+    if !volumes.is_empty() && !leave_volumes {
+        let remedy = match facts.is_connected {
+            true => "Move them with `synod volume move`, or pass --leave-volumes to give them up",
+            false => {
+                "If the machine is lost for good, pass --leave-volumes, and restore them with `synod backup recover --volumes`"
+            }
+        };
+        return refuse(format!(
+            "{name} has the only copy of these volumes: {}. {remedy}",
+            volumes.join(", ")
+        ));
+    }
+    let steps = [
+        member.as_ref().filter(|member| member.is_up).map(|_| Step::AwaitReplicas),
+        facts.is_connected.then_some(Step::Drain),
+        member.as_ref().map(|member| Step::RemoveMember(member.id)),
+        facts.host.as_ref().map(|_| Step::Revoke),
+        facts.is_listed.then_some(Step::Forget),
+    ];
+    Ok(steps.into_iter().flatten().collect())
+}
+
+/// Returns what the user must know before consenting. `is_replaced` says whether a machine is added.
+pub fn warnings(facts: &Facts, is_replaced: bool) -> Vec<String> {
+    let had_vote = facts.member.as_ref().is_some_and(|member| member.is_voter);
+    let warnings = [
+        (had_vote && !is_replaced && facts.other_voters().count() < VOTERS).then(|| {
+            "the cluster will stop if it loses another voter, until `synod machine add` restores the third".into()
+        }),
+        (!facts.volumes.is_empty()).then(|| {
+            format!("the instances that use {} stay down until you restore these volumes", facts.volumes.join(", "))
+        }),
+        facts.host.as_ref().map(|_| format!("{} will serve no requests: take it out of your DNS records", facts.name)),
+        facts.member.as_ref().map(|_| {
+            "its disk keeps the cluster file: erase the disk, or replace the file (docs/operate/security.md)".into()
+        }),
+    ];
+    warnings.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn voter(is_up: bool) -> Member {
+        Member { id: 7, name: "x".into(), is_voter: true, is_up, ..Member::default() }
+    }
+
+    fn machine(is_up: bool, others: &[bool]) -> Facts {
+        Facts {
+            name: "a".into(),
+            member: Some(voter(is_up)),
+            others: others.iter().copied().map(voter).collect(),
+            host: Some("10.0.0.1".into()),
+            is_connected: is_up,
+            is_listed: true,
+            volumes: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn removal_never_costs_the_quorum() {
+        for (others, is_allowed) in [
+            (&[true, true][..], true),
+            (&[true], true),
+            (&[true, false], false),
+            (&[true, true, false, false], false),
+            (&[true, true, true, false], true),
+            (&[], false),
+        ] {
+            assert_eq!(plan(&machine(true, others), true).is_ok(), is_allowed, "{others:?}");
+        }
+        let learner = Member { is_voter: false, ..voter(true) };
+        assert!(plan(&Facts { others: vec![learner], ..machine(true, &[]) }, true).is_err());
+    }
+
+    #[test]
+    fn volumes_need_consent_even_on_a_dead_machine() {
+        for is_up in [true, false] {
+            let facts = Facts { volumes: vec!["db/0".into()], ..machine(is_up, &[true, true]) };
+            assert!(plan(&facts, false).is_err_and(|e| e.to_string().contains("db/0")));
+            assert!(plan(&facts, true).is_ok() && warnings(&facts, true)[0].contains("db/0"));
+        }
+    }
+
+    #[test]
+    fn interrupted_removal_continues_and_a_finished_one_is_an_error() {
+        let mut facts = machine(false, &[true, true]);
+        assert_eq!(
+            plan(&facts, false),
+            Ok(vec![Step::RemoveMember(7), Step::Revoke, Step::Forget])
+        );
+        (facts.member, facts.host) = (None, None);
+        assert_eq!(plan(&facts, false), Ok(vec![Step::Forget]));
+        facts.is_listed = false;
+        assert!(plan(&facts, false).is_err());
+    }
+}

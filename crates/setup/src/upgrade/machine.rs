@@ -1,0 +1,255 @@
+//! The upgrade of the machine that this process runs on.
+
+use super::plan::{self, Facts, Report, Step};
+use crate::apply::{
+    self, Attempt, balancer_is_current, node_is_ready, wait_for, wait_within, worker_offer,
+};
+use crate::command::Mode;
+use crate::error::{Error, Result};
+use crate::inspect::{self, is_this_program};
+use crate::layout::{BINARY, CLUSTER_FILE, Machine, PREVIOUS_BINARY, Service};
+use crate::report::PlannedStep;
+use crate::system::{self, UnitState, run as run_program};
+use std::time::Duration;
+use synod_api_proto::etcdserverpb::StatusRequest;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_client::{Access, Client};
+use synod_jobs::{JobClient, JobSnapshot, TaskRecord, TaskState, now_ms};
+use synod_join::messages::VOTERS;
+use synod_supervisor::note;
+
+/// How long a check before the upgrade waits for a passing problem to end.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// This machine, with its worker's credentials.
+struct Subject {
+    machine: Machine,
+    services: Vec<Service>,
+    access: Access,
+    /// The members' addresses.
+    endpoints: Vec<String>,
+    client: Client,
+}
+
+fn is_healthy_on(task: &TaskRecord, machine: &str) -> bool {
+    matches!(&task.state, TaskState::Running { node, .. } if node == machine)
+        && task.healthy_ms.is_some()
+        && task.health_error.is_empty()
+}
+
+/// Returns whether a service's process runs this program.
+fn is_current(service: Service) -> Result<bool> {
+    let process = UnitState::of(service.unit())?.process;
+    // The process may end at any time.
+    Ok(process != 0 && is_this_program(&format!("/proc/{process}/exe")) == Ok(Some(true)))
+}
+
+impl Subject {
+    async fn open() -> Result<Subject> {
+        let (Some(machine), Some(identity)) = (inspect::claim()?, inspect::worker_identity()?)
+        else {
+            return Err(Error::AlreadySetUp(
+                "was not set up by `synod init` or `synod join`: upgrade it by hand (docs/operate/upgrade.md)".into(),
+            ));
+        };
+        if identity.is_revoked() {
+            return Err(Error::Removed);
+        }
+        let is_member = system::exists(CLUSTER_FILE)?;
+        let services = Service::ALL.into_iter().filter(|one| is_member || *one != Service::Node);
+        let (access, endpoints) = (identity.access().map_err(Error::System)?, identity.endpoints);
+        let client = Client::connect_as(&endpoints, &access).await;
+        let client = client.map_err(|e| Error::Cluster(e.to_string()))?;
+        Ok(Subject { machine, services: services.collect(), access, endpoints, client })
+    }
+
+    fn is_member(&self) -> bool {
+        self.services.contains(&Service::Node)
+    }
+
+    async fn is_leader(&self) -> Option<bool> {
+        let mut node =
+            MaintenanceClient::new(self.access.lazily(&self.machine.endpoint(), |e| e).ok()?);
+        let status = tokio::time::timeout(CHECK_TIMEOUT, node.status(StatusRequest {})).await;
+        let status = status.ok()?.ok()?.into_inner();
+        Some(status.header?.member_id == status.leader)
+    }
+
+    async fn jobs(&self) -> Attempt<JobSnapshot> {
+        let jobs = JobClient::new(self.client.clone());
+        let view = tokio::time::timeout(CHECK_TIMEOUT, jobs.view()).await;
+        view.map_err(|_| "the cluster does not answer")?.map_err(|e| e.to_string())
+    }
+
+    async fn check(&self, service: Service) -> Attempt<()> {
+        let unit = service.unit();
+        if UnitState::of(unit).map_err(|e| e.to_string())?.active != "active" {
+            return Err(format!("{unit} is not running"));
+        }
+        match service {
+            Service::Node => node_is_ready(&self.access, &self.machine.endpoint()).await,
+            Service::Worker => worker_offer(&self.client, &self.machine.name).await.map(drop),
+            Service::Balancer => balancer_is_current().await,
+        }
+    }
+
+    async fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        for service in &self.services {
+            let checked = wait_within(CHECK_TIMEOUT, async || Ok(self.check(*service).await)).await;
+            problems.extend(checked.err().map(|e| e.to_string()));
+        }
+        problems
+    }
+
+    /// Waits until the other members can do without this machine's node. If that node serves nobody,
+    /// a restart costs nothing, and may be what the others need.
+    async fn await_other_members(&self) -> Result {
+        let own = self.machine.endpoint();
+        if self.is_member() && self.check(Service::Node).await.is_err() {
+            return Ok(());
+        }
+        for endpoint in self.endpoints.iter().filter(|endpoint| **endpoint != own) {
+            wait_for(async || Ok(node_is_ready(&self.access, endpoint).await)).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a service run the installed program, and waits until it works.
+    async fn restart(&self, service: Service) -> Result {
+        let (unit, started_ms) = (service.unit(), now_ms());
+        run_program("systemctl", &["daemon-reload"])?;
+        let before = UnitState::of(unit)?;
+        let reloads = service == Service::Worker && before.active == "active";
+        // This lifts the limit on restarts.
+        let _ = run_program("systemctl", &["reset-failed", unit]);
+        run_program(
+            "systemctl",
+            &[if reloads { "reload" } else { "restart" }, "--no-block", unit],
+        )?;
+        let restarted = wait_for(async || {
+            let state = UnitState::of(unit)?;
+            if state.active == "failed" {
+                return Err(Error::System("it has failed".into()));
+            }
+            let is_new = match service {
+                Service::Worker => {
+                    let offer = worker_offer(&self.client, &self.machine.name).await;
+                    offer.is_ok_and(|offer| offer.started_ms >= started_ms)
+                }
+                _ => state.process != before.process,
+            };
+            Ok(match is_new && is_current(service)? {
+                true => self.check(service).await,
+                false => Err("it has not started".into()),
+            })
+        });
+        let failed =
+            |e| Error::System(format!("{e}. Its log ends with:{}", system::log_tail(unit)));
+        restarted.await.map_err(failed)
+    }
+
+    /// Waits until the instances that were healthy on this machine are healthy again, or have left it.
+    async fn await_instances(&self, before: &JobSnapshot) -> Result {
+        let name = &self.machine.name;
+        let check = async || {
+            let now = self.jobs().await?;
+            let healthy = before.tasks.iter().filter(|(_, task)| is_healthy_on(&task.record, name));
+            let sick = healthy.map(|(key, _)| key).find(|(job, number)| {
+                now.grants.contains_key(&(name.clone(), job.clone(), *number))
+                    && !now.task(job, *number).is_some_and(|task| is_healthy_on(task, name))
+            });
+            sick.map_or(Ok(()), |(job, number)| Err(format!("{job}/{number} is no longer healthy")))
+        };
+        wait_for(async || Ok(check().await)).await
+    }
+
+    async fn apply(&self, step: &Step, before: &JobSnapshot) -> Result {
+        match step {
+            Step::CheckMembers => self.await_other_members().await,
+            Step::InstallPackages(packages) => apply::install_packages(packages),
+            Step::KeepPrevious => apply::copy_program(BINARY, PREVIOUS_BINARY),
+            Step::WriteUnit(service) => apply::write_unit(*service),
+            Step::InstallBinary => apply::copy_program(system::OWN_BINARY, BINARY),
+            Step::Restart(service) => self.restart(*service).await,
+            Step::Verify => {
+                apply::verify().await?;
+                self.await_instances(before).await
+            }
+        }
+    }
+
+    fn facts(&self, is_healthy: bool) -> Result<Facts> {
+        let (mut other_units, mut stale) = (Vec::new(), Vec::new());
+        for service in self.services.iter().copied() {
+            let is_other =
+                system::read(&service.unit_file())?.as_deref() != Some(service.unit_text());
+            other_units.extend(is_other.then_some(service));
+            stale.extend((!is_current(service)?).then_some(service));
+        }
+        let has_apt = system::has_program("apt-get");
+        Ok(Facts {
+            is_installed: is_this_program(BINARY)? == Some(true),
+            is_previous: is_this_program(PREVIOUS_BINARY)?,
+            is_healthy,
+            missing_packages: if has_apt { inspect::missing_packages() } else { Vec::new() },
+            other_units,
+            stale,
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let warnings = [
+            (self.is_member() && self.endpoints.len() < VOTERS).then_some(
+                "with fewer than three voters, the cluster pauses while a voter restarts. Containers keep serving",
+            ),
+            run_program("dpkg-query", &["--search", BINARY]).is_ok().then_some(
+                "this replaces files of the Debian package. Install the new package too, or dpkg lists the old version",
+            ),
+        ];
+        warnings.into_iter().flatten().map(str::to_owned).collect()
+    }
+}
+
+/// Restarts this machine's node as soon as the other members are ready.
+pub async fn restart_node() -> Result {
+    let subject = Subject::open().await?;
+    subject.await_other_members().await?;
+    subject.restart(Service::Node).await
+}
+
+pub fn run(mode: Mode) -> Result {
+    let _lock = system::take_machine()?;
+    system::block_on(async {
+        let subject = Subject::open().await?;
+        let (name, problems) = (&subject.machine.name, subject.problems().await);
+        let facts = subject.facts(problems.is_empty())?;
+        let (steps, jobs) = (plan::plan(&facts), subject.jobs().await.unwrap_or_default());
+        mode.print(&Report {
+            name: name.clone(),
+            member: subject.is_member(),
+            leader: subject.is_member() && subject.is_leader().await == Some(true),
+            unfinished: facts.is_installed && !steps.is_empty(),
+            dry_run: mode.dry_run,
+            steps: steps.iter().map(|step| PlannedStep::new(step.action(), step)).collect(),
+            problems: problems.clone(),
+            warnings: if steps.is_empty() { Vec::new() } else { subject.warnings() },
+            workers: jobs.offers.keys().cloned().collect(),
+        });
+        if mode.dry_run {
+            return Ok(());
+        }
+        if steps.is_empty() && !problems.is_empty() {
+            return Err(Error::System(format!("{name} is not healthy: {}", problems.join("; "))));
+        }
+        if !steps.is_empty() {
+            mode.confirm()?;
+        }
+        for step in &steps {
+            note(&format!("{name}: {step}"));
+            subject.apply(step, &jobs).await.map_err(|e| e.during(step))?;
+        }
+        super::print_outcome(mode, &Vec::from_iter((!steps.is_empty()).then_some(name.as_str())));
+        Ok(())
+    })?
+}

@@ -1,0 +1,106 @@
+//! `synod upgrade`: makes the machines run this program, one at a time.
+
+mod machine;
+mod plan;
+
+use crate::command::{Consent, Format, Mode};
+use crate::context;
+use crate::error::{Error, Result};
+use crate::layout::PREVIOUS_BINARY;
+use crate::ssh::{self, Host};
+use clap::Args;
+use plan::Report;
+use serde_json::json;
+use std::collections::BTreeSet;
+use synod_supervisor::{line, note};
+
+pub(crate) use machine::restart_node;
+
+/// Arguments of `synod upgrade`.
+#[derive(Args)]
+pub struct UpgradeArgs {
+    /// The machines, which are reached through `ssh` [default: those that the current context has set up]
+    #[arg(value_name = "USER@HOST")]
+    hosts: Vec<String>,
+    /// Upgrade only the machine that this command runs on, even if it is not healthy
+    #[arg(long, conflicts_with = "hosts")]
+    this_machine: bool,
+    #[command(flatten)]
+    consent: Consent,
+    /// Output format
+    #[arg(short, long, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+impl UpgradeArgs {
+    /// Installs this program on the machines.
+    pub fn run(self) -> std::result::Result<(), Error> {
+        let mode = self.consent.mode(self.output == Format::Json);
+        if self.this_machine {
+            return machine::run(mode);
+        }
+        let hosts = if self.hosts.is_empty() { context::stored_hosts()? } else { self.hosts };
+        if hosts.is_empty() {
+            let reason = "name the machines, as in `synod upgrade root@a root@b root@c`, or pass --this-machine";
+            return Err(Error::BadArgument(reason.into()));
+        }
+        ssh::with_copies(&hosts, |hosts| upgrade_all(hosts, mode))
+    }
+}
+
+fn reports(hosts: &[Host], dry_run: bool) -> Result<Vec<Report>> {
+    let report =
+        |host: &Host| Ok(Report { dry_run, ..host.synod("upgrade --this-machine --dry-run", "")? });
+    hosts.iter().map(report).collect()
+}
+
+fn print_outcome(mode: Mode, names: &[&str]) {
+    match mode.is_json {
+        true => println!("{}", json!({ "upgraded": names })),
+        false if names.is_empty() => line!("Nothing was left to upgrade."),
+        false => line!("Upgraded and healthy: {}.", names.join(", ")),
+    }
+}
+
+fn stopped(cause: &str, done: &[&str]) -> Error {
+    let done = if done.is_empty() { "none".to_owned() } else { done.join(", ") };
+    Error::Cluster(format!(
+        "{cause}\nThe upgrade has stopped. Machines that this run has finished: {done}.\n\
+         To go on, remove the cause, and run the same command again.\n\
+         To go back, run `{PREVIOUS_BINARY} upgrade --this-machine` as root on each machine that was \
+         changed, beginning with the last"
+    ))
+}
+
+fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
+    let before = reports(hosts, mode.dry_run)?;
+    before.iter().for_each(|report| mode.print(report));
+    let workers: BTreeSet<&String> = before.iter().flat_map(|report| &report.workers).collect();
+    for name in workers.into_iter().filter(|name| before.iter().all(|one| one.name != **name)) {
+        note(&format!("warning: {name} is in the cluster, but not among these machines"));
+    }
+    let order = plan::order(&before)?;
+    if mode.dry_run {
+        return Ok(());
+    }
+    if !order.is_empty() {
+        mode.confirm()?;
+    }
+    let mut done: Vec<&str> = Vec::new();
+    for index in order {
+        let upgraded = hosts[index].synod_lines("upgrade --this-machine --yes", "");
+        upgraded.map_err(|e| stopped(&e.to_string(), &done))?;
+        done.push(&before[index].name);
+    }
+    // A machine that was fine after its own turn may have failed since.
+    for after in reports(hosts, true)? {
+        let restarts = after.steps.iter().filter(|step| step.action == "restart");
+        let restarts = restarts.map(|step| format!("it still needs to {}", step.description));
+        let problems: Vec<String> = after.problems.into_iter().chain(restarts).collect();
+        if !problems.is_empty() {
+            return Err(stopped(&format!("{}: {}", after.name, problems.join("; ")), &done));
+        }
+    }
+    print_outcome(mode, &done);
+    Ok(())
+}
