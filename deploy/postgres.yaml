@@ -17,7 +17,8 @@ services:
          && python3 -m venv /opt/patroni \
          && /opt/patroni/bin/pip install --no-cache-dir "patroni[etcd3]==4.1.5" psycopg2-binary==2.9.13
         ENV PATH=/opt/patroni/bin:$$PATH
-    entrypoint: [sh, /etc/patroni/start.sh]
+    entrypoint: []
+    command: [sh, /etc/patroni/start.sh]
     environment:
       POSTGRES_USER: &user ${POSTGRES_USER:-postgres}
       POSTGRES_PASSWORD: &password ${POSTGRES_PASSWORD:?the password of the database}

@@ -183,7 +183,7 @@ pub fn analyze_with(
     let summary = match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => match suffering::health_caveat(findings) {
+        None => match suffering::health_caveat(findings).or_else(|| jobs::caveat(&nodes)) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
             None => format!("All is well: {count}."),
         },
@@ -196,7 +196,8 @@ pub fn analyze_with(
             }
         }
     };
-    let mut warnings = warnings(&nodes);
+    // A report shows only the first few warnings.
+    let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();
     warnings.extend(harmless.into_iter().map(|slow| Warning {
         summary: format!("{}'s disk is slow, although the node is nearly idle", slow.node),
         remedy: "check what else uses the device before the load increases".into(),

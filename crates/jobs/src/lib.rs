@@ -37,7 +37,7 @@ pub use model::services::autoscale_latency::Latency;
 pub use model::services::canary::RequestCounts;
 pub use model::services::custom_metric::CustomMetric;
 pub use model::services::release::ReleaseStep;
-pub use model::services::versions::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::services::versions::{Origin, Rollout, RolloutFailure, ServiceVersion};
 pub use model::spec::application::{Amounts, Application, QuotaKind};
 pub use model::spec::host::HOST_NETWORK;
 pub use model::spec::isolation::{CommandCheck, Isolation, NetworkMembership, RELAY_PORT};
@@ -65,11 +65,15 @@ pub use model::status::report::{
 };
 pub use model::status::status_json::explanation_json;
 pub use model::volumes::backup::{DumpAction, DumpTarget};
+pub use model::volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
 pub use model::volumes::load::{
     DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };
 pub use model::volumes::orphans::VolumeId;
 pub use model::volumes::placement::{VolumeKey, VolumeRecord};
+pub use model::volumes::status::{
+    LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
+};
 pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
 pub use synod_jobs_containers::{PinnedImage, Registry};
 pub use synod_jobs_placement::{

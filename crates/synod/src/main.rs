@@ -91,8 +91,8 @@ enum Command {
     Job(Box<job::JobArgs>),
     /// Show and set the quotas and privileges of applications
     Application(job::ApplicationArgs),
-    /// List and remove the volumes that store service data
-    Volume(job::VolumeArgs),
+    /// List, move, copy and recover the volumes that store service data
+    Volume(Box<backup::VolumeArgs>),
     /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Hadoop {
@@ -170,6 +170,7 @@ fn main() -> ExitCode {
     disable_huge_pages();
     let mut argv =
         cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    cli_compat::tip_for_user(&argv).into_iter().for_each(note);
     let with_help = help::select(&mut argv);
     let command = match access::parse::<Cli>(
         || with_help(Cli::command()),
@@ -183,6 +184,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    cli_compat::tip_for_namesake(&argv).into_iter().for_each(note);
     match &command {
         Command::Up(_)
         | Command::Etcd { .. }
@@ -217,7 +219,7 @@ fn main() -> ExitCode {
             None => job::run(*args),
         },
         Command::Application(args) => job::run_application(args),
-        Command::Volume(args) => job::run_volume(args),
+        Command::Volume(args) => args.run(),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: argv } => hadoop::run(&argv),
         Command::Proxy(args) => synod_server::run_proxy(args),

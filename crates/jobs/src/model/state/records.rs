@@ -3,6 +3,7 @@
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::model::services::rollout::VERSION_SEPARATOR;
 use crate::model::spec::job::is_zero;
+use crate::model::state::change::RESTART_PREEMPTOR;
 use crate::model::state::runs::run_name;
 use crate::model::volumes::load::VOLUME_PREEMPTOR;
 use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState};
@@ -50,6 +51,9 @@ pub struct NodeOffer {
     /// The approximate bytes of each application's volumes and writable layers on the node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub volume_bytes: BTreeMap<String, u64>,
+    /// The approximate sizes of the node's volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_sizes: Vec<crate::VolumeSize>,
 }
 
 /// A cluster-wide licence pool.
@@ -295,6 +299,9 @@ impl fmt::Display for RunEnd {
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")
+            }
+            RunEnd::Preempted { preemptor } if preemptor == RESTART_PREEMPTOR => {
+                write!(f, "restarted by a user")
             }
             RunEnd::Preempted { preemptor } if preemptor == VOLUME_PREEMPTOR => {
                 write!(f, "restarted for {VOLUME_PREEMPTOR}")
