@@ -69,7 +69,7 @@ fn choose_seat(members: &[MemberInfo], candidate: Candidate<'_>) -> Result<Seat,
         Some(member) if is_founder && member.name == name => Ok(Seat::Founder),
         _ if is_founder => conflict(format!("the cluster has no member {name:?} at {peer_url}")),
         Some(_) if is_repeated && scope == TokenScope::Member => Ok(Seat::Reserved),
-        Some(member) => conflict(format!(
+        Some(_) => conflict(format!(
             "the cluster already has a member at {peer_url}. If that member is gone for good, run \
              `synod machine remove NAME` on another machine, and join with a new token"
         )),

@@ -119,20 +119,9 @@ const TIPS: &[(&[&str], &str)] = &[
         "`synod deploy --dry-run` shows what would change, and `synod releases SERVICE --diff` what has",
     ),
     (&["volumes"], "`synod volume list` lists the volumes"),
-    (
-        &["apps", "applications", "machine", "machines"],
-        "`synod ps` shows applications and their instances",
-    ),
+    (&["apps", "applications", "machines"], "`synod ps` shows applications and their instances"),
     (&["pause", "unpause", "suspend", "resume"], "use `synod stop` and `synod start`"),
     (&["-a", "--app", "-n", "--namespace"], "`-p NAME` names the application"),
-    (
-        &["login"],
-        "there is no login yet: run commands as root on a voting machine, or pass --endpoints and --cluster-file",
-    ),
-    (
-        &["upgrade"],
-        "there is no such command yet: install the new binary, and restart one machine's services at a time",
-    ),
     (&["kv"], "key commands are top-level: use `synod get`, `put`, `del` and `list`"),
     (&["jobs", "pods"], "`synod ps` shows what is running, and `synod job list` lists all jobs"),
     (&["log", "tail"], "`synod logs` shows the output of services; a node logs to standard error"),
@@ -146,7 +135,7 @@ const TIPS: &[(&[&str], &str)] = &[
     ),
     (&["revert", "undo", "rollout"], "`synod rollback SERVICE` returns to an earlier version"),
     (
-        &["ssh", "shell", "attach", "console", "sh", "bash"],
+        &["ssh", "shell", "attach", "sh", "bash"],
         "`synod exec SERVICE` opens a shell in an instance",
     ),
     (

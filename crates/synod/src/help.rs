@@ -49,13 +49,14 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "port-forward",
         ],
     ),
-    ("Get started", &["demo", "up", "init", "join", "status"]),
+    ("Get started", &["demo", "up", "init", "join", "login", "logout", "context", "status"]),
     ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
     (
         "Find out what is wrong",
         &[
             "explain",
             "errors",
+            "console",
             "doctor",
             "top",
             "dashboard",
@@ -70,13 +71,22 @@ const GROUPS: [(&str, &[&str]); 10] = [
     (
         "Operate a cluster",
         &[
-            "server", "worker", "proxy", "member", "backup", "snapshot", "cell", "endpoint",
-            "alarm", "compact",
+            "upgrade", "machine", "server", "worker", "proxy", "member", "backup", "snapshot",
+            "cell", "endpoint", "alarm", "compact",
         ],
     ),
     (
         "Control access",
-        &["cluster-file", "user", "role", "auth", "certificate", "join-token", "secrets"],
+        &[
+            "cluster-file",
+            "user",
+            "role",
+            "auth",
+            "credential",
+            "certificate",
+            "join-token",
+            "secrets",
+        ],
     ),
     (
         "Replace etcd, Prometheus or Hadoop",

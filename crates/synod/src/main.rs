@@ -67,6 +67,16 @@ enum Command {
     Init(synod_setup::InitArgs),
     /// Add this machine to a cluster, with a token from `synod init`
     Join(synod_setup::JoinArgs),
+    /// Store a credential, so that commands reach a cluster without flags
+    Login(synod_setup::LoginArgs),
+    /// Revoke a context's credential, and delete the context
+    Logout(synod_setup::LogoutArgs),
+    /// List the clusters that you are logged in to, or switch between them
+    Context(synod_setup::ContextArgs),
+    /// Install this program on a cluster's machines, one at a time
+    Upgrade(synod_setup::UpgradeArgs),
+    /// Add, remove or replace a machine
+    Machine(synod_setup::MachineArgs),
     /// Benchmark any etcd-compatible endpoint
     Bench(BenchArgs),
     /// Run a cluster node configured with etcd's flags and ETCD_* variables
@@ -176,7 +186,7 @@ fn main() -> ExitCode {
         || with_help(Cli::command()),
         &argv,
         cli_compat::with_tip,
-        synod_setup::local_cluster,
+        synod_setup::default_cluster,
     ) {
         Ok(cli) => cli.command,
         Err(e) => {
@@ -207,6 +217,11 @@ fn main() -> ExitCode {
         Command::Up(args) => up::run(args),
         Command::Init(args) => args.run().map_err(|e| e.to_string()),
         Command::Join(args) => args.run().map_err(|e| e.to_string()),
+        Command::Login(args) => args.run().map_err(|e| e.to_string()),
+        Command::Logout(args) => args.run().map_err(|e| e.to_string()),
+        Command::Context(args) => args.run().map_err(|e| e.to_string()),
+        Command::Upgrade(args) => args.run().map_err(|e| e.to_string()),
+        Command::Machine(args) => args.run().map_err(|e| e.to_string()),
         Command::Bench(args) => synod_bench::run(args),
         Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),
         Command::ClusterFile(args) => args.run(),
@@ -245,7 +260,10 @@ fn main() -> ExitCode {
         Err(e) => {
             note(&e);
             access::hint_for(&e).into_iter().for_each(note);
-            ExitCode::FAILURE
+            match synod_server::is_removal(&e) {
+                true => synod_server::EXIT_REMOVED.into(),
+                false => ExitCode::FAILURE,
+            }
         }
     }
 }

@@ -58,6 +58,7 @@ pub use leases::LeaseArgs;
 pub use locks::{LockArgs, SessionArgs};
 pub use members::{CompactArgs, MemberArgs};
 pub use notify::NotifyArgs;
+pub use password::ask_hidden;
 pub use query::{QueryArgs, TargetsArgs};
 pub use routes::RouteArgs;
 pub use secrets::SecretsArgs;

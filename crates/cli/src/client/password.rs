@@ -20,8 +20,25 @@ pub(super) fn read(user: &str) -> CliResult<String> {
     }
 }
 
-/// Asks for a line without showing it. Returns `None` if stdin is not a terminal.
+/// Asks twice for a line without showing it. Returns `None` if stdin is not a terminal.
 pub(crate) fn ask_twice(question: &str) -> Option<CliResult<String>> {
+    without_echo(|interrupt| {
+        let first = prompt(question, interrupt)?;
+        if prompt("repeat the password", interrupt)? == first {
+            Ok(first)
+        } else {
+            Err("the passwords do not match; nothing was changed".into())
+        }
+    })
+}
+
+/// Asks once for a line without showing it.
+pub fn ask_hidden(question: &str) -> CliResult<String> {
+    without_echo(|interrupt| prompt(question, interrupt))
+        .unwrap_or_else(|| Err("standard input is not a terminal".into()))
+}
+
+fn without_echo(ask: impl FnOnce(u8) -> CliResult<String>) -> Option<CliResult<String>> {
     let original = tcgetattr(stdin()).ok()?;
     let mut hidden = original.clone();
     // Make Ctrl-C end the line. Killing the process would leave echo disabled.
@@ -31,28 +48,20 @@ pub(crate) fn ask_twice(question: &str) -> Option<CliResult<String>> {
     if let Err(e) = set(&hidden) {
         return Some(Err(format!("cannot disable terminal echo: {e}")));
     }
-    let input = prompt_twice(question, original.special_codes[SpecialCodeIndex::VINTR]);
+    let input = ask(original.special_codes[SpecialCodeIndex::VINTR]);
     let _ = set(&original);
     Some(input)
 }
 
-fn prompt_twice(question: &str, interrupt: u8) -> CliResult<String> {
-    let prompt = |question: &str| {
-        eprint!("{question}: ");
-        let mut buffer = [0; BYTES_MAX as usize];
-        // A terminal returns one line per read.
-        let length = stdin().read(&mut buffer).map_err(read_error)?;
-        eprintln!();
-        match buffer[..length].strip_suffix(b"\n") {
-            Some(line) if !line.contains(&interrupt) => decode_password(line),
-            _ => Err("interrupted; nothing was changed".to_owned()),
-        }
-    };
-    let first = prompt(question)?;
-    if prompt("repeat the password")? == first {
-        Ok(first)
-    } else {
-        Err("the passwords do not match; nothing was changed".into())
+fn prompt(question: &str, interrupt: u8) -> CliResult<String> {
+    eprint!("{question}: ");
+    let mut buffer = [0; BYTES_MAX as usize];
+    // A terminal returns one line per read.
+    let length = stdin().read(&mut buffer).map_err(read_error)?;
+    eprintln!();
+    match buffer[..length].strip_suffix(b"\n") {
+        Some(line) if !line.contains(&interrupt) => decode_password(line),
+        _ => Err("interrupted; nothing was changed".to_owned()),
     }
 }
 

@@ -48,6 +48,7 @@ pub async fn drain_node(
     with_timeout(connect, jobs.drain(node, Some(drain))).await?;
     let args = DrainArgs {
         node: node.into(),
+        move_volumes: false,
         now: false,
         leave_volumes: false,
         off: false,

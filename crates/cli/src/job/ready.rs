@@ -15,7 +15,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
     let jobs = JobClient::new(access::connect(&connect.endpoints).await?).as_one_batch();
     // Without either, a refused connection most likely means that there is no cluster.
-    let is_expected = access::has_explicit_endpoints() || access::local_cluster_file().is_some();
+    let is_expected = access::has_explicit_endpoints() || access::default_ca_file().is_some();
     let refused = "Connection refused";
     let mut last = None;
     let waited = with_timeout(connect, async {

@@ -101,7 +101,9 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
     }
     if !volumes.is_empty() && !leave_volumes {
         let remedy = match facts.is_connected {
-            true => "Move them with `synod volume move`, or pass --leave-volumes to give them up",
+            true => {
+                "Move them with `synod job drain --move-volumes`, or pass --leave-volumes to give them up"
+            }
             false => {
                 "If the machine is lost for good, pass --leave-volumes, and restore them with `synod backup recover --volumes`"
             }
