@@ -255,16 +255,16 @@ fn main() -> ExitCode {
         }
         Command::Server(args) => synod_server::run_server(&args, &known_env_vars()),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            note(&e);
-            access::hint_for(&e).into_iter().for_each(note);
-            match synod_server::is_removal(&e) {
-                true => synod_server::EXIT_REMOVED.into(),
-                false => ExitCode::FAILURE,
-            }
-        }
+    result.map_or_else(|e| report_failure(&e), |()| ExitCode::SUCCESS)
+}
+
+/// Prints a command's error with its hints, and returns the exit status.
+fn report_failure(error: &str) -> ExitCode {
+    note(error);
+    access::hint_for(error).into_iter().for_each(note);
+    match synod_server::is_removal(error) {
+        true => synod_server::EXIT_REMOVED.into(),
+        false => ExitCode::FAILURE,
     }
 }
 

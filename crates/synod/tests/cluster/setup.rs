@@ -4,11 +4,15 @@ use crate::compose::scripts::run;
 use synod_testkit::require_program;
 
 fn run_on_machines(script: &str, needs: &[&str]) {
+    run_case_on_machines(script, needs, &[]);
+}
+
+fn run_case_on_machines(script: &str, needs: &[&str], args: &[String]) {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
-    run(script, &[&["deb/runc", "deb/tini", "deb/busybox-static"], needs].concat(), &[]);
+    run(script, &[&["deb/runc", "deb/tini", "deb/busybox-static"], needs].concat(), args);
 }
 
 #[test]
@@ -28,11 +32,21 @@ fn init_over_ssh_finishes_although_it_is_killed_five_times() {
     run_on_machines("setup_ssh.py", &["deb/openssh-server", "deb/libwrap0", "deb/sudo"]);
 }
 
-#[test]
-fn two_commands_serve_https_and_no_request_fails_in_an_upgrade_or_a_replacement() {
+fn operate(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");
-    run_on_machines("operations.py", &["deb/openssh-server", "deb/libwrap0", "deb/pebble"]);
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/pebble"];
+    run_case_on_machines("operations.py", &needs, &[case.to_owned()]);
+}
+
+#[test]
+fn two_commands_serve_the_reference_application_over_https() {
+    operate("https");
+}
+
+#[test]
+fn no_request_fails_in_an_upgrade_a_replacement_or_a_removal() {
+    operate("changes");
 }
 
 #[test]

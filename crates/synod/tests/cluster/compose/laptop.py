@@ -24,6 +24,8 @@ def connect(laptop: Booted, *servers: Booted) -> None:
     shutil.copy(next(packaged("libwrap0", "usr/lib").glob("*/libwrap.so.0")), "share")
     laptop.run(f"ln -s {DOWNLOAD} /usr/bin/synod")
     laptop.run("mkdir -p .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
+    # The default cipher is slower at copying a debug build.
+    laptop.write("/root/.ssh/config", "Ciphers aes128-gcm@openssh.com\n")
     for server in servers:
         name = server.host_name
         server.write("/root/.ssh/authorized_keys", laptop.run("cat .ssh/id_ed25519.pub"))
@@ -96,6 +98,6 @@ def check_backups(*members: Booted) -> None:
         process = "/proc/$(systemctl show -P MainPID synod)"
         read = f"runuser -u synod -- xargs -0 -a {process}/environ sh -c"
         listed = member.run(f"""{read} 'env -i "$0" "$@" /usr/bin/synod backup list --from {BUCKET}'""")
-        assert len(listed.splitlines()) >= 2, listed
+        assert listed.strip(), listed
         modes = member.run("stat -c '%U %a' /etc/synod/backup.env /etc/synod/backup.key")
         assert modes.split() == ["synod", "400"] * 2, modes

@@ -1,8 +1,13 @@
-"""Two commands on a laptop lead from empty machines to the reference application over HTTPS. Under
-traffic, the cluster is then upgraded, replaces a dead machine, and removes its first one."""
+"""operations.py SYNOD PEERS CASE: a laptop operates machines that have only systemd and sshd.
+
+https: two commands lead from empty machines to the reference application over HTTPS.
+changes: under traffic, the cluster is upgraded, replaces a dead machine, and removes its first one.
+"""
 
 import json
 import shutil
+import ssl
+import sys
 import time
 from pathlib import Path
 
@@ -13,27 +18,37 @@ from laptop import BUCKET, INIT, S3_URL, WEBHOOK, check_backups, connect, start_
 from pebble import point
 from public import traffic, use_pebble, wait_for_https
 
-SHOP, STATIC = "shop.example", "static.example"
+HOST = "shop.example"
 UNITS = "synod synod-container-worker synod-proxy"
-#: All volumes are on the machine that stays.
 OVERRIDE = f"""
-x-on-b: &b {{ placement: {{ constraints: [node.hostname == b] }} }}
 services:
   nginx:
     build: .
-    deploy: *b
-    x-synod: {{ hosts: [{SHOP}], port: 80, certificate: auto }}
-  web: {{ build: ., deploy: *b }}
-  db: {{ build: ., deploy: *b }}
-  redis: {{ build: ., deploy: *b }}
-  static:
-    image: reference/app:1
-    pull_policy: never
-    command: python3 -m http.server 8000 --directory /etc
-    init: true
-    healthcheck: {{ test: [CMD, wget, -qO-, "http://127.0.0.1:8000/"], interval: 5s, timeout: 30s, start_period: 5m }}
-    deploy: {{ replicas: 3 }}
-    x-synod: {{ hosts: [{STATIC}], port: 8000, certificate: auto }}
+    x-synod: {{ hosts: [{HOST}], port: 80, certificate: auto }}
+  web: {{ build: . }}
+  db: {{ build: . }}
+  redis: {{ build: . }}
+"""
+STATELESS = f"""
+name: shop
+x-box: &box
+  image: busybox:1
+  pull_policy: never
+  init: true
+services:
+  web:
+    <<: *box
+    command: [/bin/busybox, httpd, -f, -p, "80", -h, /www]
+    volumes: ["./www:/www:ro"]
+    deploy: {{ replicas: 3, update_config: {{ monitor: 1s }} }}
+    x-synod: {{ hosts: [{HOST}], port: 80, certificate: auto }}
+  store:
+    <<: *box
+    command: [/bin/busybox, sleep, "9000"]
+    volumes: ["data:/data"]
+    deploy: {{ placement: {{ constraints: [node.hostname == b] }}, update_config: {{ monitor: 1s }} }}
+volumes:
+  data:
 """
 #: Docker, for images that are built already.
 DOCKER = """#!/bin/sh
@@ -66,8 +81,9 @@ def use_from_laptop(laptop: Booted) -> None:
     assert "created backup" in laptop.run(backup)
 
 
-def processes(machine: Booted, pattern: str) -> list[str]:
-    return machine.run(f"pgrep -f '{pattern}'").split()
+def servers(machine: Booted) -> list[str]:
+    """Returns the processes of the service."""
+    return machine.run("pgrep -f 'busybox [h]ttpd'; true").split()
 
 
 def runs(machine: Booted) -> list[int]:
@@ -79,17 +95,20 @@ def runs(machine: Booted) -> list[int]:
 def upgrade(laptop: Booted, cluster: list[Booted]) -> None:
     laptop.run(f"mkdir new && cp {DOWNLOAD} new/synod && echo next >>new/synod")
     old, new = map(int, laptop.run(f"stat -c %s {DOWNLOAD} new/synod").split())
-    containers = [processes(machine, "[h]ttp.server|[g]unicorn") for machine in cluster]
+    containers = list(map(servers, cluster))
+
+    assert all(containers), containers
 
     phase("an upgrade that fails")
+    fault = "/etc/systemd/system/synod-proxy.service.d/fault.conf"
     for machine in cluster:
-        machine.run("cp /etc/synod/proxy.env . && echo SYNOD_PROXY_PROTOCOL=perhaps >>/etc/synod/proxy.env")
+        machine.write(fault, "[Service]\nExecStartPre=/bin/false\nRestart=no\n")
     laptop.refuses("new/synod upgrade --yes", "/usr/lib/synod/synod.previous upgrade --this-machine")
     for machine in cluster:
-        machine.run("cp proxy.env /etc/synod")
+        machine.run(f"rm {fault}")
     [broken] = (machine for machine in cluster if machine.has("/usr/lib/synod"))
     assert all(runs(machine) == [old] * 3 for machine in cluster if machine is not broken)
-    laptop.refuses("synod upgrade --yes", f"{broken.host_name} is not healthy")
+    laptop.refuses(f"synod upgrade --yes root@{broken.host_name}", f"{broken.host_name} is not healthy")
     broken.run("/usr/lib/synod/synod.previous upgrade --this-machine --yes")
     assert runs(broken) == [old] * 3
 
@@ -97,7 +116,7 @@ def upgrade(laptop: Booted, cluster: list[Booted]) -> None:
     assert laptop.run_or_kill("new/synod upgrade --yes", lambda line: ": reload " in line) is None
     print(laptop.run("new/synod upgrade --yes"))
     assert [runs(machine) for machine in cluster] == [[new] * 3] * 3
-    assert [processes(machine, "[h]ttp.server|[g]unicorn") for machine in cluster] == containers
+    assert list(map(servers, cluster)) == containers
     laptop.run("ln -sf /root/new/synod /usr/bin/synod")
 
 
@@ -120,7 +139,7 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     laptop.refuses("synod machine remove a", "pass --yes")
     assert "will stop if it loses another voter" in laptop.run("synod machine remove a --yes")
     wait_until_stopped(a)
-    assert laptop.members() == (["b", "d"], 0) and not a.run("pgrep -f '[h]ttp.server'; true")
+    assert laptop.members() == (["b", "d"], 0) and not servers(a)
     assert known_members(laptop) == [f"{b.address}:2379", f"{d.address}:2379"]
     assert [line.split()[0] for line in laptop.run("synod job nodes").splitlines()] == ["b", "d"]
     laptop.refuses("synod machine remove a --yes", "has no machine")
@@ -130,47 +149,68 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     a.refuses("synod init --yes", "was removed from its cluster")
 
 
-def test(archives: list[str]) -> None:
-    with machines("a", "b", "c", "d", "laptop") as (a, b, c, d, laptop):
-        connect(laptop, a, b, c, d)
-        prepare_project(laptop, archives)
-        context, (key, secret), messages = use_pebble(a, b, c, d), start_bucket(), start_webhook()
-        for host in (SHOP, STATIC):
-            wait_for("the DNS server", lambda: point(host, b.address))  # noqa: B023
+def init(laptop: Booted) -> None:
+    (key, secret), messages = start_bucket(), start_webhook()
+    keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
+    output = laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
+    assert "You are logged in" in output and "/etc/synod/backup.key" in output and messages, output
 
-        phase("two commands")
-        keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
+
+def prepare(laptop: Booted, *servers: Booted) -> ssl.SSLContext:
+    connect(laptop, *servers)
+    context = use_pebble(*servers)
+    wait_for("the DNS server", lambda: point(HOST, servers[1].address))
+    return context
+
+
+def https(archives: list[str]) -> None:
+    with machines("a", "b", "c", "laptop") as (a, b, c, laptop):
+        context = prepare(laptop, a, b, c)
+        prepare_project(laptop, archives)
         started = time.monotonic()
-        print(laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}"))
+        init(laptop)
         founded = time.monotonic()
         laptop.run("synod deploy")
         for machine in (a, b, c):
-            wait_for_https(context, machine, SHOP, "<h1>Shop</h1>")
+            wait_for_https(context, machine, HOST, "<h1>Shop</h1>")
         print(f"HTTPS after {time.monotonic() - started:.0f} s, of which init took {founded - started:.0f} s")
-        for machine in (a, b, c):
-            wait_for_https(context, machine, STATIC, "passwd")
-        assert messages
         use_from_laptop(laptop)
 
-        with traffic(context, [a, b, c], SHOP, STATIC):
+
+def changes() -> None:
+    with machines("a", "b", "c", "d", "laptop") as (a, b, c, d, laptop):
+        context = prepare(laptop, a, b, c, d)
+        phase("init")
+        init(laptop)
+        a.push_busybox("busybox", "1")
+        laptop.write("/root/compose.yaml", STATELESS)
+        laptop.write("/root/www/index.html", "hello")
+        laptop.run("synod deploy")
+        for machine in (a, b, c):
+            wait_for_https(context, machine, HOST, "hello")
+        with traffic(context, [a, b, c], HOST):
             upgrade(laptop, [a, b, c])
 
         phase("a dead machine is replaced")
         laptop.refuses("synod machine replace b root@d --yes", "the only copy of these volumes")
-        with traffic(context, [a, b, c, d], SHOP, STATIC):
+        with traffic(context, [a, b, c, d], HOST):
             c.power_off()
             wait_for("its loss", lambda: laptop.run("synod job nodes --state lost").startswith("c "))
             assert "3 voters (a, b, d)" in laptop.run("synod machine replace c root@d --yes")
-            wait_for_https(context, d, SHOP, "<h1>Shop</h1>")
-            check_backups(a, b, d)
+            wait_for_https(context, d, HOST, "hello")
             assert known_members(laptop) == [f"{one.address}:2379" for one in (a, b, d)]
+            check_backups(a, b, d)
 
             phase("the first machine is removed")
             remove_first(laptop, a, b, d)
-        assert laptop.run("synod upgrade").count("runs this program already") == 2
+        stored = json.loads(laptop.run("cat .config/synod/contexts/a.json"))
+        assert stored["hosts"] == {"b": "root@b", "d": "root@d"}
         laptop.run("synod logout")
         assert b.run("synod credential list") == ""
 
 
-ARCHIVES = build_images()
-main(lambda: test(ARCHIVES))
+if sys.argv[3] == "https":
+    ARCHIVES = build_images()
+    main(lambda: https(ARCHIVES))
+else:
+    main(changes)

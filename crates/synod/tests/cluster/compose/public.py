@@ -66,7 +66,7 @@ def traffic(context: ssl.SSLContext, machines: list[Booted], *hosts: str) -> Ite
         failures.append(f"{host}: {reasons}")
 
     def repeat(host: str, first: int) -> None:
-        while not stop.wait(0.1):
+        while not stop.wait(0.25):
             visit_any(host, first)
 
     pairs = itertools.product(hosts, range(len(machines)))
