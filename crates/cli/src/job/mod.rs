@@ -36,6 +36,7 @@ pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
 pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
+pub use drain::drain_node;
 pub use everyday::EverydayCommand;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;

@@ -1,14 +1,18 @@
-//! `synod init` and `synod join` on machines that run systemd. The scripts are in `compose`.
+//! Setting up and operating machines that run systemd, and logging in to them. The scripts are in `compose`.
 
 use crate::compose::scripts::run;
 use synod_testkit::require_program;
 
 fn run_on_machines(script: &str, needs: &[&str]) {
+    run_case_on_machines(script, needs, &[]);
+}
+
+fn run_case_on_machines(script: &str, needs: &[&str], args: &[String]) {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
-    run(script, &[&["deb/runc", "deb/busybox-static"], needs].concat(), &[]);
+    run(script, &[&["deb/runc", "deb/tini", "deb/busybox-static"], needs].concat(), args);
 }
 
 #[test]
@@ -28,7 +32,29 @@ fn capture_between_machines_shows_no_data_and_tasks_read_no_key() {
 }
 
 #[test]
-fn init_sets_up_three_machines_over_ssh() {
+fn init_over_ssh_finishes_although_it_is_killed_five_times() {
     require_program("ssh", "apt-get install openssh-client");
-    run_on_machines("setup_ssh.py", &["deb/openssh-server", "deb/libwrap0"]);
+    run_on_machines("setup_ssh.py", &["deb/openssh-server", "deb/libwrap0", "deb/sudo"]);
+}
+
+fn operate(case: &str) {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("openssl", "apt-get install openssl");
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/pebble"];
+    run_case_on_machines("operations.py", &needs, &[case.to_owned()]);
+}
+
+#[test]
+fn two_commands_serve_the_reference_application_over_https() {
+    operate("https");
+}
+
+#[test]
+fn no_request_fails_in_an_upgrade_a_replacement_or_a_removal() {
+    operate("changes");
+}
+
+#[test]
+fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
+    run("login.py", &[], &[]);
 }
