@@ -105,7 +105,7 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
                 "Move them with `synod job drain --move-volumes`, or pass --leave-volumes to give them up"
             }
             false => {
-                "If the machine is lost for good, pass --leave-volumes, and restore them with `synod backup recover --volumes`"
+                "If the machine is lost for good, first run the `synod volume recover` that `synod explain` prints, or pass --leave-volumes to give them up"
             }
         };
         return refuse(format!(
