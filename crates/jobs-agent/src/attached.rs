@@ -88,7 +88,7 @@ pub(crate) async fn run(
             let _ = client.send(FrameKind::Exit, &[code as u8]).await;
             end
         }
-        Err(_) => RunEnd::killed("its `synod run` has disconnected"),
+        Err(_) => RunEnd::Stopped,
     };
     Ok(ShimReport::Ended { end, stderr: String::new() })
 }

@@ -119,7 +119,7 @@ const TIPS: &[(&[&str], &str)] = &[
         "`synod deploy --dry-run` shows what would change, and `synod releases SERVICE --diff` what has",
     ),
     (&["volumes"], "`synod volume list` lists the volumes"),
-    (&["apps", "applications", "machines"], "`synod ps` shows applications and their instances"),
+    (&["apps", "applications"], "`synod ps` shows applications and their instances"),
     (&["pause", "unpause", "suspend", "resume"], "use `synod stop` and `synod start`"),
     (&["-a", "--app", "-n", "--namespace"], "`-p NAME` names the application"),
     (&["kv"], "key commands are top-level: use `synod get`, `put`, `del` and `list`"),
@@ -143,7 +143,7 @@ const TIPS: &[(&[&str], &str)] = &[
         "`synod up` starts a local cluster, and `synod server` starts a single node",
     ),
     (
-        &["members", "nodes"],
+        &["members", "nodes", "machines"],
         "`synod member list` shows the members, and `synod job nodes` the nodes that run jobs",
     ),
     (&["catalog", "services"], "`synod service list` shows services and their instances"),

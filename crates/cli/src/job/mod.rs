@@ -34,6 +34,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
+pub(crate) use compose::discover::full_name;
 pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use drain::drain_node;

@@ -102,7 +102,9 @@ impl<'a> Plan<'a> {
             has_lost_volume: false,
             counts: Counts::default(),
         };
-        files::plan(&mut plan, services);
+        let services: Vec<&Job> =
+            services.iter().copied().filter(|job| plan.admits_replicas(job)).collect();
+        files::plan(&mut plan, &services);
         for job in services.iter().filter(|job| job.owns_volumes()) {
             let orphans = plan.view.describe_namesake_orphans(job);
             plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
@@ -121,6 +123,23 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(plan)
+    }
+
+    /// Refuses to restore all replicas of a database at once. Their copies are of different times, so
+    /// a standby could be ahead of the primary that it then follows.
+    fn admits_replicas(&mut self, job: &Job) -> bool {
+        if job.primary_check().is_none() || job.count == 1 || self.recovery.only.is_some() {
+            return true;
+        }
+        let mut keys = (0..job.count).flat_map(|instance| job.volume_keys(instance));
+        if self.recovery.replace
+            || !keys.all(|key| self.view.volume_condition(&job.name, &key).has_data())
+        {
+            let reason = "its replicas' copies are of different times. Restore one of them with \
+                          `synod volume restore` (docs/use/databases.md#restore-a-backup)";
+            self.fail(&format!("service {}", job.name), reason);
+        }
+        false
     }
 
     /// Returns the backup whose copy a volume gets.

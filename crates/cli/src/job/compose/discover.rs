@@ -53,3 +53,12 @@ pub(in crate::job) fn read_project(
         None => Ok(Some(project)),
     }
 }
+
+/// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here.
+pub(crate) fn full_name(name: &str) -> Option<String> {
+    if let Some((application, service)) = name.split_once('/') {
+        return Some(format!("{application}-{service}"));
+    }
+    let services = read_project(None, &[]).ok()??.services;
+    services.into_iter().find(|service| service.name == name).map(|service| service.job.name)
+}
