@@ -14,8 +14,9 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb::StatusRequest;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::{Access, Client};
-use synod_jobs::{JobClient, JobSnapshot, TaskRecord, TaskState, now_ms};
+use synod_jobs::{Entries, JobSnapshot, TaskRecord, TaskState, now_ms};
 use synod_join::messages::VOTERS;
+use synod_kv_coordination::JOBS;
 use synod_supervisor::note;
 
 /// How long a check before the upgrade waits for a passing problem to end.
@@ -76,9 +77,15 @@ impl Subject {
     }
 
     async fn jobs(&self) -> Attempt<JobSnapshot> {
-        let jobs = JobClient::new(self.client.clone());
-        let view = tokio::time::timeout(CHECK_TIMEOUT, jobs.view()).await;
-        view.map_err(|_| "the cluster does not answer")?.map_err(|e| e.to_string())
+        let mut entries = Entries::new();
+        // A worker may read each kind of record, but not the prefix of them all.
+        for kind in ["offer", "grant", "task"] {
+            let prefix = format!("{JOBS}{kind}/");
+            let read = tokio::time::timeout(CHECK_TIMEOUT, self.client.read_all(&prefix)).await;
+            let read = read.map_err(|_| "the cluster does not answer")?;
+            entries.extend(read.map_err(|e| e.to_string())?.1);
+        }
+        Ok(JobSnapshot::from_entries(&entries))
     }
 
     async fn check(&self, service: Service) -> Attempt<()> {

@@ -120,7 +120,12 @@ def test() -> None:
     check_console()
 
     brief = synod("credential", "create", "brief", "--ttl=1s")
-    wait_for("its expiry", lambda: fails("has expired", "get", "where", SYNOD_CREDENTIAL=brief) or True)
+
+    def has_expired() -> bool:
+        fails("has expired", "get", "where", SYNOD_CREDENTIAL=brief)
+        return True
+
+    wait_for("its expiry", has_expired)
     assert "CredentialRevoke" in Path("secure.log").read_text()
 
     # A credential that could not be revoked is not thrown away.

@@ -10,7 +10,7 @@ import threading
 import time
 import uuid
 
-import psycopg  # type: ignore[import-not-found]
+import psycopg
 
 INSERT = "INSERT INTO witness VALUES (%s) RETURNING left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 
