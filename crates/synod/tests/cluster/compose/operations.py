@@ -82,8 +82,8 @@ def use_from_laptop(laptop: Booted) -> None:
 
 
 def servers(machine: Booted) -> list[str]:
-    """Returns the processes of the service."""
-    return machine.run("pgrep -f 'busybox [h]ttpd'; true").split()
+    """Returns the keepers of the containers. The servers themselves fork for each request."""
+    return machine.run("pgrep -x job-keeper; true").split()
 
 
 def runs(machine: Booted) -> list[int]:
