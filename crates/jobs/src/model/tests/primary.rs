@@ -5,7 +5,7 @@ use crate::{Isolation, Job, JobEvent};
 
 fn database(command: &str) -> Job {
     let isolation = Isolation { primary_check: Some(Default::default()), ..Isolation::default() };
-    Job { isolation: Some(isolation), ..job(command, 3) }
+    Job { isolation: Some(isolation), check_path: Some("/up".into()), ..job(command, 3) }
 }
 
 fn primaries(world: &World) -> Vec<u32> {
