@@ -69,7 +69,8 @@ groups:
         annotations:
           summary: 'Cluster {{ $labels.cluster }} changed its leader {{ printf "%.0f" $value }} times in 15 min'
           description: >-
-            Each change pauses writes. Common causes are a slow disk (SynodSlowFsync), packet loss
+            Each change pauses writes. Restarts count too, as in synod init and synod upgrade. Other
+            common causes are a slow disk (SynodSlowFsync), packet loss
             (SynodPeerSlow) and CPU starvation (SynodStarved). If the nodes are far apart, raise
             heartbeat-ms and election-ms on all of them.
       - alert: SynodRestarts
@@ -167,7 +168,8 @@ groups:
           (rate(grpc_server_handled_total{job=~".*synod.*",grpc_code=~"Unknown|DeadlineExceeded|ResourceExhausted|Internal|Unavailable|DataLoss"}[5m]))
           / sum by (cluster, job, instance, node, grpc_service, grpc_method)
           (rate(grpc_server_handled_total{job=~".*synod.*"}[5m])) > 0.05
-        for: 2m
+        # This exceeds the window, so that the failures during one restart or election never fire it.
+        for: 6m
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the {{ $labels.grpc_method }} calls fail on {{ $labels.node }}'

@@ -3,6 +3,7 @@
 use crate::peers::PeerUsage;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use synod_diagnose::{RELEASE_SIGNAL, ServiceVerdict};
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot};
 
@@ -10,6 +11,8 @@ use synod_jobs::{DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot};
 pub(crate) const PROMPT_MS: u64 = 60_000;
 /// The same for harm that takes time to build up, such as a leak, ms.
 pub(crate) const GRADUAL_MS: u64 = 900_000;
+/// An incident can outlast its repair by this long, ms.
+const REPAIR_MS: u64 = 90_000;
 /// Maximum jobs, and maximum variables of a release, that a verdict names.
 const JOBS_MAX: usize = 3;
 const VARIABLES_MAX: usize = 8;
@@ -27,7 +30,11 @@ pub struct JobFacts {
     pub(crate) is_scheduled: bool,
     /// The start of a batch job, or of a service's latest release unless that is its first.
     pub(crate) began_ms: Option<u64>,
-    /// What that release has changed. It has the names of variables, but no values.
+    /// Whether that release has gone back to a spec that had run well, as a rollback does.
+    pub(crate) is_return: bool,
+    /// The starts of the service's earlier releases, except for its first.
+    pub(crate) earlier_ms: Vec<u64>,
+    /// What the latest release has changed. It has the names of variables, but no values.
     pub(crate) changes: String,
 }
 
@@ -51,6 +58,8 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
         // An incident can outlast the period in which its release is a suspect.
         let is_recent = began_ms.is_some_and(|ms| ms + 8 * GRADUAL_MS > now_ms);
         let schedule = name.rsplit_once('.').and_then(|(schedule, _)| view.jobs.get(schedule));
+        let earlier = record.rollout.previous.as_deref().into_iter().chain(&record.rollout.past);
+        let earlier = earlier.filter(|version| version.number > 1);
         JobFacts {
             application: job.application_name().into(),
             is_service: job.is_service,
@@ -58,6 +67,10 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
             is_running: started.contains_key(name),
             is_scheduled: schedule.is_some_and(|stored| stored.record.job.schedule.is_some()),
             began_ms,
+            is_return: record.specs().skip(2).any(|spec| spec == job),
+            earlier_ms: earlier
+                .filter_map(|version| Some(version.origin.as_ref()?.at_ms))
+                .collect(),
             changes: older.filter(|_| is_recent).map_or(String::new(), |older| {
                 format!("version {} changes {}", record.rollout.version, differences(older, job))
             }),
@@ -103,12 +116,27 @@ pub(crate) struct Onset {
 }
 
 impl Onset {
+    fn window(self, window_ms: u64) -> RangeInclusive<u64> {
+        // The start of a silence is only known to within a round.
+        self.began_ms.saturating_sub(window_ms)..=self.noticed_ms.max(self.began_ms + 10_000)
+    }
+
     /// Returns whether a job began, or a service was released, at most `window_ms` before the harm.
     pub fn follows(self, job: &JobFacts, window_ms: u64) -> bool {
-        // The start of a silence is only known to within a round.
-        let window =
-            self.began_ms.saturating_sub(window_ms)..=self.noticed_ms.max(self.began_ms + 10_000);
-        job.began_ms.is_some_and(|ms| window.contains(&ms))
+        job.began_ms.is_some_and(|ms| self.window(window_ms).contains(&ms))
+    }
+
+    /// Like [`Onset::follows`], but a release also counts if another has replaced it, and a return
+    /// to a spec that had run well does not.
+    pub fn follows_any(self, job: &JobFacts, window_ms: u64) -> bool {
+        let latest = job.began_ms.iter().filter(|_| !job.is_return);
+        latest.chain(&job.earlier_ms).any(|ms| self.window(window_ms).contains(ms))
+    }
+
+    /// Returns the age of a release that has followed the harm, and may be its repair.
+    fn repair_age_ms(self, job: &JobFacts, now_ms: u64) -> Option<u64> {
+        let began_ms = job.began_ms.filter(|ms| ms > self.window(0).end())?;
+        Some(now_ms.saturating_sub(began_ms)).filter(|age_ms| *age_ms < REPAIR_MS)
     }
 
     fn describe_release(self, name: &str, job: &JobFacts) -> String {
@@ -130,17 +158,25 @@ pub(crate) fn explain(
     jobs: &Jobs,
     connections: &[PeerUsage],
     onset: Onset,
-    release_window_ms: u64,
+    (release_window_ms, now_ms): (u64, u64),
 ) {
     let origin = &verdict.origin;
     let (mut lines, mut undo) = (Vec::new(), Vec::new());
     match jobs.get(origin).filter(|job| job.is_service) {
-        Some(job) if job.is_stopped => undo.push(format!("deploy {origin} again")),
+        Some(job) if job.is_stopped => undo.push(format!("`synod start {origin}` starts it again")),
         Some(job) if onset.follows(job, release_window_ms) => {
             lines.push(onset.describe_release(origin, job));
-            undo.push(format!("`synod rollback {origin}` undoes the release"));
+            // Undoing a rollback would bring back the version that it has replaced.
+            let rollback = || format!("`synod rollback {origin}` undoes the release");
+            undo.extend((!job.is_return).then(rollback));
         }
-        _ => {}
+        Some(job) => undo.extend(onset.repair_age_ms(job, now_ms).map(|age_ms| {
+            format!(
+                "wait a minute: {origin} was released {} s ago, which may have ended the problem",
+                age_ms / 1_000
+            )
+        })),
+        None => {}
     }
     let owner = [origin].into_iter().chain(&verdict.affected).find_map(|name| jobs.get(name));
     let application = owner.map(|job| &job.application);
@@ -203,6 +239,19 @@ mod tests {
     }
 
     #[test]
+    fn release_after_the_onset_is_given_time_to_work() {
+        let advice = |now_ms| {
+            let web = JobFacts { is_service: true, began_ms: Some(200_000), ..JobFacts::default() };
+            let mut verdict = ServiceVerdict { origin: "web".into(), ..ServiceVerdict::default() };
+            let onset = Onset { noticed_ms: 100_000, began_ms: 100_000 };
+            explain(&mut verdict, &[("web".into(), web)].into(), &[], onset, (PROMPT_MS, now_ms));
+            verdict.undo
+        };
+        assert!(advice(208_000).starts_with("wait a minute: web was released 8 s ago"));
+        assert_eq!(advice(300_000), "");
+    }
+
+    #[test]
     fn only_prompt_changes_and_jobs_with_connections_are_named() {
         let job = |application: &str, began_s: u64, is_running| JobFacts {
             application: application.into(),
@@ -225,7 +274,7 @@ mod tests {
         let explained = |window_ms| {
             let mut verdict = ServiceVerdict { origin: "db".into(), ..ServiceVerdict::default() };
             let onset = Onset { noticed_ms: 1_000_000, began_ms: 985_000 };
-            explain(&mut verdict, &jobs, &held, onset, window_ms);
+            explain(&mut verdict, &jobs, &held, onset, (window_ms, 1_030_000));
             verdict
         };
         let expected = [

@@ -200,7 +200,7 @@ pub(crate) fn conclude(
         }
         let is_leak = |harm: &Harm| harm.kind == HarmKind::Kills && harm.service == verdict.origin;
         let window_ms = if harms.iter().any(is_leak) { GRADUAL_MS } else { PROMPT_MS };
-        causes::explain(verdict, facts.jobs, connections, onset, window_ms);
+        causes::explain(verdict, facts.jobs, connections, onset, (window_ms, facts.now_ms));
         // The jobs without an application have nothing to do with each other.
         if application.is_some_and(|name| name != DEFAULT_APPLICATION) {
             verdict.related.extend(siblings.into_iter().take(APPLICATION_JOBS_MAX));

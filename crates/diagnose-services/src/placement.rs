@@ -218,8 +218,11 @@ impl Facts<'_> {
 
     /// Finds a service that was released just before the harm, unless the origin was too.
     fn released(&self, verdict: &ServiceVerdict, origin: &str, onset: Onset) -> Option<String> {
+        // Rolling one service back must not pass the blame to the next.
         let is_released = |name: &&str| {
-            self.jobs.get(*name).is_some_and(|job| job.is_service && onset.follows(job, PROMPT_MS))
+            self.jobs
+                .get(*name)
+                .is_some_and(|job| job.is_service && onset.follows_any(job, PROMPT_MS))
         };
         let mut chain = self.graph.upstream(origin);
         chain.extend(self.graph.downstream(origin));
@@ -394,6 +397,22 @@ mod tests {
         assert_eq!(Shop::default().released("web", 20).released("db", 20).origin("db", &[]), "db");
         let both = Shop::default().released("web", 20).released("worker", 20);
         assert_eq!([both.origin("db", &[]), both.origin("db", &[("web", "x")])], ["db", "web"]);
+    }
+
+    #[test]
+    fn rollback_does_not_pass_the_blame_on() {
+        let mut shop = Shop::default().released("web", 20).released("worker", 20);
+        let worker = shop.jobs.get_mut("worker").unwrap();
+        worker.earlier_ms.extend(worker.began_ms.replace(NOW_MS + 40_000));
+        assert_eq!(shop.origin("worker", &[("worker", "KeyError")]), "worker");
+    }
+
+    #[test]
+    fn rollback_is_not_blamed_for_the_next_fault() {
+        let mut shop = Shop::default().released("worker", 50);
+        assert_eq!(shop.origin("redis", &[]), "worker");
+        shop.jobs.values_mut().for_each(|job| job.is_return = true);
+        assert_eq!(shop.origin("redis", &[]), "redis");
     }
 
     #[test]

@@ -24,7 +24,9 @@ use synod_metrics::{Family, MetricsPage, gauge};
 use synod_monitor::Monitor;
 use synod_promql::{Labels, Limits, QueryRange, QueryValue, SeriesSource};
 
-const FIRING_ALERTS: &str = r#"count by (alertname) (ALERTS{alertstate="firing"})"#;
+/// The alerts that call the cluster's health into question.
+const FIRING_ALERTS: &str =
+    r#"count by (alertname) (ALERTS{alertstate="firing", severity!="info"})"#;
 /// The first round runs as soon as the monitor is ready, so that a node that restarts during an
 /// incident does not report that all is well.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -453,6 +455,52 @@ mod tests {
     fn rarely_called_service_is_judged_over_a_longer_window() {
         let found = findings(vec![requests("", "web", "5xx", 0.1)]);
         assert_eq!(found.verdicts.len(), 1, "{found:?}");
+    }
+
+    /// Counters that grow only from 110 to 75 s before [`NOW_MS`], beside those that always do.
+    struct Past(Counters, Counters);
+
+    impl SeriesSource for Past {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+            let mut all = self.0.select(matchers, from, to)?;
+            for Series { labels, samples, .. } in self.1.select(matchers, from, to)? {
+                let limit = |&Sample { timestamp_ms, value }: &Sample| {
+                    let grown_ms = (timestamp_ms - (NOW_MS as i64 - 110_000)).clamp(0, 35_000);
+                    Sample {
+                        timestamp_ms,
+                        value: value * grown_ms as f64 / timestamp_ms.max(1) as f64,
+                    }
+                };
+                all.push(Series::new(labels, samples.iter().map(limit).collect()));
+            }
+            Ok(all)
+        }
+    }
+
+    #[test]
+    fn incident_of_a_quiet_service_does_not_outlast_its_outage_by_minutes() {
+        let seconds = |name: &str, task, rate| {
+            counter(&format!("synod_service_request_seconds_{name}"), ("task", task), rate)
+        };
+        let (queries, rate) = requests("web", "db", "2xx", 0.5);
+        let always = vec![
+            (queries.with("protocol", "postgresql"), rate),
+            seconds("count", "0", 0.5),
+            seconds("sum", "0", 0.02),
+        ];
+        let outage = vec![requests("web", "db", "5xx", 0.5), seconds("sum", "1", 2.0)];
+        let source = Past(Counters(always), Counters(outage));
+        let impacts = |at_ms| {
+            let found = run_round(&mut replay(&source, at_ms, None), &source, at_ms, None);
+            assert_eq!(found.problem, None);
+            found.verdicts.into_iter().map(|verdict| verdict.impact).collect::<String>()
+        };
+        let during = impacts(NOW_MS - 75_000);
+        assert!(
+            during.contains("failed queries of db") && during.contains("latency of web"),
+            "{during}"
+        );
+        assert_eq!(impacts(NOW_MS - 20_000), "");
     }
 
     #[test]

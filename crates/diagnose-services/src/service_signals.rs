@@ -23,6 +23,8 @@ const ABANDONED: &str = "synod_service_requests_abandoned_total";
 const RESOURCE_REQUESTS: &str = "synod_resource_requests_total";
 /// The rate window, and a longer fallback for services with too few requests in the first.
 const WINDOWS: [&str; 2] = ["20s", "2m"];
+/// The failures in the longer window count only while there is one in this.
+const RECENT_WINDOW: &str = "45s";
 /// Minimum counts in a window, so that a few requests do not make an incident.
 const FAILURES_MIN: u32 = 3;
 const SHARE_REQUESTS_MIN: u32 = 5;
@@ -53,20 +55,27 @@ fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) 
 
 /// Returns the signals about requests, either of whole services or of their instances.
 fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
-    let share_of = |matchers: &str, count: &dyn Fn(&str) -> String| {
-        WINDOWS.map(|window| {
-            let (total, count) = (increase(REQUESTS, matchers, instance, window), count(window));
+    let share_of = |total: &dyn Fn(&str) -> String, count: &dyn Fn(&str) -> String| {
+        let [short, long] = WINDOWS;
+        let continues = format!(" and {} > 0", count(RECENT_WINDOW));
+        [(short, ""), (long, &continues)].map(|(window, continues)| {
+            let (total, count) = (total(window), count(window));
             format!(
-                "({count} >= {FAILURES_MIN} or 0 * {total}) / ({total} >= {SHARE_REQUESTS_MIN})"
+                "({count} >= {FAILURES_MIN}{continues} or 0 * {total}) / ({total} >= {SHARE_REQUESTS_MIN})"
             )
         })
     };
+    let requests = |matchers: &str, window: &str| increase(REQUESTS, matchers, instance, window);
     let of_class = |class: &str, matchers: &str, window: &str| {
-        increase(REQUESTS, &format!(r#"{matchers}, code_class="{class}""#), instance, window)
+        requests(&format!(r#"{matchers}, code_class="{class}""#), window)
     };
-    let share = |class: &str, matchers: &str| {
-        share_of(matchers, &|window| of_class(class, matchers, window))
+    // A connection that fails has no protocol, so the service's other calls say what it was for.
+    let failures = |operator: &str| {
+        let databases = increase(REQUESTS, DATABASES, None, WINDOWS[1]);
+        share_of(&|window| requests("", window), &|window| of_class("5xx", "", window))
+            .map(|share| format!("({share}) {operator} on ({SERVICE}) {databases}"))
     };
+    let of_pages = |window: &str| requests(NOT_DATABASES, window);
     let abandoned = |window: &str| increase(ABANDONED, "", instance, window);
     // A request whose client gave up counts as 4xx, but it was slow, and not wrong.
     let refused = |window: &str| {
@@ -74,11 +83,14 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
         format!("({all} - {} or {all})", abandoned(window))
     };
     let latency = |matchers: &str| {
-        WINDOWS.map(|window| {
+        let mean = |window, count_min| {
             let sum = increase("synod_service_request_seconds_sum", matchers, instance, window);
             let count = increase("synod_service_request_seconds_count", matchers, instance, window);
-            format!("{sum} / ({count} >= {LATENCY_REQUESTS_MIN})")
-        })
+            format!("({sum} / ({count} >= {count_min}))")
+        };
+        let [short, long] = WINDOWS.map(|window| mean(window, LATENCY_REQUESTS_MIN));
+        // A few fast requests are enough to show that the slow ones of the long window are past.
+        [short, format!("{} < {long} or {long}", mean(WINDOWS[0], PAGE_REQUESTS_MIN))]
     };
     let signal = |name, [short, long]: [String; 2], kind, unit, thresholds| Signal {
         name,
@@ -91,30 +103,24 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
     };
     let rejected = Thresholds { resolution: CLIENT_ERRORS.resolution, ..NO_IMPACT };
     [
-        signal(
-            "the 5xx share",
-            share("5xx", NOT_DATABASES),
-            Kind::Errors,
-            Unit::Share,
-            SERVER_ERRORS,
-        ),
+        signal("the 5xx share", failures("unless"), Kind::Errors, Unit::Share, SERVER_ERRORS),
         signal(
             "the share of failed queries",
-            share("5xx", DATABASES),
+            failures("and"),
             Kind::Errors,
             Unit::Share,
             SERVER_ERRORS,
         ),
         signal(
             "the 4xx share",
-            share_of(NOT_DATABASES, &refused),
+            share_of(&of_pages, &refused),
             Kind::Errors,
             Unit::Share,
             CLIENT_ERRORS,
         ),
         signal(
             "the share of abandoned requests",
-            share_of(NOT_DATABASES, &abandoned),
+            share_of(&of_pages, &abandoned),
             Kind::Latency,
             Unit::Share,
             CLIENT_ERRORS,
@@ -123,7 +129,9 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
         // A nightly report's slow queries, or an import's duplicate keys, harm no client.
         signal(
             "the share of rejected queries",
-            share("4xx", DATABASES),
+            share_of(&|window| requests(DATABASES, window), &|window| {
+                of_class("4xx", DATABASES, window)
+            }),
             Kind::Errors,
             Unit::Share,
             rejected,

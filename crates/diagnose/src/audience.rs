@@ -100,6 +100,11 @@ impl Audience {
         if !self.sees_cluster {
             return self.diagnose_own(nodes, services, &findings);
         }
+        // Each node evaluates its own rules, and the answer must not depend on which one is asked.
+        let alerts = nodes.iter().flat_map(|node| &node.signals).flat_map(|one| &one.alerts);
+        findings.alerts.extend(alerts.cloned());
+        findings.alerts.sort();
+        findings.alerts.dedup();
         let reports = nodes.iter_mut().filter_map(|node| node.signals.as_mut());
         reports.for_each(|signals| self.limit_signals(signals));
         for service in &mut services {

@@ -149,7 +149,12 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         let remedy = format!("resume the process on {} (kill -CONT), or restart it", node.name);
         (Cause::NodeStandsStill, Certainty::Likely, "is unresponsive: it is paused or hung", remedy)
     } else if all_peers(is_silent) {
-        let remedy = format!("check {}'s machine and its network, then start the node", node.name);
+        let remedy = format!(
+            "check {0}'s machine and its network, then start the node. If it will not return, \
+             `synod machine replace {0} USER@HOST` replaces it (without `synod init`, see \
+             docs/operate/members.md)",
+            node.name
+        );
         (Cause::NodeDown, Certainty::Likely, "is not running, or is cut off", remedy)
     } else if machine::any_starved(nodes) {
         // A peer still receives its messages, and CPU starvation explains the late response.

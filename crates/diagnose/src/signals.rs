@@ -95,6 +95,9 @@ pub struct Signals {
     /// On a leader: the names of the receivers of notifications that keep failing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing_receivers: Vec<String>,
+    /// The names of the alerts that fire on this node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub alerts: Vec<String>,
     /// Bytes of the first cell's keyspace, of the old versions in it, and of its quota (0 if it has
     /// none).
     pub used_bytes: u64,

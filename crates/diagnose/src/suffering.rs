@@ -382,6 +382,15 @@ mod tests {
     }
 
     #[test]
+    fn alert_of_another_node_prevents_healthy_summary() {
+        let mut nodes = cluster();
+        nodes[1].signals.as_mut().expect("the node has signals").alerts = vec!["A".into()];
+        let audience = crate::Audience { sees_cluster: true, ..Default::default() };
+        let summary = audience.diagnose(nodes, Vec::new(), MonitorFindings::default()).summary;
+        assert!(summary.starts_with("No fault is known, but the alert A is firing"), "{summary}");
+    }
+
+    #[test]
     fn firing_alerts_or_missing_signals_prevent_healthy_summary() {
         let summary = |found: MonitorFindings| analyze_with(cluster(), &[], &found).summary;
         let alerts = vec!["A".into(), "B".into()];

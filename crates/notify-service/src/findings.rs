@@ -183,8 +183,12 @@ impl Observation {
         };
         findings
             .extend(self.alerts.iter().filter(is_visible).filter_map(|alert| self.alert(alert)));
-        // A pending alert must not speak for a firing one with the same key.
-        findings.sort_by_key(|finding| finding.delay_ms == u64::MAX);
+        // Of the findings with one key, the first speaks. That must not be a pending alert. A service
+        // that waits for its volume is best described by the incident that has the recovery.
+        let is_verdict = |finding: &Finding| finding.cause == Cause::ClientsSuffer.to_string();
+        findings.sort_by_key(|finding| {
+            (finding.delay_ms == u64::MAX, is_verdict(finding) && !finding.machine.is_empty())
+        });
         findings
     }
 
@@ -336,6 +340,18 @@ impl Observation {
         })
     }
 
+    /// Returns whether a service's application still runs, and so may need it.
+    fn has_running_sibling(&self, record: &JobRecord) -> bool {
+        let application = record.job.application_name();
+        let mut records = self.jobs.jobs.values().map(|stored| &stored.record);
+        application != DEFAULT_APPLICATION
+            && records.any(|other| {
+                other.job.is_service
+                    && !other.stopped
+                    && other.job.application_name() == application
+            })
+    }
+
     fn incident(&self, incident: Incident) -> Option<Finding> {
         let Incident { cause, node, summary, impact, evidence, remedy, context, .. } = incident;
         let key = match cause {
@@ -369,7 +385,9 @@ impl Observation {
             node.clone();
         let stored = self.jobs.jobs.get(&node).filter(|_| cause.is_about_service());
         if let Some(record) = stored.map(|stored| &stored.record) {
-            if record.stopped {
+            if record.stopped
+                && !(cause == Cause::ClientsSuffer && self.has_running_sibling(record))
+            {
                 return None;
             }
             // A new version may take this long to become healthy.

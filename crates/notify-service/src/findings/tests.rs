@@ -1,7 +1,9 @@
 use super::*;
 use serde_json::json;
 use synod_diagnose::Certainty;
-use synod_jobs::{Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored};
+use synod_jobs::{
+    Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
+};
 use synod_notify::Matchers;
 
 const OOM: RunEnd = RunEnd::OutOfMemory { limit: 1 << 20 };
@@ -27,6 +29,20 @@ fn add_exits(jobs: &mut JobSnapshot, application: &str, end: &RunEnd, seconds: &
     let (exits, stderr) = (seconds.len() as u32, format!("{application}'s error"));
     task.backoff = Some(RestartBackoff { version: 1, exits, stderr, ..RestartBackoff::default() });
     jobs.tasks.insert((format!("{application}-web"), 0), stored(task));
+}
+
+fn incident(cause: Cause, node: &str) -> Incident {
+    Incident {
+        cause,
+        node: node.into(),
+        summary: "shop-eu-web is affected".into(),
+        certainty: Certainty::Possible,
+        impact: "shop-eu-web fails".into(),
+        evidence: vec!["shop-eu's error".into()],
+        remedy: "see shop-eu-web".into(),
+        since_ms: None,
+        context: Default::default(),
+    }
 }
 
 fn receiver(application: Option<&str>, added_ms: u64) -> Receiver {
@@ -97,17 +113,6 @@ fn team_hears_nothing_of_the_cluster_or_its_neighbours() {
     let mut jobs = JobSnapshot::default();
     add_exits(&mut jobs, "shop", &EXIT, &[1, 2, 3]);
     add_exits(&mut jobs, "shop-eu", &EXIT, &[1, 2, 3]);
-    let incident = |cause, node: &str| Incident {
-        cause,
-        node: node.into(),
-        summary: "shop-eu-web is affected".into(),
-        certainty: Certainty::Possible,
-        impact: "shop-eu-web fails".into(),
-        evidence: vec!["shop-eu's error".into()],
-        remedy: "see shop-eu-web".into(),
-        since_ms: None,
-        context: Default::default(),
-    };
     let alert = |name, service| json!({ "labels": { "alertname": name, "service": service }, "state": "firing" });
     let observation = Observation {
         jobs: Arc::new(jobs),
@@ -201,4 +206,36 @@ fn alerts_about_one_disk_make_one_message() {
     let [first, second] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
     assert_eq!((first.delay_ms, &*first.machine, &*first.key), (0, "n2", "disk nearly full/n2"));
     assert_eq!(first.key, second.key);
+}
+
+/// Returns the causes that are reported when the service `shop-db` is down, and its clients suffer.
+fn causes_for_db(db: JobRecord, mut jobs: JobSnapshot) -> Vec<String> {
+    jobs.jobs.insert("shop-db".into(), stored(db));
+    let incidents =
+        [Cause::ClientsSuffer, Cause::ServiceDown].map(|c| incident(c, "shop-db")).into();
+    let observation = Observation { jobs: Arc::new(jobs), incidents, ..Observation::default() };
+    observation.findings("ops", &receiver(None, 0)).into_iter().map(|one| one.cause).collect()
+}
+
+fn shop_db() -> JobRecord {
+    let mut job = Job { volumes: vec![VolumeMount::new("data", "/data")], ..Job::service("db") };
+    job.set_application("shop");
+    JobRecord { job, ..JobRecord::default() }
+}
+
+#[test]
+fn stopped_service_is_reported_only_while_its_application_suffers_from_that() {
+    let (db, mut jobs) = (JobRecord { stopped: true, ..shop_db() }, JobSnapshot::default());
+    assert_eq!(causes_for_db(db.clone(), jobs.clone()), [""; 0]);
+    add_service(&mut jobs, "shop", Rollout::default());
+    assert_eq!(causes_for_db(db, jobs), ["clients suffer"]);
+}
+
+#[test]
+fn lost_volume_speaks_for_the_verdict_on_its_service() {
+    let (db, mut jobs) = (shop_db(), JobSnapshot::default());
+    assert_eq!(causes_for_db(db.clone(), jobs.clone()), ["clients suffer", "service down"]);
+    let lost = VolumeRecord { node: "a".into(), ..VolumeRecord::default() };
+    jobs.volumes.insert((db.job.volumes[0].name.clone(), 0), stored(lost));
+    assert_eq!(causes_for_db(db, jobs), ["service down", "clients suffer"]);
 }
