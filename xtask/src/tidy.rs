@@ -85,7 +85,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-supervisor", 4, &["synod-client"]),
     ("synod-server", 5, &[]),
     ("synod-cli", 5, &[]),
-    ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
+    ("synod-cli-tools", 5, &["synod-server", "synod-cli", "synod-setup"]),
     ("synod-bench", 5, &[]),
     ("synod-setup", 5, &["synod-cli"]),
     ("synod", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-bench", "synod-setup"]),

@@ -222,7 +222,10 @@ async fn issue_for_volumes(
         })
     };
     if !(is_offered() || keyspace.barrier().await.is_ok() && is_offered()) {
-        let reason = format!("node {:?} is not running in this cluster\n", request.node);
+        let reason = format!(
+            "node {:?} is not running in this cluster, or has just restarted\n",
+            request.node
+        );
         return respond(StatusCode::CONFLICT, "text/plain", reason);
     }
     let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };

@@ -5,6 +5,7 @@ use crate::{BackupError, FORMAT_VERSION, Result, codec};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -72,11 +73,14 @@ impl BackupKey {
         }
         let mut text = Vec::new();
         file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut text).map_err(failed)?;
-        let Some(secret) =
-            synod_base::decode_text(&text).ok().and_then(|text| parse_hex(text.trim()))
-        else {
+        BackupKey::parse(&synod_base::decode_text(&text).unwrap_or_default(), display_path)
+    }
+
+    /// Parses the text of a key file. An error calls the file `name`.
+    pub fn parse(text: &str, name: impl Display) -> Result<BackupKey> {
+        let Some(secret) = parse_hex(text.trim()) else {
             return Err(BackupError::KeyFile(format!(
-                "{display_path} is not a backup key: expected 64 hexadecimal \
+                "{name} is not a backup key: expected 64 hexadecimal \
                  digits; create a key with `synod backup key FILE`"
             )));
         };

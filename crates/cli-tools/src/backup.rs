@@ -4,6 +4,7 @@ mod cluster;
 mod create;
 mod dump;
 mod load;
+mod location;
 mod recover;
 mod saved;
 mod transfer;
@@ -15,13 +16,14 @@ mod volumes;
 use crate::CliResult;
 use crate::snapshot::NewNodeArgs;
 use clap::{Args, Subcommand};
+use location::{KeyFileArg, LocationArgs};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
     BackupError, BackupKey, Damage, History, Manifest, NewMember, PRUNE_DEFERRED_EXIT_CODE,
-    Repository, Retention, Selection, Target, VolumeCopy,
+    Repository, Retention, Selection, VolumeCopy,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
 use synod_jobs_placement::format_bytes;
@@ -54,9 +56,10 @@ enum BackupCommand {
     },
     /// Back up a running cluster, sending only data that the target does not have yet
     Create {
-        /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
+        /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: the
+        /// bucket of `synod init --backup-to`]
         #[arg(long, value_name = "TARGET")]
-        to: String,
+        to: Option<String>,
         #[command(flatten)]
         key: KeyFileArg,
         #[command(flatten)]
@@ -109,19 +112,9 @@ enum BackupCommand {
 }
 
 #[derive(Args)]
-struct KeyFileArg {
-    /// Backup encryption key file, from `synod backup key`
-    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
-    key_file: PathBuf,
-}
-
-#[derive(Args)]
 struct SourceArgs {
-    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
-    #[arg(long, value_name = "TARGET")]
-    from: String,
     #[command(flatten)]
-    key: KeyFileArg,
+    location: LocationArgs,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
@@ -175,7 +168,8 @@ pub fn run(args: BackupArgs) -> CliResult {
     match args.command {
         BackupCommand::Key { file, output } => generate_key(&file, output),
         BackupCommand::Create { to, key, connect } => {
-            create::run(&to, &key.key_file, &cluster::reachable_first(&connect)?)
+            let location = key.locate(to.as_deref(), "--to")?;
+            create::run(location, key.key_file.as_deref(), &cluster::reachable_first(&connect)?)
         }
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
@@ -202,19 +196,6 @@ fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
          read without it",
     );
     Ok(())
-}
-
-fn parse_target(target: &str) -> CliResult<Target> {
-    Target::parse(target, |name| std::env::var(name).ok(), note)
-}
-
-fn open_target(target: Target, key_file: &Path) -> CliResult<Repository> {
-    let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
-    Repository::open(target, key).map_err(|e| e.to_string())
-}
-
-fn open(target: &str, key_file: &Path) -> CliResult<Repository> {
-    open_target(parse_target(target)?, key_file)
 }
 
 /// Returns a progress callback that prints whole lines, so the output also suits a nightly job's
@@ -320,7 +301,7 @@ fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
 }
 
 fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> CliResult {
-    let repository = open(&source.from, &source.key.key_file)?;
+    let repository = source.location.open()?;
     let report = synod_backup::prune(&repository, keep, cluster, dry_run);
     let report = report.map_err(|e| e.to_string())?;
     if source.output == OutputFormat::Json {
@@ -346,10 +327,11 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
 }
 
 fn list(source: &SourceArgs) -> CliResult {
-    let repository = open(&source.from, &source.key.key_file)?;
+    let location = source.location.locate()?;
+    let (name, repository) = (location.name.clone(), location.open()?);
     let ids = repository.list().map_err(|e| e.to_string())?;
     if ids.is_empty() {
-        note(&format!("{} holds no complete backup", source.from));
+        note(&format!("{name} holds no complete backup"));
     }
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
     for id in &ids {
@@ -377,8 +359,9 @@ fn list(source: &SourceArgs) -> CliResult {
 
 /// Says how many instances' volumes a backup holds. One with two kinds of copy counts once.
 fn count_saved(manifest: &Manifest) -> String {
-    let all: BTreeSet<_> =
-        manifest.volumes.iter().map(|v| (v.labels(), v.dump().is_some())).collect();
+    let wanted =
+        manifest.volumes.iter().filter(|v| v.dump().is_some() || !has_saved_namesake(manifest, v));
+    let all: BTreeSet<_> = wanted.map(|v| (v.labels(), v.dump().is_some())).collect();
     match all.len() {
         0 => "-".to_owned(),
         count => format!("{} of {count}", all.iter().filter(|(_, is_saved)| *is_saved).count()),
@@ -390,7 +373,7 @@ fn describe(manifest: &Manifest) -> String {
 }
 
 fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
-    let repository = open(&source.from, &source.key.key_file)?;
+    let repository = source.location.open()?;
     let (backup, damage) = match repository.select(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));
@@ -461,7 +444,7 @@ fn restore(
         let dir = member.data_dir.display();
         return Err(format!("{dir} already holds a node's data: choose another directory"));
     }
-    let repository = open(&source.from, &source.key.key_file)?;
+    let repository = source.location.open()?;
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;
     note(&format!("restoring {}", describe(&manifest)));
     warn_of_lower_revision(&repository, &manifest, revision_bump);

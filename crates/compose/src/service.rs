@@ -466,7 +466,9 @@ fn add_dependencies(service: &mut Service, section: &mut Section, findings: &mut
         });
         let is_required = entry.parse("required", findings, boolean).unwrap_or(true);
         if entry.parse("restart", findings, boolean) == Some(true) {
-            findings.ignore(&entry.path_of("restart"), "not supported");
+            let reason =
+                "the service is not restarted with its dependency, whose address stays the same";
+            findings.ignore(&entry.path_of("restart"), reason);
         }
         entry.finish(&[], findings);
         dependencies.push(Dependency {

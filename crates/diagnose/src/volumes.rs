@@ -64,7 +64,7 @@ fn remedy(jobs: &JobSignals, node: &str) -> String {
     let is_plain = node.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
     let mut command = format!("synod volume recover {}", if is_plain { node } else { "NODE" });
     if let Some(oldest) = volumes().filter_map(WaitingVolume::restored_from).min() {
-        command += &format!(" --from BACKUPS --key-file KEY --accept-loss-since {oldest}");
+        command += &format!(" --accept-loss-since {oldest}");
     }
     let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
     let empty: Vec<&str> = empty.map(|volume| volume.volume.as_str()).collect();

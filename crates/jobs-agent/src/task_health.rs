@@ -38,7 +38,7 @@ impl TaskHealth {
 
     /// Returns the health of an instance whose volumes are unloaded.
     pub fn unloaded(accepts_load: bool) -> TaskHealth {
-        let error = "it gets no clients until `synod backup recover` has loaded its dump".into();
+        let error = "it gets no clients until its dump is loaded. If that was interrupted, run `synod volume restore` or `synod backup recover` again".into();
         TaskHealth { error, accepts_load, ..TaskHealth::default() }
     }
 

@@ -85,6 +85,9 @@ pub struct InitArgs {
     /// Only schedule the backups that standard input describes
     #[arg(long, hide = true)]
     schedule_backups: bool,
+    /// Only print the settings of backups, including their secrets
+    #[arg(long, hide = true)]
+    print_backups: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -105,6 +108,10 @@ impl InitArgs {
     pub fn run(self) -> std::result::Result<(), Error> {
         if self.schedule_backups {
             return protection::schedule_backups();
+        }
+        if self.print_backups {
+            println!("{}", serde_json::json!(crate::BackupSettings::read()?));
+            return Ok(());
         }
         let (mode, protection) = (self.options.mode(), self.protection.check()?);
         if self.hosts.is_empty() {

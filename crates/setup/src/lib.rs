@@ -16,6 +16,7 @@
 //! **Must not know**: the server, or how a task runs.
 
 mod apply;
+mod backup_settings;
 mod command;
 mod context;
 mod error;
@@ -31,6 +32,7 @@ mod ssh;
 mod system;
 mod upgrade;
 
+pub use backup_settings::BackupSettings;
 pub use command::{InitArgs, JoinArgs};
 pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster};
 pub use error::Error;

@@ -158,7 +158,10 @@ impl RemoteInit<'_> {
         }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
         let context = context.map(|(name, _)| name.as_str());
-        println!("\n{}", Advice { machine: names[0], context, has_backups });
+        println!(
+            "\n{}",
+            Advice { machine: names[0], ssh: first.root_prefix(), context, has_backups }
+        );
         Ok(())
     }
 }

@@ -108,6 +108,16 @@ impl Backups {
         Backups::new(target, variables).map(Some)
     }
 
+    /// Stores the settings on each member. A member that fails prints the reason.
+    fn schedule(mut self, members: &[&Host]) -> Result {
+        for member in members {
+            let input = format!("{}\n", serde_json::json!(self));
+            let key = member.synod("init --schedule-backups", &input);
+            self.key = Some(key.map_err(|e| e.during("schedule backups"))?);
+        }
+        Ok(())
+    }
+
     fn settings(&self) -> String {
         let own = [
             ("SYNOD_BACKUP_TO", self.target.as_str()),
@@ -168,18 +178,17 @@ impl Protection {
     /// scheduled backups.
     pub fn set_up(self, members: &[&Host], offers_backups: bool, mode: Mode) -> Result<bool> {
         let Some(first) = members.first() else { return Ok(false) };
-        let backups = match self.backups {
-            None if mode.may_ask() && offers_backups => Backups::ask()?,
-            backups => backups,
+        let is_scheduled = match self.backups {
+            Some(backups) => backups.schedule(members).map(|()| true)?,
+            None if mode.may_ask() && offers_backups => loop {
+                let Some(backups) = Backups::ask()? else { break false };
+                match backups.schedule(members) {
+                    Ok(()) => break true,
+                    Err(_) => note("the backups are not set up: check the answers, and try again"),
+                }
+            },
+            None => false,
         };
-        let is_scheduled = backups.is_some();
-        if let Some(mut backups) = backups {
-            for member in members {
-                let input = format!("{}\n", serde_json::json!(backups));
-                let key = member.synod("init --schedule-backups", &input);
-                backups.key = Some(key.map_err(|e| e.during("schedule backups"))?);
-            }
-        }
         let url = match self.notify {
             None if mode.may_ask() && first.synod_lines("notify list", "")?.trim().is_empty() => {
                 ask("URL of a chat, pager or webhook for alerts (empty for none)")?

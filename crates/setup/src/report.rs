@@ -115,6 +115,8 @@ pub fn describe_members(Members { voters, learners }: &Members) -> String {
 pub struct Advice<'a> {
     /// Where the reader finds the cluster file.
     pub machine: &'a str,
+    /// The command that runs another as root on that machine, unless it is this one.
+    pub ssh: Option<String>,
     /// The context with which this computer reaches the cluster.
     pub context: Option<&'a str>,
     pub has_backups: bool,
@@ -128,13 +130,17 @@ impl fmt::Display for Advice<'_> {
             "Keep a copy of {CLUSTER_FILE} from {machine} in a safe place outside the cluster.\n\
              Whoever has it controls the cluster, and you cannot restore a backup without it."
         )?;
-        match self.has_backups {
-            true => writeln!(
-                f,
-                "Keep a copy of {BACKUP_KEY_FILE} too: no backup can be read without it."
-            )?,
-            false => writeln!(f, "To schedule backups, run this command again with --backup-to.")?,
+        if self.has_backups {
+            writeln!(f, "Keep a copy of {BACKUP_KEY_FILE} too: no backup can be read without it.")?;
         }
+        if let Some(ssh) = &self.ssh {
+            let key = if self.has_backups { " backup.key" } else { "" };
+            writeln!(f, "\n    {ssh} tar -cC /etc/synod cluster.pem{key} | tar -x\n")?;
+        }
+        f.write_str(match self.has_backups {
+            true => "Backups run every night, and `synod backup create` makes one at once.\n",
+            false => "To schedule backups, run this command again with --backup-to.\n",
+        })?;
         f.write_str("`synod notify list` shows who gets alerts, and `synod notify add` adds a receiver.\n\n")?;
         match self.context {
             Some(name) => write!(
@@ -171,7 +177,12 @@ impl fmt::Display for Outcome {
         write!(
             f,
             "\n`synod join-token create --machines` prints another.\n\n{}",
-            Advice { machine: "this machine", context: None, has_backups: self.has_backups }
+            Advice {
+                machine: "this machine",
+                ssh: None,
+                context: None,
+                has_backups: self.has_backups
+            }
         )
     }
 }

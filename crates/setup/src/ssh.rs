@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use synod_cli::client::ask_hidden;
 use synod_supervisor::note;
+use synod_supervisor::shell::shell_quote;
 
 /// The copy of this program, relative to the remote user's home. A later run replaces a leftover.
 const UPLOAD: &str = "./.synod-setup";
@@ -30,6 +31,8 @@ pub struct Host {
     system: String,
     sudo: Sudo,
     program: &'static str,
+    /// Options for `ssh`.
+    options: &'static [&'static str],
 }
 
 /// Splits `USER@HOST[=ADDRESS]`.
@@ -43,19 +46,36 @@ impl Host {
     /// Returns this machine, on which this process must be root.
     pub fn local() -> Host {
         let (destination, system) = Default::default();
-        Host { destination, address: None, system, sudo: Sudo::Unneeded, program: BINARY }
+        Host {
+            destination,
+            address: None,
+            system,
+            sudo: Sudo::Unneeded,
+            program: BINARY,
+            options: &[],
+        }
     }
 
     /// Logs in, and finds out how to become root.
     pub fn connect(text: &str) -> Result<Host> {
+        note(&format!("{}: log in", parse_destination(text)?.0));
+        Host::log_in(text, &[])
+    }
+
+    /// Like [`Host::connect`], for a caller that has other machines to try if this one is dead.
+    pub fn connect_quickly(text: &str) -> Result<Host> {
+        Host::log_in(text, &["-o", "ConnectTimeout=5"])
+    }
+
+    fn log_in(text: &str, options: &'static [&'static str]) -> Result<Host> {
         let (destination, address) = parse_destination(text)?;
         if destination.is_empty() {
             return Err(Error::BadArgument("a destination is empty: expected USER@HOST".into()));
         }
-        let mut host = Host { destination: destination.to_owned(), address, ..Host::local() };
+        let mut host =
+            Host { destination: destination.to_owned(), address, options, ..Host::local() };
         let script = "uname -sm; if [ \"$(id -u)\" = 0 ]; then echo root; \
                       elif sudo -n true 2>/dev/null; then echo sudo; else command -v sudo || echo none; fi";
-        note(&format!("{destination}: log in"));
         // The user's shell may have another syntax.
         let output = host.shell(&format!("sh -c '{script}'"), "log in", std::io::empty())?;
         // A login script may print lines before these.
@@ -96,7 +116,7 @@ impl Host {
     fn shell(&self, script: &str, purpose: &str, mut input: impl Read) -> Result<String> {
         let (program, args) = match &*self.destination {
             "" => ("sh", vec!["-c"]),
-            destination => ("ssh", vec!["-T", "--", destination]),
+            destination => ("ssh", [self.options, &["-T", "--", destination]].concat()),
         };
         let mut command = Command::new(program);
         command.args(args).arg(script).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -133,6 +153,16 @@ impl Host {
         let output = self.synod_lines(args, input)?;
         serde_json::from_str(output.lines().last().unwrap_or_default())
             .map_err(|_| self.error(format!("unexpected output of `synod {args}`")))
+    }
+
+    /// Returns what the user can type to run a command as root there, if that needs no password.
+    pub fn root_prefix(&self) -> Option<String> {
+        let ssh = format!("ssh {}", shell_quote(&self.destination));
+        match self.sudo {
+            Sudo::Unneeded => Some(ssh),
+            Sudo::WithoutPassword => Some(ssh + " sudo"),
+            Sudo::WithPassword(_) => None,
+        }
     }
 
     /// Returns the option that passes the chosen address on, or nothing.

@@ -117,6 +117,8 @@ static ACCESS: OnceLock<Access> = OnceLock::new();
 static OBTAINED_ACCESS: OnceLock<Access> = OnceLock::new();
 /// Whether the endpoints were given explicitly.
 static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
+/// Whether TLS files were given explicitly.
+static EXPLICIT_TLS: OnceLock<bool> = OnceLock::new();
 /// The cluster that the command fell back on.
 static DEFAULT_CLUSTER: OnceLock<DefaultCluster> = OnceLock::new();
 
@@ -154,6 +156,11 @@ pub fn default_ca_file() -> Option<&'static Path> {
 /// Returns whether the command line or the environment specifies the endpoints.
 pub fn has_explicit_endpoints() -> bool {
     EXPLICIT_ENDPOINTS.get() == Some(&true)
+}
+
+/// Returns whether the user has named a cluster, by its endpoints or by its TLS files.
+pub fn has_explicit_cluster() -> bool {
+    has_explicit_endpoints() || EXPLICIT_TLS.get() == Some(&true)
 }
 
 /// Returns a hint for an error message that does not already suggest a fix.
@@ -238,6 +245,7 @@ pub fn parse<C: FromArgMatches>(
     };
     let has_own_tls = ["cluster_file", "cacert", "own_cert", "own_key"].into_iter().any(is_given);
     let _ = EXPLICIT_ENDPOINTS.set(is_given("endpoints"));
+    let _ = EXPLICIT_TLS.set(has_own_tls);
     // Hidden commands start tasks, which must never get the machine's credentials.
     let may_use_default = has_argument(command, "endpoints")
         && has_argument(command, "own_cert")

@@ -257,16 +257,14 @@ fn level_tip(error: &clap::Error) -> Option<String> {
     (1..=4).contains(&found.len()).then(|| format!("did you mean {}?", found.join(" or ")))
 }
 
-/// Returns a tip for a backup command whose arguments are incomplete, or meant for another.
+/// Returns a tip for a `backup restore` whose arguments are incomplete, or meant for another.
 fn backup_tip(args: &[OsString], error: &clap::Error) -> Option<&'static str> {
     let is_wrong =
         [ErrorKind::MissingRequiredArgument, ErrorKind::UnknownArgument].contains(&error.kind());
-    match args.get(2).filter(|_| is_wrong && args[1] == "backup")?.to_str()? {
-        "create" => Some("`synod backup key backup.key && synod backup create --to DIR --key-file backup.key` makes a first backup"),
-        "restore" => Some("`synod backup recover --volumes --replace --backup ID` returns an application's data; `restore` rebuilds a whole cluster"),
-        _ => None,
-    }
-    .filter(|_| error.get(ContextKind::SuggestedArg).is_none())
+    let is_restore = args.len() > 2 && args[1] == "backup" && args[2] == "restore";
+    (is_wrong && is_restore && error.get(ContextKind::SuggestedArg).is_none()).then_some(
+        "`synod backup recover --volumes --replace --backup ID` returns an application's data; `restore` rebuilds a whole cluster",
+    )
 }
 
 /// Replaces clap's spelling suggestions with a tip, if one applies.

@@ -8,7 +8,7 @@ use synod_s3_client::parse_endpoint;
 
 pub(super) const MISSING_CREDENTIALS: &str = "S3 credentials are missing: set AWS_ACCESS_KEY_ID and \
     AWS_SECRET_ACCESS_KEY (`synod object key` prints them for Synod's own object store), or \
-    AWS_PROFILE";
+    AWS_PROFILE, and AWS_ENDPOINT_URL unless the store is Amazon's";
 const METADATA_ENDPOINT: &str = "http://169.254.169.254";
 /// The addresses of the credential agents of ECS and of EKS.
 const AGENT_HOSTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "[fd00:ec2::23]"];

@@ -1,9 +1,8 @@
 //! `synod backup create`.
 
 use super::cluster::{self, ClusterObjects, StateStream};
-use super::{
-    new_runtime, open_target, parse_target, progress_printer, report_left_out, to_json, volumes,
-};
+use super::location::Location;
+use super::{new_runtime, progress_printer, report_left_out, to_json, volumes};
 use crate::CliResult;
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -52,12 +51,12 @@ impl ClusterSource for RunningCluster<'_> {
     }
 }
 
-pub(super) fn run(target: &str, key_file: &Path, connect: &ConnectArgs) -> CliResult {
-    let location = parse_target(target)?;
+pub(super) fn run(location: Location, key_file: Option<&Path>, connect: &ConnectArgs) -> CliResult {
     let (fingerprint, mut warnings) =
-        (location.fingerprint(), Vec::from_iter(location.check_location()?));
-    let repository = open_target(location, key_file)?;
-    if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
+        (location.target.fingerprint(), Vec::from_iter(location.target.check_location()?));
+    let (target, repository) = (location.name.clone(), location.open()?);
+    if let (Some(Ok(key)), Ok(dir)) =
+        (key_file.map(Path::canonicalize), Path::new(&target).canonicalize())
         && key.starts_with(dir)
     {
         return Err(

@@ -1,6 +1,6 @@
 //! `synod backup dump`: writes one volume's dump to a file, or its files to a directory, without a cluster.
 
-use super::{KindArg, SelectionArgs, SourceArgs, describe_copy, open, progress_printer};
+use super::{KindArg, SelectionArgs, SourceArgs, describe_copy, progress_printer};
 use crate::CliResult;
 use clap::Args;
 use std::io::Write;
@@ -105,7 +105,7 @@ pub(super) fn run(DumpArgs { volume, file, source, selection, kind }: &DumpArgs)
     if !is_stdout && file.symlink_metadata().is_ok() {
         return Err(format!("{} already exists: choose another name", file.display()));
     }
-    let repository = open(&source.from, &source.key.key_file)?;
+    let repository = source.location.open()?;
     let history = kind.filter(repository.history(selection.get()).map_err(|e| e.to_string())?);
     let copy = find(&history, volume)?;
     let labels = copy.volumes.labels().join(", ");

@@ -132,7 +132,12 @@ impl<'a> Loader<'a> {
 
     fn load(&self, view: &JobSnapshot, load: &mut Load<'_>) -> CliResult {
         let LoadRequest { job, instance, .. } = &load.request;
-        note(&format!("loading the dump of {}", load.label()));
+        let advice = if load.request.load.is_trial {
+            ""
+        } else {
+            "; it gets no clients until this command has succeeded"
+        };
+        note(&format!("loading the dump of {}{advice}", load.label()));
         let command = load.restore_command()?;
         RemoteCommand::start(self.connect, view, (&job.name, *instance), &command)
             .and_then(|running| running.load(self.repository, load.copy.dump, &progress_printer()))

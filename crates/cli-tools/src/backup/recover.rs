@@ -10,7 +10,7 @@ mod keys;
 mod services;
 pub(super) mod volume;
 
-use super::{KeyFileArg, SelectionArgs, describe, format_age, new_runtime, open};
+use super::{LocationArgs, SelectionArgs, describe, format_age, new_runtime};
 use crate::CliResult;
 use clap::{ArgGroup, Args};
 use std::collections::BTreeSet;
@@ -28,11 +28,8 @@ use tokio::runtime::Runtime;
         .args(["prefix", "cell", "bucket", "application", "service", "volumes"])
 ))]
 pub(super) struct RecoverArgs {
-    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
-    #[arg(long, value_name = "TARGET")]
-    from: String,
     #[command(flatten)]
-    key: KeyFileArg,
+    location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Recover the keys that begin with this prefix, in all cells
@@ -156,7 +153,7 @@ impl Recovery<'_> {
 }
 
 pub(super) fn run(args: &RecoverArgs) -> CliResult {
-    let repository = &open(&args.from, &args.key.key_file)?;
+    let repository = &args.location.open()?;
     let history = &repository.history(args.selection.get()).map_err(|e| e.to_string())?;
     let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
     note(&format!("recovering from {}", describe(manifest)));

@@ -12,7 +12,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, IsTerminal, Read, 
 use std::path::{Path, PathBuf};
 use synod_backup::ProgressFn;
 use synod_cli::client::ConnectArgs;
-use synod_cli::job::{select_volume, volume_transfer};
+use synod_cli::job::{select_volume, volume_transfer, wait_for_services};
 use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{
     DEFAULT_APPLICATION, JobSnapshot, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, now_ms,
@@ -127,7 +127,8 @@ pub(super) fn parse_key(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey
 pub(super) fn note_orphan(key: &VolumeKey, VolumeRecord { node, created_ms, .. }: &VolumeRecord) {
     let label = volume_label(key);
     note(&format!(
-        "the old data is kept as an orphan: `synod volume adopt {node} {label} --created {created_ms} --replace` goes back to it"
+        "the old data is kept as an orphan: `synod volume adopt {node} {label} --created {created_ms} --replace` goes back to it, \
+         and `synod volume remove {label} --orphan {created_ms}` deletes it"
     ));
 }
 
@@ -220,7 +221,7 @@ impl ImportArgs {
             line!("imported {} into {label} on {node}", format_bytes(bytes));
             old.into_iter().for_each(|old| note_orphan(&key, old));
         }
-        Ok(())
+        jobs.runtime.block_on(wait_for_services(connect, &jobs.client, &[key]))
     }
 }
 

@@ -4,12 +4,11 @@ use super::load::{Load, Loader, POLL_INTERVAL};
 use crate::CliResult;
 use std::time::{Duration, Instant};
 use synod_backup::VolumeCopy;
+use synod_cli::job::TRIAL_VARIABLE;
 use synod_jobs::{Job, JobSnapshot, NetworkMembership, VolumeKey, volume_label};
 
 /// The suffix of the names of the temporary service and its volumes.
 const SUFFIX: &str = "-verify";
-/// The variable that proves that a service is temporary.
-const MARKER: &str = "SYNOD_BACKUP_TRIAL";
 /// How long the temporary service may take to stop, and its node to delete the volumes.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -29,7 +28,7 @@ fn temporary_service(service: &Job) -> Option<Job> {
     isolation.networks =
         vec![NetworkMembership { name: job.name.clone(), ..NetworkMembership::default() }];
     job.extras.ports.iter_mut().for_each(|port| port.number = None);
-    job.env.insert(MARKER.into(), "1".into());
+    job.env.insert(TRIAL_VARIABLE.into(), "1".into());
     for mount in &mut job.volumes {
         job.env.insert(mount.variable(), mount.path.clone());
         mount.name += SUFFIX;
@@ -39,7 +38,11 @@ fn temporary_service(service: &Job) -> Option<Job> {
 
 /// Checks that the names of a temporary service are free, or belong to an earlier trial.
 fn check_names(view: &JobSnapshot, job: &Job) -> CliResult {
-    if view.jobs.get(&job.name).is_some_and(|stored| !stored.record.job.env.contains_key(MARKER)) {
+    if view
+        .jobs
+        .get(&job.name)
+        .is_some_and(|stored| !stored.record.job.env.contains_key(TRIAL_VARIABLE))
+    {
         return Err(format!("the name {} belongs to another job", job.name));
     }
     let is_foreign = |key: &VolumeKey| match view.pending_loads.get(key) {

@@ -7,8 +7,8 @@ use super::cluster::block_on;
 use super::load::Loader;
 use super::saved::Saved;
 use super::{
-    KeyFileArg, SelectionArgs, describe, new_runtime, open, progress_printer, report_left_out,
-    to_json, trial,
+    LocationArgs, SelectionArgs, describe, new_runtime, progress_printer, report_left_out, to_json,
+    trial,
 };
 use crate::CliResult;
 use bytes::Bytes;
@@ -37,11 +37,8 @@ const PAGE_BYTES: usize = 4 << 20;
 
 #[derive(Args)]
 pub(super) struct VerifyArgs {
-    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
-    #[arg(long, value_name = "TARGET")]
-    from: String,
     #[command(flatten)]
-    key: KeyFileArg,
+    location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Directory in which the temporary cluster is created [default: TMPDIR]
@@ -86,9 +83,9 @@ fn load_dumps(
 }
 
 pub(super) fn run(
-    VerifyArgs { from, key, selection, dir, load, connect }: &VerifyArgs,
+    VerifyArgs { location, selection, dir, load, connect }: &VerifyArgs,
 ) -> CliResult {
-    let repository = open(from, &key.key_file)?;
+    let repository = location.open()?;
     let manifest = repository.select(selection.get()).map_err(|e| e.to_string())?;
     let parent = dir.clone().unwrap_or_else(std::env::temp_dir);
     let failed = |e: std::io::Error| format!("{}: {e}", parent.display());

@@ -22,6 +22,8 @@ use tokio::sync::mpsc;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The maximum age of the job snapshot before it is refreshed.
 const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
+/// How long a worker takes to reload, as it does when a member joins.
+const RELOAD_TIME: Duration = Duration::from_secs(2);
 /// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
 
@@ -252,31 +254,34 @@ pub(super) fn dump_all(
             _ => Vec::new(),
         };
         let is_files = matches!(action, DumpAction::CopyFiles(..));
-        let data = match action {
-            DumpAction::Skip(reason) => VolumeData::Skipped(reason),
-            DumpAction::Fail(reason) => VolumeData::Failed(reason),
-            DumpAction::Run(command) => {
-                let script = Script { command, input: String::new() };
-                let dumped = save(
-                    false,
-                    RemoteCommand::start(connect, &view, (&service, instance), &script),
-                )?;
-                let failed = |reason| format!("the dump of service {service} failed: {reason}");
-                dumped.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
-            }
-            DumpAction::CopyFiles(node, ids) => {
-                let request = || (VolumeOperation::Snapshot, ids.clone());
-                let mut copy =
-                    || save(false, RemoteCommand::start_transfer(connect, &view, &node, request()));
-                // A task that starts during the pause spoils a copy.
-                let copied = match copy()? {
-                    Err(_) => copy()?,
-                    copied => copied,
-                };
-                let failed = |reason| format!("copying its files from {node} failed: {reason}");
-                copied.map_err(failed).map_or_else(VolumeData::Failed, VolumeData::Dump)
-            }
+        let mut attempt = |view: &JobSnapshot| {
+            let (started, what) = match &action {
+                DumpAction::Skip(reason) => return Ok(VolumeData::Skipped(reason.clone())),
+                DumpAction::Fail(reason) => return Ok(VolumeData::Failed(reason.clone())),
+                DumpAction::Run(command) => {
+                    let script = Script { command: command.clone(), input: String::new() };
+                    let started =
+                        RemoteCommand::start(connect, view, (&service, instance), &script);
+                    (started, format!("the dump of service {service}"))
+                }
+                DumpAction::CopyFiles(node, ids) => {
+                    let request = (VolumeOperation::Snapshot, ids.clone());
+                    let started = RemoteCommand::start_transfer(connect, view, node, request);
+                    (started, format!("copying its files from {node}"))
+                }
+            };
+            let failed = |reason| VolumeData::Failed(format!("{what} failed: {reason}"));
+            save(false, started).map(|saved| saved.map_or_else(failed, VolumeData::Dump))
         };
+        let mut data = attempt(&view)?;
+        if matches!(data, VolumeData::Failed(_)) && !matches!(action, DumpAction::Fail(_)) {
+            // A task that starts during the pause spoils a copy, and a worker that reloads ends any.
+            std::thread::sleep(RELOAD_TIME);
+            let now = with_retries(read_view).map_err(BackupError::Cluster)?;
+            if is_files || has_reloaded(&view, &now) {
+                data = attempt(&now)?;
+            }
+        }
         let names = created_ms.keys().cloned().collect();
         let (database, remark) = (None, None);
         let first = InstanceVolumes {
@@ -299,6 +304,13 @@ pub(super) fn dump_all(
         volumes.extend(with_automatic_dumps(first, dumps));
     }
     Ok(volumes)
+}
+
+/// Returns whether a node's agent has started again between two views.
+fn has_reloaded(before: &JobSnapshot, now: &JobSnapshot) -> bool {
+    now.offers.iter().any(|(node, offer)| {
+        before.offers.get(node).is_some_and(|old| old.record.started_ms != offer.record.started_ms)
+    })
 }
 
 fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> CliResult<JobSnapshot> {

@@ -27,6 +27,7 @@ enum RouteCommand {
     /// List routes
     List,
     /// Route requests for a host, or a path prefix on it, to a service
+    #[command(alias = "add")]
     Set {
         /// Host and optional path prefix; * matches any host
         #[arg(value_name = "HOST[/PATH]")]

@@ -8,6 +8,7 @@ mod logins;
 mod options;
 mod release;
 mod start;
+mod urls;
 
 pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
@@ -121,6 +122,9 @@ pub(super) async fn run(
     }
     start::run(connect, &jobs, &view, &steps).await?;
     print_ports(connect, &project, &with_timeout(connect, jobs.view()).await?);
+    if !connect.is_json() {
+        urls::print(connect, &client, &steps).await;
+    }
     Ok(())
 }
 
@@ -278,6 +282,10 @@ fn print_plan(
         );
     }
     for Step { service, action, changes } in steps {
+        // `tcp` is off for a service with hosts, and is no word of the file.
+        let changes = changes.iter().map(|field| if field == "tcp" { "ports" } else { field });
+        let mut changes = Vec::from_iter(changes);
+        changes.dedup();
         match changes.is_empty() {
             true => line!("{}: {}", service.job.name, action.name()),
             false => line!("{}: {} ({})", service.job.name, action.name(), changes.join(", ")),

@@ -9,7 +9,7 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
-use synod_jobs::{JobClient, JobError, JobSnapshot, now_ms};
+use synod_jobs::{JobClient, JobError, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::{note, printable};
 
 /// Polling interval for new lines.
@@ -131,15 +131,15 @@ type Runs = BTreeMap<String, String>;
 fn runs_of(view: &JobSnapshot, name: &str, with_earlier: bool) -> Runs {
     let mut runs = Runs::new();
     let Some(known) = view.jobs.get(name) else { return runs };
+    // A machine that has been removed will never answer.
+    let is_known = |node: &String| view.offers.contains_key(node) || view.nodes.contains_key(node);
     for number in 0..view.shown_tasks(&known.record) {
-        let earlier = view.task(name, number).filter(|_| with_earlier).map(|task| &task.attempts);
-        let earlier =
-            earlier.into_iter().flatten().filter_map(|run| run.output_location(name, number));
-        runs.extend(
-            earlier
-                .chain(view.output_location(name, number))
-                .map(|(location, run)| (run, location)),
-        );
+        let Some(task) = view.task(name, number) else { continue };
+        let earlier = task.attempts.iter().filter(|run| with_earlier && is_known(&run.node));
+        let earlier = earlier.filter_map(|run| run.output_location(name, number));
+        let is_gone = matches!(&task.state, TaskState::Ended { node, .. } if !is_known(node));
+        let latest = view.output_location(name, number).filter(|_| !is_gone);
+        runs.extend(earlier.chain(latest).map(|(location, run)| (run, location)));
     }
     runs
 }

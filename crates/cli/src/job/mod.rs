@@ -49,7 +49,10 @@ pub(crate) use synod_jobs::model::units::parse_bytes;
 use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope};
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeCommand, run as run_volume};
-pub use volume_move::select as select_volume;
+pub use volume_move::{select as select_volume, wait_for_services};
+
+/// The variable that marks a temporary service of `synod backup verify --load`.
+pub const TRIAL_VARIABLE: &str = "SYNOD_BACKUP_TRIAL";
 
 /// Arguments of `synod job`.
 #[derive(Args)]

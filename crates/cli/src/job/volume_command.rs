@@ -6,7 +6,8 @@ use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use clap::Subcommand;
 use serde_json::json;
-use std::time::Duration;
+use std::io::{IsTerminal, stderr, stdin};
+use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::JobChange;
 use synod_jobs::{
     Job, JobClient, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
@@ -14,6 +15,9 @@ use synod_jobs::{
 };
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note, printable};
+
+/// The end of the year 9999, after which a time cannot be formatted.
+const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 /// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
@@ -41,6 +45,12 @@ pub enum VolumeCommand {
         /// empty one. No files are deleted
         #[arg(long)]
         forget: bool,
+        /// Keep the volume, and delete only its orphan with this creation time, as listed
+        #[arg(long, value_name = "MS", conflicts_with = "forget")]
+        orphan: Option<u64>,
+        /// Do not ask at a terminal before deleting the volume's data
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Reattach orphans: the volume directories on a node that was renamed, or whose volumes were
     /// abandoned while it was down. Deletes nothing
@@ -92,8 +102,13 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 )
                 .await
             }
-            VolumeCommand::Remove { volume, forget } => {
-                remove(&connect, &jobs, &view, &volume, forget).await
+            VolumeCommand::Remove { volume, orphan: Some(created_ms), .. } => {
+                remove_orphan(&connect.reachable_first().await, &jobs, &view, &volume, created_ms)
+                    .await
+            }
+            VolumeCommand::Remove { volume, forget, orphan: None, yes } => {
+                let asks = !yes && !forget && stdin().is_terminal() && stderr().is_terminal();
+                remove(&connect, &jobs, &view, &volume, forget, asks).await
             }
             VolumeCommand::Adopt { node, volume, created, replace } => {
                 let orphans = select_orphans(&view, &node, volume.as_deref(), created)?;
@@ -144,7 +159,14 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
             println!("{volume}");
         } else {
             let service = match state {
-                "orphan" => format!("(created {created_ms})"),
+                "orphan" => {
+                    let time =
+                        UNIX_EPOCH + Duration::from_millis(u64::min(created_ms, TIME_MS_MAX));
+                    format!(
+                        "(created {created_ms}, at {})",
+                        humantime::format_rfc3339_seconds(time)
+                    )
+                }
                 _ => users.join(", "),
             };
             let limit = limit.map(|limit| format!(" of {}", format_bytes(limit)));
@@ -295,12 +317,56 @@ async fn cancel_load(
     Ok(())
 }
 
+async fn remove_orphan(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    volume: &str,
+    created_ms: u64,
+) -> CliResult {
+    let is_meant = |id: &VolumeId| is_named(&id.key(), volume) && id.created_ms == created_ms;
+    let found: Vec<_> = view.orphaned_volumes().filter(|(_, id)| is_meant(id)).collect();
+    let (node, orphan) = match found[..] {
+        [one] => one,
+        [] => return Err(format!("{volume:?} has no such orphan; see `synod volume list`")),
+        _ => return Err(format!("{volume:?} has several such orphans: name one instance")),
+    };
+    let by_ms = view.check_orphan_removal(node, orphan)?;
+    super::volume_move::delete_replaced(connect, view, node, vec![orphan.clone()], by_ms).await?;
+    // The node reports its orphans every few seconds, and the next command should not list this one.
+    let mut views = watch_views(connect, jobs).await?;
+    let unlisted = views.wait_for(|view| view.orphaned_volumes().all(|one| one != (node, orphan)));
+    let _ = tokio::time::timeout(Duration::from_secs(connect.timeout), unlisted).await;
+    match connect.is_json() {
+        true => println!(
+            "{}",
+            json!({ "volume": orphan.name, "instance": orphan.instance, "node": node, "created_ms": created_ms, "deleted": true })
+        ),
+        false => line!("deleted the orphan of {} on {node}", label(&orphan.key())),
+    }
+    Ok(())
+}
+
+fn confirm_removal(labels: &[String]) -> CliResult {
+    eprint!(
+        "This deletes the current data of {}, and keeps no copy. Continue? [y/N] ",
+        labels.join(", ")
+    );
+    let mut answer = String::new();
+    stdin().read_line(&mut answer).map_err(|e| format!("cannot read the answer: {e}"))?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err("nothing was deleted".into()),
+    }
+}
+
 async fn remove(
     connect: &ConnectArgs,
     jobs: &JobClient,
     view: &JobSnapshot,
     volume: &str,
     forget: bool,
+    asks: bool,
 ) -> CliResult {
     let matching = view.volumes.iter().filter(|(key, _)| is_named(key, volume));
     let matching: Vec<(&VolumeKey, &Stored<VolumeRecord>)> = matching.collect();
@@ -308,7 +374,13 @@ async fn remove(
         return Err(format!("volume {volume:?} not found; see `synod volume list`"));
     }
     // Delete nothing if any of them would be refused.
-    matching.iter().try_for_each(|(key, _)| view.check_volume_removal(key, forget))?;
+    let checked = matching.iter().try_for_each(|(key, _)| view.check_volume_removal(key, forget));
+    let has_orphan = view.orphaned_volumes().any(|(_, orphan)| is_named(&orphan.key(), volume));
+    let hint = if has_orphan { ". To delete only an old copy, add `--orphan CREATED`" } else { "" };
+    checked.map_err(|reason| reason + hint)?;
+    if asks {
+        confirm_removal(&Vec::from_iter(matching.iter().map(|(key, _)| label(key))))?;
+    }
     for (key, stored) in &matching {
         with_timeout(connect, jobs.remove_volume(key, stored.created, forget)).await?;
     }

@@ -7,7 +7,7 @@ use crate::client::ConnectArgs;
 use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_jobs::exec::{FrameKind, VolumeOperation};
-use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, VolumeSwitch, now_ms, volume_label};
+use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, now_ms, volume_label};
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note};
 use tokio::sync::mpsc;
@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 /// The capacity of each queue of frames.
 const QUEUE_MAX: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a drain waits for the services of each group to be healthy again.
-const DRAIN_HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a drain or a restore waits for services to be healthy again.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An operation that runs on a node. It hangs up when `input` is dropped.
@@ -109,27 +109,43 @@ pub fn select(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
     }
 }
 
-/// Waits until each instance that mounts a moved volume has stayed healthy as a new version must.
-/// Returns when they were first all healthy.
+/// Waits until the services of volumes that have got other data are healthy again.
+pub async fn wait_for_services(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    keys: &[VolumeKey],
+) -> CliResult {
+    let healthy = wait_until_healthy(connect, jobs, keys, false, HEALTH_TIMEOUT).await;
+    healthy.map(drop).map_err(|reason| {
+        format!("the data is in place, but {reason}: see `synod ps` and `synod logs`")
+    })
+}
+
+/// Waits until each instance that mounts one of the volumes is healthy, and with `must_stay` has
+/// stayed so as a new version must. Returns when they were first all healthy.
 async fn wait_until_healthy(
     connect: &ConnectArgs,
     jobs: &JobClient,
-    switch: &VolumeSwitch,
+    keys: &[VolumeKey],
+    must_stay: bool,
     timeout: Duration,
 ) -> CliResult<Instant> {
-    let keys: Vec<VolumeKey> = switch.copies().iter().map(VolumeId::key).collect();
+    let mut report_at = Some(Instant::now() + PROGRESS_INTERVAL);
     let (deadline, mut healthy) = (Instant::now() + timeout, None);
     loop {
         let mut waiting = "the cluster does not answer".to_owned();
         if let Ok(view) = with_timeout(connect, jobs.view()).await {
-            let services = view.jobs_with(&keys).into_iter().filter(|job| job.is_service);
+            let services = view
+                .jobs_with(keys)
+                .into_iter()
+                .filter(|job| job.is_service && !view.is_finished(job));
             let instances = services.flat_map(|job| (0..job.count).map(move |task| (job, task)));
             let moved = instances
                 .filter(|(job, task)| job.mounted_keys(*task).any(|key| keys.contains(&key)));
             let since = |(job, task): (&synod_jobs::Job, u32)| {
                 let since_ms = view.task(&job.name, task).and_then(|task| task.healthy_ms);
                 since_ms
-                    .map(|ms| (ms, job.min_healthy_millis()))
+                    .map(|ms| (ms, if must_stay { job.min_healthy_millis() } else { 0 }))
                     .ok_or_else(|| format!("{} is not healthy", job.name))
             };
             match moved.map(since).collect::<Result<Vec<_>, _>>() {
@@ -150,8 +166,23 @@ async fn wait_until_healthy(
         if Instant::now() > deadline {
             return Err(waiting);
         }
+        if healthy.is_none() && report_at.take_if(|at| Instant::now() > *at).is_some() {
+            note(&format!("waiting for up to {} s, because {waiting}", timeout.as_secs()));
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Deletes a node's orphans, provided that their volumes still have the directories created at `by_ms`.
+pub(super) async fn delete_replaced(
+    connect: &ConnectArgs,
+    view: &JobSnapshot,
+    node: &str,
+    orphans: Vec<VolumeId>,
+    by_ms: u64,
+) -> CliResult {
+    let deletion = (VolumeOperation::DeleteReplaced { by_ms }, orphans);
+    Remote::start(connect, view, node, deletion).await?.finish().await
 }
 
 /// Moves all volumes off a node, one group at a time.
@@ -172,7 +203,7 @@ pub(super) async fn move_all(connect: &ConnectArgs, jobs: &JobClient, node: &str
         let moves = volumes.map(plan).collect::<CliResult<Vec<_>>>()?;
         let Some((volume, target)) = moves.first() else { return Ok(()) };
         let jobs = jobs.scoped(synod_jobs::Scope::Volumes);
-        run(connect, &jobs, volume, target, DRAIN_HEALTH_TIMEOUT).await?;
+        run(connect, &jobs, volume, target, HEALTH_TIMEOUT).await?;
     }
 }
 
@@ -244,12 +275,15 @@ pub(super) async fn run(
     if !users.is_empty() {
         note(&format!("starting {} on {node}", users.join(", ")));
     }
-    let healthy = wait_until_healthy(connect, jobs, &switch, health_timeout).await.map_err(kept)?;
-    let deletion = (VolumeOperation::DeleteReplaced { by_ms: switch.created_ms }, sources.clone());
-    let deleted = async { Remote::start(connect, &view, from, deletion).await?.finish().await };
-    deleted.await.map_err(|reason| {
-        format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
-    })?;
+    let healthy =
+        wait_until_healthy(connect, jobs, &Vec::from_iter(group.clone()), true, health_timeout)
+            .await;
+    let healthy = healthy.map_err(kept)?;
+    delete_replaced(connect, &view, from, sources.clone(), switch.created_ms).await.map_err(
+        |reason| {
+            format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
+        },
+    )?;
     let (size, downtime) = (
         format_bytes(relay.bytes),
         if users.is_empty() { Duration::ZERO } else { healthy - stopped },

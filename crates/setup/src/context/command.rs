@@ -127,7 +127,8 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
     };
     let (old, hosts) = earlier.map(|(_, context)| (context.credential, context.hosts)).unzip();
     let old = old.filter(|old| old.id != credential.id);
-    store.save(&name, &Context { credential, hosts: hosts.unwrap_or_default() })?;
+    store
+        .save(&name, &Context { credential, hosts: hosts.unwrap_or_default(), login_host: None })?;
     store.set_current(&name)?;
     if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old)) {
         note(&format!("cannot revoke this context's earlier credential, {}: {e}", old.id));
@@ -194,6 +195,9 @@ impl LoginArgs {
         }
         let (user, id) = (credential.user.clone(), credential.id.clone());
         let name = save(&store, credential, name, &host)?;
+        if self.source != "-" {
+            store.save(&name, &Context { login_host: Some(host), ..store.load(&name)? })?;
+        }
         match self.output {
             Format::Json => println!("{}", json!({ "context": name, "user": user, "id": id })),
             Format::Text => line!("logged in as {user}; the current context is {name}"),

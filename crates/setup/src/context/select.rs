@@ -5,12 +5,14 @@ use crate::error::{Error, Result};
 use crate::layout::CLUSTER_FILE;
 use crate::{inspect, system};
 use std::collections::BTreeMap;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::OnceLock;
 use std::time::Duration;
 use synod_jobs::now_ms;
 use synod_join::credential::{Credential, Standing};
-use synod_supervisor::access::{DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_endpoints};
+use synod_supervisor::access::{
+    DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_cluster, has_explicit_endpoints,
+};
 use synod_supervisor::{CliResult, note};
 
 const CONTEXT_VARIABLE: &str = "SYNOD_CONTEXT";
@@ -163,6 +165,35 @@ pub fn stored_hosts() -> Result<Vec<String>> {
     Ok(store.load(&name)?.hosts.into_values().collect())
 }
 
+/// Returns the machines of the cluster that this process uses by default: their SSH destinations, or an
+/// empty one for this machine. A cluster that the user has named in another way has none.
+pub fn default_hosts() -> Result<Vec<String>> {
+    if has_explicit_cluster() || std::env::var_os(CREDENTIAL_VARIABLE).is_some() {
+        return Ok(Vec::new());
+    }
+    let named = SELECTED.get().cloned().or_else(|| std::env::var(CONTEXT_VARIABLE).ok());
+    let current = Store::locate().ok().and_then(|store| store.current());
+    match choose(named.as_deref(), current.as_deref(), false, has_trial_cluster) {
+        Choice::Local if matches!(machine_cluster(), Some(DefaultCluster::Machine { .. })) => {
+            Ok(vec![String::new()])
+        }
+        Choice::Local | Choice::LocalInsteadOf(_) => Ok(Vec::new()),
+        Choice::Named(name) | Choice::Current(name) => {
+            let context = Store::locate()?.load(name)?;
+            let endpoints = &context.credential.endpoints;
+            let logins = context.login_host.map(|host| with_other_voters(host, endpoints));
+            Ok(context.hosts.into_values().chain(logins.into_iter().flatten()).collect())
+        }
+    }
+}
+
+/// Returns a destination, and the same user at each voter's address, in case that machine is dead.
+fn with_other_voters(destination: String, endpoints: &[String]) -> Vec<String> {
+    let user = destination.rfind('@').map_or("", |at| &destination[..=at]).to_owned();
+    let addresses = endpoints.iter().filter_map(|endpoint| endpoint.parse::<SocketAddr>().ok());
+    [destination].into_iter().chain(addresses.map(|one| format!("{user}{}", one.ip()))).collect()
+}
+
 /// Changes the SSH destinations of the context that this process uses, if it uses one.
 pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Result {
     let Some(name) = SELECTED.get() else { return Ok(()) };
@@ -175,6 +206,16 @@ pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn login_falls_back_to_the_addresses_of_the_voters() {
+        let endpoints = ["10.0.0.2:2379".into(), "[fd00::3]:2379".into(), "-x:1".into()];
+        assert_eq!(
+            with_other_voters("ann@a".into(), &endpoints),
+            ["ann@a", "ann@10.0.0.2", "ann@fd00::3"]
+        );
+        assert_eq!(with_other_voters("a".into(), &endpoints[..1]), ["a", "10.0.0.2"]);
+    }
 
     #[test]
     fn only_a_variable_puts_a_context_before_endpoints_or_a_trial_cluster() {

@@ -26,6 +26,9 @@ pub struct Context {
     /// The SSH destinations of the machines that were set up from here, by the machines' names.
     #[serde(default)]
     pub hosts: BTreeMap<String, String>,
+    /// The SSH destination of the voter through which the user has logged in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login_host: Option<String>,
 }
 
 /// The directory of the contexts.

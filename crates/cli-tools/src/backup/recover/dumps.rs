@@ -106,8 +106,11 @@ impl<'a> Plan<'a> {
             services.iter().copied().filter(|job| plan.admits_replicas(job)).collect();
         files::plan(&mut plan, &services);
         for job in services.iter().filter(|job| job.owns_volumes()) {
-            let orphans = plan.view.describe_namesake_orphans(job);
-            plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
+            // Whoever replaces a volume by name wants the backup, and not the data of earlier restores.
+            if !(recovery.replace && recovery.only.is_some()) {
+                let orphans = plan.view.describe_namesake_orphans(job);
+                plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
+            }
             let is_included = |n: &u32| job.volume_keys(*n).any(|key| recovery.includes(&key));
             for instance in (0..job.count).filter(is_included) {
                 if let Err(reason) = plan.add(job, instance) {

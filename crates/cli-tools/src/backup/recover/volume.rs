@@ -8,14 +8,14 @@ use crate::backup::cluster::Jobs;
 use crate::backup::load::Loader;
 use crate::backup::saved::Saved;
 use crate::backup::transfer::{note_orphan, parse_key};
-use crate::backup::{KeyFileArg, KindArg, SelectionArgs, new_runtime, open};
+use crate::backup::{KindArg, LocationArgs, SelectionArgs, new_runtime};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 use synod_backup::{History, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
+use synod_cli::job::wait_for_services;
 use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
 use synod_supervisor::{line, note};
 
@@ -24,11 +24,8 @@ pub(in crate::backup) struct RestoreArgs {
     /// Volume to restore
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
-    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
-    #[arg(long, value_name = "TARGET")]
-    from: String,
     #[command(flatten)]
-    key: KeyFileArg,
+    location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     #[command(flatten)]
@@ -45,12 +42,8 @@ pub(in crate::backup) struct RestoreArgs {
 pub(in crate::backup) struct RecoverNodeArgs {
     /// Node that is down
     node: String,
-    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
-    #[arg(long, value_name = "TARGET", requires = "key_file")]
-    from: Option<String>,
-    /// Backup encryption key file, from `synod backup key`
-    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Accept the loss of what was written since this time, such as 2026-03-01T03:00:00Z. Nothing is
@@ -91,6 +84,12 @@ impl<'a> Recovery<'a> {
             asks: false,
             only,
         })
+    }
+
+    /// Waits until the services of the selected volumes are healthy.
+    fn wait(&self, loader: &Loader<'_>) -> CliResult {
+        let keys = Vec::from_iter(self.only.iter().flatten().filter(|_| !self.dry_run).cloned());
+        self.runtime.block_on(wait_for_services(self.connect, &loader.jobs, &keys))
     }
 
     /// Plans the recovery of the selected volumes, and fails unless each of them gets a copy.
@@ -157,6 +156,12 @@ impl RestoreArgs {
                 "no service mounts volume {label}: recover its service with `synod backup recover --service`"
             ));
         };
+        let repository = self.location.open()?;
+        let history =
+            self.kind.filter(repository.history(self.selection.get()).map_err(|e| e.to_string())?);
+        if history.last_copy(&key.0, key.1, None).is_none() {
+            return Err(format!("nothing was changed: the backups have no copy of volume {label}"));
+        }
         let condition = view.volume_condition(&job.name, &key);
         if !self.replace
             && (condition.has_data() || matches!(condition, VolumeCondition::NodeDown(_)))
@@ -165,22 +170,21 @@ impl RestoreArgs {
                 "volume {label} has data. With --replace, its services switch to the copy, and that data becomes an orphan"
             ));
         }
-        let repository = open(&self.from, &self.key.key_file)?;
-        let history =
-            self.kind.filter(repository.history(self.selection.get()).map_err(|e| e.to_string())?);
         let flags = (self.replace, self.dry_run);
         let recovery =
             Recovery::of_volumes((&repository, &history), connect, [key.clone()].into(), flags)?;
         let loader = Loader::connect(&repository, &recovery.runtime, connect)?;
         let mut plan = recovery.plan(&loader, &jobs)?;
-        if !is_used && !plan.loads.is_empty() {
-            return Err(format!(
-                "only a running service can load the dump of {label}: start {} first",
-                job.name
-            ));
-        }
+        // Only a running service can load a dump.
+        let must_start = !is_used && !plan.loads.is_empty();
+        plan.lines.extend(must_start.then(|| format!("service {}: start", job.name)));
         if recovery.review(&plan.lines, false)? {
             files::restore_all(&mut plan, &loader);
+            // This marks the volume before the service starts, so that no client finds it empty.
+            loader.advance(&mut plan.loads);
+            if must_start && plan.loads.iter().all(|load| load.result.is_none()) {
+                loader.call(loader.jobs.deploy(&job.name, false, |_| Ok((*job).clone())))?;
+            }
             loader.finish(&mut plan.loads);
         }
         let (counts, now) = (plan.into_counts(), loader.view().unwrap_or_else(|_| view.clone()));
@@ -190,7 +194,8 @@ impl RestoreArgs {
         {
             note_orphan(&key, &old.record);
         }
-        report(connect, counts, &[], self.dry_run)
+        report(connect, counts, &[], self.dry_run)?;
+        recovery.wait(&loader)
     }
 }
 
@@ -234,7 +239,7 @@ impl RecoverNodeArgs {
                     "{label} has healthy peers. If they replicate to it, add {flag}. If not, run `synod volume restore {label}` first"
                 )),
                 (false, false, false) => refusals.push(format!(
-                    "{label} needs --from with a backup that has it, or {flag}, which loses all its data"
+                    "{label} is in none of these backups: it needs --from with a backup that has it, or {flag}, which loses all its data"
                 )),
             }
         }
@@ -282,8 +287,14 @@ impl RecoverNodeArgs {
 
     pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let jobs = Jobs::connect(connect)?;
-        let source = self.from.as_ref().zip(self.key_file.as_ref());
-        let repository = source.map(|(from, key_file)| open(from, key_file)).transpose()?;
+        let needs_copy = |lost: &LostVolume| {
+            let may_start_empty =
+                lost.is_replica || self.start_empty.contains(&volume_label(&lost.key));
+            lost.node == self.node && lost.has_data && !may_start_empty
+        };
+        let needs_backups =
+            self.location.from.is_some() || jobs.view()?.lost_volumes().iter().any(needs_copy);
+        let repository = needs_backups.then(|| self.location.open()).transpose()?;
         let history =
             repository.as_ref().map(|repository| repository.history(self.selection.get()));
         let (history, view) = (history.transpose().map_err(|e| e.to_string())?, jobs.view()?);
@@ -314,6 +325,7 @@ impl RecoverNodeArgs {
         if !self.dry_run {
             loader.finish(&mut plan.loads);
         }
-        report(connect, plan.into_counts(), &emptied, self.dry_run)
+        report(connect, plan.into_counts(), &emptied, self.dry_run)?;
+        recovery.wait(&loader)
     }
 }

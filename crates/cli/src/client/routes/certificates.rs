@@ -34,6 +34,17 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     client.write_if(vec![unchanged], vec![put], None).await.map(drop).map_err(request_error)
 }
 
+/// Says why a route's host has no valid certificate, if that is known to be so.
+pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
+    let key = certificate_key(route).ok()?;
+    let (_, entries) = client.read_all(&key).await.ok()?;
+    let record: CertificateRecord =
+        serde_json::from_slice(&entries.get(key.as_bytes())?.value).ok()?;
+    let pending = || "`synod route certificates` shows the order's state".to_owned();
+    (record.generation == 0 || record.not_after <= now_secs())
+        .then(|| record.problem(now_secs()).unwrap_or_else(pending))
+}
+
 /// Deletes the certificate of a route's host, with its private key.
 pub(super) async fn remove(client: &Client, route: &str) -> CliResult {
     let key = certificate_key(route)?;

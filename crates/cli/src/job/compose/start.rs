@@ -16,6 +16,8 @@ use synod_supervisor::{line, note};
 
 /// Delay before reporting why a one-off service has not finished.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// How much of a failed one-off service's stderr is shown.
+const STDERR_LINES_MAX: usize = 15;
 
 /// A service's progress in a deployment.
 #[derive(Clone, PartialEq, Eq)]
@@ -236,8 +238,14 @@ async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> C
                 match view.task(name, number).map(|task| &task.state) {
                     Some(TaskState::Ended { end, .. }) if end.is_success() => {}
                     Some(TaskState::Ended { end, stderr, .. }) => {
-                        let stderr = show::printable_lines(stderr, "    ");
-                        return Err(format!("{name}: {end}\n{stderr}").trim_end().to_owned());
+                        let skipped = stderr.lines().count().saturating_sub(STDERR_LINES_MAX);
+                        let tail = Vec::from_iter(stderr.lines().skip(skipped)).join("\n");
+                        let failure =
+                            format!("{name}: {end}\n{}", show::printable_lines(&tail, "    "));
+                        return Err(format!(
+                            "{}\n`synod logs {name}` prints its whole output, and `synod deploy` runs it again",
+                            failure.trim_end()
+                        ));
                     }
                     _ => return Err(format!("job {name:?} was stopped")),
                 }

@@ -176,6 +176,14 @@ fn rows(job: &FoundJob) -> Vec<Row> {
     }]
 }
 
+/// Returns whether a service that runs to completion, such as a migration, has failed.
+fn has_failed(job: &FoundJob) -> bool {
+    let (record, spec) = (job.record(), job.spec());
+    let is_declared =
+        spec.isolation.is_some() && !super::run::is_one_off(spec) && !job.name.contains('.');
+    is_declared && !record.stopped && job.view.task_counts(record)[3] > 0
+}
+
 fn cells(row: Row) -> [String; 7] {
     let or_dash = |text: String| if text.is_empty() { "-".into() } else { text };
     let port = |port: &PublishedPort| match port.target {
@@ -218,7 +226,7 @@ impl PsArgs {
         let (mut shown, mut names, mut has_hidden) = (Vec::new(), BTreeSet::new(), false);
         for selection in finder.find_all(&self.targets).await? {
             for job in &selection.jobs {
-                if selection.is_application && !self.all && job.has_ended() {
+                if selection.is_application && !self.all && job.has_ended() && !has_failed(job) {
                     has_hidden = true;
                     continue;
                 }

@@ -6,7 +6,7 @@
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::discover::read_project;
-use crate::job::{ready, with_timeout};
+use crate::job::{TRIAL_VARIABLE, ready, with_timeout};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -273,6 +273,8 @@ impl Finder {
             found.extend(names.map(|name| FoundJob { name, view: view.clone() }));
             next = last;
         }
+        // What remains of a backup's trial is no part of the application, and must not start with it.
+        found.retain(|job| !job.record().stopped || !job.spec().env.contains_key(TRIAL_VARIABLE));
         Ok(found)
     }
 

@@ -173,7 +173,11 @@ impl JobSnapshot {
             service: String::new(),
             instance: orphan.instance,
             volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
-            action: DumpAction::Skip(format!("it is an orphan on {node}: see `synod volume list`")),
+            action: DumpAction::Skip(format!(
+                "it is an orphan on {node}: `synod volume remove {} --orphan {}` deletes it",
+                crate::volume_label(&orphan.key()),
+                orphan.created_ms
+            )),
         }));
         targets.extend(self.host_path_targets());
         targets

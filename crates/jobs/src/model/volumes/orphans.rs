@@ -82,6 +82,26 @@ impl JobSnapshot {
         self.orphaned_volumes().filter_map(describe).collect()
     }
 
+    /// Checks that other data has taken an orphan's place, and that this data is usable.
+    /// Returns the creation time of that data.
+    pub fn check_orphan_removal(&self, node: &str, orphan: &VolumeId) -> Result<u64, String> {
+        let (key, label) = (orphan.key(), keys::label(&orphan.key()));
+        let Some(current) = self.volumes.get(&key).map(|stored| &stored.record) else {
+            return Err(format!(
+                "the orphan is the only data of {label}. To delete it, run `synod volume adopt {node} \
+                 {label} --created {}`, and then `synod volume remove {label}`",
+                orphan.created_ms
+            ));
+        };
+        let condition = self.volume_condition(self.volume_user(&key).unwrap_or_default(), &key);
+        let is_replaced = !orphan.is(&key, current)
+            && !self.volume_holds.contains_key(&key)
+            && matches!(condition, VolumeCondition::InUse | VolumeCondition::Unconfirmed);
+        is_replaced.then_some(current.created_ms).ok_or_else(|| {
+            format!("the orphan may be the only good data of {label}: the volume is being moved, or its own data is missing or out of reach")
+        })
+    }
+
     /// Builds the write that makes an orphan its volume's directory again. Without `replace`, it
     /// must not take the place of other data. A directory that it displaces becomes an orphan.
     pub fn adopt_volume(
@@ -137,5 +157,49 @@ impl JobSnapshot {
             }
         }
         Ok(write)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{NodeOffer, PendingLoad, Stored};
+
+    fn stored<T>(record: T) -> Stored<T> {
+        Stored { record, created: 1, modified: 1, session: 0 }
+    }
+
+    #[test]
+    fn orphan_may_be_deleted_only_beside_other_usable_data() {
+        let orphan = VolumeId { name: "db".into(), instance: 0, created_ms: 1 };
+        let check = |change: fn(&mut JobSnapshot, VolumeKey)| {
+            let mut view = JobSnapshot::default();
+            let record = VolumeRecord {
+                node: "b".into(),
+                created_ms: 2,
+                initialized: true,
+                ..VolumeRecord::default()
+            };
+            view.volumes.insert(orphan.key(), stored(record));
+            let offer = NodeOffer { missing_volumes: Some(Vec::new()), ..NodeOffer::default() };
+            view.offers.insert("b".into(), stored(offer));
+            change(&mut view, orphan.key());
+            view.check_orphan_removal("a", &orphan).ok()
+        };
+        assert_eq!(check(|_, _| ()), Some(2));
+        assert_eq!(check(|view, _| view.volumes.clear()), None);
+        assert_eq!(check(|view, _| view.offers.clear()), None);
+        assert_eq!(
+            check(|view, key| view.volumes.get_mut(&key).unwrap().record.created_ms = 1),
+            None
+        );
+        assert_eq!(
+            check(|view, key| view.volumes.get_mut(&key).unwrap().record.initialized = false),
+            None
+        );
+        assert_eq!(
+            check(|view, key| drop(view.pending_loads.insert(key, stored(PendingLoad::default())))),
+            None
+        );
     }
 }

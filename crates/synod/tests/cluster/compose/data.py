@@ -97,7 +97,9 @@ def loss() -> None:
         synod(*command, check=False)
         print(f"{command[:2]} took {time.monotonic() - began:.1f} s")
     [advice] = set(re.findall(r"`synod (volume recover .*?)`", " ".join(explained("volume recover").split())))
-    command = shlex.split(advice.replace("BACKUPS", "backups").replace("KEY", "backup.key"))
+    command = shlex.split(advice)
+    refused("--from TARGET --key-file FILE", *command)
+    command[3:3] = ["--from", *BACKUP]
     assert command[-1] == f"{replica},shop_cache/0", command
     before = volumes()
     refused("healthy peers", *command[:-2])

@@ -1,11 +1,13 @@
 """operations.py SYNOD PEERS CASE: a laptop operates machines that have only systemd and sshd.
 
-https: two commands lead from empty machines to the reference application over HTTPS.
+https: two commands lead from empty machines to the reference application over HTTPS. Its database is
+    then restored after a mistake, and after the loss of its machine.
 changes: under traffic, the cluster is upgraded, replaces a dead machine, and removes its first one.
 growth: one machine with objects gets two more, and is lost as soon as the third has joined.
 """
 
 import json
+import re
 import shutil
 import ssl
 import sys
@@ -15,7 +17,17 @@ from pathlib import Path
 from booted import DOWNLOAD, GATEWAY, Booted, machines, phase
 from harness import main, wait_for
 from judge import REFERENCE, build_images
-from laptop import BUCKET, INIT, S3_URL, WEBHOOK, check_backups, connect, start_bucket, start_webhook
+from laptop import (
+    BUCKET,
+    INIT,
+    S3_URL,
+    WEBHOOK,
+    check_backups,
+    connect,
+    converse,
+    start_bucket,
+    start_webhook,
+)
 from pebble import point
 from public import traffic, use_pebble, wait_for_https
 
@@ -88,6 +100,50 @@ def use_from_laptop(laptop: Booted) -> None:
     assert "created backup" in laptop.run(backup)
 
 
+def restore_database(laptop: Booted) -> None:
+    """No command names the bucket or the key, and the laptop has neither."""
+    psql = "synod exec -T db psql -U postgres -Atc"
+    laptop.run(f"{psql} 'create table kept as select 7 as n'")
+    assert "created backup" in laptop.run("synod backup create")
+    laptop.refuses("synod backup list --from elsewhere", "--key-file")
+    said = laptop.run(f"{psql} 'delete from kept' && synod volume restore shop_db --replace 2>&1")
+    assert laptop.run(f"{psql} 'select n from kept'").strip() == "7"
+
+    said += laptop.run("synod volume restore shop_queue --replace 2>&1")
+    assert laptop.run("synod exec -T redis redis-cli ping").strip() == "PONG"
+    first, second = re.findall(r"`(synod volume remove .*?)`", said)
+    wait_for("the orphans", lambda: laptop.run("synod volume list").count("orphan") == 2)
+    laptop.refuses("synod volume remove shop_db", "--orphan")
+    assert "orphan" not in laptop.run(f"{first} >&2 && {second} >&2 && synod volume list")
+    laptop.refuses(first, "no such orphan")
+
+    laptop.run("synod stop db")
+    converse(laptop, "! synod volume remove shop_db", ("Continue?", "n"))
+    assert "deleted shop_db/0" in converse(laptop, "synod volume remove shop_db", ("Continue?", "y"))
+    laptop.run("synod volume restore shop_db")
+    assert laptop.run(f"{psql} 'select n from kept'").strip() == "7"
+
+    laptop.run("synod backup verify --load")
+    assert "verify" not in laptop.run("synod start && synod ps --all")
+
+
+def lose_database(laptop: Booted, cluster: list[Booted], messages: list[bytes]) -> None:
+    """Types the command that the chat gets, after a new login through the machine that is lost."""
+    node = json.loads(laptop.run("synod ps db --output json"))["node"]
+    [lost] = (machine for machine in cluster if machine.host_name == node)
+    laptop.run("synod logout")
+    laptop.refuses("synod backup create", "synod login")
+    laptop.run(f"synod login root@{node} && echo StrictHostKeyChecking accept-new >>.ssh/config")
+    lost.power_off()
+    advice = rb"`(synod volume recover .*?)`"
+    [recover, *_] = wait_for("the advice", lambda: re.findall(advice, b"".join(messages)), 120)
+    print(laptop.run(f"{recover.decode()} 2>&1"))
+    assert laptop.run("synod exec -T db psql -U postgres -Atc 'select n from kept'").strip() == "7"
+    assert "survives the loss" in laptop.run(f"synod machine replace {node} root@d --yes")
+    assert "created backup" in laptop.run("synod backup create")
+    assert "cannot search" not in laptop.run("synod logs db 2>&1")
+
+
 def servers(machine: Booted) -> list[str]:
     """Returns the keepers of the containers. The servers themselves fork for each request."""
     return machine.run("pgrep -x job-keeper; true").split()
@@ -156,11 +212,16 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     a.refuses("synod init --yes", "was removed from its cluster")
 
 
-def init(laptop: Booted) -> None:
+def init(laptop: Booted) -> list[bytes]:
+    """Returns the list of the messages that the chat gets."""
     (key, secret), messages = start_bucket(), start_webhook()
     keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
     output = laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
     assert "You are logged in" in output and "/etc/synod/backup.key" in output and messages, output
+    [copy] = re.findall(r"^ +(ssh .*)", output, re.MULTILINE)
+    modes = laptop.run(f"mkdir keys && cd keys && {copy} && stat -c %a cluster.pem backup.key")
+    assert modes.split() == ["400", "400"], modes
+    return messages
 
 
 def prepare(laptop: Booted, *servers: Booted) -> ssl.SSLContext:
@@ -171,17 +232,20 @@ def prepare(laptop: Booted, *servers: Booted) -> ssl.SSLContext:
 
 
 def https(archives: list[str]) -> None:
-    with machines("a", "b", "c", "laptop") as (a, b, c, laptop):
-        context = prepare(laptop, a, b, c)
+    with machines("a", "b", "c", "d", "laptop") as (a, b, c, d, laptop):
+        context = prepare(laptop, a, b, c, d)
         prepare_project(laptop, archives)
         started = time.monotonic()
-        init(laptop)
+        messages = init(laptop)
         founded = time.monotonic()
-        laptop.run("synod deploy")
+        assert f"shop-nginx: https://{HOST}" in laptop.run("synod deploy")
         for machine in (a, b, c):
             wait_for_https(context, machine, HOST, "<h1>Shop</h1>")
         print(f"HTTPS after {time.monotonic() - started:.0f} s, of which init took {founded - started:.0f} s")
         use_from_laptop(laptop)
+        assert a.run("synod backup list").strip()
+        restore_database(laptop)
+        lose_database(laptop, [a, b, c], messages)
 
 
 def changes() -> None:

@@ -1,0 +1,99 @@
+//! The options that say where the backups are, and their defaults.
+
+use crate::CliResult;
+use clap::Args;
+use std::path::PathBuf;
+use synod_backup::{BackupKey, Repository, Target};
+use synod_setup::BackupSettings;
+use synod_supervisor::{note, printable};
+
+#[derive(Args)]
+pub(super) struct KeyFileArg {
+    /// Backup encryption key file, from `synod backup key` [default: the key of `synod init
+    /// --backup-to`, for that bucket]
+    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct LocationArgs {
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: the
+    /// bucket of `synod init --backup-to`]
+    #[arg(long, value_name = "TARGET")]
+    pub from: Option<String>,
+    #[command(flatten)]
+    key: KeyFileArg,
+}
+
+/// A target, and the key of its backups.
+pub(super) struct Location {
+    /// The target as the user would write it.
+    pub name: String,
+    pub target: Target,
+    key: BackupKey,
+}
+
+fn user_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+impl KeyFileArg {
+    /// Completes the user's options with the cluster's settings. `flag` is the option for the target.
+    pub fn locate(&self, target: Option<&str>, flag: &str) -> CliResult<Location> {
+        let given_key = self.key_file.as_deref().map(BackupKey::read).transpose();
+        let given_key = given_key.map_err(|e| e.to_string())?;
+        let (given_key, missing) = match (target, given_key) {
+            (Some(name), Some(key)) => {
+                let target = Target::parse(name, user_variable, note)?;
+                return Ok(Location { name: name.to_owned(), target, key });
+            }
+            (Some(_), None) => (None, "--key-file FILE".to_owned()),
+            (None, None) => (None, format!("{flag} TARGET --key-file FILE")),
+            (None, key) => (key, format!("{flag} TARGET")),
+        };
+        let settings = match target.is_none_or(|name| name.starts_with("s3://")) {
+            true => BackupSettings::of_default_cluster(),
+            false => Ok(None),
+        };
+        let settings = settings.map_err(|e| {
+            format!(
+                "cannot read the cluster's backup settings: {e}\nRun `synod login USER@HOST` with a \
+                 voter that is up, or add `{missing}` and set the AWS_* variables"
+            )
+        })?;
+        let is_meant = |settings: &BackupSettings| {
+            target.is_none_or(|name| {
+                name.trim_end_matches('/') == settings.target.trim_end_matches('/')
+            })
+        };
+        let Some(settings) = settings.filter(is_meant) else {
+            let hint = if flag == "--to" { " (`synod backup key FILE` creates a key)" } else { "" };
+            return Err(format!(
+                "add `{missing}`{hint}. To use the bucket of `synod init --backup-to` instead, first \
+                 run `synod login USER@HOST`, or be root on a voter"
+            ));
+        };
+        note(&printable(&format!("using the backups in {}", settings.target)));
+        let stored_key = || BackupKey::parse(&settings.key, "the voters' key file");
+        let key = given_key.map_or_else(stored_key, Ok).map_err(|e| e.to_string())?;
+        let variable = |name: &str| settings.variable(name, user_variable);
+        let target = Target::parse(&settings.target, variable, note)?;
+        Ok(Location { name: settings.target, target, key })
+    }
+}
+
+impl LocationArgs {
+    pub fn locate(&self) -> CliResult<Location> {
+        self.key.locate(self.from.as_deref(), "--from")
+    }
+
+    pub fn open(&self) -> CliResult<Repository> {
+        self.locate()?.open()
+    }
+}
+
+impl Location {
+    pub fn open(self) -> CliResult<Repository> {
+        Repository::open(self.target, self.key).map_err(|e| e.to_string())
+    }
+}

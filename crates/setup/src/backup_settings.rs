@@ -1,0 +1,102 @@
+//! Finds the bucket, the credentials and the key of a cluster's scheduled backups, so that the
+//! commands that use backups need no options.
+//!
+//! Only root on a voter can read these files. Other computers ask through `ssh` each time, and store
+//! nothing.
+
+use crate::context;
+use crate::error::{Error, Result};
+use crate::layout::{BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE};
+use crate::ssh::Host;
+use crate::system;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The settings that `synod init --backup-to` has stored on a voter.
+#[derive(Serialize, Deserialize)]
+pub struct BackupSettings {
+    pub target: String,
+    /// The text of the key file.
+    pub key: String,
+    variables: BTreeMap<String, String>,
+}
+
+impl BackupSettings {
+    /// Returns the settings of the cluster that this process uses by default, if it has any.
+    pub fn of_default_cluster() -> std::result::Result<Option<BackupSettings>, Error> {
+        let mut failure = None;
+        for destination in context::default_hosts()? {
+            let found = match &*destination {
+                "" => BackupSettings::read(),
+                _ => Host::connect_quickly(&destination)
+                    .and_then(|host| host.synod("init --print-backups", "")),
+            };
+            match found {
+                Ok(Some(settings)) => return Ok(Some(settings)),
+                // A worker has no settings.
+                Ok(None) => {}
+                Err(e) => failure = Some(e),
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+
+    /// Reads this machine's settings.
+    pub(crate) fn read() -> Result<Option<BackupSettings>> {
+        match system::read(BACKUP_SETTINGS_FILE)? {
+            Some(text) => BackupSettings::parse(&text, system::read),
+            None => Ok(None),
+        }
+    }
+
+    /// A directory is no default, because its path means something else on another computer.
+    fn parse(
+        text: &str,
+        read: impl FnOnce(&str) -> Result<Option<String>>,
+    ) -> Result<Option<BackupSettings>> {
+        // The parser's message could quote a secret.
+        let mut variables = synod_compose::read_env_file(text, &BTreeMap::new())
+            .map_err(|_| Error::System(format!("{BACKUP_SETTINGS_FILE} has an invalid line")))?;
+        let target = variables.remove("SYNOD_BACKUP_TO");
+        let Some(target) = target.filter(|target| target.starts_with("s3://")) else {
+            return Ok(None);
+        };
+        let file = variables.get("SYNOD_BACKUP_KEY_FILE").map_or(BACKUP_KEY_FILE, String::as_str);
+        let key = read(file)?.ok_or_else(|| Error::System(format!("{file} is missing")))?;
+        Ok(Some(BackupSettings { target, key, variables }))
+    }
+
+    /// Returns a variable with which to reach the target. The user's own AWS settings belong to another
+    /// account, but the user's proxy applies.
+    pub fn variable(&self, name: &str, of_user: impl Fn(&str) -> Option<String>) -> Option<String> {
+        match name.starts_with("AWS_") || name == "HOME" {
+            true => self.variables.get(name).cloned(),
+            false => of_user(name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Option<BackupSettings> {
+        BackupSettings::parse(text, |file| Ok(Some(format!("key in {file}")))).ok()?
+    }
+
+    #[test]
+    fn edited_settings_are_read_and_never_mixed_with_the_users_account() {
+        let text = "# Edited\r\nSYNOD_BACKUP_TO=s3://b/p\r\nSYNOD_BACKUP_KEY_FILE=\"/k\"\r\nAWS_SECRET_ACCESS_KEY='a$b\\c'\r\n";
+        let settings = parse(text).unwrap();
+        assert_eq!((&*settings.target, &*settings.key), ("s3://b/p", "key in /k"));
+        let get = |name| settings.variable(name, |_| Some("user's".into()));
+        assert_eq!(get("AWS_SECRET_ACCESS_KEY").unwrap(), "a$b\\c");
+        assert_eq!([get("AWS_SESSION_TOKEN"), get("AWS_PROFILE"), get("HOME")], [None, None, None]);
+        assert_eq!(get("HTTPS_PROXY").unwrap(), "user's");
+    }
+
+    #[test]
+    fn a_directory_is_no_default() {
+        assert!(parse("SYNOD_BACKUP_TO=/srv/backups\n").is_none());
+    }
+}
