@@ -172,12 +172,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         (Cause::ShortOfCpu, Certainty::Likely, "responds slowly: it is short of CPU", remedy)
     } else if views.iter().any(|(_, peer)| is_silent(peer)) {
         let remedy = format!("check the links between {} and the others", node.name);
-        (
-            Cause::NodeCutOff,
-            Certainty::Possible,
-            "is cut off from some of the other members",
-            remedy,
-        )
+        let summary = "is cut off from some of the other members";
+        (Cause::NodeCutOff, Certainty::Possible, summary, remedy)
     } else {
         let remedy = format!("check the link from here to {}", node.url);
         let summary = "is unreachable from here, but its peers can reach it";

@@ -235,10 +235,8 @@ pub(super) fn dump_all(
             action = view.dump_action(&service, instance).unwrap_or_else(removed);
         }
         // The services without an application are unrelated, so each has its own budget.
-        let key = (
-            application.clone(),
-            (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone()),
-        );
+        let is_unrelated = application == synod_jobs::DEFAULT_APPLICATION;
+        let key = (application.clone(), is_unrelated.then(|| service.clone()));
         // Nobody has asked for the automatic dumps, so they must not use up the budget of the rest.
         let mut save = |is_automatic: bool, started: CliResult<RemoteCommand>| {
             let budget = budgets
