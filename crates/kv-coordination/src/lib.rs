@@ -61,8 +61,8 @@ pub use auth::workers::{
 pub use discovery::heartbeats::{HeartbeatMonitor, LivenessChange, Suspicion};
 pub use discovery::instance::{
     CHECK_TIMED_OUT, HealthReport, HealthTracker, InstanceAction, InstanceRecord, InstanceRole,
-    LEADER_LOCKS, RELAY_TAG, SERVICES, SILENCES, ServiceMode, WARNING_PREFIX, handover_key,
-    instance_key, leader_lock_name, report_key, silence_key,
+    LEADER_LOCKS, META_TAG, RELAY_TAG, SERVICES, SILENCES, ServiceMode, WARNING_PREFIX,
+    handover_key, instance_key, leader_lock_name, report_key, silence_key,
 };
 pub use discovery::phi_accrual::{PhiDetector, PhiOptions};
 pub use discovery::registry::{

@@ -7,8 +7,8 @@ use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, unix_ms};
 use std::time::Duration;
 use synod_kv_coordination::txn::{change_if, compare_eq, delete, single_key};
 use synod_kv_coordination::{
-    HealthReport, Instance, InstanceRecord, LEADER_LOCKS, RegisterError, SERVICES, SILENCES,
-    check_handover, check_service_name, find_successor, handover_blocker, handover_key,
+    HealthReport, Instance, InstanceRecord, LEADER_LOCKS, META_TAG, RegisterError, SERVICES,
+    SILENCES, check_handover, check_service_name, find_successor, handover_blocker, handover_key,
     instance_key, keys_of_service, leader_lock_name, prefix_range, read_instances,
     register as registration, report_key, silence_key,
 };
@@ -26,6 +26,9 @@ const DEPENDENCIES_MAX: usize = 16;
 /// Maximum tags per instance, and bytes per tag.
 const TAGS_MAX: usize = 32;
 const TAG_BYTES_MAX: usize = 256;
+/// The same for the tags that hold `Meta`, which has Consul's limits.
+const META_TAGS_MAX: usize = 64;
+const META_TAG_BYTES_MAX: usize = META_TAG.len() + 128 + "=".len() + 512;
 /// Maximum length of an address, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1_024;
 /// Maximum instances and bytes in a node's internal listing.
@@ -150,9 +153,14 @@ async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<Respo
     check_length("the failure reason", &r.record.why, MESSAGE_BYTES_MAX)?;
     check_length("an address", &r.record.address, ADDRESS_BYTES_MAX)?;
     check_length("a version", &r.record.version, VERSION_BYTES_MAX)?;
-    r.record.tags.iter().try_for_each(|tag| check_length("a tag", tag, TAG_BYTES_MAX))?;
-    if r.record.tags.len() > TAGS_MAX {
-        return Err(Error::Invalid(format!("an instance can have at most {TAGS_MAX} tags")));
+    let (meta, tags): (Vec<_>, Vec<_>) =
+        r.record.tags.iter().partition(|tag| tag.starts_with(META_TAG));
+    tags.iter().try_for_each(|tag| check_length("a tag", tag, TAG_BYTES_MAX))?;
+    meta.iter().try_for_each(|tag| check_length("a pair of Meta", tag, META_TAG_BYTES_MAX))?;
+    if tags.len() > TAGS_MAX || meta.len() > META_TAGS_MAX {
+        return Err(Error::Invalid(format!(
+            "an instance can have at most {TAGS_MAX} tags, and {META_TAGS_MAX} pairs of Meta"
+        )));
     }
     if r.record.needs.len() > DEPENDENCIES_MAX {
         return Err(Error::Invalid(format!(

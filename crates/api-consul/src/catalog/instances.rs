@@ -1,7 +1,7 @@
 //! Translates between the catalog and Synod's service registry, in both directions.
 
 use super::{
-    Catalog, Check, Indexes, Node, NodeInfo, SERVER_SERVICE, Schedule, Service, Status,
+    Catalog, Check, Indexes, Labels, Node, NodeInfo, SERVER_SERVICE, Schedule, Service, Status,
     join_host_port, split_host_port,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,12 +9,14 @@ use std::sync::Arc;
 use synod_health::CheckFailure;
 use synod_kv_coordination::txn::{change_if, compare_eq, delete, put, single_key};
 use synod_kv_coordination::{
-    Instance, InstanceRecord, ServiceMode, WARNING_PREFIX, check_service_name, instance_key,
+    Instance, InstanceRecord, META_TAG, ServiceMode, WARNING_PREFIX, check_service_name,
+    instance_key,
 };
 use synod_kv_state::{CompareTarget, TxnRequest};
 
-/// The maximum number of copies that one transaction writes or deletes.
-const COPIES_PER_TXN: usize = 100;
+/// The maximum number of copies that one transaction writes or deletes. With the largest `Meta`, they
+/// still fit into a request.
+const COPIES_PER_TXN: usize = 50;
 
 impl Catalog {
     /// Returns the instances that are not an agent's copies.
@@ -72,6 +74,17 @@ impl Catalog {
     }
 }
 
+/// Returns the registry's tags for a service's `Tags` and `Meta`. The version has a field of its own.
+pub fn registry_tags(tags: &[String], meta: &Labels) -> Vec<String> {
+    let pairs = meta.iter().filter(|(key, _)| *key != "version");
+    let pairs = pairs.map(|(key, value)| format!("{META_TAG}{key}={value}"));
+    tags.iter().cloned().chain(pairs).collect()
+}
+
+fn meta_pair(tag: &str) -> Option<(&str, &str)> {
+    tag.strip_prefix(META_TAG)?.split_once('=')
+}
+
 fn service_of(instance: &Instance, is_routable: bool) -> Service {
     let record = &instance.record;
     let role = match record.mode {
@@ -84,12 +97,14 @@ fn service_of(instance: &Instance, is_routable: bool) -> Service {
         Some((id, _)) => id.to_owned(),
         None => format!("{}/{}", instance.service, instance.instance),
     };
-    let meta = [("instance", &instance.instance), ("version", &record.version)];
+    let meta = [("instance", &*instance.instance), ("version", &record.version)];
+    let meta = meta.into_iter().chain(record.tags.iter().filter_map(|tag| meta_pair(tag)));
+    let tags = record.tags.iter().filter(|tag| meta_pair(tag).is_none());
     Service {
         id,
         name: instance.service.clone(),
-        tags: role.into_iter().chain(record.tags.iter().cloned()).collect(),
-        meta: meta.map(|(key, value)| (key.to_owned(), value.clone())).into(),
+        tags: role.into_iter().chain(tags.cloned()).collect(),
+        meta: meta.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         passing_weight: record.weight.unwrap_or(1),
         warning_weight: 1,
         ..Service::default()
@@ -144,7 +159,7 @@ fn record_of(node: &Node, service: &Service) -> InstanceRecord {
         why: reason,
         weight: Some(weight),
         version: service.meta.get("version").cloned().unwrap_or_default(),
-        tags: service.tags.clone(),
+        tags: registry_tags(&service.tags, &service.meta),
         ..InstanceRecord::default()
     }
 }

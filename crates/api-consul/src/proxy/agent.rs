@@ -2,6 +2,7 @@
 //! register`, each gets a session and health checks. Registrations are persisted in a directory for
 //! the next start.
 
+use crate::catalog::instances::registry_tags;
 use crate::{Registrar, RegistrarFuture, Registration};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -171,7 +172,7 @@ impl ConsulRegistrar {
             address: registration.address.clone(),
             weight: registration.weight,
             version: registration.version.clone(),
-            tags: registration.tags.clone(),
+            tags: registry_tags(&registration.tags, &registration.meta),
             dependencies: Vec::new(),
             mode: ServiceMode::ActiveActive,
             initial_report: checks.ttl().and_then(|ttl| last_report(&report_path, ttl)),
@@ -215,7 +216,7 @@ impl ConsulRegistrar {
             let is_listed = listed.iter().any(|found| {
                 found.instance == name
                     && found.record.address == registration.address
-                    && found.record.tags == registration.tags
+                    && found.record.tags == registry_tags(&registration.tags, &registration.meta)
                     && found.record.version == registration.version
             });
             if is_listed {
@@ -330,14 +331,6 @@ impl Registrar for ConsulRegistrar {
 
     fn registrations(&self) -> Vec<Registration> {
         self.lock().entries.values().map(|entry| entry.registration.clone()).collect()
-    }
-
-    fn meta(&self) -> BTreeMap<String, BTreeMap<String, String>> {
-        let pair = |Entry { registration, .. }: &Entry| {
-            let key = format!("{}/{}", registration.service, self.instance(&registration.id));
-            (key, registration.meta.clone())
-        };
-        self.lock().entries.values().map(pair).collect()
     }
 }
 

@@ -173,14 +173,7 @@ impl ProxyApi {
         if cached.index_floor < version {
             let (instances, index_floor) = (self.table.instances()?, version);
             let catalog = Catalog { instances, index_floor, ..Catalog::default() };
-            let mut catalog = catalog.with_hosts(|_| Indexes { create: version, modify: version });
-            let mut own =
-                self.registrar.as_ref().map(|registrar| registrar.meta()).unwrap_or_default();
-            for (key, service) in catalog.hosts.iter_mut().flat_map(|host| &mut host.services) {
-                if let Some(meta) = own.remove(key) {
-                    Arc::make_mut(service).meta.extend(meta);
-                }
-            }
+            let catalog = catalog.with_hosts(|_| Indexes { create: version, modify: version });
             *cached = Arc::new(catalog);
         }
         Some(cached.clone())

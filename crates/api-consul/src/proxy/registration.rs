@@ -51,7 +51,7 @@ pub struct Registration {
     pub tags: Vec<String>,
     /// Version, from `Meta.version`.
     pub version: String,
-    /// All of `Meta`. The cluster's registry has no place for it.
+    /// All of `Meta`.
     #[serde(default)]
     pub meta: BTreeMap<String, String>,
     /// Health checks, in the `--check` syntax of `synod service register`.
@@ -88,8 +88,6 @@ pub trait Registrar: Send + Sync {
     fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture;
     /// Returns all registrations.
     fn registrations(&self) -> Vec<Registration>;
-    /// Returns the `Meta` of each registration, by `SERVICE/INSTANCE` as the cluster lists it.
-    fn meta(&self) -> BTreeMap<String, BTreeMap<String, String>>;
 }
 
 /// Returns whether a request is for the registration API.
@@ -283,6 +281,9 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
     let weight = field(json, "weights").and_then(|w| field(w, "passing")).and_then(Value::as_u64);
     let pairs = field(json, "meta").and_then(Value::as_object).into_iter().flatten();
     let meta = pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
+    if let Some((key, _)) = meta.clone().find(|(key, _)| key.contains('=')) {
+        return Err(format!("the key {key:?} of Meta must not contain ="));
+    }
     let mut registration = Registration {
         address: format!("{host}:{port}"),
         weight: weight.map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),

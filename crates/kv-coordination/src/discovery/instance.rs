@@ -134,6 +134,9 @@ pub struct InstanceRecord {
 /// The prefix of the tag that holds the `PORT/ID` of a container's relay. Tags are widely readable, so
 /// the relay's key is derived from the ID and a secret.
 pub const RELAY_TAG: &str = "synod-relay=";
+/// The prefix of a tag that holds a `KEY=VALUE` of Consul's `Meta`. A field for it would break the
+/// programs that construct an [`InstanceRecord`].
+pub const META_TAG: &str = "synod-meta=";
 /// The prefix that marks a health message as a warning.
 pub const WARNING_PREFIX: &str = "warning: ";
 /// The words with which agents of all releases report a check that timed out.
