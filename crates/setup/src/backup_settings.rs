@@ -11,6 +11,7 @@ use crate::ssh::Host;
 use crate::system;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use synod_supervisor::note;
 
 /// The settings that `synod init --backup-to` has stored on a voter.
 #[derive(Serialize, Deserialize)]
@@ -26,6 +27,9 @@ impl BackupSettings {
     pub fn of_default_cluster() -> std::result::Result<Option<BackupSettings>, Error> {
         let mut failure = None;
         for destination in context::default_hosts()? {
+            if failure.is_some() {
+                note(&format!("asking {destination} for the settings of backups instead"));
+            }
             let found = match &*destination {
                 "" => BackupSettings::read(),
                 _ => Host::connect_quickly(&destination)

@@ -14,7 +14,7 @@ use synod_cli::job::NodesArgs;
 use synod_join::machine;
 use synod_join::messages::{NewToken, TokenRequest, VOTERS};
 use synod_supervisor::access::access;
-use synod_supervisor::line;
+use synod_supervisor::{line, note};
 
 /// The lifetime of a token that is used at once.
 const TOKEN_TTL_S: u64 = 3_600;
@@ -254,5 +254,7 @@ fn replace(connect: &ConnectArgs, old: Option<&RemoveArgs>, host: &Host, mode: M
     let outcome = outcome.map_err(|e| Error::Cluster(format!("{e}\nRun {add} to continue")))?;
     remember(&outcome.name)?;
     mode.print(&outcome);
+    let instead = old.map(|old| format!(", in place of that of {}", old.name)).unwrap_or_default();
+    note(&format!("put the public address of {} into your DNS records{instead}", outcome.name));
     Ok(())
 }

@@ -128,14 +128,17 @@ impl fmt::Display for Advice<'_> {
         writeln!(
             f,
             "Keep a copy of {CLUSTER_FILE} from {machine} in a safe place outside the cluster.\n\
-             Whoever has it controls the cluster, and you cannot restore a backup without it."
+             Whoever has it controls the cluster, and you cannot restore its secrets without it."
         )?;
         if self.has_backups {
             writeln!(f, "Keep a copy of {BACKUP_KEY_FILE} too: no backup can be read without it.")?;
         }
         if let Some(ssh) = &self.ssh {
             let key = if self.has_backups { " backup.key" } else { "" };
-            writeln!(f, "\n    {ssh} tar -cC /etc/synod cluster.pem{key} | tar -x\n")?;
+            // The reader may hold the only keys to an earlier cluster's backups, under the same names.
+            let dir = format!("~/synod-keys/{}", synod_jobs::now_ms() / 1_000);
+            let pack = format!("{ssh} tar -cC /etc/synod cluster.pem{key}");
+            writeln!(f, "\n    mkdir -p {dir} && {pack} | tar -xkC {dir}\n")?;
         }
         f.write_str(match self.has_backups {
             true => "Backups run every night, and `synod backup create` makes one at once.\n",

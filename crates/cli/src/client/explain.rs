@@ -130,7 +130,8 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
     let reason = format!(
         "cannot get a diagnosis, because no node responds:\n  {reasons}\nstart one of these nodes, \
          pass other addresses with --endpoints, or read the history on a node's disk with \
-         `synod explain --data-dir DIR`"
+         `synod explain --data-dir DIR`. If the machines are lost for good, see \
+         \"Rebuild an application\" in docs/operate/backup.md"
     );
     Err((EXIT_UNAVAILABLE, reason))
 }
@@ -192,7 +193,8 @@ impl ExplainArgs {
                 }
                 "txn" => super::txn::explain(connect, name("ID")?).await,
                 _ => Err(format!(
-                    "cannot explain {kind:?}: expected service, job, object, request or txn"
+                    "cannot explain {kind:?}: expected service, job, object, request or txn. For an \
+                     application, run `synod explain` alone, or `synod explain service APP/SERVICE`"
                 )),
             };
         }

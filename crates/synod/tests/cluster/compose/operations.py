@@ -1,7 +1,7 @@
 """operations.py SYNOD PEERS CASE: a laptop operates machines that have only systemd and sshd.
 
 https: two commands lead from empty machines to the reference application over HTTPS. Its database is
-    then restored after a mistake, and after the loss of its machine.
+    then restored after a mistake, after the loss of its machine, and after that of all machines.
 changes: under traffic, the cluster is upgraded, replaces a dead machine, and removes its first one.
 growth: one machine with objects gets two more, and is lost as soon as the third has joined.
 """
@@ -212,15 +212,35 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     a.refuses("synod init --yes", "was removed from its cluster")
 
 
+def copy_keys(laptop: Booted, advice: str) -> None:
+    [copy] = re.findall(r"^ +(mkdir .*)", advice, re.MULTILINE)
+    modes = laptop.run(f"{copy} && stat -c %a synod-keys/*/cluster.pem synod-keys/*/backup.key")
+    assert set(modes.split()) == {"400"}, modes
+
+
+def rebuild(laptop: Booted, lost: list[Booted], new: Booted, context: ssl.SSLContext) -> None:
+    """Follows "Rebuild an application" in docs/operate/backup.md."""
+    old_key = laptop.run("ls synod-keys/*/backup.key").strip()
+    for machine in lost:
+        machine.power_off()
+    laptop.refuses("synod explain", "Rebuild an application")
+    copy_keys(laptop, laptop.run(f". ./aws && synod init root@{new.host_name} --yes --backup-to {BUCKET}-2"))
+    laptop.run("synod deploy")
+    laptop.run(f". ./aws && synod backup recover --volumes --replace --from {BUCKET} --key-file {old_key}")
+    point(HOST, new.address)
+    laptop.run("synod deploy")
+    wait_for_https(context, new, HOST, "<h1>Shop</h1>")
+    assert laptop.run("synod exec -T db psql -U postgres -Atc 'select n from kept'").strip() == "7"
+
+
 def init(laptop: Booted) -> list[bytes]:
     """Returns the list of the messages that the chat gets."""
     (key, secret), messages = start_bucket(), start_webhook()
     keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
-    output = laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
+    laptop.write("/root/aws", f"export {keys}\n")
+    output = laptop.run(f". ./aws && {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
     assert "You are logged in" in output and "/etc/synod/backup.key" in output and messages, output
-    [copy] = re.findall(r"^ +(ssh .*)", output, re.MULTILINE)
-    modes = laptop.run(f"mkdir keys && cd keys && {copy} && stat -c %a cluster.pem backup.key")
-    assert modes.split() == ["400", "400"], modes
+    copy_keys(laptop, output)
     return messages
 
 
@@ -232,8 +252,8 @@ def prepare(laptop: Booted, *servers: Booted) -> ssl.SSLContext:
 
 
 def https(archives: list[str]) -> None:
-    with machines("a", "b", "c", "d", "laptop") as (a, b, c, d, laptop):
-        context = prepare(laptop, a, b, c, d)
+    with machines("a", "b", "c", "d", "e", "laptop") as (a, b, c, d, e, laptop):
+        context = prepare(laptop, a, b, c, d, e)
         prepare_project(laptop, archives)
         started = time.monotonic()
         messages = init(laptop)
@@ -246,6 +266,7 @@ def https(archives: list[str]) -> None:
         assert a.run("synod backup list").strip()
         restore_database(laptop)
         lose_database(laptop, [a, b, c], messages)
+        rebuild(laptop, [a, b, c, d], e, context)
 
 
 def changes() -> None:
