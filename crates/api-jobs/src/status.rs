@@ -107,6 +107,7 @@ struct Scan {
     noisy_applications: Vec<(String, String)>,
     volumes: Vec<VolumeUsage>,
     lost_volumes: Vec<WaitingVolume>,
+    unloaded: Vec<(String, String)>,
     failed_schedules: Vec<String>,
 }
 
@@ -156,6 +157,16 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
     lost.collect()
 }
 
+/// Lists the services that are down until a dump is loaded, each with the volume.
+fn unloaded(view: &JobSnapshot, totals: &JobTotals) -> Vec<(String, String)> {
+    let is_down = |job: &&str| totals.services.iter().any(|s| s.service == *job && s.healthy == 0);
+    let loads = view.pending_loads.iter().filter(|(_, stored)| !stored.record.is_trial);
+    let waiting = loads.take(SIGNALLED_MAX).filter_map(|(key, _)| {
+        Some((view.volume_user(key).filter(is_down)?.to_owned(), volume_label(key)))
+    });
+    Vec::from_iter(BTreeMap::from_iter(waiting))
+}
+
 /// Lists the schedules whose last run has failed. A run that somebody has stopped says nothing.
 fn failed_schedules(view: &JobSnapshot, totals: &JobTotals) -> Vec<String> {
     let was_stopped = |job: &str| {
@@ -194,6 +205,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     let (volumes, lost_volumes) = (view.volume_usages(), lost_volumes(handle, &view));
     Some((
         Scan {
+            unloaded: unloaded(&view, &totals),
             failed_schedules: failed_schedules(&view, &totals),
             totals,
             has_scheduler,
@@ -279,6 +291,7 @@ impl JobScanner {
             noisy_applications,
             volumes,
             lost_volumes,
+            unloaded,
             failed_schedules,
         } = self.last_scan();
         let absent =
@@ -309,6 +322,7 @@ impl JobScanner {
             without_volume: totals.without_volume,
             lost_volumes,
             full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
+            unloaded,
             failed_schedules,
             absent_nodes: absent.take(SIGNALLED_MAX).map(|status| status.node.clone()).collect(),
             incomplete: totals.incomplete.into_iter().take(SIGNALLED_MAX).collect(),

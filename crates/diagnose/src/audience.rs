@@ -178,6 +178,7 @@ impl Audience {
         let mut all = jobs::leader_jobs(nodes).cloned().unwrap_or_default();
         all.unschedulable.retain(|(job, _)| self.own_jobs.contains(job));
         all.crashing.retain(|(job, _)| self.own_jobs.contains(job));
+        all.unloaded.retain(|(job, _)| self.own_jobs.contains(job));
         all.without_volume.retain(|job| self.own_jobs.contains(job));
         let are_own = |jobs: &[String]| jobs.iter().all(|job| self.own_jobs.contains(job));
         all.lost_volumes.retain(|volume| are_own(&volume.services));
@@ -192,6 +193,7 @@ impl Audience {
             unschedulable: all.unschedulable,
             without_volume: all.without_volume,
             lost_volumes: all.lost_volumes,
+            unloaded: all.unloaded,
             full_volumes: all.full_volumes,
             failed_schedules: all.failed_schedules,
             absent_nodes: all.absent_nodes,

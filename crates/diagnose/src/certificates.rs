@@ -141,9 +141,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         reporting(nodes).flat_map(|(_, signals)| &signals.throttled_certificates).collect();
     let wait = "wait: the certificate authority has asked for a pause, and the balancers order again when \
          it ends. To stay within its rate limits, experiment with its staging directory";
-    let check = "check that the host name points to port 80 of a `synod proxy --public-listen` with \
-         `--https-listen`; `synod route set HOST SERVICE --certificate auto` then retries at \
-         once";
+    let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
+         443, as those of `synod init` do. `synod deploy` of your Compose file, or `synod route set \
+         HOST SERVICE --certificate auto`, then retries at once";
     reports
         .into_iter()
         .map(|summary| {

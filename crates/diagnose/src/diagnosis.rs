@@ -149,7 +149,8 @@ pub fn analyze_with(
     incidents.extend(addresses::incident(&nodes));
     incidents.extend(no_quorum(&nodes));
     incidents.extend(cells::incidents(&nodes));
-    incidents.extend(nodes.iter().filter_map(|node| links::down(node, &nodes)));
+    let outages = nodes.iter().filter_map(|node| links::down(node, &nodes));
+    incidents.extend(outages.map(|one| crate::volumes::add_to_outage(one, jobs::leader_jobs(&nodes))));
     incidents.extend(links::mtu_black_holes(&nodes));
     incidents.extend(links::partitions(&nodes));
     let slow = nodes.iter().filter_map(|node| slow_disk(node, &nodes));
@@ -183,7 +184,7 @@ pub fn analyze_with(
     let summary = match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => match suffering::health_caveat(findings).or_else(|| jobs::caveat(&nodes)) {
+        None => match caveat(&nodes, findings) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
             None => format!("All is well: {count}."),
         },
@@ -225,6 +226,13 @@ pub fn analyze_with(
         nodes,
         own_services_only: false,
     }
+}
+
+/// Returns why all is not well, although there is no incident.
+fn caveat(nodes: &[Node], findings: &MonitorFindings) -> Option<String> {
+    let lacks_certificate = reporting(nodes).any(|(_, one)| !one.certificate_problems.is_empty());
+    let certificate = lacks_certificate.then(|| "an HTTPS certificate cannot be obtained".into());
+    suffering::health_caveat(findings).or_else(|| jobs::caveat(nodes)).or(certificate)
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {

@@ -290,6 +290,9 @@ pub struct JobSignals {
     /// The volumes that services wait for, because their node is down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<crate::WaitingVolume>,
+    /// The services that have no healthy instance, each with a volume that waits for its dump.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unloaded: Vec<(String, String)>,
     /// The volumes that are near or over their limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_volumes: Vec<crate::FullVolume>,

@@ -1,6 +1,7 @@
-//! Says what to do about volumes whose node is down, and about those that near their limit.
+//! Says what to do about volumes whose node is down, that wait for a dump, or that near their limit.
 
-use crate::diagnosis::Warning;
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident, Warning};
 use crate::signals::JobSignals;
 use crate::workers::format_since;
 use serde::{Deserialize, Serialize};
@@ -85,14 +86,43 @@ pub(crate) fn remedy_for(jobs: &JobSignals, job: &str) -> Option<String> {
     Some(remedy(jobs, &volume.node))
 }
 
+/// Names the services that have a volume on a node that is down.
+fn services_on(jobs: &JobSignals, node: &str) -> String {
+    let volumes = jobs.lost_volumes.iter().filter(|volume| volume.node == node);
+    let services: BTreeSet<&str> = volumes.flat_map(|v| &v.services).map(String::as_str).collect();
+    Vec::from_iter(services).join(", ")
+}
+
+/// Adds a machine's volumes to the incident of its node, which is read first.
+pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -> Incident {
+    let Incident { node, impact, remedy: advice, .. } = &mut incident;
+    if let Some(jobs) = jobs.filter(|jobs| jobs.lost_volumes.iter().any(|v| v.node == *node)) {
+        *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
+        *advice = format!("first, for its volumes: {}. Then, for the node: {advice}", remedy(jobs, node));
+    }
+    incident
+}
+
+pub(crate) fn unfinished_restore(service: &str, volume: &str) -> Incident {
+    Incident {
+        cause: Cause::ServiceDown,
+        node: service.into(),
+        summary: format!("The service {service} is down, because the restore of {volume} has not finished"),
+        certainty: Certainty::Certain,
+        impact: "the service gets no clients until its dump is loaded".into(),
+        evidence: Vec::new(),
+        remedy: "wait if `synod volume restore` or `synod backup recover` is still running. If it was \
+                 interrupted or has failed, run the same command again".into(),
+        since_ms: None,
+        context: Default::default(),
+    }
+}
+
 pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
     let nodes: BTreeSet<&str> =
         jobs.lost_volumes.iter().map(|volume| volume.node.as_str()).collect();
     let lost = nodes.into_iter().map(|node| {
-        let volumes = jobs.lost_volumes.iter().filter(|volume| volume.node == node);
-        let services: BTreeSet<&str> =
-            volumes.flat_map(|v| &v.services).map(String::as_str).collect();
-        let services = Vec::from_iter(services).join(", ");
+        let services = services_on(jobs, node);
         Warning {
             summary: format!("The data of {services} is on {node}, which is down"),
             remedy: remedy(jobs, node),
@@ -112,6 +142,29 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::signals::{Node, PeerView};
+
+    fn first_incident(mut nodes: Vec<Node>, jobs: JobSignals) -> Incident {
+        nodes[0].signals.as_mut().expect("the node has signals").jobs = jobs;
+        crate::analyze(nodes, &[]).incidents.remove(0)
+    }
+
+    #[test]
+    fn unfinished_restore_explains_its_service() {
+        let (down, unloaded) = (vec!["db".into()], vec![("db".into(), "data/0".into())]);
+        let jobs = JobSignals { down, unloaded, ..JobSignals::default() };
+        assert_eq!(first_incident(crate::tests::cluster(), jobs), unfinished_restore("db", "data/0"));
+    }
+
+    #[test]
+    fn volumes_are_recovered_before_their_machine_is_replaced() {
+        let nodes = crate::tests::without_n2(PeerView { suspected: true, ..PeerView::default() });
+        let volume = WaitingVolume { node: "n2".into(), services: vec!["db".into()], ..Default::default() };
+        let jobs = JobSignals { lost_volumes: vec![volume], ..JobSignals::default() };
+        let Incident { impact, remedy, .. } = first_incident(nodes, jobs);
+        assert!(impact.starts_with("its volumes are out of reach for db"), "{impact}");
+        assert!(remedy.find("volume recover n2").unwrap() < remedy.find("machine replace n2").unwrap());
+    }
 
     #[test]
     fn one_command_accepts_the_oldest_copy_and_loads_none_into_a_replica() {

@@ -116,6 +116,12 @@ impl<'a> Loader<'a> {
                     load.restore_command()?;
                     load.copy.dump.verify(self.repository).map_err(|e| e.to_string())?;
                     load.is_verified = true;
+                    if !load.request.load.is_trial {
+                        note(&format!(
+                            "{} gets no clients until its dump is loaded: if you interrupt this command, run it again",
+                            load.request.job.name
+                        ));
+                    }
                 }
                 LoadStep::Begin(write) => load.has_begun |= self.call(self.jobs.commit(*write))?,
                 LoadStep::Wait => break,
@@ -132,12 +138,7 @@ impl<'a> Loader<'a> {
 
     fn load(&self, view: &JobSnapshot, load: &mut Load<'_>) -> CliResult {
         let LoadRequest { job, instance, .. } = &load.request;
-        let advice = if load.request.load.is_trial {
-            ""
-        } else {
-            "; it gets no clients until this command has succeeded"
-        };
-        note(&format!("loading the dump of {}{advice}", load.label()));
+        note(&format!("loading the dump of {}", load.label()));
         let command = load.restore_command()?;
         RemoteCommand::start(self.connect, view, (&job.name, *instance), &command)
             .and_then(|running| running.load(self.repository, load.copy.dump, &progress_printer()))

@@ -45,9 +45,9 @@ pub enum VolumeCommand {
         /// empty one. No files are deleted
         #[arg(long)]
         forget: bool,
-        /// Keep the volume, and delete only its orphan with this creation time, as listed
-        #[arg(long, value_name = "MS", conflicts_with = "forget")]
-        orphan: Option<u64>,
+        /// Keep the volume, and delete only its orphans with these creation times, as listed
+        #[arg(long, value_name = "MS,...", value_delimiter = ',', conflicts_with = "forget")]
+        orphan: Vec<u64>,
         /// Do not ask at a terminal before deleting the volume's data
         #[arg(short, long)]
         yes: bool,
@@ -102,11 +102,15 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 )
                 .await
             }
-            VolumeCommand::Remove { volume, orphan: Some(created_ms), .. } => {
-                remove_orphan(&connect.reachable_first().await, &jobs, &view, &volume, created_ms)
-                    .await
+            VolumeCommand::Remove { volume, orphan, .. } if !orphan.is_empty() => {
+                let connect = connect.reachable_first().await;
+                for created_ms in orphan {
+                    let view = with_timeout(&connect, jobs.view()).await?;
+                    remove_orphan(&connect, &jobs, &view, &volume, created_ms).await?;
+                }
+                Ok(())
             }
-            VolumeCommand::Remove { volume, forget, orphan: None, yes } => {
+            VolumeCommand::Remove { volume, forget, yes, .. } => {
                 let asks = !yes && !forget && stdin().is_terminal() && stderr().is_terminal();
                 remove(&connect, &jobs, &view, &volume, forget, asks).await
             }
@@ -190,6 +194,13 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
         add(&orphan.key(), node, "orphan", &[], orphan.created_ms);
     }
     table::print(["VOLUME", "NODE", "STATE", "SERVICE", "SIZE"], &rows);
+    if !connect.is_json() && view.orphaned_volumes().next().is_some() {
+        note(
+            "an orphan is data that a volume had before a restore, an import or a move. `synod volume adopt NODE \
+             VOLUME --created CREATED --replace` goes back to it, and `synod volume remove VOLUME --orphan \
+             CREATED,...` deletes it",
+        );
+    }
 }
 
 /// Prints where a job's volumes are, as part of its status.

@@ -229,7 +229,7 @@ impl<'a> Plan<'a> {
                     effects.push(format!("replaces the data in {label}, which becomes an orphan"));
                 }
                 _ if condition.has_data() => {
-                    effects.push(format!("overwrites the data in {label}"))
+                    effects.push(format!("overwrites the data in {label} (`synod volume restore` would keep it as an orphan)"))
                 }
                 _ => {}
             }

@@ -117,6 +117,11 @@ def restore_database(laptop: Booted) -> None:
     assert "orphan" not in laptop.run(f"{first} >&2 && {second} >&2 && synod volume list")
     laptop.refuses(first, "no such orphan")
 
+    restore = "synod volume restore shop_db --replace"
+    laptop.run(f"{restore} >out 2>&1 & until synod volume list | grep -q unloaded; do :; done; kill -9 $!")
+    wait_for("the diagnosis", lambda: "restore of shop_db/0 has not" in laptop.run("synod explain | head -1"))
+    laptop.run(restore)
+
     laptop.run("synod stop db")
     converse(laptop, "! synod volume remove shop_db", ("Continue?", "n"))
     assert "deleted shop_db/0" in converse(laptop, "synod volume remove shop_db", ("Continue?", "y"))
