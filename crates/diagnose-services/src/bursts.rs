@@ -4,6 +4,7 @@ use crate::conclusion::{Harm, HarmKind};
 use crate::ranking::Reader;
 use crate::service_signals::{LOGGED_ERRORS, REQUESTS, SERVICE};
 use std::collections::BTreeSet;
+use synod_diagnose::{ERROR_SIGNAL, MonitorFindings};
 use synod_diagnose_ranker::CallGraph;
 use synod_promql::{Matcher, NAME, Sample, SeriesSource};
 
@@ -14,11 +15,15 @@ const GAP_MS_MAX: i64 = 60_000;
 /// A service must have been observed for this long before a burst of errors, which is new otherwise
 /// only because the service is, ms.
 const OBSERVED_MS_MIN: i64 = 60_000;
+/// The same for a burst of at least [`SURGE_COUNT_MIN`] errors, ms.
+const OBSERVED_MS_MIN_FOR_SURGE: i64 = 15_000;
 /// Errors that have occurred before count if they are this many times as frequent, and this numerous.
 const SURGE_FACTOR: f64 = 5.0;
 const SURGE_COUNT_MIN: f64 = 20.0;
 /// Maximum counters of each kind that are examined in a round.
 const EXAMINED_MAX: usize = 100;
+/// Maximum services whose steady errors are listed.
+const STEADY_MAX: usize = 5;
 
 /// What makes a series of events a burst.
 struct Rule {
@@ -76,7 +81,8 @@ impl Rule {
         let has_surged = count >= SURGE_COUNT_MIN.max(SURGE_FACTOR * expected);
         // Two short interruptions are not one long one.
         let is_spread = burst.len() >= 4;
-        let is_new = past_ms >= OBSERVED_MS_MIN && is_spread && (before.is_empty() || has_surged);
+        let is_first = before.is_empty() && past_ms >= OBSERVED_MS_MIN;
+        let is_new = is_spread && (is_first || has_surged && past_ms >= OBSERVED_MS_MIN_FOR_SURGE);
         let is_lasting = span_ms >= self.span_ms && now_ms - last_ms <= self.quiet_ms;
         (is_lasting && count >= self.count_min && (is_new || !self.may_be_routine))
             .then_some((first_ms, count))
@@ -143,6 +149,21 @@ pub(crate) fn find(reader: &mut Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> 
     harms
 }
 
+/// Describes the services that log errors all the time. Those of a first release have no baseline, so
+/// nothing else would mention them.
+pub(crate) fn steady_errors(reader: &mut Reader<'_>, found: &MonitorFindings) -> Vec<String> {
+    let [minute, now] = ["1m", "20s"].map(|window| format!("sum by ({SERVICE}) (increase({LOGGED_ERRORS}[{window}]))"));
+    let rows = reader.query(&format!("{minute} >= {SURGE_COUNT_MIN} and {now} > 0"));
+    let lines = rows.iter().filter_map(|(labels, count)| {
+        let service = labels.get(SERVICE);
+        let subject = format!("{ERROR_SIGNAL} of {service} ");
+        let is_told = found.verdicts.iter().any(|verdict| verdict.involves(service))
+            || found.anomalies.iter().any(|line| line.starts_with(&subject));
+        (!is_told).then(|| format!("{subject}is {count:.0} a minute"))
+    });
+    lines.take(STEADY_MAX).collect()
+}
+
 fn describe(kind: HarmKind, service: &str, count: f64, reader: &mut Reader<'_>) -> String {
     match kind {
         HarmKind::Kills => {
@@ -190,6 +211,12 @@ mod tests {
         assert_eq!(ERRORS.burst(&routine, 0, 900_000), None);
         let surge = [every(45, 0..800), every(1, 850..900)].concat();
         assert_eq!(ERRORS.burst(&surge, 0, 900_000), Some((850_000, 50.0)));
+    }
+
+    #[test]
+    fn many_errors_count_even_in_the_first_minute_of_a_service() {
+        assert_eq!(ERRORS.burst(&every(1, 40..80), 0, 80_000), Some((40_000, 40.0)));
+        assert_eq!(ERRORS.burst(&every(4, 40..80), 0, 80_000), None);
     }
 
     #[test]

@@ -89,19 +89,19 @@ pub(crate) fn quote(
             let group = groups.entry(series.labels.get("error").to_owned()).or_default();
             group.add(&series.samples, onset_ms);
         }
+        let continues = |group: &Occurrences| group.last_ms >= verdict.since_ms as i64 - STOPPED_MS;
         groups.retain(|_, group| {
-            let continues = group.last_ms >= verdict.since_ms as i64 - STOPPED_MS;
             group.has_surged(now_ms - onset_ms)
-                && (!group.is_known || continues && is_linked(service))
+                && (!group.is_known || continues(group) && is_linked(service))
         });
-        let quote = |(id, group): (String, Occurrences)| {
+        let quote = |(id, group): (&String, &Occurrences)| {
             let ErrorExample { service, id, message, location } =
-                examples.iter().find(|one| one.service == *service && one.id == id)?.clone();
+                examples.iter().find(|one| one.service == *service && one.id == *id)?.clone();
             let (count, is_new) = (group.during as u64, !group.is_known);
             Some(QuotedError { service, id, message, location, count, is_new })
         };
-        let mut own: Vec<QuotedError> = groups.into_iter().filter_map(quote).collect();
-        own.sort_by_key(|quote| Reverse((quote.is_new, quote.count)));
+        let mut own: Vec<QuotedError> = groups.iter().filter_map(quote).collect();
+        own.sort_by_key(|quote| Reverse((continues(&groups[&quote.id]), quote.is_new, quote.count)));
         // One exception that is raised in several places says nothing new the second time.
         let mut messages = BTreeSet::new();
         own.retain(|quote| messages.insert(quote.message.clone()));

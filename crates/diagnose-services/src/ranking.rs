@@ -125,6 +125,7 @@ fn complete(
         let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
         conclusion::conclude(found, harms, &facts, (&examples, connections), &mut reader);
     }
+    found.anomalies.extend(bursts::steady_errors(&mut reader, found));
     activity.held.clear();
     let mut callers = BTreeSet::new();
     for verdict in &mut found.verdicts {
@@ -501,6 +502,17 @@ mod tests {
             "{during}"
         );
         assert_eq!(impacts(NOW_MS - 20_000), "");
+    }
+
+    #[test]
+    fn errors_that_a_service_has_always_logged_are_listed_without_an_incident() {
+        let found = |rate| {
+            let errors = counter(crate::service_signals::LOGGED_ERRORS, ("error", "1"), rate);
+            let source = Counters(vec![errors]);
+            run_round(&mut replay(&source, NOW_MS, None), &source, NOW_MS, None)
+        };
+        assert_eq!(found(1.0).anomalies, ["the rate of logged errors of web is 60 a minute"]);
+        assert!(found(1.0).verdicts.is_empty() && found(0.1).is_empty());
     }
 
     #[test]

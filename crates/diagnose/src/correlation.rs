@@ -121,6 +121,9 @@ impl Timeline {
         recent.retain(|change| change.kind != Service || !deployed.contains(&change.object));
         // Neither an application's first start nor a frequent schedule may displace a release.
         recent.sort_by_key(|c| (c.is_first_release(), c.kind == Job, Reverse(c.at_ms)));
+        // Each release submits its migration again.
+        let mut listed = BTreeSet::new();
+        recent.retain(|change| listed.insert(&change.summary));
         recent.truncate(LISTED_MAX);
         recent.sort_by_key(|change| Reverse(change.at_ms));
         recent.into_iter().cloned().collect()

@@ -369,13 +369,14 @@ impl Observation {
             _ => format!("{cause}/{node}"),
         };
         let changes = context.all_changes().map(|change| format!("after: {}", change.summary));
-        let errors = context.errors.iter().map(ToString::to_string);
+        // A chat cuts a long message, which must keep both the first error and the changes.
+        let mut errors = context.errors.iter().map(ToString::to_string);
         let details = Some(impact).filter(|text| !text.is_empty()).into_iter();
         let mut finding = Finding {
             key,
             cause: cause.to_string(),
             title: summary,
-            details: details.chain(changes).chain(errors).chain(evidence).collect(),
+            details: details.chain(errors.next()).chain(changes).chain(errors).chain(evidence).collect(),
             remedy,
             page: "incidents".into(),
             delay_ms: INCIDENT_DELAY_MS,
