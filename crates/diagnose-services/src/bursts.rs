@@ -152,7 +152,8 @@ pub(crate) fn find(reader: &mut Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> 
 /// Describes the services that log errors all the time. Those of a first release have no baseline, so
 /// nothing else would mention them.
 pub(crate) fn steady_errors(reader: &mut Reader<'_>, found: &MonitorFindings) -> Vec<String> {
-    let [minute, now] = ["1m", "20s"].map(|window| format!("sum by ({SERVICE}) (increase({LOGGED_ERRORS}[{window}]))"));
+    let [minute, now] = ["1m", "20s"]
+        .map(|window| format!("sum by ({SERVICE}) (increase({LOGGED_ERRORS}[{window}]))"));
     let rows = reader.query(&format!("{minute} >= {SURGE_COUNT_MIN} and {now} > 0"));
     let lines = rows.iter().filter_map(|(labels, count)| {
         let service = labels.get(SERVICE);

@@ -101,7 +101,9 @@ pub(crate) fn quote(
             Some(QuotedError { service, id, message, location, count, is_new })
         };
         let mut own: Vec<QuotedError> = groups.iter().filter_map(quote).collect();
-        own.sort_by_key(|quote| Reverse((continues(&groups[&quote.id]), quote.is_new, quote.count)));
+        own.sort_by_key(|quote| {
+            Reverse((continues(&groups[&quote.id]), quote.is_new, quote.count))
+        });
         // One exception that is raised in several places says nothing new the second time.
         let mut messages = BTreeSet::new();
         own.retain(|quote| messages.insert(quote.message.clone()));

@@ -150,7 +150,8 @@ pub fn analyze_with(
     incidents.extend(no_quorum(&nodes));
     incidents.extend(cells::incidents(&nodes));
     let outages = nodes.iter().filter_map(|node| links::down(node, &nodes));
-    incidents.extend(outages.map(|one| crate::volumes::add_to_outage(one, jobs::leader_jobs(&nodes))));
+    incidents
+        .extend(outages.map(|one| crate::volumes::add_to_outage(one, jobs::leader_jobs(&nodes))));
     incidents.extend(links::mtu_black_holes(&nodes));
     incidents.extend(links::partitions(&nodes));
     let slow = nodes.iter().filter_map(|node| slow_disk(node, &nodes));

@@ -74,9 +74,13 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     let find_service = |name: &str| registered.iter().find(|service| service.name == name);
     let reasons = jobs.crashing.iter().chain(&jobs.unschedulable);
     // If its instance cannot even run, another restore would not help.
-    let unloaded = jobs.unloaded.iter().filter(|(name, _)| jobs.unschedulable.iter().all(|(job, _)| job != name));
-    let is_unexplained =
-        |name: &&String| find_service(name).is_none() && unloaded.clone().all(|(job, _)| job != *name);
+    let unloaded = jobs
+        .unloaded
+        .iter()
+        .filter(|(name, _)| jobs.unschedulable.iter().all(|(job, _)| job != name));
+    let is_unexplained = |name: &&String| {
+        find_service(name).is_none() && unloaded.clone().all(|(job, _)| job != *name)
+    };
     let down = jobs.down.iter().filter(is_unexplained).map(|name| {
         let (why, remedy) = match jobs.without_volume.contains(name) {
             true => (
@@ -135,7 +139,11 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         }
     });
     let restores = unloaded.clone().map(|(name, volume)| Incident {
-        evidence: reasons.clone().filter(|entry| entry.0 == *name).map(|entry| entry.1.clone()).collect(),
+        evidence: reasons
+            .clone()
+            .filter(|entry| entry.0 == *name)
+            .map(|entry| entry.1.clone())
+            .collect(),
         ..volumes::unfinished_restore(name, volume)
     });
     restores.chain(down).chain(failing).collect()

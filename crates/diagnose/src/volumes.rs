@@ -98,7 +98,8 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
     let Incident { node, impact, remedy: advice, .. } = &mut incident;
     if let Some(jobs) = jobs.filter(|jobs| jobs.lost_volumes.iter().any(|v| v.node == *node)) {
         *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
-        *advice = format!("first, for its volumes: {}. Then, for the node: {advice}", remedy(jobs, node));
+        *advice =
+            format!("first, for its volumes: {}. Then, for the node: {advice}", remedy(jobs, node));
     }
     incident
 }
@@ -107,12 +108,16 @@ pub(crate) fn unfinished_restore(service: &str, volume: &str) -> Incident {
     Incident {
         cause: Cause::ServiceDown,
         node: service.into(),
-        summary: format!("The service {service} is down, because the restore of {volume} has not finished"),
+        summary: format!(
+            "The service {service} is down, because the restore of {volume} has not finished"
+        ),
         certainty: Certainty::Certain,
         impact: "the service gets no clients until its dump is loaded".into(),
         evidence: Vec::new(),
-        remedy: "wait if `synod volume restore` or `synod backup recover` is still running. If it was \
-                 interrupted or has failed, run the same command again".into(),
+        remedy:
+            "wait if `synod volume restore` or `synod backup recover` is still running. If it was \
+                 interrupted or has failed, run the same command again"
+                .into(),
         since_ms: None,
         context: Default::default(),
     }
@@ -153,17 +158,23 @@ mod tests {
     fn unfinished_restore_explains_its_service() {
         let (down, unloaded) = (vec!["db".into()], vec![("db".into(), "data/0".into())]);
         let jobs = JobSignals { down, unloaded, ..JobSignals::default() };
-        assert_eq!(first_incident(crate::tests::cluster(), jobs), unfinished_restore("db", "data/0"));
+        assert_eq!(
+            first_incident(crate::tests::cluster(), jobs),
+            unfinished_restore("db", "data/0")
+        );
     }
 
     #[test]
     fn volumes_are_recovered_before_their_machine_is_replaced() {
         let nodes = crate::tests::without_n2(PeerView { suspected: true, ..PeerView::default() });
-        let volume = WaitingVolume { node: "n2".into(), services: vec!["db".into()], ..Default::default() };
+        let volume =
+            WaitingVolume { node: "n2".into(), services: vec!["db".into()], ..Default::default() };
         let jobs = JobSignals { lost_volumes: vec![volume], ..JobSignals::default() };
         let Incident { impact, remedy, .. } = first_incident(nodes, jobs);
         assert!(impact.starts_with("its volumes are out of reach for db"), "{impact}");
-        assert!(remedy.find("volume recover n2").unwrap() < remedy.find("machine replace n2").unwrap());
+        assert!(
+            remedy.find("volume recover n2").unwrap() < remedy.find("machine replace n2").unwrap()
+        );
     }
 
     #[test]

@@ -376,7 +376,12 @@ impl Observation {
             key,
             cause: cause.to_string(),
             title: summary,
-            details: details.chain(errors.next()).chain(changes).chain(errors).chain(evidence).collect(),
+            details: details
+                .chain(errors.next())
+                .chain(changes)
+                .chain(errors)
+                .chain(evidence)
+                .collect(),
             remedy,
             page: "incidents".into(),
             delay_ms: INCIDENT_DELAY_MS,

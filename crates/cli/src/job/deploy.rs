@@ -37,6 +37,8 @@ pub struct DeployArgs {
     /// or Compose file (compose.yaml) [default: the Compose file in the current directory]
     #[arg(value_name = "NAME|FILE", default_value = CURRENT_DIRECTORY, hide_default_value = true)]
     name: String,
+    #[command(flatten)]
+    compose: ComposeArgs,
     /// Application that owns the service; it prefixes the service's name, and containers run
     /// in its network [default: the current one, or else default]
     #[arg(long, value_name = "NAME")]
@@ -113,16 +115,18 @@ pub struct DeployArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
-    compose: ComposeArgs,
-    #[command(flatten)]
     connect: ConnectArgs,
     /// Program to run; takes all remaining arguments. It must listen on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
     command: Vec<String>,
 }
 
-/// Overrides the help of options shared with `synod job run`: services have lower defaults.
-pub fn service_help(argument: clap::Arg) -> clap::Arg {
+/// Lists the options of single services apart, and with their defaults, which are lower than those of
+/// `synod job run`.
+pub fn service_help(mut argument: clap::Arg) -> clap::Arg {
+    if ServiceOptions::includes(&argument) {
+        argument = argument.help_heading("Single services");
+    }
     match argument.get_id().as_str() {
         "cores" => argument.help("CPU cores per instance, such as 0.5 [default: 0.1]"),
         "memory" => {

@@ -5,6 +5,7 @@ use crate::job::DeployArgs;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args, Default, PartialEq, Eq)]
@@ -55,15 +56,25 @@ pub(in crate::job) struct ComposeArgs {
 /// values from the matches.
 pub(in crate::job) struct ServiceOptions(pub Vec<String>);
 
+impl ServiceOptions {
+    /// Returns whether an option of `synod deploy` does not apply to a Compose file.
+    pub fn includes(argument: &clap::Arg) -> bool {
+        static SHARED: LazyLock<Command> = LazyLock::new(|| {
+            ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")))
+        });
+        let id = argument.get_id();
+        !["name", "anyway", "take_over", "min_healthy_time", "pull"].contains(&id.as_str())
+            && SHARED.get_arguments().all(|other| other.get_id() != id)
+    }
+}
+
 impl FromArgMatches for ServiceOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let deploy_command = DeployArgs::augment_args(Command::new("deploy"));
-        let shared = ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")));
         let explicit_args = deploy_command.get_arguments().filter(|argument| {
-            let id = argument.get_id();
-            !["anyway", "take_over", "min_healthy_time", "pull"].contains(&id.as_str())
-                && shared.get_arguments().all(|other| other.get_id() != id)
-                && matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)
+            ServiceOptions::includes(argument)
+                && matches.value_source(argument.get_id().as_str())
+                    == Some(ValueSource::CommandLine)
         });
         let names = explicit_args.filter_map(|argument| argument.get_long());
         Ok(ServiceOptions(names.map(|name| format!("--{name}")).collect()))
