@@ -178,26 +178,7 @@ pub fn analyze_with(
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);
     incidents.extend(client_errors::incidents(&nodes));
-    let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
-    let leader = leader(&nodes);
-    let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
-    let count = format!("{responding} of {} nodes answer, {leader_note}", nodes.len());
-    let summary = match incidents.first() {
-        None if responding < nodes.len() => format!("No fault is known, but only {count}."),
-        None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => match caveat(&nodes, findings) {
-            Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
-            None => format!("All is well: {count}."),
-        },
-        Some(worst) => {
-            match incidents.iter().filter(|incident| incident.cause == worst.cause).count() {
-                alike @ SUMMARY_COUNT_MIN.. => {
-                    format!("{}, and {} more like it ({count}).", worst.summary, alike - 1)
-                }
-                _ => format!("{} ({count}).", worst.summary),
-            }
-        }
-    };
+    let summary = summarize(&nodes, &incidents, findings);
     // A report shows only the first few warnings.
     let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();
     warnings.extend(harmless.into_iter().map(|slow| Warning {
@@ -226,6 +207,29 @@ pub fn analyze_with(
         verdicts,
         nodes,
         own_services_only: false,
+    }
+}
+
+fn summarize(nodes: &[Node], incidents: &[Incident], findings: &MonitorFindings) -> String {
+    let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
+    let leader = leader(nodes);
+    let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
+    let count = format!("{responding} of {} nodes answer, {leader_note}", nodes.len());
+    match incidents.first() {
+        None if responding < nodes.len() => format!("No fault is known, but only {count}."),
+        None if leader.is_none() => format!("No fault is known yet: {count}."),
+        None => match caveat(nodes, findings) {
+            Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
+            None => format!("All is well: {count}."),
+        },
+        Some(worst) => {
+            match incidents.iter().filter(|incident| incident.cause == worst.cause).count() {
+                alike @ SUMMARY_COUNT_MIN.. => {
+                    format!("{}, and {} more like it ({count}).", worst.summary, alike - 1)
+                }
+                _ => format!("{} ({count}).", worst.summary),
+            }
+        }
     }
 }
 

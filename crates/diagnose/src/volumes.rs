@@ -147,6 +147,7 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::diagnosis::tests::{cluster, without_n2};
     use crate::signals::{Node, PeerView};
 
     fn first_incident(mut nodes: Vec<Node>, jobs: JobSignals) -> Incident {
@@ -158,15 +159,12 @@ mod tests {
     fn unfinished_restore_explains_its_service() {
         let (down, unloaded) = (vec!["db".into()], vec![("db".into(), "data/0".into())]);
         let jobs = JobSignals { down, unloaded, ..JobSignals::default() };
-        assert_eq!(
-            first_incident(crate::tests::cluster(), jobs),
-            unfinished_restore("db", "data/0")
-        );
+        assert_eq!(first_incident(cluster(), jobs), unfinished_restore("db", "data/0"));
     }
 
     #[test]
     fn volumes_are_recovered_before_their_machine_is_replaced() {
-        let nodes = crate::tests::without_n2(PeerView { suspected: true, ..PeerView::default() });
+        let nodes = without_n2(PeerView { suspected: true, ..PeerView::default() });
         let volume =
             WaitingVolume { node: "n2".into(), services: vec!["db".into()], ..Default::default() };
         let jobs = JobSignals { lost_volumes: vec![volume], ..JobSignals::default() };
