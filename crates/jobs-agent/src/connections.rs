@@ -141,7 +141,11 @@ impl PeerFinder {
             Some(bundle) => of_container(task.job, bundle, inodes, &mut self.listening),
             None => name_all(outgoing(&sockets, inodes), |socket| on_machine(task, socket)),
         };
-        tasks.iter().zip(&inodes).map(peers).collect()
+        let mut found: Vec<_> = tasks.iter().zip(&inodes).map(peers).collect();
+        for (task, seen) in tasks.iter().zip(&mut found) {
+            seen.extend(task.bundle.and_then(unreachable_host).map(|host| (host, true)));
+        }
+        found
     }
 
     /// Returns the machine's listeners, with their owners.
@@ -187,6 +191,11 @@ fn name_all<'a>(
     sockets
         .filter_map(|socket| Some((name(socket)?, socket.activity == Activity::Waiting)))
         .collect()
+}
+
+/// Returns a host to which a container has failed to connect since the last sample.
+fn unreachable_host(bundle: &Path) -> Option<String> {
+    Some(host_name(PeerNames::take_unreachable(bundle)?, &PeerNames::load(bundle).hosts))
 }
 
 /// Also adds the container's listeners to `listening`.

@@ -230,7 +230,14 @@ async fn run(
     let dns_ports = dns::start(&namespace, &spec)?;
     if spec.is_internal {
         namespace.redirect_services(true, dns_ports, "").await?;
-    } else if let Err(e) = Outbound::start(&namespace, dns_ports, outbound_connections).await {
+    } else if let Err(e) = Outbound::start(
+        &namespace,
+        dns_ports,
+        outbound_connections,
+        peers::Failures::new(&spec.dir),
+    )
+    .await
+    {
         namespace.redirect_services(false, dns_ports, "").await?;
         tracing::warn!(
             error = %e,

@@ -7,6 +7,7 @@
 
 use super::dns::Ports;
 use super::namespace::{Namespace, visible_address};
+use super::peers::Failures;
 use super::pump::pump;
 use super::syn::{self, Syn};
 use super::{CONNECTIONS_MAX, LINK_RANGE};
@@ -80,6 +81,7 @@ pub(super) struct Outbound {
     listener: TcpListener,
     opening: Mutex<Opening>,
     connections: Arc<Semaphore>,
+    failures: Failures,
 }
 
 impl Outbound {
@@ -88,15 +90,20 @@ impl Outbound {
         namespace: &Namespace,
         dns: Ports,
         connections: Arc<Semaphore>,
+        failures: Failures,
     ) -> io::Result<()> {
-        let outbound = Arc::new(Outbound::open(namespace, connections)?);
+        let outbound = Arc::new(Outbound::open(namespace, connections, failures)?);
         namespace.redirect_services(false, dns, &rules()).await?;
         tokio::spawn(outbound.clone().read_reports());
         tokio::spawn(outbound.accept());
         Ok(())
     }
 
-    fn open(namespace: &Namespace, connections: Arc<Semaphore>) -> io::Result<Outbound> {
+    fn open(
+        namespace: &Namespace,
+        connections: Arc<Semaphore>,
+        failures: Failures,
+    ) -> io::Result<Outbound> {
         namespace.enter(|| {
             let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
             let open = |family, protocol| socket_with(family, SocketType::RAW, flags, protocol);
@@ -116,6 +123,7 @@ impl Outbound {
                 listener: socket.listen(CONNECTIONS_MAX)?,
                 opening: Mutex::default(),
                 connections,
+                failures,
             })
         })
     }
@@ -180,6 +188,9 @@ impl Outbound {
                     _ => Verdict::Pass,
                 };
                 self.resend(syn, verdict);
+                if !matches!(verdict, Verdict::Pass) {
+                    self.failures.record(syn.destination.into());
+                }
                 return None;
             }
         };

@@ -4,13 +4,18 @@ use super::{NameTable, names};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The file in the bundle that lists the latest answers, in the format of `/etc/hosts`.
 const RESOLVED: &str = "resolved";
 const ANSWERS_MAX: usize = 256;
+/// The file in the bundle with the last address to which the container could not connect, and the
+/// minimum time between two writes of it.
+const UNREACHABLE: &str = "unreachable";
+const UNREACHABLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest addresses that a container's name server has passed on, with the names asked for.
 #[derive(Default)]
@@ -45,6 +50,27 @@ impl Answers {
     }
 }
 
+/// Records a container's failed connections, which end too soon for a sample of its sockets.
+pub(super) struct Failures {
+    file: PathBuf,
+    next_write: Mutex<Instant>,
+}
+
+impl Failures {
+    pub fn new(bundle: &Path) -> Failures {
+        Failures { file: bundle.join(UNREACHABLE), next_write: Mutex::new(Instant::now()) }
+    }
+
+    pub fn record(&self, destination: SocketAddr) {
+        let mut next_write = self.next_write.lock().unwrap_or_else(PoisonError::into_inner);
+        if Instant::now() >= *next_write {
+            *next_write = Instant::now() + UNREACHABLE_INTERVAL;
+            // Without the file, a verdict names the caller instead of the host.
+            let _ = fs::write(&self.file, destination.to_string());
+        }
+    }
+}
+
 /// What is behind an address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Destination<'a> {
@@ -67,6 +93,13 @@ impl PeerNames {
     /// Returns the network namespace of the container in a bundle.
     pub fn namespace(bundle: &Path) -> PathBuf {
         bundle.join(super::NAMESPACE_LINK)
+    }
+
+    /// Returns an address to which the container has failed to connect since the last call.
+    pub fn take_unreachable(bundle: &Path) -> Option<SocketAddr> {
+        let file = bundle.join(UNREACHABLE);
+        let address = fs::read_to_string(&file).ok()?.parse().ok()?;
+        fs::remove_file(file).ok().map(|()| address)
     }
 
     /// Reads the names from a bundle. The container can write its own `/etc/hosts`, so that is not used.

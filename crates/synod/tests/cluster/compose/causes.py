@@ -1,5 +1,5 @@
-"""causes.py SYNOD PEERS: breaks the reference application's databases after a release, and reads
-what `synod explain` says."""
+"""causes.py SYNOD PEERS: breaks the reference application's databases and its provider after a
+release, and reads what `synod explain` says."""
 
 import contextlib
 import http.client
@@ -74,6 +74,11 @@ def test() -> None:
     site.exec("redis", "redis-cli config set maxmemory 1")
     verdict("shop-redis", ("shop-web", "command not allowed when used memory"))
     print(synod("errors", "shop"))
+
+    site.exec("redis", "redis-cli config set maxmemory 0")
+    wait_for("the repair", lambda: not json.loads(synod("explain", "--output=json"))["incidents"], 180)
+    site.provider_process.kill()
+    verdict(site.provider, ("shop-worker", "Connection refused"))
 
 
 main(test)

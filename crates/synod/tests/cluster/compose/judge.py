@@ -38,7 +38,8 @@ class Site(ABC):
         self.address = f"{host}:8080"
         self.provider = f"{OUTSIDE}:{provider_port}"
         self.environment = {"PROVIDER_URL": f"http://{self.provider}"}
-        start("provider", sys.executable, REFERENCE / "provider.py", OUTSIDE, str(provider_port))
+        provider = [sys.executable, str(REFERENCE / "provider.py"), OUTSIDE, str(provider_port)]
+        self.provider_process = start("provider", *provider)
         wait_for("the provider", lambda: self.shipments() == "")
 
     @abstractmethod
