@@ -216,6 +216,7 @@ pub(crate) fn explain(
         undo.extend(job.is_running.then(|| format!("`synod job stop {name}` ends that job")));
     }
     verdict.evidence.splice(..0, lines);
+    undo.extend(Some(verdict.undo.clone()).filter(|advice| !advice.is_empty()));
     verdict.undo = undo.join(", or ");
 }
 

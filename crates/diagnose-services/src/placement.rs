@@ -258,6 +258,10 @@ impl Facts<'_> {
                 best = next;
             }
             let caller = self.rejected(verdict, &best.0);
+            if let Some((caller, _)) = &caller {
+                verdict.undo =
+                    format!("give {caller} the user and password that its database has now");
+            }
             // The way in which a release fails is still worth telling.
             let released = || Some((self.released(verdict, &best.0, onset)?, best.1.clone()));
             best = caller.or_else(released).unwrap_or(best);

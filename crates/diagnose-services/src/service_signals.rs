@@ -213,7 +213,8 @@ fn task_signals() -> [Signal; 9] {
 /// Returns the signal about log statements. Each is compared with the service's most frequent one,
 /// or with one line a second if that is more, so that rare lines of a quiet service count little.
 fn log_signal() -> Signal {
-    let lines = format!(r#"{LOG_LINES}{{template!="{STACK_TRACE}"}}"#);
+    // A template without a word tells the reader nothing.
+    let lines = format!(r#"{LOG_LINES}{{template!="{STACK_TRACE}", template!="*"}}"#);
     let rates = format!("sum by ({SERVICE}, template) (rate({lines}[20s]))");
     let max_rate = format!("clamp_min(max by ({SERVICE}) ({rates}), 1)");
     Signal {

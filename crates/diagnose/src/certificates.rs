@@ -109,6 +109,7 @@ impl CertificateRecord {
         match self.not_after.saturating_sub(now) {
             _ if self.generation == 0 => "is not issued yet".into(),
             ..=0 => "has expired".into(),
+            left if left < 7_200 => format!("expires in {} min", left / 60),
             left if left < 2 * DAY_S => format!("expires in {} hours", left / 3_600),
             left => format!("expires in {} days", left / DAY_S),
         }

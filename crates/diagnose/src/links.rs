@@ -150,7 +150,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         (Cause::NodeStandsStill, Certainty::Likely, "is unresponsive: it is paused or hung", remedy)
     } else if all_peers(is_silent) {
         let remedy = format!(
-            "check {0}'s machine and its network, then start the node. If it will not return, \
+            "check {0}'s machine and its network, then start the node. If your sites' DNS records \
+             point at it, point them at other machines. If it will not return, \
              `synod machine replace {0} USER@HOST` replaces it (without `synod init`, see \
              docs/operate/members.md)",
             node.name

@@ -353,7 +353,7 @@ async fn remove_orphan(
             "{}",
             json!({ "volume": orphan.name, "instance": orphan.instance, "node": node, "created_ms": created_ms, "deleted": true })
         ),
-        false => line!("deleted the orphan of {} on {node}", label(&orphan.key())),
+        false => line!("deleted the orphan {created_ms} of {} on {node}", label(&orphan.key())),
     }
     Ok(())
 }

@@ -40,9 +40,13 @@ pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
     let (_, entries) = client.read_all(&key).await.ok()?;
     let record: CertificateRecord =
         serde_json::from_slice(&entries.get(key.as_bytes())?.value).ok()?;
-    let pending = || "`synod route certificates` shows the order's state".to_owned();
+    let pending = || "it is being ordered: `synod route certificates` shows the result".to_owned();
+    // The error of an order that is being repeated may have been repaired.
+    let problem = record
+        .problem(now_secs())
+        .filter(|_| record.error.is_empty() || record.retry_at > now_secs());
     (record.generation == 0 || record.not_after <= now_secs())
-        .then(|| record.problem(now_secs()).unwrap_or_else(pending))
+        .then(|| problem.unwrap_or_else(pending))
 }
 
 /// Deletes the certificate of a route's host, with its private key.
