@@ -135,7 +135,7 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
     // A role change after this point invalidates the ticket.
     let signer = TicketSigner::from_keyspace(keyspace).for_commands();
     if let Ok(request) = serde_json::from_str::<ShellsRequest>(json) {
-        return issue_for_shells(keyspace, &signer, caller, &request, json);
+        return issue_for_shells(keyspace, &signer, caller, &request, json).await;
     }
     if let Ok(request) = serde_json::from_str::<VolumeRequest>(json) {
         return issue_for_volumes(keyspace, &signer, caller, &request, json).await;
@@ -236,7 +236,7 @@ async fn issue_for_volumes(
 }
 
 /// Returns the ticket with which an administrator lists or ends commands on any machine.
-fn issue_for_shells(
+async fn issue_for_shells(
     keyspace: &Keyspace,
     signer: &TicketSigner,
     caller: &Caller,
@@ -248,15 +248,12 @@ fn issue_for_shells(
         let reason = "permission denied: listing and ending shells needs WRITE on all jobs";
         return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();
     }
+    let Some(ticket) = sign(keyspace, signer, caller, json).await else { return sealed() };
     if let ShellsRequest::End { id } = request {
         let (user, address) = (caller.identity.user().map(|user| &**user), caller.address.ip());
         tracing::info!(target: "synod::audit", event = "exec_end", user, %address, key = id, "authorized a user to end a command inside a task");
     }
-    respond(
-        StatusCode::OK,
-        "text/plain",
-        tickets::issue(signer, json, now_ms()).unwrap_or_default(),
-    )
+    respond(StatusCode::OK, "text/plain", ticket)
 }
 
 /// Registers a node's endpoints that issue and verify tickets.

@@ -7,7 +7,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
 use http::StatusCode;
-use ring::hmac;
+use ring::{hmac, rand};
 use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::api::ISSUE_PATH;
 use synod_jobs::now_ms;
@@ -100,21 +100,24 @@ pub(crate) fn issue(signer: &TicketSigner, run: &str, now_ms: u64) -> Option<Str
     issue_to(signer, run, None, now_ms)
 }
 
-/// Like [`issue`], for a ticket that names its user.
+/// Like [`issue`], for a ticket that names its user. It also gets a nonce: a ticket for a command
+/// is accepted once, and `port-forward` asks for several within a millisecond.
 pub(crate) fn issue_to(
     signer: &TicketSigner,
     run: &str,
     user: Option<&UserId>,
     now_ms: u64,
 ) -> Option<String> {
-    let user = user.map(|user| format!(".{}", BASE64_URL_SAFE_NO_PAD.encode(user.encode())));
+    let nonce = u64::from_le_bytes(rand::generate(&rand::SystemRandom::new()).ok()?.expose());
+    let user =
+        user.map(|user| format!(".{}.{nonce:x}", BASE64_URL_SAFE_NO_PAD.encode(user.encode())));
     let claims =
         format!("{}.{}{}", now_ms + LIFETIME_MS, signer.revision, user.unwrap_or_default());
     let tag = hmac::sign(&signing_key(signer)?, format!("{claims} {run}").as_bytes());
     Some(format!("{claims}.{}", BASE64_URL_SAFE_NO_PAD.encode(tag)))
 }
 
-/// What a ticket says: `EXPIRY.REVISION[.USER].SIGNATURE`.
+/// What a ticket says: `EXPIRY.REVISION[.USER.NONCE].SIGNATURE`.
 pub(crate) struct Claims {
     expiry_ms: u64,
     /// The revision of the users and roles when it was issued.
@@ -211,5 +214,15 @@ mod tests {
             assert!(!is_valid(&current, "a.0.1", &altered, 0), "{altered}");
         }
         assert_eq!(issue(&signer("", 7), "a.0.1", 0), None);
+    }
+
+    #[test]
+    fn equal_requests_in_one_millisecond_get_different_tickets() {
+        let (signer, user) = (signer("secret", 7), UserId::from("ann"));
+        let [first, second] = [0; 2].map(|now| issue_to(&signer, "sh", Some(&user), now).unwrap());
+        assert_ne!(first, second);
+        assert_eq!(Claims::verified(&signer, "sh", &first).unwrap().user, Some(user));
+        let [(claims, _), (_, tag)] = [&first, &second].map(|one| one.rsplit_once('.').unwrap());
+        assert!(!is_valid(&signer, "sh", &format!("{claims}.{tag}"), 0), "the nonce is signed");
     }
 }

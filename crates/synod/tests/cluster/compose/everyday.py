@@ -321,17 +321,18 @@ def copy_and_forward() -> None:
     assert Path("../back/rows").read_text() == "3"
 
     synod("exec", "web", "httpd", "-p", "127.0.0.1:81", "-h", "/site", input="")
-    with subprocess.Popen([SYNOD, "port-forward", "web", ":81", ":82", "-ojson"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as forward:
-        assert forward.stdout and forward.stderr
-        served, closed = (json.loads(forward.stdout.readline())["address"] for _ in range(2))
-        assert served.startswith("127.0.0.1:")
-        with ThreadPoolExecutor(4) as pool:
-            assert list(pool.map(lambda _: get(served, "/"), range(20))) == ["hello"] * 20
-        assert run("curl", "-sS", f"http://{served}/sub/large", "-o", "../fetched") == ""
-        assert Path("../fetched").read_bytes() == large
-        assert "curl:" in run("curl", "-sS", f"http://{closed}/", check=False)
-        assert b"nothing accepts connections at port 82" in forward.stderr.readline()
-        forward.terminate()
+    # Not in a `with`, which after a failure would wait for ever.
+    forward = subprocess.Popen([SYNOD, "port-forward", "web", ":81", ":82", "-ojson"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    assert forward.stdout and forward.stderr
+    served, closed = (json.loads(forward.stdout.readline())["address"] for _ in range(2))
+    assert served.startswith("127.0.0.1:")
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(lambda _: get(served, "/"), range(400))) == ["hello"] * 400
+    assert run("curl", "-sS", f"http://{served}/sub/large", "-o", "../fetched") == ""
+    assert Path("../fetched").read_bytes() == large
+    assert "curl:" in run("curl", "-sS", f"http://{closed}/", check=False)
+    assert b"nothing accepts connections at port 82" in forward.stderr.readline()
+    forward.terminate()
 
 
 def keep_secrets() -> None:

@@ -214,6 +214,8 @@ def main(test: Callable[[], None]) -> None:
         status = subprocess.call(command, env={**os.environ, "WORK": work})
         shutil.rmtree(work, ignore_errors=True)
         sys.exit(status)
+    # A shell's background job ignores interrupts, and so would the programs that a test interrupts.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     isolate(Path(os.environ.pop("WORK")))
     try:
         test()
