@@ -508,8 +508,7 @@ mod tests {
     fn errors_that_a_service_has_always_logged_are_listed_without_an_incident() {
         let found = |rate| {
             let errors = counter(crate::service_signals::LOGGED_ERRORS, ("error", "1"), rate);
-            let source = Counters(vec![errors]);
-            run_round(&mut replay(&source, NOW_MS, None), &source, NOW_MS, None)
+            findings(vec![errors])
         };
         assert_eq!(found(1.0).anomalies, ["the rate of logged errors of web is 60 a minute"]);
         assert!(found(1.0).verdicts.is_empty() && found(0.1).is_empty());

@@ -281,7 +281,7 @@ mod tests {
             (25, ChangeKind::Service, "db"),
             (31, ChangeKind::Deployment, "web"),
         ] {
-            timeline.record(minute * 60_000, kind, object, String::new());
+            timeline.record(minute * 60_000, kind, object, format!("{kind:?} {object}"));
         }
         let related = ["db", "migrate", "web"].map(String::from).into();
         let verdict = ServiceVerdict { related, ..ServiceVerdict::default() };
@@ -290,8 +290,11 @@ mod tests {
             Vec::from_iter(changes.iter().map(|change| change.at_ms / 60_000))
         };
         assert_eq!(minutes(&timeline), [25, 21, 20]);
-        (0..9)
-            .for_each(|_| timeline.record(26 * 60_000, ChangeKind::Job, "migrate", String::new()));
+        timeline.record(26 * 60_000, ChangeKind::Job, "migrate", "Job migrate".into());
+        assert_eq!(minutes(&timeline), [26, 25, 21]);
+        for run in 0..9 {
+            timeline.record(26 * 60_000, ChangeKind::Job, "migrate", format!("Run {run}"));
+        }
         assert_eq!(minutes(&timeline), [26, 26, 26, 25, 21]);
     }
 

@@ -77,7 +77,7 @@ pub const LISTENER_KINDS: [ListenerKind; 14] = [
     ListenerKind {
         setting: "`synod cell create --port-offset`",
         port: "the client and HTTP ports plus the offset",
-        apis: "etcd's API for one [cell](../use/cells.md) (a shard of the keyspace)",
+        apis: "etcd's API for one [cell](../use/cells.md)",
         audience: "the same clients as `listen-client-urls`",
     },
     ListenerKind {

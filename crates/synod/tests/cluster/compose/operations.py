@@ -232,6 +232,8 @@ def rebuild(laptop: Booted, lost: list[Booted], new: Booted, context: ssl.SSLCon
     copy_keys(laptop, laptop.run(f". ./aws && synod init root@{new.host_name} --yes --backup-to {BUCKET}-2"))
     laptop.run("synod deploy")
     laptop.run(f". ./aws && synod backup recover --volumes --replace --from {BUCKET} --key-file {old_key}")
+    certificate = f"synod route certificates --output json | grep '\"{HOST}\"'"
+    wait_for("the backoff after a failed order", lambda: json.loads(laptop.run(certificate))["next_order"] > time.time() + 30, 120)
     point(HOST, new.address)
     laptop.run("synod deploy")
     wait_for_https(context, new, HOST, "<h1>Shop</h1>")
