@@ -32,18 +32,20 @@ services:
     configs:
       - { source: patroni-start, target: /etc/patroni/start.sh }
       - { source: patroni-settings, target: /etc/patroni/settings.yaml }
+      - { source: patroni-standby, target: /etc/patroni/standby.py }
     volumes: ["db-replicas:/var/lib/postgresql/data"]
     shm_size: 256m
     stop_signal: SIGTERM
     stop_grace_period: 2m
     healthcheck:
       # Passes on the primary, and on a standby that has caught up with it.
-      test: [CMD, curl, --fail, --silent, --show-error, "http://127.0.0.1:8008/readiness?lag=16MB"]
+      test: curl --fail --silent "http://127.0.0.1:8008/readiness?lag=16MB" || python3 /etc/patroni/standby.py
       interval: 5s
       timeout: 5s
       retries: 8
       # A new standby first copies the whole database.
       start_period: 1h
+      start_interval: 2s
     deploy:
       replicas: 3
     x-synod:
@@ -66,6 +68,8 @@ configs:
           synchronous_mode_strict: true
           # While Synod has no quorum, the primary stays if it reaches both standbys.
           failsafe_mode: true
+          # The WAL for a standby that is away is limited by its size, and not by this time.
+          member_slots_ttl: 365d
           postgresql:
             use_pg_rewind: true
             # The primary has every acknowledged commit, so a standby's files can be replaced.
@@ -94,6 +98,44 @@ configs:
         listen: 0.0.0.0:8008
       log:
         deduplicate_heartbeat_logs: true
+  patroni-standby:
+    content: |
+      """Says why a standby is unhealthy, and has it copied anew if the WAL that it needs is gone."""
+      import base64, glob, http.client, json, os, struct, sys
+      import psycopg2
+
+      env = os.environ
+      sys.excepthook = lambda kind, error, trace: print(f"the replica is not ready: {error}")
+
+      def patroni(method, path, body=None):
+          login = base64.b64encode(f"patroni:{env['POSTGRES_PASSWORD']}".encode()).decode()
+          connection = http.client.HTTPConnection("127.0.0.1", 8008, timeout=3)
+          connection.request(method, path, body, {"Authorization": f"Basic {login}"})
+          return connection.getresponse().read().decode()
+
+      def first_position(segment):
+          # The name of a recycled segment is ahead of its contents.
+          with open(segment, "rb") as file:
+              return struct.unpack("8xQ", file.read(16))[0]
+
+      members = json.loads(patroni("GET", "/cluster"))["members"]
+      primary = next((one for one in members if one["role"] == "leader"), None)
+      own = json.loads(patroni("GET", "/patroni"))
+      state = own.get("replication_state", own["state"])
+      if not primary:
+          sys.exit("the database has no primary")
+      if state == "streaming":
+          sys.exit("the standby is more than 16 MB of WAL behind the primary")
+      if state in ("starting", "running") and not own.get("pause"):
+          cursor = psycopg2.connect(host=primary["host"], password=env["POSTGRES_PASSWORD"], connect_timeout=3).cursor()
+          cursor.execute("""SELECT min(substr(name, 9)), max(size) FROM pg_ls_waldir()
+                            WHERE length(name) = 24 AND NOT pg_is_in_recovery()""")
+          oldest, size = cursor.fetchone()
+          newest = max(map(first_position, glob.glob(f"{env['PGDATA']}/pg_wal/{'[0-9A-F]' * 24}")))
+          if oldest and newest < (int(oldest[:8], 16) << 32) + int(oldest[8:], 16) * size:
+              answer = patroni("POST", "/reinitialize", json.dumps({"force": state == "starting", "from_leader": True}))
+              sys.exit(f"the primary no longer has the WAL that the standby needs: {answer}")
+      sys.exit(f"the standby does not replicate, and is {state}")
   patroni-start:
     content: |
       set -eu

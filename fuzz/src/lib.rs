@@ -2,6 +2,8 @@
 //! accepts any input, must not panic, and returns whether the input was valid. Valid input must
 //! also satisfy the parser's invariants.
 
+pub mod applications;
+
 use bytes::{Bytes, BytesMut};
 use http::Request;
 use prost::Message;

@@ -175,7 +175,10 @@ impl Permissions<'_> {
         };
         match owner {
             Some(owner) => self.check_owner("job", name, owner),
-            None => self.with_visibility(|_| Err(JobError::NotFound(name.into()))),
+            None => self.with_visibility(|_| {
+                view.check_job_readable(name).map_err(JobError::Invalid)?;
+                Err(JobError::NotFound(name.into()))
+            }),
         }
     }
 
@@ -256,7 +259,6 @@ impl Permissions<'_> {
                  administrator to run `synod role grant-application --unconfined`"
             ));
         }
-        // No quota limits an application's keys.
         let keys = prefix_range(synod_jobs::etcd_prefix(application).as_bytes());
         let may_use = |permission| self.has_permission(&keys, permission);
         if job.uses_etcd() && !(may_use(KeyPermission::Read) && may_use(KeyPermission::Write)) {
@@ -270,8 +272,9 @@ impl Permissions<'_> {
             let key = single_key(network_key(application, &network.name));
             if network.shared && !self.has_permission(&key, KeyPermission::Write) {
                 return deny(format!(
-                    "the application may not use the shared network {0:?}: ask an administrator to run `synod role grant-application --network {0}`",
-                    network.name
+                    "the application may not use the shared network {:?}: ask an administrator to run {}",
+                    network.name,
+                    synod_advice::role_grant_network(application, &network.name)
                 ));
             }
         }

@@ -16,13 +16,38 @@ use synod_kv_coordination::txn::single_key;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
 use synod_kv_services::file::{QuotaCheck, directory_bytes};
+use synod_kv_services::key_quota::application_bytes;
 use synod_kv_state::AuthStore;
 use synod_s3_client::cluster::IMAGES;
+
+/// The largest write of keys that an unknown quota admits. A database gives up its primary if it
+/// cannot write its state.
+const SMALL_WRITE_BYTES: u64 = 4 << 10;
 
 /// Returns an application's quota and the function that checks it, from this node's replica.
 pub fn find_quota(first: &MemberHandle, name: &str, kind: QuotaKind) -> Option<(u64, QuotaCheck)> {
     let stored = first.published().page(&single_key(keys::application(name)), 1, usize::MAX);
-    let (record, name) = (decode::<Application>(&stored.ok()?.pop()?.value)?, name.to_owned());
+    let record = match stored {
+        Ok(mut found) => decode(&found.pop()?.value),
+        Err(_) => None,
+    };
+    quota_in(record, name.to_owned(), kind)
+}
+
+/// Without a readable record, the quota is unknown: usage may not grow, and none of it is in excess.
+fn quota_in(
+    record: Option<Application>,
+    name: String,
+    kind: QuotaKind,
+) -> Option<(u64, QuotaCheck)> {
+    let Some(record) = record else {
+        let slack = if kind == QuotaKind::Keys { SMALL_WRITE_BYTES } else { 0 };
+        let check = move |used: u64, needed: u64| match needed.saturating_sub(used) <= slack {
+            true => Ok(()),
+            false => Err(format!("the quotas of application {name} cannot be read")),
+        };
+        return Some((u64::MAX, Box::new(check)));
+    };
     let quota = *record.quota.get(&kind)?;
     Some((quota, Box::new(move |used, needed| record.check_quota(&name, kind, used, needed))))
 }
@@ -94,7 +119,12 @@ fn status(
     name: &str,
 ) -> ApplicationStatus {
     let mut usage = view.reserved_by(name);
+    // An amount without its quota would read as unlimited.
+    if view.check_application_readable(name).is_err() {
+        usage.clear();
+    }
     usage.extend(directory_bytes(keyspace, name).ok().map(|bytes| (QuotaKind::Files, bytes)));
+    usage.extend(application_bytes(keyspace, name).ok().map(|bytes| (QuotaKind::Keys, bytes)));
     let on_nodes = view.offers.values().filter_map(|offer| offer.record.volume_bytes.get(name));
     usage
         .insert(QuotaKind::Volumes, on_nodes.fold(0, |sum: u64, bytes| sum.saturating_add(*bytes)));
@@ -121,6 +151,9 @@ impl JobApi {
             permissions.with_visibility(|visibility| {
                 let (view, users) =
                     (replica.view(&Scope::All, Visibility::All)?, permissions.users);
+                if let Some(name) = wanted.as_deref().filter(|name| visibility.includes(name)) {
+                    view.check_application_readable(name).map_err(JobError::Invalid)?;
+                }
                 let mut names = known_names(&view, users);
                 names.retain(|name| {
                     visibility.includes(name) && wanted.as_deref().is_none_or(|w| w == *name)
@@ -161,5 +194,12 @@ mod tests {
             jobs.map(|job| owners.of(job)),
             ["blog", "shop", "shop-eu", DEFAULT_APPLICATION]
         );
+    }
+
+    #[test]
+    fn unreadable_quota_admits_no_growth_and_evicts_nothing() {
+        assert!(quota_in(decode(b"{}"), "shop".into(), QuotaKind::Images).is_none());
+        let (bytes, check) = quota_in(decode(b"{"), "shop".into(), QuotaKind::Images).unwrap();
+        assert_eq!((bytes, check(5, 5).is_ok(), check(5, 6).is_ok()), (u64::MAX, true, false));
     }
 }

@@ -67,6 +67,9 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
     keyspace.file_quotas().set_lookup(|keyspace, name| {
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Files)?.1)
     });
+    keyspace.key_quotas().set_lookup(|keyspace, name| {
+        Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Keys)?.1)
+    });
     logs::route(router, keyspace, &config);
     relay_secret::route(router, keyspace);
     let access = logs::output_access(&config);

@@ -17,20 +17,27 @@ pub fn route(router: &mut Router, handle: MemberHandle) {
         let (handle, job) = (handle.clone(), requested_job(&request));
         let [find, state] =
             ["find", "state"].map(|name| query_param(&request, name).unwrap_or_default());
-        let page = move || {
-            let view = read_snapshot(&handle).map(|(view, _)| view).unwrap_or_default();
+        let page = move || -> Result<Option<String>, &'static str> {
+            let (view, _) =
+                read_snapshot(&handle).ok_or("this node cannot read its copy of the keyspace")?;
+            if job.as_ref().is_some_and(|job| view.check_job_readable(job).is_err()) {
+                return Err("a record of this job cannot be read");
+            }
             let published = handle.published();
             let permissions = Permissions { users: published.users(), principal: &caller.identity };
             let page = permissions.with_visibility(|visibility| match job {
                 Some(job) => Ok(detail(&view, visibility, &job)),
                 None => Ok(Some(report(&view, visibility, &find, &state).to_string())),
             });
-            page.ok().flatten()
+            Ok(page.ok().flatten())
         };
         async move {
-            match tokio::task::spawn_blocking(page).await.ok().flatten() {
-                Some(text) => respond(StatusCode::OK, "application/json", text),
-                None => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
+            match tokio::task::spawn_blocking(page).await.unwrap_or(Err("the request failed")) {
+                Ok(Some(text)) => respond(StatusCode::OK, "application/json", text),
+                Ok(None) => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
+                Err(reason) => {
+                    respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{reason}\n"))
+                }
             }
         }
     });

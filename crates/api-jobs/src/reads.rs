@@ -108,7 +108,8 @@ impl JobApi {
                 } else {
                     replica.blocked_reasons(&view, visibility)?
                 });
-                let stored =
+                view.check_job_readable(&name).map_err(JobError::Invalid)?;
+let stored =
                     view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
                 let is_service = stored.record.job.is_service;
                 Ok(json!({
@@ -154,6 +155,7 @@ impl JobApi {
             let scope = Scope::Job(name.clone());
             let view =
                 permissions.with_visibility(|visibility| replica.view(&scope, visibility))?;
+            view.check_job_readable(&name).map_err(JobError::Invalid)?;
             view.jobs.get(&name).ok_or_else(|| JobError::NotFound(name.clone()))?;
             Ok(view.output_location(&name, task))
         });

@@ -109,6 +109,7 @@ struct Scan {
     lost_volumes: Vec<WaitingVolume>,
     unloaded: Vec<(String, String)>,
     failed_schedules: Vec<String>,
+    unreadable: Vec<String>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
@@ -206,6 +207,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     Some((
         Scan {
             unloaded: unloaded(&view, &totals),
+            unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             failed_schedules: failed_schedules(&view, &totals),
             totals,
             has_scheduler,
@@ -231,8 +233,8 @@ impl JobScanner {
             let (mut seen, mut is_degraded) = (None, false);
             let (mut stall, progress) =
                 (StallDetector::default(), Progress::new("the scan of jobs"));
+            progress.expect_within(STALLED_AFTER);
             while let Some(last_scan) = weak_scan.upgrade() {
-                progress.expect_within(STALLED_AFTER);
                 // There may be many finished jobs, so skip the scan if nothing was written. But
                 // keep scanning while an instance is unhealthy, since time alone turns that into a
                 // fault.
@@ -248,9 +250,15 @@ impl JobScanner {
                     };
                     let scanned = match revision {
                         Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
-                        None => None,
+                        None => Some(Default::default()),
                     };
-                    let (scanned, upkeep, detector) = scanned.unwrap_or_default();
+                    // An empty scan would end every incident. The last one stands, until the lack of
+                    // progress is reported.
+                    let Some((scanned, upkeep, detector)) = scanned else {
+                        is_degraded = true;
+                        tokio::time::sleep(SCAN_INTERVAL).await;
+                        continue;
+                    };
                     stall = detector;
                     is_degraded = !scanned.noisy_applications.is_empty()
                         || scanned
@@ -265,6 +273,7 @@ impl JobScanner {
                     }
                 }
                 drop(last_scan);
+                progress.expect_within(STALLED_AFTER);
                 let interval = if revision.is_some() { SCAN_INTERVAL } else { FOLLOWER_INTERVAL };
                 tokio::time::sleep(interval).await;
             }
@@ -293,6 +302,7 @@ impl JobScanner {
             lost_volumes,
             unloaded,
             failed_schedules,
+            unreadable,
         } = self.last_scan();
         let absent =
             nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));
@@ -328,6 +338,7 @@ impl JobScanner {
             incomplete: totals.incomplete.into_iter().take(SIGNALLED_MAX).collect(),
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
+            unreadable,
             overdue_write,
             noisy_applications,
         }

@@ -1,7 +1,7 @@
 //! Reads the cluster's [`Identity`], and stores it on first use.
 
 use super::schedule::RUNS_KEY;
-use super::status::read_key;
+use super::status::{read_key, try_read_record};
 use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY};
 use synod_kv_coordination::txn::{change_if, mod_revision_eq, put};
 use synod_kv_services::Keyspace;
@@ -14,9 +14,12 @@ pub(super) async fn cluster_id(keyspace: &Keyspace) -> Result<String, String> {
     loop {
         keyspace.barrier().await.map_err(|e| e.to_string())?;
         let has_backups =
-            [LAST_BACKUP_KEY, RUNS_KEY].iter().any(|key| read_key(handle, key).is_some());
-        let stored = read_key(handle, IDENTITY_KEY).unwrap_or_default();
-        let identity = serde_json::from_slice(&stored.value).ok();
+            read_key(handle, LAST_BACKUP_KEY)?.or(read_key(handle, RUNS_KEY)?).is_some();
+        let stored = read_key(handle, IDENTITY_KEY)?.unwrap_or_default();
+        // Without it, the cluster would take the ID of its namesakes, and prune their backups.
+        let identity = try_read_record(handle, IDENTITY_KEY).map_err(|reason| {
+            format!("{reason}; `synod del --prefix synod/backup/` starts a new series of backups")
+        })?;
         if let Some(id) = Identity::existing_id(identity, handle.cluster_id(), has_backups) {
             return Ok(id);
         }

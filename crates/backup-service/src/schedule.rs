@@ -168,7 +168,8 @@ pub fn start(
 impl Scheduler {
     async fn run_due_step(&mut self) -> Result<(), String> {
         let handle = self.keyspace.handle();
-        let stored = read_key(handle, RUNS_KEY).unwrap_or_default();
+        let stored = read_key(handle, RUNS_KEY)?.unwrap_or_default();
+        // A damaged record only makes every step due, and the first one replaces it.
         let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
         if self.runs_seen.0 != stored.mod_revision {
             self.runs_seen = (stored.mod_revision, now_ms());
@@ -179,7 +180,7 @@ impl Scheduler {
         let Some(step) = Step::configured_steps(&self.config).into_iter().find(is_due) else {
             return Ok(());
         };
-        if handle.leader().is_none() || read_key(handle, RUNNING_KEY).is_some() {
+        if handle.leader().is_none() || read_key(handle, RUNNING_KEY)?.is_some() {
             return Ok(());
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;

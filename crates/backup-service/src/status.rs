@@ -47,12 +47,26 @@ pub const METRICS: &[Family] = &[
 ];
 
 /// Reads a key from this node's replica.
-pub(super) fn read_key(handle: &MemberHandle, key: &'static str) -> Option<KeyValue> {
-    handle.published().page(&single_key(key), 1, usize::MAX).ok()?.pop()
+pub(super) fn read_key(
+    handle: &MemberHandle,
+    key: &'static str,
+) -> Result<Option<KeyValue>, String> {
+    let page = handle.published().page(&single_key(key), 1, usize::MAX);
+    page.map(|mut pairs| pairs.pop()).map_err(|e| format!("cannot read {key}: {e}"))
 }
 
+/// Reads and decodes a key from this node's replica.
+pub(super) fn try_read_record<T: DeserializeOwned>(
+    handle: &MemberHandle,
+    key: &'static str,
+) -> Result<Option<T>, String> {
+    let record = read_key(handle, key)?.map(|pair| serde_json::from_slice(&pair.value));
+    record.transpose().map_err(|e| format!("cannot read {key}: {e}"))
+}
+
+/// [`BackupStatus::warnings`] reports the errors that this hides.
 fn read_record<T: DeserializeOwned>(handle: &MemberHandle, key: &'static str) -> Option<T> {
-    serde_json::from_slice(&read_key(handle, key)?.value).ok()
+    try_read_record(handle, key).ok()?
 }
 
 /// This node's view of the backups.
@@ -101,9 +115,12 @@ impl BackupStatus {
         problems
     }
 
-    /// Returns the warnings of the last good backup.
+    /// Returns the warnings of the last good backup, and the records that cannot be read.
     pub fn warnings(&self) -> Vec<String> {
-        read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY).unwrap_or_default().warnings
+        let last = try_read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY);
+        let mut warnings = last.map_or_else(|e| vec![e], |last| last.unwrap_or_default().warnings);
+        warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
+        warnings
     }
 
     pub fn write_metrics(&self, page: &mut MetricsPage) {

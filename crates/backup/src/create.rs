@@ -168,7 +168,11 @@ pub fn create(
     };
     let Inventory { cluster, cells, blobs, blob_bytes: total, sealed, stores_target, .. } =
         inventory;
-    let mut backups = repository.readable_manifests();
+    // A backup is worth more, not less, if the earlier ones are out of reach.
+    let (mut backups, read_error) = match repository.manifests() {
+        Ok((backups, unreadable)) => (backups, unreadable.into_values().next_back()),
+        Err(e) => (Vec::new(), Some(e.to_string())),
+    };
     // A restored cluster has a new ID and the old blobs, so any cluster's catalog may save work.
     let previous = backups.iter().rfind(|backup| backup.cluster == cluster).or(backups.last());
     let previous = previous.map(|backup| backup.catalog.clone()).unwrap_or_default();
@@ -195,6 +199,8 @@ pub fn create(
     backups.push(manifest.clone());
     let mut warnings =
         compare_with_earlier(&History::new(backups, manifest.created_ms()), &manifest);
+    warnings
+        .extend(read_error.map(|reason| format!("not all earlier backups can be read: {reason}")));
     if stores_target {
         warnings.push("the target is a bucket of this cluster, and would be lost with it".into());
     }

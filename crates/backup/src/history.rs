@@ -14,9 +14,13 @@ const DUMP_BYTES_MIN: u64 = 1 << 10;
 /// Queues and caches shrink all the time, and are copied without being asked for.
 const FILE_BYTES_MIN: u64 = 16 << 20;
 
+/// The IDs of backups whose manifests cannot be read, each with the reason.
+pub type Unreadable = BTreeMap<String, String>;
+
 /// The backups of one cluster, oldest first.
 pub struct History {
     backups: Vec<Manifest>,
+    unreadable: Unreadable,
     now_ms: u64,
 }
 
@@ -100,7 +104,7 @@ impl History {
     /// Orders one cluster's backups by date. A backup that is dated in the future comes first if
     /// another has a higher revision, which proves the date wrong without trusting any clock.
     pub fn new(mut backups: Vec<Manifest>, now_ms: u64) -> History {
-        let mut history = History { backups: Vec::new(), now_ms };
+        let mut history = History { backups: Vec::new(), unreadable: Unreadable::new(), now_ms };
         let past = backups.iter().filter(|backup| !history.is_in_future(backup));
         let revision = past.map(Manifest::revision).max();
         backups.sort_by_cached_key(|backup| {
@@ -114,6 +118,15 @@ impl History {
     /// Returns the backups, oldest first.
     pub fn backups(&self) -> &[Manifest] {
         &self.backups
+    }
+
+    pub(crate) fn lacking(self, unreadable: Unreadable) -> History {
+        History { unreadable, ..self }
+    }
+
+    /// Returns the backups that may belong to this history, and may have copies that it lacks.
+    pub fn unreadable(&self) -> &Unreadable {
+        &self.unreadable
     }
 
     /// Drops the backups that follow the one with this ID.

@@ -48,7 +48,7 @@ pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
 pub use error::BackupError;
 pub use extract::{BucketReader, read_keys};
-pub use history::{CLOCK_SKEW_MAX_MS, History, Shrinkage, VolumeCopy};
+pub use history::{CLOCK_SKEW_MAX_MS, History, Shrinkage, Unreadable, VolumeCopy};
 pub use key::BackupKey;
 pub use manifest::{
     CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, RecordList, UnreadableBlob, VolumeData,

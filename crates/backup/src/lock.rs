@@ -56,7 +56,7 @@ fn renewal_file_name(name: &str) -> String {
     format!("{name}{RENEWAL_SUFFIX}")
 }
 
-fn remove(target: &Target, name: &str) -> Result<()> {
+pub(crate) fn remove(target: &Target, name: &str) -> Result<()> {
     target.delete(&[name.to_owned(), renewal_file_name(name)]).map_err(BackupError::Target)
 }
 

@@ -112,12 +112,20 @@ pub struct InstanceVolumes {
     /// entry too, and a restore takes whichever comes first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub database: Option<String>,
-    /// Why the volumes have only one of these two kinds of copy.
+    /// A warning, such as why the volumes have only one of these two kinds of copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remark: Option<String>,
+    /// Whether the instance was the primary of a replicated database, before and after it was copied.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_primary: bool,
 }
 
 impl InstanceVolumes {
+    /// Returns whether one of the volumes has this name.
+    pub fn has(&self, volume: &str) -> bool {
+        self.names.iter().any(|name| name == volume)
+    }
+
     /// Returns the volumes as `NAME/NUMBER`.
     pub fn labels(&self) -> Vec<String> {
         self.names.iter().map(|name| format!("{name}/{}", self.instance)).collect()

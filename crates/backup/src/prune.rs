@@ -97,6 +97,7 @@ pub fn prune(
     let (retained, removed) = (ids_of(&kept), ids_of(&removed));
     let mut report = PruneReport { retained, protected, removed, ..Default::default() };
     if let Some(lock) = &lock {
+        let _locks = repository.keep_locks();
         lock.confirm()?;
         repository.remove_manifests(&report.removed)?;
     }
@@ -105,6 +106,7 @@ pub fn prune(
         unused.retain(|(id, _)| !needed.contains(id));
         for batch in unused.chunks(DELETE_BATCH_SIZE) {
             if let Some(lock) = &lock {
+                let _locks = repository.keep_locks();
                 lock.confirm()?;
                 repository.remove_chunks(batch.iter().map(|(id, _)| *id))?;
             }

@@ -3,13 +3,13 @@
 use crate::lock::{LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest, parse_hex};
 use crate::target::FILE_BYTES_MAX;
-use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target};
+use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target, Unreadable};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The only unencrypted file. It distinguishes a wrong key from corruption.
 const MARKER: &str = "synod-backup.json";
@@ -41,6 +41,8 @@ pub struct Repository {
     has_marker: Arc<AtomicBool>,
     added_bytes: Arc<AtomicU64>,
     replaced_chunks: Arc<AtomicU64>,
+    /// The locks that were taken in the target. The mutex is held during each write that relies on one.
+    locks: Arc<Mutex<Vec<String>>>,
 }
 
 /// Distinguishes backup IDs from other file names, such as those that a file manager leaves.
@@ -85,6 +87,7 @@ impl Repository {
             has_marker: Arc::new(AtomicBool::new(found.is_some())),
             added_bytes: Arc::default(),
             replaced_chunks: Arc::default(),
+            locks: Arc::default(),
         })
     }
 
@@ -126,20 +129,23 @@ impl Repository {
         let cluster = match selection {
             Selection::Backup(id) => {
                 let selected = self.manifest(id)?;
-                let mut backups = self.readable_manifests();
+                let (mut backups, mut unreadable) = self.manifests()?;
+                unreadable.retain(|other, _| other.as_str() < id);
                 backups.retain(|backup| backup.cluster == selected.cluster && backup.id != id);
                 backups.push(selected);
-                return Ok(History::new(backups, now_ms).ending_with(id));
+                return Ok(History::new(backups, now_ms).ending_with(id).lacking(unreadable));
             }
             Selection::LatestOf(cluster) => Some(cluster),
             Selection::Latest => None,
         };
-        let mut backups: Vec<Manifest> = Vec::new();
+        let (mut backups, mut unreadable) = (Vec::<Manifest>::new(), Unreadable::new());
         for id in self.list()?.iter().rev() {
             let is_later = |b: &Manifest| Some(&*b.cluster) == cluster && b.created_ms() <= now_ms;
             match self.read_candidate(id) {
                 Ok(backup) => backups.push(backup),
-                Err(BackupError::Damaged { .. }) if backups.iter().any(is_later) => {}
+                Err(e @ BackupError::Damaged { .. }) if backups.iter().any(is_later) => {
+                    unreadable.insert(id.clone(), e.to_string());
+                }
                 // A prune has deleted it meanwhile.
                 Err(BackupError::NotFound(_)) => {}
                 Err(e) => return Err(e),
@@ -152,7 +158,11 @@ impl Repository {
             let latest = latest.map(|backup| (backup.cluster.clone(), backup.id.clone()));
             return Err(BackupError::SeveralClusters(latest.collect()));
         }
-        histories.into_values().next().ok_or_else(|| BackupError::no_backup(cluster))
+        histories
+            .into_values()
+            .next()
+            .map(|history| history.lacking(unreadable))
+            .ok_or_else(|| BackupError::no_backup(cluster))
     }
 
     /// Reads a manifest during a search. A damaged one ends the search, because it may be the
@@ -167,10 +177,18 @@ impl Repository {
         })
     }
 
-    /// Returns the manifests of all clusters, oldest first, without those that cannot be read.
-    pub fn readable_manifests(&self) -> Vec<Manifest> {
-        let ids = self.list().unwrap_or_default();
-        ids.iter().filter_map(|id| self.manifest(id).ok()).collect()
+    /// Returns the manifests of all clusters, oldest first, and the backups that cannot be read.
+    pub fn manifests(&self) -> Result<(Vec<Manifest>, Unreadable)> {
+        let (mut manifests, mut unreadable) = (Vec::new(), Unreadable::new());
+        for id in self.list()? {
+            match self.manifest(&id) {
+                Ok(manifest) => manifests.push(manifest),
+                // A prune has deleted it meanwhile.
+                Err(BackupError::NotFound(_)) => {}
+                Err(e) => drop(unreadable.insert(id, e.to_string())),
+            }
+        }
+        Ok((manifests, unreadable))
     }
 
     /// Reads the manifest of a backup.
@@ -205,7 +223,20 @@ impl Repository {
 
     /// Takes a lock in the target.
     pub(crate) fn lock(&self, kind: LockKind) -> Result<TargetLock> {
-        TargetLock::acquire(&self.target, kind)
+        let mut locks = self.keep_locks();
+        TargetLock::acquire(&self.target, kind).inspect(|lock| locks.push(lock.name().into()))
+    }
+
+    /// Makes [`Repository::abandon`] wait until the result is dropped.
+    pub(crate) fn keep_locks(&self) -> MutexGuard<'_, Vec<String>> {
+        self.locks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes the locks of a process that is about to exit. Its other threads block before they complete
+    /// a backup or delete anything.
+    pub fn abandon(&self) -> Result<()> {
+        let locks = std::mem::ManuallyDrop::new(self.keep_locks());
+        locks.iter().try_for_each(|name| crate::lock::remove(&self.target, name))
     }
 
     /// Deletes manifests durably, so that none reappears after its chunks are gone.
@@ -234,6 +265,7 @@ impl Repository {
         let json = serde_json::to_vec(manifest).map_err(BackupError::local)?;
         let file = self.key.seal(&name, &json)?;
         self.target.sync().map_err(BackupError::Target)?;
+        let _locks = self.keep_locks();
         lock.confirm()?;
         self.target.put(&name, file).map_err(BackupError::Target)?;
         if let Err(e) = lock.confirm() {

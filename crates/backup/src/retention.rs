@@ -162,7 +162,13 @@ fn last_copies<'a>(history: &'a History, latest: &Manifest) -> Vec<&'a Manifest>
             history.last_copy(name, volumes.instance, volumes.created_ms.get(name).copied())
         })
     });
-    copies.map(|copy| copy.backup).collect()
+    // A later copy of the same replica may be that of a standby.
+    let names = latest.volumes.iter().flat_map(|volumes| &volumes.names);
+    let primaries = names.filter_map(|name| {
+        let mut backups = history.backups().iter();
+        backups.rfind(|backup| backup.dumps().any(|(v, _)| v.is_primary && v.has(name)))
+    });
+    copies.map(|copy| copy.backup).chain(primaries).collect()
 }
 
 impl FromStr for Retention {
@@ -205,6 +211,7 @@ mod tests {
             is_files: false,
             database: None,
             remark: None,
+            is_primary: false,
         }];
         Manifest { volumes, ..backup(time) }
     }

@@ -62,6 +62,7 @@ impl ClusterSource for Cluster {
             is_files: false,
             database: None,
             remark: None,
+            is_primary: false,
         }])
     }
 

@@ -3,9 +3,12 @@
 mod cluster;
 mod create;
 mod dump;
+mod interrupt;
 mod load;
 mod location;
+mod postgres_wal;
 mod recover;
+mod replicas;
 mod saved;
 mod transfer;
 mod trial;
@@ -153,7 +156,19 @@ impl KindArg {
     }
 }
 
+fn warn_of_unreadable(backups: &synod_backup::Unreadable) {
+    for (id, reason) in backups {
+        note(&printable(&format!("warning: ignoring backup {id}, which cannot be read: {reason}")));
+    }
+}
+
 impl SelectionArgs {
+    fn history(&self, repository: &Repository) -> CliResult<History> {
+        let history = repository.history(self.get()).map_err(|e| e.to_string())?;
+        warn_of_unreadable(history.unreadable());
+        Ok(history)
+    }
+
     fn get(&self) -> Selection<'_> {
         match (&self.backup, &self.cluster) {
             (Some(id), _) => Selection::Backup(id),
@@ -223,7 +238,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
             "dump_bytes": bytes, "kind": bytes.map(|_| kind_of(volumes)), "left_out": volumes.omission_reason(),
-            "database": volumes.database, "remark": volumes.remark,
+            "database": volumes.database, "remark": volumes.remark, "primary": volumes.is_primary,
         })
     });
     let volumes: Vec<serde_json::Value> = volumes.collect();
@@ -302,6 +317,7 @@ fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
 
 fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> CliResult {
     let repository = source.location.open()?;
+    interrupt::release_locks_on_signal(&repository)?;
     let report = synod_backup::prune(&repository, keep, cluster, dry_run);
     let report = report.map_err(|e| e.to_string())?;
     if source.output == OutputFormat::Json {
@@ -319,7 +335,7 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
     }
     if report.deferred {
         note(
-            "nothing was deleted, because a backup is running: prune again after it finishes, or 15 minutes after it was interrupted",
+            "nothing was deleted, because a backup is running: prune again after it finishes, or 15 minutes after it was killed",
         );
         terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
     }
@@ -408,7 +424,14 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
 /// Warns if a cluster has reached the revision at which this one would start, as one that was
 /// restored earlier does.
 fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i64) {
-    let highest = repository.readable_manifests().into_iter().max_by_key(Manifest::revision);
+    let (backups, unreadable) = match repository.manifests() {
+        Ok(read) => read,
+        Err(e) => {
+            return note(&format!("warning: cannot check the revisions of the other backups: {e}"));
+        }
+    };
+    warn_of_unreadable(&unreadable);
+    let highest = backups.into_iter().max_by_key(Manifest::revision);
     let Some(other) = highest.filter(|other| other.revision() - restored.revision() >= bump) else {
         return;
     };

@@ -5,7 +5,6 @@ use crate::zookeeper::zoo_cfg;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 use synod_monitor::config::{Config, LintReport};
-use synod_supervisor::shell::shell_quote;
 
 /// Arguments of `synod config`.
 #[derive(Args)]
@@ -48,7 +47,8 @@ pub fn run(args: &ConfigArgs) -> CliResult {
 
 fn translate(file: &Path, id: Option<String>) -> CliResult {
     let display_path = file.display();
-    let bytes = std::fs::read(file).map_err(|e| format!("cannot read {display_path}: {e}"))?;
+    let bytes = synod_supervisor::input::read_document(file)
+        .map_err(|e| format!("cannot read {display_path}: {e}"))?;
     // Java reads such files as Latin-1, so other bytes in a comment are no error.
     let text = synod_base::decode_text(&bytes)
         .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
@@ -70,12 +70,11 @@ fn check(file: &Path) -> bool {
     } else {
         println!("  FAILED:");
         errors.iter().for_each(|error| println!("    {error}"));
-        let text = synod_base::decode_text(&std::fs::read(file).unwrap_or_default());
+        let text = synod_base::decode_text(
+            &synod_supervisor::input::read_document(file).unwrap_or_default(),
+        );
         if text.unwrap_or_default().lines().any(|line| line.starts_with("groups:")) {
-            println!(
-                "    this is a rule file: use `synod rules check {}`",
-                shell_quote(&file.display().to_string())
-            );
+            println!("    this is a rule file: use {}", synod_advice::rules_check(file.display()));
         }
     }
     warnings.iter().for_each(|warning| println!("  WARNING: {warning}"));

@@ -1,11 +1,11 @@
 //! Checks local rule files and runs their unit tests.
 
 use crate::CliResult;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use synod_base::decode_text;
 use synod_monitor_rules::unit::{TestFile, run};
 use synod_monitor_rules::{RuleFile, duplicates, utf8_names};
+use synod_supervisor::input;
 use synod_supervisor::progress::Progress;
 
 /// promtool's exit code for lint warnings.
@@ -13,13 +13,12 @@ const EXIT_LINT: i32 = 3;
 
 fn read(path: &Path) -> CliResult<String> {
     let display_path = path.display();
-    let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
-        std::io::stdin().read_to_end(&mut bytes)
+        input::read(std::io::stdin(), input::DOCUMENT_BYTES_MAX)
     } else {
-        std::fs::File::open(path).and_then(|mut file| file.read_to_end(&mut bytes))
+        input::read_document(path)
     };
-    read.map_err(|e| format!("{display_path}: {e}"))?;
+    let bytes = read.map_err(|e| format!("{display_path}: {e}"))?;
     decode_text(&bytes).map_err(|error| format!("{display_path}: {error}"))
 }
 

@@ -59,6 +59,19 @@ fn is_of_directory(volume: &str) -> bool {
     checksum.len() == 8 && checksum.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
+/// Returns whether a volume with an anonymous one's name may hold a writable directory. That of an
+/// image's `VOLUME` is filled from the image instead.
+fn may_be_of_directory(view: &JobSnapshot, job: &str, volume: &str) -> bool {
+    let Some(job) = view.jobs.get(job).map(|stored| &stored.record.job) else { return true };
+    let at_path = job.volumes.iter().find(|mount| anonymous(&job.name, &mount.path).name == volume);
+    let Some(VolumeMount { name, path, .. }) = at_path else { return true };
+    let mut mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+    name == volume
+        && mounts.any(|mount| {
+            mount.path == *path && mount.source != MountSource::Volume(VolumeSeed::Image)
+        })
+}
+
 impl Project {
     /// Keeps the volumes that older releases created for writable directories, which are named
     /// after a service and a mount path. Such a volume does not say which directory it was, so a
@@ -75,7 +88,14 @@ impl Project {
                 };
                 if !exists(&volume.name) && exists(&anonymous(&job.name, target).name) {
                     let old = anonymous(&job.name, target).name;
-                    renames.push((std::mem::replace(&mut volume.name, old.clone()), old));
+                    if may_be_of_directory(view, &job.name, &old) {
+                        renames.push((std::mem::replace(&mut volume.name, old.clone()), old));
+                    } else {
+                        let message = format!(
+                            "{target} now shows {source}. Its earlier data stays in volume {old}"
+                        );
+                        self.findings.ignore(&yaml_path, message);
+                    }
                 }
                 let deployed = view.jobs.values().map(|stored| &stored.record.job);
                 let deployed = deployed.filter(|other| other.application_name() == self.name);

@@ -38,7 +38,7 @@ mod yaml;
 
 pub use build::Build;
 pub use document::FILE_BYTES_MAX;
-pub use dotenv::read_env_file;
+pub use dotenv::{read_env_file, read_secrets, uses_unset_variable};
 pub use files::secret_file;
 pub use findings::{Finding, Findings};
 pub use interpolate::Variables;

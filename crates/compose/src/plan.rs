@@ -67,7 +67,8 @@ pub fn plan<'a>(
                 "a service, and cannot become a one-off job"
             };
             conflict(format!(
-                "job {name} is {change} until it has ended; `synod job stop {name}` stops it"
+                "job {name} is {change} until it has ended; {} stops it",
+                synod_advice::job_stop(name)
             ));
         }
         for other in view.jobs.values().map(|stored| &stored.record) {

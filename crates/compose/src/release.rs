@@ -80,6 +80,7 @@ impl Project {
         self.check_existing_volumes(view);
         for service in &mut self.services {
             service.keep_seeds(view);
+            service.keep_default_restart(view);
             if let Some(stored) =
                 view.jobs.get(&service.job.name).filter(|_| service.job.every_node)
             {

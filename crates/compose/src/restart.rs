@@ -61,10 +61,38 @@ pub(crate) fn read(
 }
 
 impl Service {
+    /// Returns whether a service without a policy is done when it exits with 0, as a script that seeds
+    /// a database is. Docker would not run it again. A server's work never ends.
+    fn may_finish(&self) -> bool {
+        let (job, isolation) = (&self.job, self.job.isolation.as_ref());
+        let check = isolation.and_then(|own| own.health_check.test.first());
+        let is_server = !job.extras.ports.is_empty()
+            || check.is_some_and(|kind| kind != "NONE")
+            || job.scaling.is_some()
+            || job.is_replicated()
+            || job.starts_database();
+        job.is_service && !is_server
+    }
+
+    /// Spares a service that an older release has deployed an update only for the default policy,
+    /// unless it has exited with 0.
+    pub(crate) fn keep_default_restart(&mut self, view: &JobSnapshot) {
+        let job = &mut self.job;
+        let Some(record) = view.jobs.get(&job.name).map(|stored| &stored.record) else { return };
+        let tasks = (0..record.job.count).filter_map(|number| view.task(&job.name, number));
+        let has_succeeded = tasks.flat_map(|task| &task.attempts).any(|run| run.end.is_success());
+        let is_same = record.job.restart_limit.is_none() && record.job.command == job.command;
+        if self.restart.is_none() && is_same && !record.stopped && !has_succeeded {
+            job.restart_limit = None;
+        }
+    }
+
     /// Sets the job's restart limit, once it is known whether the job is a service.
     pub(crate) fn apply_restart(&mut self, findings: &mut Findings) {
+        let is_script = self.may_finish();
         let (path, job) = (format!("{}.restart", self.path()), &mut self.job);
         match self.restart {
+            None if is_script => job.restart_limit = Some(UNLIMITED),
             None => {}
             Some(Restart::Always) if job.is_service => {}
             Some(Restart::OnFailure(limit)) if job.is_service => job.restart_limit = Some(limit),
@@ -91,7 +119,7 @@ impl Project {
     pub(crate) fn drop_unsupported_restart_limits(&mut self, view: &JobSnapshot) {
         let Some(node) = view.node_without_host_support() else { return };
         for service in &mut self.services {
-            if service.job.restart_limit.take().is_some() {
+            if service.job.restart_limit.take().is_some() && service.restart.is_some() {
                 let message = format!("not obeyed until {node} is upgraded");
                 self.findings.ignore(&format!("{}.restart", service.path()), message);
             }

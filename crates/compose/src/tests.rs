@@ -422,10 +422,15 @@ fn writable_directory_keeps_its_volume_when_its_service_is_renamed() {
     assert!(only_refusal(&moved).contains(&format!("`name: {name}`")));
 
     // Release 0.2 names the volume after the service and the mount path.
+    view.jobs.get_mut("myshop-a").unwrap().record.job.volumes[0].name = "myshop-a_b".into();
     view.volumes.clear();
     view.volumes.insert(("myshop-a_b".into(), 0), volume);
     assert_eq!(mounts(&named("a", &view)), ["myshop-a_b:/b"]);
     assert!(only_refusal(&named("renamed", &view)).contains("`name: myshop-a_b`"));
+
+    // An anonymous volume has that name too, and never had the directory's files.
+    view.jobs = cluster([read_service("volumes: [/b]").services.remove(0).job]).jobs;
+    assert_eq!(mounts(&named("a", &view)), [format!("{name}:/b")]);
 }
 
 /// Lists each service's volumes. `+` marks a shared one, and `~` one of its group.

@@ -162,12 +162,15 @@ pub(crate) fn explain(
 ) {
     let origin = &verdict.origin;
     let (mut lines, mut undo) = (Vec::new(), Vec::new());
+    let target = |job: &JobFacts| synod_advice::service(&job.application, origin);
     match jobs.get(origin).filter(|job| job.is_service) {
-        Some(job) if job.is_stopped => undo.push(format!("`synod start {origin}` starts it again")),
+        Some(job) if job.is_stopped => {
+            undo.push(format!("{} starts it again", synod_advice::start(target(job))))
+        }
         Some(job) if onset.follows(job, release_window_ms) => {
             lines.push(onset.describe_release(origin, job));
             // Undoing a rollback would bring back the version that it has replaced.
-            let rollback = || format!("`synod rollback {origin}` undoes the release");
+            let rollback = || format!("{} undoes the release", synod_advice::rollback(target(job)));
             undo.extend((!job.is_return).then(rollback));
         }
         Some(job) => undo.extend(onset.repair_age_ms(job, now_ms).map(|age_ms| {
@@ -213,7 +216,9 @@ pub(crate) fn explain(
             _ => format!("holds {held} connections to {origin}"),
         };
         lines.push(format!("the job {name} began {}, and {state}", onset.describe(job)));
-        undo.extend(job.is_running.then(|| format!("`synod job stop {name}` ends that job")));
+        undo.extend(
+            job.is_running.then(|| format!("{} ends that job", synod_advice::job_stop(name))),
+        );
     }
     verdict.evidence.splice(..0, lines);
     undo.extend(Some(verdict.undo.clone()).filter(|advice| !advice.is_empty()));
@@ -284,6 +289,6 @@ mod tests {
         ];
         assert_eq!(explained(PROMPT_MS).evidence, expected);
         assert!(explained(PROMPT_MS).undo.starts_with("`synod job stop leak`"));
-        assert!(explained(GRADUAL_MS).undo.starts_with("`synod rollback db`"));
+        assert!(explained(GRADUAL_MS).undo.starts_with("`synod rollback shop/db`"));
     }
 }

@@ -312,7 +312,10 @@ impl Audience {
         self.own_jobs.contains(&service).then(|| Incident {
             impact: String::new(),
             evidence: Vec::new(),
-            remedy: format!("`synod explain service {service} --at TIME` shows the evidence"),
+            remedy: format!(
+                "{} shows the evidence",
+                synod_advice::explain_service_at(service, "TIME")
+            ),
             ..incident
         })
     }

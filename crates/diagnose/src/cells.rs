@@ -51,10 +51,15 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         })
     };
     let cell_suffix = cell.map_or(String::new(), |name| format!(" of cell {name}"));
-    let cell_flag = cell.map_or(String::new(), |name| format!(" --cell {name}"));
+    let [compact, list, disarm] = [
+        synod_advice::compact("REVISION"),
+        synod_advice::alarm_list(),
+        synod_advice::alarm_disarm(),
+    ]
+    .map(|command| command.option("--cell", cell));
     let quota_advice = match cell {
         None => "start the nodes with a higher quota-bytes".to_owned(),
-        Some(name) => format!("raise it with `synod cell change {name} --quota-bytes BYTES`"),
+        Some(name) => format!("raise it with {}", synod_advice::cell_change_quota(name, "BYTES")),
     };
     let quota_incident = incident(
         Cause::QuotaUsedUp,
@@ -62,7 +67,7 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         "writes that need space are refused, including service health updates; reads and deletes still work",
         alarm_evidence("NOSPACE"),
         format!(
-            "`synod compact{cell_flag}` up to the current revision removes old versions and keeps all current values; if that is not enough, delete keys and compact again; or {quota_advice}"
+            "{compact} with the current revision removes old versions and keeps all current values; if that is not enough, delete keys and compact again; or {quota_advice}"
         ),
     );
     let mismatch_incident = incident(
@@ -71,8 +76,8 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         "all writes and linearizable reads are refused",
         alarm_evidence("CORRUPT"),
         format!(
-            "see `synod alarm list{cell_flag}` for the member, stop it, and start it again with --rebuild; \
-             then `synod alarm disarm{cell_flag}`"
+            "see {list} for the member, stop it, and start it again with --rebuild; \
+             then {disarm}"
         ),
     );
     mismatch_incident.into_iter().chain(quota_incident).collect()

@@ -464,8 +464,9 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let transfer_advice =
         fastest_peer.filter(|_| is_leader).map_or(String::new(), |(fastest_peer, _)| {
             format!(
-                "{} is the leader: transfer leadership with `synod member lead {}`; then ",
-                node.name, fastest_peer.name
+                "{} is the leader: transfer leadership with {}; then ",
+                node.name,
+                synod_advice::member_lead(&fastest_peer.name)
             )
         });
     Some(Incident {

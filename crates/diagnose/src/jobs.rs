@@ -87,14 +87,18 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
                 "the node with its volume is down",
                 volumes::remedy_for(jobs, name).unwrap_or_else(|| RECOVER_VOLUME.into()),
             ),
-            false if jobs.unschedulable.iter().any(|(job, _)| job == name) && !jobs.absent_nodes.is_empty() => {
+            false
+                if jobs.unschedulable.iter().any(|(job, _)| job == name)
+                    && !jobs.absent_nodes.is_empty() =>
+            {
                 ("no node that is up can run it", placement_remedy(jobs, name))
             }
             false => (
                 "none can start",
                 format!(
-                    "`synod job status {name}` shows the reason and its last output; deploy a version \
-                     that can run, or stop it"
+                    "{} shows the reason and its last output; deploy a version \
+                     that can run, or stop it",
+                    synod_advice::job_status(name)
                 ),
             ),
         };
@@ -159,7 +163,7 @@ fn placement_remedy(jobs: &JobSignals, job: &str) -> String {
             rest.len()
         ),
     };
-    format!("{first}; see `synod explain job {job}`")
+    format!("{first}; see {}", synod_advice::explain_job(job))
 }
 
 /// Names a service that keeps all from being well, although no fault is known.
@@ -210,12 +214,14 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
     let crashing = crashing.map(|(job, detail)| Warning {
         summary: format!("Service {job} has an unhealthy instance: {detail}"),
-        remedy: format!("`synod job status {job}` shows its last output"),
+        remedy: format!("{} shows its last output", synod_advice::job_status(job)),
     });
     let schedules = jobs.failed_schedules.iter().map(|job| Warning {
         summary: format!("The last scheduled run of {job} has failed"),
         remedy: format!(
-            "`synod job logs {job}` shows its output, and `synod job trigger {job}` runs it again"
+            "{} shows its output, and {} runs it again",
+            synod_advice::job_logs(job),
+            synod_advice::job_trigger(job)
         ),
     });
     let waiting = overflow.into_iter().chain(unschedulable).chain(long_pending);

@@ -68,7 +68,10 @@ fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<Strin
         format!("{name} exited with an error: {}", exit.reason)
     };
     let remedy = if graceful {
-        format!("start {name} again, or remove it from the cluster (`synod member remove {name}`)")
+        format!(
+            "start {name} again, or remove it from the cluster ({})",
+            synod_advice::member_remove(name)
+        )
     } else {
         format!("fix the error, and start {name} again with its data directory")
     };
@@ -152,9 +155,10 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         let remedy = format!(
             "check {0}'s machine and its network, then start the node. If your sites' DNS records \
              point at it, point them at other machines. If it will not return, \
-             `synod machine replace {0} USER@HOST` replaces it (without `synod init`, see \
+             {1} replaces it (without `synod init`, see \
              docs/operate/members.md)",
-            node.name
+            node.name,
+            synod_advice::machine_replace(&node.name)
         );
         (Cause::NodeDown, Certainty::Likely, "is not running, or is cut off", remedy)
     } else if machine::any_starved(nodes) {

@@ -49,11 +49,23 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         certainty: Certainty::Possible,
         impact: "its tasks are stopped to protect the others".into(),
         evidence: vec![evidence.clone()],
-        remedy: format!("have its team reserve what it uses, or limit it; `synod application show {application}` lists its owners and quotas"),
+        remedy: format!(
+            "have its team reserve what it uses, or limit it; {} lists its owners and quotas",
+            synod_advice::application_show(application)
+        ),
         since_ms: None,
         context: Default::default(),
     });
-    scheduler.chain(loops).chain(noisy).collect()
+    let unreadable = jobs.unreadable.first().map(|first| Incident {
+        impact: "the jobs that depend on it keep running, but cannot be changed or started again".into(),
+        ..stalled(
+            "",
+            format!("The scheduler cannot read the record {first}"),
+            format!("unreadable records: {}", jobs.unreadable.join(", ")),
+            "if a newer release wrote it, upgrade all nodes; if it is damaged, `synod application discard KEY` deletes it".into(),
+        )
+    });
+    scheduler.chain(unreadable).chain(loops).chain(noisy).collect()
 }
 
 #[cfg(test)]
@@ -64,8 +76,14 @@ mod tests {
     #[test]
     fn stalled_loops_are_incidents_while_there_is_a_leader() {
         let summaries = |leader: &str| {
+            let unreadable = vec!["synod/job/job/b".into()];
             let overdue_write = Some(("job a".into(), 31));
-            let jobs = JobSignals { has_scheduler: true, overdue_write, ..JobSignals::default() };
+            let jobs = JobSignals {
+                has_scheduler: true,
+                overdue_write,
+                unreadable,
+                ..JobSignals::default()
+            };
             let stalled_loops = [("scraping".into(), 400)].into();
             let signals =
                 Some(Signals { leader: leader.into(), jobs, stalled_loops, ..Signals::default() });
@@ -74,7 +92,11 @@ mod tests {
         };
         assert_eq!(
             summaries("1"),
-            ["The scheduler makes no progress with job a", "On n1, scraping has stopped"]
+            [
+                "The scheduler makes no progress with job a",
+                "The scheduler cannot read the record synod/job/job/b",
+                "On n1, scraping has stopped"
+            ]
         );
         assert!(summaries("").is_empty());
     }

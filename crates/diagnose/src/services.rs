@@ -148,7 +148,10 @@ fn incident(cause: Cause, service: &str, summary: String, impact: String) -> Inc
         certainty: Certainty::Certain,
         impact,
         evidence: Vec::new(),
-        remedy: format!("`synod service list {service}` shows why each instance is unhealthy"),
+        remedy: format!(
+            "{} shows why each instance is unhealthy",
+            synod_advice::service_list(service)
+        ),
         since_ms: None,
         context: Default::default(),
     }
@@ -163,7 +166,10 @@ fn missing_incident(name: &str, dependents: &[&str]) -> Incident {
             join_names(dependents),
             if dependents.len() == 1 { "s" } else { "" }
         )],
-        remedy: format!("start {name} again, with its agent `synod service register {name}`"),
+        remedy: format!(
+            "start {name} again, with its agent {}",
+            synod_advice::service_register(name)
+        ),
         ..incident(Cause::ServiceDown, name, summary, impact(dependents))
     }
 }
@@ -235,8 +241,9 @@ fn bad_release(service: &ServiceSummary) -> Option<Incident> {
         certainty: if failing > 1 { Certainty::Likely } else { Certainty::Possible },
         evidence,
         remedy: format!(
-            "roll those instances back to {}, or see `synod service list {name}`",
-            versions(&good)
+            "roll those instances back to {}, or see {}",
+            versions(&good),
+            synod_advice::service_list(name)
         ),
         ..incident(Cause::BadVersion, name, summary, impact)
     })
@@ -266,7 +273,7 @@ pub(crate) fn warnings(services: &[ServiceSummary]) -> Vec<Warning> {
                     "{failing} of {} instances of {name} {fail}{reason}",
                     service.instances
                 ),
-                remedy: format!("`synod service list {name}` shows the failing instances"),
+                remedy: format!("{} shows the failing instances", synod_advice::service_list(name)),
             });
         }
         let is_missing =

@@ -328,6 +328,9 @@ pub struct JobSignals {
     /// Applications whose tasks were stopped to protect a machine, each with what happened.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub noisy_applications: Vec<(String, String)>,
+    /// The keys of the first records that the leader cannot decode.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<String>,
 }
 
 /// A request pattern: one client, method and key prefix.

@@ -176,9 +176,15 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
             format!("check {origin}, which Synod does not run, and the network on the way to it")
         }
         Some(QuotedError { service, id, .. }) if id.chars().all(|c| c.is_ascii_hexdigit()) => {
-            format!("`synod errors {service} --id {id}` prints the first of these errors in full")
+            format!(
+                "{} prints the first of these errors in full",
+                synod_advice::errors(service, id)
+            )
         }
-        _ => format!("read the logs of {origin} (for a deployed service: `synod logs {origin}`)"),
+        _ => format!(
+            "read the logs of {origin} (for a deployed service: {})",
+            synod_advice::logs(origin)
+        ),
     };
     let log_hint = match &verdict.undo[..] {
         "" => log_hint,

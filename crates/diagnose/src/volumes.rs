@@ -61,20 +61,15 @@ impl WaitingVolume {
 /// Returns the remedy for the loss of a node: the command that recovers its services, and its price.
 fn remedy(jobs: &JobSignals, node: &str) -> String {
     let volumes = || jobs.lost_volumes.iter().filter(|volume| volume.node == node);
-    // The command is meant to be pasted into a shell.
-    let is_plain = node.chars().all(|c| c.is_ascii_alphanumeric() || "._-/".contains(c));
-    let mut command = format!("synod volume recover {}", if is_plain { node } else { "NODE" });
-    if let Some(oldest) = volumes().filter_map(WaitingVolume::restored_from).min() {
-        command += &format!(" --accept-loss-since {oldest}");
-    }
+    let oldest = volumes().filter_map(WaitingVolume::restored_from).min();
     let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
     let empty: Vec<&str> = empty.map(|volume| volume.volume.as_str()).collect();
-    if !empty.is_empty() {
-        command += &format!(" --start-empty {}", empty.join(","));
-    }
+    let command = synod_advice::volume_recover(node)
+        .option("--accept-loss-since", oldest)
+        .option("--start-empty", (!empty.is_empty()).then(|| empty.join(",")));
     let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
     format!(
-        "start {node}, which loses nothing. If it will not return, `{command}` moves its services to other nodes: {}",
+        "start {node}, which loses nothing. If it will not return, {command} moves its services to other nodes: {}",
         losses.join("; ")
     )
 }

@@ -74,9 +74,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
             "{count} workers are lost: check whether they share a rack or a network link"
         ));
     }
-    // The command is meant to be pasted into a shell.
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
-    let argument = if name.chars().all(is_plain) { name } else { "NAME" };
+    let forget = synod_advice::job_forget_node(name);
     Incident {
         cause: Cause::WorkerLost,
         node: name.to_owned(),
@@ -87,7 +85,7 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
         evidence,
         remedy: format!(
             "check {name}'s machine, its log and its network, and start it again; if it is retired, run \
-             `synod job forget-node {argument}`"
+             {forget}"
         ),
         since_ms: None,
         context: Default::default(),
@@ -155,7 +153,7 @@ mod tests {
         let incident = &diagnosis.incidents[0];
         assert_eq!(incident.evidence, ["its session ended 5 min ago without a clean stop"]);
         assert!(incident.remedy.contains("`synod job forget-node w1`"), "{}", incident.remedy);
-        assert!(lost_worker_incident("a;b", 0, 1).remedy.contains("`synod job forget-node NAME`"));
+        assert!(lost_worker_incident("a;b", 0, 1).remedy.contains("`synod job forget-node 'a;b'`"));
     }
 
     #[test]

@@ -155,7 +155,8 @@ impl ServerHandle {
     /// Also serves all APIs on a Unix socket. Replaces a stale socket file.
     pub fn serve_unix(&mut self, path: &Path, streams: u32) -> io::Result<()> {
         let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
-        if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
+        let is_stale = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
+        if is_socket && std::os::unix::net::UnixStream::connect(path).is_err_and(is_stale) {
             std::fs::remove_file(path)?;
         }
         let (socket, router) = (UnixListener::bind(path)?, self.router.clone());

@@ -7,20 +7,23 @@
 
 use crate::shim::PROCESS_NAME;
 use crate::shim_handle::ShimHandle;
+use rustix::io::Errno;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind::{IsADirectory, NotADirectory, NotFound};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 use synod_client::{Client, Error};
 use synod_jobs::model::state::keys;
-use synod_jobs::model::state::runs::{grants_of, rebind, run_name};
+use synod_jobs::model::state::runs::{grants_of, rebind};
 use synod_jobs::{Grant, Job, VolumeId};
 use synod_jobs_output::{FINAL_REPORT, SOCKET, WORK_DIR};
 
 /// The file name of the run manifest.
 const MANIFEST_FILE: &str = "run";
+const PARTIAL_MANIFEST_FILE: &str = "run.partial";
 /// Maximum grants rebound per transaction. A server accepts 128 conditions.
 const REBINDS_MAX: usize = 100;
 
@@ -40,27 +43,43 @@ impl RunManifest {
         let mut options = fs::File::options();
         // Owner-only, because the manifest contains the task's environment.
         let options = options.write(true).create(true).truncate(true).mode(0o600);
-        io::Write::write_all(
-            &mut options.open(dir.join(MANIFEST_FILE))?,
-            &serde_json::to_vec(self)?,
-        )
+        // A copy of a volume reads all manifests, and fails if one is partial.
+        let partial = dir.join(PARTIAL_MANIFEST_FILE);
+        io::Write::write_all(&mut options.open(&partial)?, &serde_json::to_vec(self)?)?;
+        fs::rename(partial, dir.join(MANIFEST_FILE))
     }
+}
+
+/// Lists the task directories that have a manifest, including those where it cannot be read.
+pub(crate) fn manifests(dir: &Path) -> io::Result<Vec<(PathBuf, io::Result<RunManifest>)>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let run_dir = entry?.path();
+        let file = run_dir.join(MANIFEST_FILE);
+        let manifest = match fs::read(&file) {
+            // The other directories, such as that of the volumes, may have an entry of this name.
+            Err(e) if matches!(e.kind(), NotFound | NotADirectory | IsADirectory) => continue,
+            text => text.and_then(|text| Ok(serde_json::from_slice(&text)?)),
+        };
+        let with_path = |e| io::Error::other(format!("cannot read {}: {e}", file.display()));
+        found.push((run_dir, manifest.map_err(with_path)));
+    }
+    Ok(found)
 }
 
 /// Returns the shims of the runs that can write to one of these volumes, with or without a grant.
 pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid>> {
     let mut shims = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let run_dir = entry?.path();
-        let text = fs::read(run_dir.join(MANIFEST_FILE)).unwrap_or_default();
-        let Ok(run) = serde_json::from_slice::<RunManifest>(&text) else { continue };
+    for (run_dir, manifest) in manifests(dir)? {
+        if manifest.is_err() && run_dir.join(FINAL_REPORT).try_exists()? {
+            continue;
+        }
+        let run = manifest?;
         let is_written = |id: &VolumeId| {
             let mut mounts = run.job.volumes.iter().filter(|mount| !run.job.is_read_only(mount));
             mounts.any(|mount| mount.key(run.task) == id.key())
         };
-        // The ID of a shim that has exited may belong to another process by now.
-        let name = fs::read_to_string(format!("/proc/{}/comm", run.shim_pid)).unwrap_or_default();
-        if volumes.iter().any(is_written) && name.trim_end() == PROCESS_NAME {
+        if volumes.iter().any(is_written) && is_shim(run.shim_pid)? {
             shims.extend(Pid::from_raw(run.shim_pid));
         }
     }
@@ -68,10 +87,20 @@ pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid
     Ok(shims)
 }
 
+/// Returns whether a process is a shim. The ID of one that has exited may have been reused.
+fn is_shim(pid: i32) -> io::Result<bool> {
+    match fs::read_to_string(format!("/proc/{pid}/comm")) {
+        Err(e) if matches!(Errno::from_io_error(&e), Some(Errno::NOENT | Errno::SRCH)) => Ok(false),
+        name => Ok(name?.trim_end() == PROCESS_NAME),
+    }
+}
+
 /// Removes everything but the output from a task's directory.
 pub(crate) fn clean_run_dir(dir: &Path) {
     let _ = fs::remove_dir_all(dir.join(WORK_DIR));
-    for file in [SOCKET, synod_jobs::exec::SOCKET, FINAL_REPORT, MANIFEST_FILE] {
+    for file in
+        [SOCKET, synod_jobs::exec::SOCKET, FINAL_REPORT, PARTIAL_MANIFEST_FILE, MANIFEST_FILE]
+    {
         let _ = fs::remove_file(dir.join(file));
     }
 }
@@ -79,27 +108,31 @@ pub(crate) fn clean_run_dir(dir: &Path) {
 /// Adoptable tasks and their shims, by run name.
 pub(crate) type AdoptableRuns = BTreeMap<String, (RunManifest, ShimHandle)>;
 
+/// The tasks that a previous agent has left.
+#[derive(Default)]
+pub(crate) struct Leftovers {
+    pub adoptable: AdoptableRuns,
+    /// The shims of running tasks whose manifests cannot be read, by run name.
+    pub unreadable: BTreeMap<String, ShimHandle>,
+}
+
 /// Finds the tasks in a node's directory that are running or whose end is unreported.
-pub(crate) fn find(dir: &Path) -> AdoptableRuns {
-    let mut runs = AdoptableRuns::new();
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let dir = entry.path();
-        let Ok(text) = fs::read(dir.join(MANIFEST_FILE)) else { continue };
-        let manifest = serde_json::from_slice::<RunManifest>(&text).ok();
-        match manifest
-            .and_then(|manifest| Some((ShimHandle::find(&dir, manifest.shim_pid)?, manifest)))
-        {
-            Some((shim, manifest)) => {
-                runs.insert(
-                    run_name(&manifest.job.name, manifest.task, manifest.token),
-                    (manifest, shim),
-                );
+pub(crate) fn find(dir: &Path) -> io::Result<Leftovers> {
+    let mut found = Leftovers::default();
+    for (dir, manifest) in manifests(dir)? {
+        let pid = manifest.as_ref().map_or(0, |manifest| manifest.shim_pid);
+        let run = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        match (ShimHandle::find(&dir, pid)?, manifest) {
+            (Some(shim), Ok(manifest)) => drop(found.adoptable.insert(run, (manifest, shim))),
+            (Some(shim), Err(e)) if shim.is_connected() => {
+                tracing::error!(error = %e, "cannot adopt a running task; stopping it");
+                found.unreadable.insert(run, shim);
             }
             // The scheduler marks the task lost when its grant expires.
-            None => clean_run_dir(&dir),
+            _ => clean_run_dir(&dir),
         }
     }
-    runs
+    Ok(found)
 }
 
 /// Rebinds the grants of `runs` to `session`. Returns the runs that still have a grant, each with
@@ -126,5 +159,28 @@ pub(crate) async fn take_over(
         }
         let (conditions, changes) = rebinds.into_iter().take(REBINDS_MAX).unzip();
         client.write_if(conditions, changes, None).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn task_with_an_unreadable_manifest_is_not_taken_for_dead() {
+        let jobs = tempfile::tempdir().unwrap();
+        let dir = jobs.path().join("db.0.7");
+        fs::create_dir_all(dir.join(WORK_DIR)).unwrap();
+        fs::write(dir.join(MANIFEST_FILE), "{\"job\":").unwrap();
+        let _shim = std::os::unix::net::UnixListener::bind(dir.join(SOCKET)).unwrap();
+        assert!(find(jobs.path()).unwrap().unreadable.contains_key("db.0.7"));
+        assert!(dir.join(WORK_DIR).exists());
+        let error = shims_with(jobs.path(), &[]).unwrap_err();
+        assert!(error.to_string().contains("db.0.7/run"), "it may write to any volume: {error}");
+
+        fs::remove_file(dir.join(SOCKET)).unwrap();
+        assert!(find(jobs.path()).unwrap().unreadable.is_empty());
+        assert!(!dir.join(WORK_DIR).exists());
+        assert!(find(&jobs.path().join("missing")).is_err());
     }
 }

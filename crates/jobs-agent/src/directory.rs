@@ -11,9 +11,9 @@ use synod_jobs::api::RELAY_SECRET_PATH;
 use synod_jobs::model::services::applications::{
     Applications, applications, calls_in_clear_text, reachable,
 };
-use synod_jobs::model::state::keys::OFFERS;
+use synod_jobs::model::state::keys::{self, OFFERS};
 use synod_jobs::model::state::records::decode;
-use synod_jobs::{Isolation, Job, JobRecord, NodeOffer};
+use synod_jobs::{Entries, Isolation, Job, JobRecord, NodeOffer};
 use synod_jobs_containers::Services;
 use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
 use tokio::sync::watch;
@@ -152,10 +152,10 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     poller.spawn(poll_secret(client.clone(), secret_sender));
     let (old_sender, mut old_relays) = watch::channel(None);
     poller.spawn(watch_old_relays(client.mirror(OFFERS), old_sender));
-    let mut jobs = Vec::new();
+    let mut jobs: Vec<Job> = Vec::new();
     loop {
         let changed = tokio::select! {
-            changed = records.changed() => changed.map(|()| jobs = isolated_jobs(&records)),
+            changed = records.changed() => changed.map(|()| jobs = isolated_jobs(records.entries(), &jobs)),
             changed = instances.changed() => changed,
             Ok(()) = secrets.changed() => Ok(()),
             Ok(()) = old_relays.changed() => Ok(()),
@@ -177,10 +177,13 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     }
 }
 
-fn isolated_jobs(records: &Mirror) -> Vec<Job> {
-    let jobs = records.entries().values().filter_map(|entry| decode::<JobRecord>(&entry.value));
-    let isolated = jobs.filter(|record| !record.stopped && record.job.isolation.is_some());
-    isolated.map(|record| record.job).collect()
+/// A job whose record cannot be read keeps its `known` spec, so that its callers still reach it.
+fn isolated_jobs(records: &Entries, known: &[Job]) -> Vec<Job> {
+    let jobs = records.iter().filter_map(|(key, entry)| match decode::<JobRecord>(&entry.value) {
+        Some(record) => (!record.stopped).then_some(record.job),
+        None => known.iter().find(|job| *key == keys::job(&job.name)).cloned(),
+    });
+    jobs.filter(|job| job.isolation.is_some()).collect()
 }
 
 fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> {
@@ -211,5 +214,20 @@ async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
         if updates.changed().await.is_err() {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_client::Entry;
+
+    #[test]
+    fn unreadable_service_keeps_its_names_and_a_deleted_one_does_not() {
+        let isolated =
+            |name: &str| Job { isolation: Some(Isolation::default()), ..Job::service(name) };
+        let entry = Entry { value: "{".into(), created: 1, modified: 2, session: 0 };
+        let records = Entries::from([(keys::job("db").into(), entry)]);
+        assert_eq!(isolated_jobs(&records, &["db", "web"].map(isolated)), [isolated("db")]);
     }
 }

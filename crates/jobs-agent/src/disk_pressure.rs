@@ -318,6 +318,21 @@ pub(crate) async fn guard(
     }
 }
 
+/// Returns the quotas, without their use. An application whose record cannot be read keeps its
+/// `known` quota.
+fn volume_quotas(
+    view: &JobSnapshot,
+    known: &BTreeMap<String, QuotaUse>,
+) -> BTreeMap<String, QuotaUse> {
+    let kept = known.iter().filter(|(name, _)| view.check_application_readable(name).is_err());
+    let read = view
+        .applications
+        .iter()
+        .filter_map(|(name, stored)| Some((name, *stored.record.quota.get(&QuotaKind::Volumes)?)));
+    let all = kept.map(|(name, known)| (name, known.quota)).chain(read);
+    all.map(|(name, quota)| (name.clone(), QuotaUse { quota, used: 0 })).collect()
+}
+
 /// Follows the quotas and the other nodes' usage, and reports this node's.
 async fn exchange(
     client: &Client,
@@ -330,11 +345,8 @@ async fn exchange(
     loop {
         let mut report = users.state().measured.clone();
         report.sizes.truncate(SIZES_MAX);
-        let mut quotas = BTreeMap::new();
-        for (name, stored) in JobSnapshot::from_entries(records.entries()).applications {
-            let quota = stored.record.quota.get(&QuotaKind::Volumes);
-            quotas.extend(quota.map(|quota| (name, QuotaUse { quota: *quota, used: 0 })));
-        }
+        let view = JobSnapshot::from_entries(records.entries());
+        let mut quotas = volume_quotas(&view, &users.state().quotas);
         if quotas.keys().any(|name| report.usage.contains_key(name)) {
             let (_, offers) = client.read_all(&keys::offer("")).await?;
             let mut offers = JobSnapshot::from_entries(&offers).offers;
@@ -368,5 +380,14 @@ mod tests {
         std::os::unix::fs::symlink(outside, dir.join("link")).unwrap();
         fs::File::create(dir.join("sparse")).unwrap().set_len(1 << 30).unwrap();
         assert!(tree_bytes(dir, dir.metadata().unwrap().dev()) < 3 << 19);
+    }
+
+    #[test]
+    fn unreadable_application_keeps_its_quota() {
+        let known = ["blog", "shop"].map(|name| (name.to_owned(), QuotaUse { quota: 7, used: 3 }));
+        let unreadable = [(keys::application("shop"), 1)].into();
+        let view = JobSnapshot { unreadable, ..JobSnapshot::default() };
+        let quotas = volume_quotas(&view, &BTreeMap::from(known));
+        assert_eq!((quotas.len(), quotas["shop"].quota, quotas["shop"].used), (1, 7, 0));
     }
 }

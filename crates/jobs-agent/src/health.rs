@@ -66,7 +66,7 @@ fn log_disk_change(is_full: bool, free_bytes: u64) {
 /// lost.
 pub(crate) async fn record_stop(client: Client, node: String, session: i64, stop: AgentStop) {
     let state = match stop {
-        AgentStop::Shutdown | AgentStop::Restart => NodeState::Stopped,
+        AgentStop::Shutdown | AgentStop::MachineShutdown | AgentStop::Restart => NodeState::Stopped,
         AgentStop::Reload => NodeState::Reloading,
     };
     for _ in 0..STOP_ATTEMPTS_MAX {

@@ -107,9 +107,7 @@ async fn read_env(shared: &AgentContext, job: &Job) -> Result<BTreeMap<String, S
         let node = shared.session.files().get(file).await;
         let node = node.map_err(|e| describe(format!("cannot be read: {e}")))?;
         let node = node.ok_or_else(|| {
-            describe(format!(
-                "does not exist; create it with `synod file set {file} VALUE --parents`"
-            ))
+            describe(format!("does not exist; create it with {}", synod_advice::file_set(file)))
         })?;
         let value = String::from_utf8(node.contents.to_vec());
         let value = value.map_err(|_| describe("is not UTF-8".into()))?;

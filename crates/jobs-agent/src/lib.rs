@@ -45,6 +45,7 @@ pub mod run_as;
 mod scheduler;
 pub mod shim;
 mod shim_handle;
+mod shutdown;
 mod start_queue;
 mod task_health;
 mod task_runner;
@@ -59,5 +60,6 @@ pub use machine_settings::MachineSettings;
 pub use node::{
     AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,
 };
+pub use shutdown::stop_unsupervised;
 pub use synod_jobs_containers::exec_in_rootfs;
 pub use task_usage::{TaskResources, TaskSample, TaskStatements, TaskUsage};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod_client::{Client, Error};
 use synod_health::CheckResult;
 use synod_jobs::model::state::keys;
-use synod_jobs::{Entries, Job, JobSnapshot, VolumeKey};
+use synod_jobs::{Entries, Job, VolumeKey};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -23,12 +23,12 @@ const UNCHECKED_START: Duration = Duration::from_secs(1);
 
 /// Returns the marker of the run in `dir`, if its gate is closed.
 pub(crate) fn closed_marker(dir: &Path) -> Option<PathBuf> {
-    Some(dir.join(MARKER)).filter(|marker| marker.exists())
+    Some(dir.join(MARKER)).filter(|marker| marker.try_exists().unwrap_or(true))
 }
 
 fn any_unloaded(entries: &Entries, volumes: &[VolumeKey]) -> bool {
-    let marks = JobSnapshot::from_entries(entries).pending_loads;
-    volumes.iter().any(|key| marks.contains_key(key))
+    // A mark counts even if it cannot be decoded.
+    volumes.iter().any(|key| entries.contains_key(keys::pending_load(&key.0, key.1).as_bytes()))
 }
 
 /// Closes the gate of a run that is about to start in `dir`, if one of its volumes is unloaded.

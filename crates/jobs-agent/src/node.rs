@@ -1,5 +1,6 @@
 //! Runs a node's agent, and its scheduler while the node is the leader.
 
+use crate::adopt::{AdoptableRuns, Leftovers};
 use crate::cgroups::{Enforcement, ParentCgroup};
 use crate::container::ContainerSupport;
 use crate::health::{RECOVERY_TIME, record_stop};
@@ -10,7 +11,7 @@ use crate::task_runner::{AgentContext, Handover};
 use crate::{MachineSettings, adopt, fingerprint, registration};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -28,6 +29,7 @@ const SESSION_TTL_RANGE_S: RangeInclusive<u64> = 3..=600;
 const HANDOVER_TTL: Duration = Duration::from_secs(15);
 /// Delay before retrying to open a session.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Consecutive failures before a warning is logged.
 const FAILURES_BEFORE_WARNING: u64 = 6;
 /// Timeout for releasing or handing over grants at shutdown.
@@ -76,6 +78,8 @@ pub fn session_ttl(seconds: u64) -> Result<Duration, String> {
 pub enum AgentStop {
     /// Shutdown: all tasks stop.
     Shutdown,
+    /// The machine shuts down: all tasks stop in order, however long their grace periods are.
+    MachineShutdown,
     /// Restart: services that need no session keep running, and all other tasks stop.
     Restart,
     /// Reload: this process execs another binary, and all tasks keep running.
@@ -89,19 +93,23 @@ pub async fn run_node(
     stop: impl Future<Output = AgentStop>,
 ) -> Result<(), Error> {
     let client = Client::connect_as(&settings.endpoints, &settings.access).await?;
-    let mut tasks = adopt::find(&settings.dir);
+    tokio::pin!(stop);
+    let (mut tasks, alive) = tokio::select! {
+        biased;
+        found = find_tasks(&settings.dir) => found,
+        _ = &mut stop => return Ok(()),
+    };
     let mut runs: BTreeSet<String> = tasks.keys().cloned().collect();
     let groups = Arc::new(ParentCgroup::prepare(&settings.dir));
-    groups.kill_leftovers(&runs);
+    groups.kill_leftovers(&alive);
     log_enforcement(groups.enforcement());
-    tokio::pin!(stop);
     let mut machine = None;
     let mut lost_session = false;
     let stopped = loop {
         let opened = async {
             let found = match machine.take() {
                 Some(found) => found,
-                None => detect_machine(&settings, &groups, &runs).await,
+                None => detect_machine(&settings, &groups, &alive).await,
             };
             (found, open_with_retry(&client, &settings, &runs).await)
         };
@@ -127,12 +135,22 @@ pub async fn run_node(
             tokio::spawn(close_old_session(client.clone(), earlier));
         }
         let recovering_until = lost_session.then(|| Instant::now() + RECOVERY_TIME);
-        let stopped = tokio::select! {
-            () = agent.run(recovering_until) => None,
-            never = crate::memory_pressure::run(groups.clone(), memory) => match never {},
-            () = leader::run(&client, &session, &settings), if settings.schedules => None,
-            stop = &mut stop => Some(stop),
+        let mut stopped = None;
+        let serve = async {
+            tokio::select! {
+                () = agent.run(recovering_until) => {}
+                stop = &mut stop => stopped = Some(stop),
+            }
+            // If this node is the scheduler, it places the replacements meanwhile.
+            if stopped == Some(AgentStop::MachineShutdown) {
+                agent.leave().await;
+            }
         };
+        tokio::select! {
+            () = serve => {}
+            never = crate::memory_pressure::run(groups.clone(), memory) => match never {},
+            () = leader::run(&client, &session, &settings), if settings.schedules => {}
+        }
         let recording = stopped.map(|stop| {
             tokio::spawn(record_stop(client.clone(), settings.name.clone(), session.id(), stop))
         });
@@ -157,10 +175,30 @@ pub async fn run_node(
         tracing::warn!(node = settings.name, "the job agent's session expired; opening a new one");
     };
     // Stop the tasks that were found but never adopted.
-    for (_, shim) in tasks.values_mut().filter(|_| stopped == AgentStop::Shutdown) {
-        shim.send(&ShimCommand::Stop).await;
+    if matches!(stopped, AgentStop::Shutdown | AgentStop::MachineShutdown)
+        && let Err(e) = crate::stop_unsupervised(&settings.dir).await
+    {
+        tracing::warn!(error = %e, "cannot stop all tasks");
     }
     Ok(())
+}
+
+/// Returns the tasks to adopt, and the names of all runs that must not be cleaned up. Retries until
+/// it knows them.
+async fn find_tasks(dir: &Path) -> (AdoptableRuns, BTreeSet<String>) {
+    let Leftovers { adoptable, mut unreadable } = loop {
+        match adopt::find(dir) {
+            Ok(found) => break found,
+            Err(e) => tracing::error!(error = %e, "cannot list this node's tasks; retrying"),
+        }
+        tokio::time::sleep(LIST_RETRY_DELAY).await;
+    };
+    // Their grants expire, and the scheduler replaces them.
+    for shim in unreadable.values_mut() {
+        shim.send(&ShimCommand::Stop).await;
+    }
+    let alive = adoptable.keys().chain(unreadable.keys()).cloned().collect();
+    (adoptable, alive)
 }
 
 /// Runs the scheduler while leader, but no tasks, until `stop` resolves.

@@ -5,7 +5,7 @@ use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{disk_pressure, health, volume_transfer, volumes};
+use crate::{disk_pressure, health, shutdown, volume_transfer, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -28,6 +28,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1_600);
 /// Timeout for handing tasks over during a reload. Shorter than their session's TTL.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for the offer to be withdrawn. The other machines may be down already.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
 /// Capacity of a task's command channel.
 const COMMANDS_MAX: usize = 4;
 /// Maximum number of finished runs whose output is kept.
@@ -189,8 +191,10 @@ impl Agent {
                 (run_name(job, *task, stored.created), (job, task, stored))
             })
             .collect();
-        // A task that lost its grant may soon be rescheduled elsewhere.
-        self.commands.retain(|run, _| own_grants.contains_key(run));
+        // A task that lost its grant may soon be rescheduled elsewhere. A frozen one is not.
+        let is_frozen =
+            |run: &str| run.rsplitn(3, '.').last().is_some_and(|job| view.is_frozen(job));
+        self.commands.retain(|run, _| own_grants.contains_key(run) || is_frozen(run));
         for (run, (job, task, stored)) in own_grants {
             let sender = self.commands.entry(run).or_insert_with(|| {
                 let (shared, job, grant) =
@@ -229,11 +233,33 @@ impl Agent {
         }
     }
 
+    /// Takes the node out of scheduling, and stops its tasks in order. Each instance is requeued as
+    /// soon as it has stopped.
+    pub async fn leave(&self) {
+        let (client, settings) = (self.shared.client.clone(), &self.shared.settings);
+        let (node, session) = (settings.name.clone(), self.shared.session.id());
+        let mut withdrawal = JoinSet::new();
+        withdrawal.spawn(async move {
+            let delete = vec![Change::Delete(keys::offer(&node))];
+            // The node would count as lost if its offer disappeared before the stop is recorded.
+            health::record_stop(client.clone(), node, session, AgentStop::MachineShutdown).await;
+            while client.write_if(Vec::new(), delete.clone(), None).await.is_err() {
+                tokio::time::sleep(RETRY_DELAY_MAX).await;
+            }
+        });
+        if tokio::time::timeout(WITHDRAW_TIMEOUT, withdrawal.join_next()).await.is_err() {
+            tracing::warn!("cannot tell the cluster yet that this machine shuts down");
+        }
+        if let Err(e) = shutdown::stop_in_order(&settings.dir, &self.commands).await {
+            tracing::warn!(error = %e, "cannot stop all tasks in order");
+        }
+    }
+
     /// Stops tasks and waits for them. Returns the tasks handed over to the next agent.
     pub async fn shut_down(mut self, stop: AgentStop) -> Vec<Handover> {
         let _ = self.shared.shutdown_started.set(Instant::now());
         let command = match stop {
-            AgentStop::Shutdown => TaskCommand::Shutdown,
+            AgentStop::Shutdown | AgentStop::MachineShutdown => TaskCommand::Shutdown,
             AgentStop::Restart => TaskCommand::Restart,
             AgentStop::Reload => TaskCommand::HandOver,
         };

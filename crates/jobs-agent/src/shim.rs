@@ -143,6 +143,10 @@ impl LaunchSpec {
         Ok(command)
     }
 
+    fn stop_signal(&self) -> Signal {
+        self.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM)
+    }
+
     fn grace_period(&self) -> Duration {
         self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
     }
@@ -386,14 +390,25 @@ async fn run_task(
     };
     agent.send(&ShimReport::Started).await;
     let program = Supervised::new(&program, spec);
+    let mut network_error = None;
+    // A container that has lost its network can still save its data.
+    let stop_without_network = async {
+        network_error = Some(watch_container(&program, &mut network).await);
+        program.terminate_within(spec.stop_signal(), spec.grace_period());
+        // A wait for the exit that has begun does not see the new time limit.
+        tokio::time::sleep(spec.grace_period()).await;
+        program.kill();
+        std::future::pending().await
+    };
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
         never = exec::serve(exec_listener, exec_args, spec) => match never {},
-        error = watch_container(&program, &mut network) => Err(error),
+        never = stop_without_network => never,
     };
     program.kill();
     let _ = program.wait_for_exit().await;
     let Some(end) = end? else { return Ok(ShimReport::DeadlineMissed) };
+    network_error.map_or(Ok(()), Err)?;
     if let Some(network) = &network {
         network.flush().await;
     }
@@ -431,8 +446,9 @@ pub(crate) async fn supervise(
     let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
     tokio::pin!(time_limit);
     let mut terminate = signal(SignalKind::terminate())?;
-    let stop = spec.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
-    let grace = spec.grace_period();
+    let (stop, grace) = (spec.stop_signal(), spec.grace_period());
+    // Such a task may run beside its replacement, so its end has no deadline.
+    let outlives_agent = spec.deadline_ms == u64::MAX && spec.adoption_timeout_ms > 0;
     let (mut deadline, mut timed_out, mut terminated) = (spec.deadline_ms, None, false);
     loop {
         let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
@@ -463,8 +479,12 @@ pub(crate) async fn supervise(
             () = tokio::time::sleep(remaining.min(POLL_INTERVAL)), if !is_unlimited => {
                 // If the node's data directory was removed, no agent can find this shim.
                 let is_lost = agent.stream.is_none() && !spec.dir.join(SOCKET).exists();
-                if is_lost || deadline <= since_boot_ms() {
+                let is_due = deadline <= since_boot_ms();
+                if is_lost || is_due && !outlives_agent {
                     return Ok(None);
+                } else if is_due {
+                    (deadline, terminated) = (u64::MAX, true);
+                    program.terminate_within(stop, grace);
                 }
             }
         }

@@ -4,7 +4,7 @@ use crate::shim::{PROCESS_NAME, ShimCommand, ShimReport};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream as BlockingStream};
@@ -56,14 +56,23 @@ impl ShimHandle {
     }
 
     /// Returns the shim in `dir`, if it is running or left a final report.
-    pub fn find(dir: &Path, pid: i32) -> Option<ShimHandle> {
-        let stream = connect(dir).ok();
+    pub fn find(dir: &Path, pid: i32) -> io::Result<Option<ShimHandle>> {
+        let stream = match connect(dir) {
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                None
+            }
+            stream => Some(stream?),
+        };
         if stream.is_none() {
             // After a reload by `exec`, the shim is still our child and must be reaped.
             let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
         }
         let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
-        (shim.stream.is_some() || shim.final_report().is_some()).then_some(shim)
+        Ok((shim.is_connected() || shim.final_report().is_some()).then_some(shim))
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.stream.is_some()
     }
 
     fn final_report(&self) -> Option<ShimReport> {
@@ -119,17 +128,17 @@ mod tests {
         let dir = temp_dir.path().join("x".repeat(200));
         fs::create_dir(&dir).unwrap();
         let listener = with_short_path(&dir, SOCKET, |socket| UnixListener::bind(socket)).unwrap();
-        let mut shim = ShimHandle::find(&dir, 0).unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap().unwrap();
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").unwrap();
         drop((stream, listener));
         assert_eq!(shim.recv().await, Some(ShimReport::Started));
         assert_eq!(shim.recv().await, None, "it was killed");
         fs::remove_file(dir.join(SOCKET)).unwrap();
-        assert!(ShimHandle::find(&dir, 0).is_none());
+        assert!(ShimHandle::find(&dir, 0).unwrap().is_none());
 
         fs::write(dir.join(FINAL_REPORT), "\"alone\"").unwrap();
-        let mut shim = ShimHandle::find(&dir, 0).unwrap();
+        let mut shim = ShimHandle::find(&dir, 0).unwrap().unwrap();
         assert_eq!(shim.recv().await, Some(ShimReport::DeadlineMissed));
     }
 }

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Condition, Error, Session, SessionState};
+use synod_jobs::model::scheduling::shutdown;
 use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::model::state::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
@@ -139,7 +140,7 @@ impl TaskRunner {
     /// cannot start.
     async fn prepare(&self) -> Option<(Job, Option<TaskRecord>)> {
         let Some(record) = self.read::<JobRecord>(&keys::job(&self.job)).await else {
-            // The job was deleted manually.
+            // The job was deleted manually, or is frozen because its record cannot be read.
             self.write(Vec::new(), true).await;
             return None;
         };
@@ -176,6 +177,10 @@ impl TaskRunner {
                 Some(RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr: String::new() })
             }
         };
+        if stop_reason.as_ref().is_some_and(shutdown::is_cause_of) {
+            // The write may never succeed, and the next agent would take the exit for the program's own.
+            adopt::clean_run_dir(&self.dir());
+        }
         if let Some(run) = run {
             let record = self.finish_record(job, previous, run, stop_reason);
             let put = Change::Put(keys::task(&self.job, self.task), encode(&record), 0);

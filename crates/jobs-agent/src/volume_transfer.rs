@@ -231,7 +231,7 @@ impl Transfer {
                 Ok(())
             } else {
                 Err(io::Error::other(
-                    "a task or a command started in it during the pause: try again",
+                    "a task or a command started or stopped in it during the pause: try again",
                 ))
             }
         });

@@ -75,10 +75,14 @@ impl Packer {
     }
 
     fn add(&mut self, mut header: Header, name: &Path, data: &[u8]) -> io::Result<()> {
+        self.check_room(data.len() as u64)?;
         self.update_fingerprint(&header, name, data)?;
         header.set_size(data.len() as u64);
-        self.archive.append_data(&mut header, name, data)?;
-        check_size(self.archive.get_ref())
+        self.archive.append_data(&mut header, name, data)
+    }
+
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        check_size(bytes.saturating_add(self.archive.get_ref().len() as u64))
     }
 
     fn add_path(&mut self, path: &Path, name: &Path) -> io::Result<()> {
@@ -91,6 +95,7 @@ impl Packer {
             self.update_fingerprint(&header, name, target.as_os_str().as_bytes())?;
             self.archive.append_link(&mut header, name, target)
         } else if metadata.is_file() {
+            self.check_room(metadata.len()).map_err(with_path)?;
             let mut data = Vec::new();
             let file = File::open(path).map_err(with_path)?;
             file.take(CONTENT_BYTES_MAX + 1).read_to_end(&mut data).map_err(with_path)?;
@@ -111,7 +116,7 @@ impl Packer {
 
     fn finish(self) -> io::Result<Archive> {
         let bytes = self.archive.into_inner()?;
-        check_size(&bytes)?;
+        check_size(bytes.len() as u64)?;
         let content = Content {
             digest: Some(Digest::from_sha256(digest(&SHA256, &bytes).as_ref())),
             size: bytes.len() as u64,
@@ -121,8 +126,8 @@ impl Packer {
     }
 }
 
-fn check_size(archive: &[u8]) -> io::Result<()> {
-    if archive.len() as u64 > CONTENT_BYTES_MAX {
+fn check_size(bytes: u64) -> io::Result<()> {
+    if bytes > CONTENT_BYTES_MAX {
         let max = CONTENT_BYTES_MAX >> 20;
         return Err(io::Error::other(format!(
             "the files to upload are larger than {max} MiB; put them into the image instead"
@@ -149,5 +154,15 @@ mod tests {
         assert!(touched.fingerprint == first.fingerprint && touched.digest != first.digest);
         fs::write(&file, "b").unwrap();
         assert_ne!(pack().fingerprint, first.fingerprint);
+    }
+
+    #[test]
+    fn large_file_is_refused_before_it_is_packed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(3 << 30).unwrap();
+        let mut packer = Packer::new();
+        let error = packer.add_path(file.path(), Path::new(CONTENT_ENTRY)).unwrap_err();
+        assert!(error.to_string().contains("larger than 256 MiB"), "{error}");
+        assert!(packer.archive.get_ref().is_empty());
     }
 }

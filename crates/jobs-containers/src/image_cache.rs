@@ -156,12 +156,21 @@ impl UnpackedImages {
 
 /// Returns whether a container runs on the image with this digest. A container started by an
 /// earlier agent holds no slot until the new agent adopts it.
-fn is_mounted(hex: &str) -> bool {
-    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.any(|process| {
-        let mounts = fs::read(process.path().join("mountinfo")).unwrap_or_default();
-        String::from_utf8_lossy(&mounts).contains(hex)
-    })
+fn is_mounted(processes: &Path, hex: &str) -> io::Result<bool> {
+    use rustix::io::Errno;
+    /// The entry is no process, or the process has ended, or this user cannot have started it.
+    const NO_CONTAINER: [Errno; 6] =
+        [Errno::NOENT, Errno::NOTDIR, Errno::SRCH, Errno::INVAL, Errno::ACCESS, Errno::PERM];
+    for process in fs::read_dir(processes)? {
+        match fs::read(process?.path().join("mountinfo")) {
+            Ok(mounts) if String::from_utf8_lossy(&mounts).contains(hex) => return Ok(true),
+            Err(e) if Errno::from_io_error(&e).is_none_or(|code| !NO_CONTAINER.contains(&code)) => {
+                return Err(e);
+            }
+            _ => {}
+        }
+    }
+    Ok(false)
 }
 
 impl EvictableCache for UnpackedImages {
@@ -182,7 +191,7 @@ impl EvictableCache for UnpackedImages {
     fn evict(&self, entry: &Path) -> io::Result<bool> {
         let Some(mut slot) = self.lock_unused(entry) else { return Ok(false) };
         let name = entry.file_name().unwrap_or_default().to_string_lossy();
-        if slot.take().is_none() && is_mounted(&name) {
+        if slot.take().is_none() && is_mounted(Path::new("/proc"), &name)? {
             return Ok(false);
         }
         let trash = self.dir.join(format!("{PARTIAL_PREFIX}{name}"));
@@ -234,5 +243,14 @@ mod tests {
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), budget.len() + 1, "and the layers");
         drop(cached_image);
+    }
+
+    #[test]
+    fn unreadable_mounts_do_not_prove_an_image_unused() {
+        let processes = tempfile::tempdir().unwrap();
+        fs::create_dir(processes.path().join("7")).unwrap();
+        assert!(!is_mounted(processes.path(), "ab").unwrap());
+        fs::create_dir(processes.path().join("7/mountinfo")).unwrap();
+        assert!(is_mounted(processes.path(), "ab").is_err());
     }
 }

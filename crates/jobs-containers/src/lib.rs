@@ -22,7 +22,6 @@ mod network;
 mod registry;
 mod rootfs;
 mod runtime;
-mod tar_reader;
 mod unpack;
 mod volumes;
 

@@ -6,7 +6,6 @@
 //! - A layer that does not match its digest is an error, and the caller then discards the
 //!   directory.
 
-use crate::tar_reader::{Entry, TarReader, invalid};
 use ring::digest::{Context, SHA256};
 use rustix::fs::{
     self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
@@ -21,6 +20,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use synod_disk::{SpaceClaim, WriteClass};
 use synod_oci::{Descriptor, Digest};
+use synod_volume_archive::tar_reader::{Entry, TarReader, invalid};
 use tar::EntryType;
 
 /// The limits on entries per layer and on unpacked bytes per image.

@@ -1,8 +1,8 @@
 use super::*;
-use crate::tar_reader::PATH_MAX;
 use flate2::write::GzEncoder;
 use std::os::unix::fs::MetadataExt;
 use synod_testkit::require_root;
+use synod_volume_archive::tar_reader::PATH_MAX;
 use tar::{Builder, Header};
 
 /// The modification time of every entry.

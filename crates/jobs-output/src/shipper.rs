@@ -93,10 +93,12 @@ impl LogShipper {
         let (mut text, mut progress) = (Vec::<u8>::new(), Vec::new());
         for (is_final, run, mut cursor) in open_runs {
             let dir = self.dir.join(run);
+            let mut is_read = true;
             for (stream, offset) in OutputStream::BOTH.into_iter().zip(&mut cursor.offsets) {
                 // The directory may have been removed meanwhile.
                 while text.len() < TEXT_BYTES_MAX
                     && let Ok(chunk) = Chunk::read(&dir, stream, *offset, 0, is_final)
+                        .inspect_err(|e| is_read &= e.kind() == io::ErrorKind::NotFound)
                     && !chunk.is_empty()
                 {
                     *offset = chunk.end();
@@ -116,7 +118,7 @@ impl LogShipper {
                 modified.elapsed().is_ok_and(|age| age.as_millis() > u128::from(INTERVAL_MS))
             });
             let is_settled = cursor.offsets != [0, 0] || is_old;
-            cursor.is_complete = is_final && is_settled && text.len() < TEXT_BYTES_MAX;
+            cursor.is_complete = is_final && is_read && is_settled && text.len() < TEXT_BYTES_MAX;
             progress.push((run.clone(), cursor));
         }
         let mut bytes = Vec::new();
@@ -194,5 +196,19 @@ mod tests {
         let mut shipper = LogShipper::new(node.path());
         let (first, second) = (ship(&mut shipper, 0), ship(&mut shipper, 0));
         assert!(!second.is_empty() && [first, second].concat() == lines);
+    }
+
+    #[test]
+    fn run_is_not_complete_while_a_stream_cannot_be_read() {
+        let node = tempfile::tempdir().unwrap();
+        let dir = node.path().join("web.0.7");
+        let stderr = dir.join(format!("stderr.{:020}", 0));
+        fs::create_dir_all(&stderr).unwrap();
+        OutputWriter::new(&dir, OutputStream::Stdout).write(b"out\n", 1).unwrap();
+        let mut shipper = LogShipper::new(node.path());
+        assert_eq!(ship(&mut shipper, 0), ["out"]);
+        fs::remove_dir(&stderr).unwrap();
+        fs::write(&stderr, "error\n").unwrap();
+        assert_eq!(ship(&mut shipper, 1), ["error"]);
     }
 }

@@ -122,7 +122,11 @@ impl JobClient {
 
     /// Reads a snapshot of this client's scope. It may hold other jobs too.
     pub async fn view(&self) -> Result<JobSnapshot, JobError> {
-        self.read(self.scope.clone(), true).await
+        let view = self.read(self.scope.clone(), true).await?;
+        if let Scope::Job(name) = &self.scope {
+            view.check_job_readable(name).map_err(JobError::Invalid)?;
+        }
+        Ok(view)
     }
 
     async fn read(&self, scope: Scope, explain: bool) -> Result<JobSnapshot, JobError> {

@@ -68,13 +68,16 @@ pub use model::status::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::status::status_json::explanation_json;
-pub use model::volumes::backup::{DumpAction, DumpTarget};
+pub use model::volumes::backup::{AutomaticDump, DumpAction, DumpTarget};
 pub use model::volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
 pub use model::volumes::load::{
     DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };
 pub use model::volumes::orphans::VolumeId;
+pub use model::volumes::patroni::ApplicationKeys;
 pub use model::volumes::placement::{VolumeKey, VolumeRecord};
+pub use model::volumes::protection::VolumeProtection;
+pub use model::volumes::replicas::{Reseed, ReseedProgress, SeedSource};
 pub use model::volumes::status::{
     LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
 };

@@ -7,7 +7,9 @@ use crate::messages::{
 };
 use crate::records::{MachineRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms};
 use crate::service::{JoinService, Refusal, choose_host, name_taken, parse_key};
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use synod_jobs::now_ms;
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{Principal, WORKER_ROLE, prefix_range, worker_user};
@@ -202,13 +204,10 @@ impl JoinService {
         let others = others.filter(|member| !member.name.is_empty() && member.name != name);
         let peers =
             others.filter_map(|member| Some((member.name, member.peer_urls.into_iter().next()?)));
-        let [settings, key] = BACKUP_FILES.map(|name| {
-            std::fs::read_to_string(self.cluster_file.as_ref()?.with_file_name(name)).ok()
-        });
         Ok(NodeSeed {
             cluster_file: text.ok_or_else(unreadable)?,
             peers: peers.collect(),
-            backup_files: settings.zip(key).map(Into::into),
+            backup_files: self.cluster_file.as_deref().map_or(Ok(None), read_backup_files)?,
         })
     }
 
@@ -252,6 +251,18 @@ impl JoinService {
         };
         Ok(Members { voters: names(voters), learners: names(learners) })
     }
+}
+
+/// Reads the settings and the key of backups, if this node has them. A member that joined without
+/// them would make no backups while it leads.
+fn read_backup_files(cluster_file: &Path) -> Result<Option<[String; 2]>, Refusal> {
+    let read = |name: &str| match std::fs::read_to_string(cluster_file.with_file_name(name)) {
+        Ok(text) => Ok(Some(text)),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(Refusal::Unavailable(format!("this node cannot read its {name}: {e}"))),
+    };
+    let [settings, key] = BACKUP_FILES.map(read);
+    Ok(settings?.zip(key?).map(Into::into))
 }
 
 #[cfg(test)]
@@ -320,5 +331,18 @@ mod tests {
             cases.map(|(voters, ready)| promotions(voters, ready)),
             [0, 0, 2, 0, 1, 1, 0, 0]
         );
+    }
+
+    #[test]
+    fn unreadable_backup_key_is_not_a_cluster_without_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || read_backup_files(&dir.path().join("cluster.pem"));
+        assert_eq!(read(), Ok(None));
+        for name in BACKUP_FILES {
+            std::fs::write(dir.path().join(name), name).unwrap();
+        }
+        assert_eq!(read(), Ok(Some(BACKUP_FILES.map(String::from))));
+        std::fs::write(dir.path().join(BACKUP_FILES[1]), [0xff]).unwrap();
+        assert!(matches!(read(), Err(Refusal::Unavailable(_))));
     }
 }

@@ -325,7 +325,8 @@ impl Identity {
         if stored.is_revoked {
             return Err(format!("{WORKER_REVOKED}; {JOIN_AGAIN}"));
         }
-        let advice = format!("run `synod job revoke-node {}`, and {JOIN_AGAIN}", stored.name);
+        let advice =
+            format!("run {}, and {JOIN_AGAIN}", synod_advice::job_revoke_node(&stored.name));
         if stored.time_left().is_zero() {
             return Err(format!("this worker's certificate has expired; {advice}"));
         }

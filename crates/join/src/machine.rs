@@ -5,7 +5,7 @@ use crate::messages::{
     Admission, CLIENT_PORT, JoinRequest, MACHINE_PATH, MachineCredentials, MachineRequest, Members,
     NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, Revocation, TOKENS_PATH, TokenRequest,
 };
-use crate::records::{WorkerRecord, hash_secret, worker_key};
+use crate::records::{WorkerRecord, decode, hash_secret, worker_key};
 use crate::token::JoinToken;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -158,8 +158,10 @@ pub async fn promote(access: &Access, endpoints: &[String]) -> CliResult<Members
 
 /// Returns the host of a machine or worker that has joined and is not revoked, as root.
 pub async fn host_of(client: &Client, name: &str) -> CliResult<Option<String>> {
-    let stored = client.get(&worker_key(name)).await.map_err(|e| e.to_string())?;
-    let record = stored.and_then(|stored| serde_json::from_slice::<WorkerRecord>(&stored).ok());
+    let key = worker_key(name);
+    let stored = client.get(&key).await.map_err(|e| e.to_string())?;
+    let record =
+        stored.map(|stored| decode::<WorkerRecord>(key.as_bytes(), &stored)).transpose()?;
     Ok(record.map(|record| record.host))
 }
 

@@ -61,3 +61,33 @@ pub(super) fn balancer_user(machine: &str) -> String {
 pub(super) fn revoked_ms(users: &AuthStore, name: &str) -> u64 {
     UserDeletion::last(users, &worker_user(name)).map_or(0, |deletion| deletion.at_ms)
 }
+
+/// Decodes a stored record. The error does not quote the value.
+pub(crate) fn decode<T: serde::de::DeserializeOwned>(
+    key: &[u8],
+    value: &[u8],
+) -> Result<T, String> {
+    serde_json::from_slice(value).map_err(|_| {
+        let key = key.escape_ascii();
+        format!("the record {key} cannot be read: it is damaged, or a newer release wrote it")
+    })
+}
+
+/// Returns whether a worker's stored record may be that of a whole machine, which has a balancer.
+pub(crate) fn may_be_machine(value: &[u8]) -> bool {
+    !matches!(serde_json::from_slice(value), Ok(WorkerRecord { machine: None, .. }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_worker_is_an_error_and_may_have_a_balancer() {
+        assert!(
+            decode::<WorkerRecord>(b"w1", b"{").is_err_and(|e| e.contains("w1 cannot be read"))
+        );
+        assert!(may_be_machine(b"{"));
+        assert!(!may_be_machine(br#"{"token":"","public_key":"","host":"","joined_ms":1}"#));
+    }
+}

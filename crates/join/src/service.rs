@@ -78,8 +78,8 @@ pub(super) fn parse_key(text: &str) -> Result<PublicKey, Refusal> {
 
 pub(super) fn name_taken(name: &str) -> Refusal {
     Refusal::Conflict(format!(
-        "the name {name:?} is taken: choose another with --name, or free it with \
-         `synod job revoke-node {name}`"
+        "the name {name:?} is taken: choose another with --name, or free it with {}",
+        synod_advice::job_revoke_node(name)
     ))
 }
 
@@ -151,8 +151,9 @@ impl JoinService {
 
     /// Returns a record, and its revision or 0.
     pub fn read<T: DeserializeOwned>(&self, key: String) -> Result<(Option<T>, i64), Refusal> {
-        let found = self.page(&single_key(key))?.pop();
-        Ok(found.map_or((None, 0), |kv| (serde_json::from_slice(&kv.value).ok(), kv.mod_revision)))
+        let Some(kv) = self.page(&single_key(key))?.pop() else { return Ok((None, 0)) };
+        let record = crate::records::decode(&kv.key, &kv.value).map_err(Refusal::Conflict)?;
+        Ok((Some(record), kv.mod_revision))
     }
 
     pub async fn commit(&self, txn: TxnRequest) -> Result<(), Refusal> {
@@ -248,7 +249,8 @@ impl JoinService {
 
     /// Deletes a token. The workers that joined with it stay.
     pub async fn revoke_token(&self, id: &str) -> Result<(), Refusal> {
-        if !self.tokens().await?.iter().any(|token| token.id == id) {
+        self.keyspace.barrier().await?;
+        if self.page(&single_key(token_key(id)))?.is_empty() {
             let reason = format!("token {id:?} not found; `synod join-token list` shows the IDs");
             return Err(Refusal::Invalid(reason));
         }
@@ -260,8 +262,11 @@ impl JoinService {
     pub async fn revoke_worker(&self, name: &str) -> Result<(), Refusal> {
         self.keyspace.barrier().await?;
         let (key, user) = (worker_key(name), worker_user(name));
-        let (record, revision) = self.read::<WorkerRecord>(key.clone())?;
-        let balancer = record.and_then(|record| record.machine).map(|_| balancer_user(name));
+        let stored = self.page(&single_key(key.clone()))?.pop();
+        let revision = stored.as_ref().map_or(0, |kv| kv.mod_revision);
+        let balancer = stored
+            .filter(|kv| crate::records::may_be_machine(&kv.value))
+            .map(|_| balancer_user(name));
         if let Some(user) = balancer.filter(|user| self.keyspace.users().users.contains_key(user)) {
             users::change(&self.keyspace, AuthChange::DeleteUser(user)).await?;
         }

@@ -5,6 +5,7 @@ use crate::disk_guard::{DiskGuard, command_bytes};
 use crate::error::{LOCKED, STALE_USERS};
 use crate::failure_detector::{SilenceDetector, SilenceMetrics};
 use crate::file::{FileMetrics, FileQuotas};
+use crate::key_quota::{self, KeyQuotas};
 use crate::lease::RenewalBatcher;
 use crate::queue_reads::QueueReads;
 use crate::rare_writes::{RareWrites, current_author};
@@ -78,6 +79,7 @@ struct Inner {
     worker_scope: OnceLock<WorkerScope>,
     disk_guard: Arc<DiskGuard>,
     file_quotas: FileQuotas,
+    key_quotas: KeyQuotas,
     /// Background tasks, aborted on drop.
     _tasks: JoinSet<()>,
 }
@@ -133,6 +135,7 @@ impl Keyspace {
             worker_scope: OnceLock::new(),
             disk_guard,
             file_quotas: FileQuotas::default(),
+            key_quotas: KeyQuotas::default(),
             _tasks: tasks,
         }))
     }
@@ -198,6 +201,10 @@ impl Keyspace {
 
     pub fn file_quotas(&self) -> &FileQuotas {
         &self.0.file_quotas
+    }
+
+    pub fn key_quotas(&self) -> &KeyQuotas {
+        &self.0.key_quotas
     }
 
     /// Returns the users and roles, which all cells share.
@@ -315,6 +322,11 @@ impl Keyspace {
             return Err(Error::TooLarge);
         }
         self.0.disk_guard.admit(|| command_bytes(command))?;
+        let charges = key_quota::charges(command);
+        if !charges.is_empty() {
+            // Boxed, so that this rare step does not enlarge the future of every write.
+            Box::pin(key_quota::admit(self, charges)).await?;
+        }
         let mut done = self.propose(encoded).await;
         for _ in 0..REAUTHORIZATIONS_MAX {
             if !done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {

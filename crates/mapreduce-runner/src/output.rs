@@ -63,7 +63,12 @@ fn claim_dir(output: &Path) -> Result<File, JobError> {
     let path = temporary.join("lock");
     let lock = File::create(&path).map_err(io_error_at(&path))?;
     let started = Instant::now();
-    while let Err(TryLockError::WouldBlock) = lock.try_lock() {
+    while let Err(refusal) = lock.try_lock() {
+        if let TryLockError::Error(e) = refusal {
+            // On a file system without locks, the directories may be those of a running job.
+            let is_alone = fs::read_dir(&temporary).map_err(io_error_at(&temporary))?.count() == 1;
+            return if is_alone { Ok(lock) } else { Err(io_error_at(&path)(e)) };
+        }
         if started.elapsed() > LOCK_TIMEOUT {
             let reason = "is the output of another running job";
             return Err(JobError::Exists(format!("{} {reason}", output.display())));

@@ -1,5 +1,6 @@
 //! Turns jobs, certificates, incidents and alerts into the findings that a receiver may see. It does no I/O.
 
+use crate::secrets::KnownSecrets;
 use serde_json::Value;
 use std::sync::Arc;
 use synod_diagnose::{Audience, Cause, CertificateRecord, Incident};
@@ -46,6 +47,9 @@ pub(crate) struct Observation {
     pub incidents: Vec<Incident>,
     /// The pending and firing alerts, as in Prometheus's API.
     pub alerts: Arc<Vec<Value>>,
+    /// Whether the last attempt to read the alerts has failed.
+    pub lacks_alerts: bool,
+    pub secrets: Arc<KnownSecrets>,
     /// The balancers' certificates, by host.
     pub certificates: Arc<Vec<(String, CertificateRecord)>>,
     pub failing_receivers: Vec<String>,
@@ -98,6 +102,11 @@ fn label(job: &Job) -> String {
     }
 }
 
+/// Returns a job's name in a command, which a reader may paste in any directory.
+fn target(job: &Job) -> String {
+    synod_advice::service(job.application_name(), &job.name)
+}
+
 /// Returns a finding about a job, to be completed.
 fn about(job: &Job, cause: &str, predicate: &str) -> Finding {
     let label = label(job);
@@ -107,7 +116,7 @@ fn about(job: &Job, cause: &str, predicate: &str) -> Finding {
         application: job.application_name().into(),
         service: job.name.clone(),
         title: format!("{label} {predicate}"),
-        remedy: format!("`synod logs {label}` prints the whole output"),
+        remedy: format!("{} prints the whole output", synod_advice::logs(target(job))),
         page: format!("jobs/{}", job.name),
         delay_ms: JOB_DELAY_MS,
         ..Finding::default()
@@ -142,13 +151,29 @@ impl Observation {
             }));
         }
         findings.extend(self.live_findings(receiver));
-        self.silence(findings)
+        self.prepare(findings, receiver)
     }
 
-    /// Marks the findings to which a silence applies.
-    pub fn silence(&self, mut findings: Vec<Finding>) -> Vec<Finding> {
+    /// Returns whether the finding with this key may be missing because its source cannot be read.
+    pub fn is_unknown(&self, key: &str) -> bool {
+        match key.split_once('/') {
+            Some(("job" | "late", job)) => self.jobs.is_frozen(job),
+            Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
+            Some((kind, _)) if self.lacks_alerts => {
+                kind == "alert" || kind == Cause::DiskNearlyFull.to_string()
+            }
+            _ => false,
+        }
+    }
+
+    /// Masks the secrets in a receiver's findings, and marks those to which a silence applies.
+    pub fn prepare(&self, mut findings: Vec<Finding>, receiver: &Receiver) -> Vec<Finding> {
         for finding in &mut findings {
-            finding.is_silenced = self.silences.iter().any(|s| s.applies_to(finding, self.now_ms));
+            self.secrets.mask(finding, receiver);
+            finding.is_silenced = self.silences.iter().any(|silence| {
+                (!silence.team_only || receiver.application.is_some())
+                    && silence.applies_to(finding, self.now_ms)
+            });
         }
         findings
     }
@@ -222,7 +247,7 @@ impl Observation {
                     .details
                     .push(format!("after: a change {minutes} min ago (version {version})"));
                 finding.remedy +=
-                    &format!("; `synod rollback {}` undoes the change", label(&record.job));
+                    &format!("; {} undoes the change", synod_advice::rollback(target(&record.job)));
             }
             return Some(finding);
         }
@@ -289,8 +314,9 @@ impl Observation {
             key: format!("{kind}/{}", job.name),
             details: vec![detail],
             remedy: format!(
-                "`synod job status {0}` lists its runs, and `synod job trigger {0}` starts one",
-                job.name
+                "{} lists its runs, and {} starts one",
+                synod_advice::job_status(&job.name),
+                synod_advice::job_trigger(&job.name)
             ),
             ..about(job, "missed schedule", predicate)
         };
@@ -446,7 +472,8 @@ impl Observation {
             service,
             machine,
             remedy: format!(
-                "`synod alerts` shows what fires; `synod silence add --alert {name} --for 2h` mutes it"
+                "`synod alerts` shows what fires; {} mutes it",
+                synod_advice::silence_alert(name)
             ),
             title: annotations["summary"]
                 .as_str()

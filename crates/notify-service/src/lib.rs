@@ -4,7 +4,8 @@
 //!
 //! **Invariants**
 //! - With a quorum, only the leader of the first cell sends.
-//! - A team's silence names its application, and so hides nothing else.
+//! - A team's silence mutes only the receivers of its application.
+//! - Passwords and known secrets are masked before a finding reaches an outbox (`secrets.rs`).
 //! - A receiver that is limited to an application gets only what that application's team may see.
 //!
 //! **Must not know**: the node's settings, or how an incident is diagnosed.
@@ -12,6 +13,7 @@
 mod findings;
 mod mail;
 mod routes;
+mod secrets;
 mod sender;
 mod silences;
 mod stand_in;

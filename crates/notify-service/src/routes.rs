@@ -165,7 +165,8 @@ impl Service {
         }
         let taken = || {
             conflict(format!(
-                "another receiver is named {name}: remove it first, with `synod notify remove {name}`"
+                "another receiver is named {name}: remove it first, with {}",
+                synod_advice::notify_remove(&name)
             ))
         };
         let existing = self.receivers().await?;

@@ -2,6 +2,7 @@
 //! receiver delays no other.
 
 use crate::findings::Observation;
+use crate::secrets::{KnownSecrets, list_files, read_file};
 use crate::store::StoredReceiver;
 use crate::{Service, lock};
 use std::collections::BTreeMap;
@@ -50,6 +51,8 @@ pub(crate) struct Observer {
     /// The jobs, and the revision at which they were read.
     jobs: Option<(Arc<JobSnapshot>, i64)>,
     jobs_due: Instant,
+    secrets: Arc<KnownSecrets>,
+    lacks_alerts: bool,
     alerts: Arc<Vec<serde_json::Value>>,
     certificates: Arc<Vec<(String, CertificateRecord)>>,
     alerts_due: Instant,
@@ -65,7 +68,15 @@ pub(crate) fn steady_clock() -> impl Fn() -> u64 + Copy + Send + Sync {
 impl Observer {
     pub fn new() -> Observer {
         let (now, alerts, certificates) = (Instant::now(), Arc::default(), Arc::default());
-        Observer { jobs: None, jobs_due: now, alerts, certificates, alerts_due: now }
+        Observer {
+            jobs: None,
+            jobs_due: now,
+            secrets: Arc::default(),
+            lacks_alerts: false,
+            alerts,
+            certificates,
+            alerts_due: now,
+        }
     }
 
     /// Returns `None` if the jobs cannot be read, because their absence would resolve everything.
@@ -74,14 +85,21 @@ impl Observer {
         let (started, revision) = (Instant::now(), store.0.handle().published().revision());
         if self.jobs.as_ref().is_none_or(|(_, seen)| *seen != revision && started >= self.jobs_due)
         {
-            let (read, cell) = (config.jobs, store.0.handle().clone());
-            let jobs = tokio::task::spawn_blocking(move || read(&cell)).await.ok()??;
+            let (read_jobs, keyspace) = (config.jobs, store.0.clone());
+            let read = move || {
+                let jobs = read_jobs(keyspace.handle())?;
+                let list = |application: &str| list_files(&keyspace, application);
+                Some((KnownSecrets::collect(&jobs, list, |path| read_file(&keyspace, path)), jobs))
+            };
+            let (secrets, jobs) = tokio::task::spawn_blocking(read).await.ok()??;
+            self.secrets = Arc::new(secrets);
             self.jobs = Some((Arc::new(jobs), revision));
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
         }
         if started >= self.alerts_due {
-            self.alerts_due = started + ALERTS_INTERVAL;
             self.certificates = Arc::new(store.certificates().ok()?);
+            self.alerts_due = started + ALERTS_INTERVAL;
+            self.lacks_alerts = config.alerts_url.is_some();
             let body = match &config.alerts_url {
                 Some(url) => (config.fetch)(url.clone()).await,
                 None => None,
@@ -90,6 +108,7 @@ impl Observer {
                 body.and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default();
             if let Some(serde_json::Value::Array(alerts)) = body.pointer_mut("/data/alerts") {
                 self.alerts = Arc::new(std::mem::take(alerts));
+                self.lacks_alerts = false;
             }
         }
         let open = (config.incidents)().into_iter().filter(|past| past["until_ms"].is_null());
@@ -97,6 +116,8 @@ impl Observer {
             jobs: self.jobs.as_ref()?.0.clone(),
             incidents: open.filter_map(|incident| serde_json::from_value(incident).ok()).collect(),
             alerts: self.alerts.clone(),
+            lacks_alerts: self.lacks_alerts,
+            secrets: self.secrets.clone(),
             certificates: self.certificates.clone(),
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,
@@ -168,6 +189,7 @@ impl Channel {
         while observations.changed().await.is_ok() {
             let observation = observations.borrow_and_update().clone();
             outbox.absorb(&lock(report).notes, self.stored.created, clock());
+            outbox.keep_open(|key| observation.is_unknown(key), clock());
             let silenced = outbox.observe(&observation.findings(name, &self.receiver), clock());
             transport.count_silenced(name, &self.receiver, silenced);
             // A ledger that cannot be stored holds up nothing, because a full disk is worth a

@@ -113,6 +113,7 @@ impl Service {
             until_ms: since_ms.saturating_add(duration_s.saturating_mul(1_000)),
             author: caller.identity.user().map_or(author, |user| user.to_string()),
             comment,
+            team_only: !self.allows(caller, AuthAction::Call(RequiredAccess::WRITE_JOBS)),
         };
         silence.validate().map_err(invalid)?;
         self.check_may_change(caller, &silence.matchers)?;
@@ -125,7 +126,10 @@ impl Service {
             return Err(conflict("the new silence's ID is taken: try again".into()));
         }
         audit(caller, "SilenceAdd", &silence.id);
-        let warnings = self.unknown_names(&silence.matchers, &jobs);
+        let mut warnings = self.unknown_names(&silence.matchers, &jobs);
+        if silence.team_only {
+            warnings.push("a team's silence mutes only the receivers of its application".into());
+        }
         Ok(json!(SilenceResponse { silence, warnings }))
     }
 

@@ -168,7 +168,8 @@ impl Service {
         };
         outbox.absorb(&lock(&self.report).notes, *created, clock());
         let live = observation.live_findings(receiver);
-        let findings = observation.silence(mandate.select(live, receiver.application.is_some()));
+        let findings =
+            observation.prepare(mandate.select(live, receiver.application.is_some()), receiver);
         self.transport.count_silenced(name, receiver, outbox.observe_some(&findings, clock()));
         let Some(message) = outbox.due(clock()).cloned() else { return };
         let result = self.transport.deliver(name, receiver, &message).await;

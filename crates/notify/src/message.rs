@@ -93,7 +93,7 @@ impl Message {
             Some(console) => (body, format!("{console}#{page}")),
             None if self.kind == MessageKind::Resolved => (body, String::new()),
             None => {
-                let text = format!("{body}\n`synod console '{page}'` opens its page");
+                let text = format!("{body}\n{} opens its page", synod_advice::console(page));
                 (plain(&text), String::new())
             }
         }

@@ -108,6 +108,15 @@ impl Outbox {
         silenced
     }
 
+    /// Keeps the findings with these keys from being resolved, because their source cannot be read.
+    pub fn keep_open(&mut self, is_unknown: impl Fn(&str) -> bool, now_ms: u64) {
+        for (key, open) in &mut self.open {
+            if is_unknown(key) {
+                open.seen_ms = now_ms;
+            }
+        }
+    }
+
     /// Like [`Outbox::observe`], for a sender that cannot see everything, and so resolves nothing.
     pub fn observe_some(&mut self, findings: &[Finding], now_ms: u64) -> u64 {
         let (mut was_pending, mut silenced) = (std::mem::take(&mut self.pending), 0);

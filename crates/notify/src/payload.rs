@@ -337,7 +337,7 @@ mod tests {
         for format in json_formats() {
             let mut receiver = Receiver { format, ..Receiver::at("http://h/t") };
             let json = receiver.requests(&message, None).remove(0).json;
-            assert!(json.contains("`synod console 'jobs/web'` opens its page"), "{json}");
+            assert!(json.contains("`synod console jobs/web` opens its page"), "{json}");
             assert!(!json.contains("OpenUrl") && !json.contains("client_url"), "{json}");
             receiver.console_url = Some("https://ops/console".into());
             let json = receiver.requests(&message, Some("http://n1/console")).remove(0).json;

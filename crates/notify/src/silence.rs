@@ -45,6 +45,9 @@ pub struct Silence {
     pub until_ms: u64,
     pub author: String,
     pub comment: String,
+    /// Whether a team has made it. It then mutes only the receivers of that team's application.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub team_only: bool,
 }
 
 impl Silence {

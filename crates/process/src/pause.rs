@@ -18,13 +18,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 pub struct Pause {
     /// Parents come before their children.
     resumers: Vec<(PipeReader, PipeWriter)>,
+    /// The roots that had descendants when the pause began.
+    busy_roots: Vec<Pid>,
 }
 
 impl Pause {
     /// Stops all descendants of `roots`, and waits until their system calls have returned. Fails with
     /// [`io::ErrorKind::TimedOut`] at the deadline.
     pub fn new(roots: &[Pid], deadline: Instant) -> io::Result<Pause> {
-        let (mut pause, mut signaled) = (Pause { resumers: Vec::new() }, BTreeSet::new());
+        let (mut pause, mut signaled) =
+            (Pause { resumers: Vec::new(), busy_roots: Vec::new() }, BTreeSet::new());
         // A process may fork after a scan has listed the others, and then stop.
         let mut stopped = BTreeSet::new();
         loop {
@@ -32,6 +35,7 @@ impl Pause {
             let running: Vec<&Process> = processes.iter().filter(|p| !p.is_stopped()).collect();
             let all: BTreeSet<_> = processes.iter().map(Process::id).collect();
             if running.is_empty() && all.is_subset(&stopped) {
+                pause.busy_roots.extend(roots.iter().filter(|root| has_child(**root, &processes)));
                 return Ok(pause);
             }
             stopped = if running.is_empty() { all } else { BTreeSet::new() };
@@ -51,9 +55,11 @@ impl Pause {
     }
 
     /// Returns whether all descendants of `roots` are still stopped. The roots themselves keep
-    /// running, and may have started another.
+    /// running, and may have started another, or resumed theirs to stop them.
     pub fn covers(&self, roots: &[Pid]) -> bool {
-        descendants_of_all(roots).iter().all(Process::is_stopped)
+        let processes = descendants_of_all(roots);
+        processes.iter().all(Process::is_stopped)
+            && self.busy_roots.iter().all(|root| has_child(*root, &processes))
     }
 
     fn stop(&mut self, pid: Pid, is_new: bool) -> io::Result<()> {
@@ -62,6 +68,10 @@ impl Pause {
         }
         Ok(kill_process(pid, Signal::STOP)?)
     }
+}
+
+fn has_child(root: Pid, processes: &[Process]) -> bool {
+    processes.iter().any(|process| process.parent == root.as_raw_pid())
 }
 
 impl Drop for Pause {
@@ -115,6 +125,20 @@ mod tests {
         drop(pause);
         assert_eq!(lines.take(200).count(), 200);
         shell.wait().unwrap();
+    }
+
+    #[test]
+    fn process_that_has_ended_during_the_pause_is_not_covered() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "sleep 600 & echo $!; wait"]).stdout(Stdio::piped());
+        let mut shell = shell.spawn().unwrap();
+        let child = BufReader::new(shell.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let roots = [Pid::from_child(&shell)];
+        let pause = Pause::new(&roots, Instant::now() + Duration::from_secs(60)).unwrap();
+        assert!(pause.covers(&roots));
+        kill_process(Pid::from_raw(child.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
+        shell.wait().unwrap();
+        assert!(!pause.covers(&roots));
     }
 
     #[test]

@@ -24,6 +24,8 @@ use tokio::task::JoinHandle;
 /// Shutdown timeout: tasks are asked to stop, killed after five seconds, and their placements
 /// released.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+/// systemd's own limit on a reboot.
+const MACHINE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Time for which service instances keep running without an agent, so that the next agent can adopt
 /// them.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -217,6 +219,18 @@ fn lock_dir(dir: &Path) -> CliResult<File> {
     }
 }
 
+/// Waits until the agent of a data directory has exited, and stops any tasks that it has left.
+pub async fn stop_remaining_tasks(data_dir: &Path) -> CliResult {
+    let dir = jobs_dir(data_dir);
+    let describe_error = |e| format!("{}: {e}", dir.display());
+    let lock = match File::open(dir.join(LOCK_FILE)) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        opened => opened.map_err(describe_error)?,
+    };
+    lock.lock().map_err(describe_error)?;
+    synod_jobs_agent::stop_unsupervised(&dir).await.map_err(describe_error)
+}
+
 /// Returns whether this process dies with its parent, as the nodes of `synod up` do. Those nodes
 /// are never restarted.
 fn dies_with_parent() -> bool {
@@ -228,6 +242,8 @@ fn dies_with_parent() -> bool {
 pub(crate) fn sigterm_reason() -> AgentStop {
     if dies_with_parent() || std::process::id() == 1 {
         AgentStop::Shutdown
+    } else if sd_notify::is_machine_stopping() {
+        AgentStop::MachineShutdown
     } else {
         AgentStop::Restart
     }
@@ -237,7 +253,13 @@ impl AgentHandle {
     /// Stops the agent and the tasks that should not outlive it. Those are rescheduled elsewhere.
     pub async fn stop(self, stop: AgentStop) {
         let _ = self.stop.send(stop);
-        if tokio::time::timeout(STOP_TIMEOUT, self.task).await.is_err() {
+        let mut timeout = STOP_TIMEOUT;
+        if stop == AgentStop::MachineShutdown {
+            tracing::info!("the machine is shutting down; stopping its tasks");
+            timeout = MACHINE_SHUTDOWN_TIMEOUT;
+            sd_notify::extend_timeout(timeout);
+        }
+        if tokio::time::timeout(timeout, self.task).await.is_err() {
             tracing::warn!("timed out waiting for this node's tasks to stop");
         }
     }

@@ -33,6 +33,7 @@ mod zookeeper;
 
 pub use config::env_vars::known_variables as variables_of;
 pub use etcd_command::run as run_etcd;
+pub use job_agent::stop_remaining_tasks;
 pub use node::run as run_server;
 pub use proxy::{
     DEFAULT_ADMIN as PROXY_PAGES, DEFAULT_DNS as PROXY_DNS, DEFAULT_LISTEN as PROXY_LISTEN,

@@ -43,6 +43,19 @@ pub fn stopping() {
     notify("STOPPING=1");
 }
 
+/// Asks for this much time to finish stopping, beyond the unit's timeout.
+pub fn extend_timeout(time: Duration) {
+    notify(&format!("EXTEND_TIMEOUT_USEC={}", time.as_micros()));
+}
+
+/// Returns whether systemd is shutting the machine down. It sends the same signal for that as for a
+/// restart of the unit.
+pub fn is_machine_stopping() -> bool {
+    let ask = || std::process::Command::new("systemctl").arg("is-system-running").output();
+    Path::new("/run/systemd/system").exists()
+        && ask().is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
+}
+
 fn notify(message: &str) {
     let Some(name) = SOCKET.get() else { return };
     if let Err(e) = send(name, message.as_bytes()) {

@@ -206,7 +206,9 @@ pub fn copy_program(from: &str, to: &str) -> Result {
 }
 
 pub fn write_unit(service: Service) -> Result {
-    system::write(&service.unit_file(), service.unit_text().as_bytes(), PUBLIC, None)
+    service
+        .unit_files()
+        .try_for_each(|(path, text)| system::write(&path, text.as_bytes(), PUBLIC, None))
 }
 
 pub fn install_packages(packages: &[&str]) -> Result {
@@ -249,13 +251,13 @@ async fn start(service: Service) -> Result {
     let unit = service.unit();
     run("systemctl", &["daemon-reload"])?;
     run("systemctl", &["enable", unit])?;
-    // This lifts the limit on restarts, and fails harmlessly for a unit that has never run.
+    // This resets the count of restarts, and fails harmlessly for a unit that has never run.
     let _ = run("systemctl", &["reset-failed", unit]);
     // The node's unit has no timeout of its own.
     run("systemctl", &["start", "--no-block", unit])?;
-    let started = wait_for(async || match &*UnitState::of(unit)?.active {
-        "active" => Ok(Ok(())),
-        "failed" => Err(Error::System("it has failed".into())),
+    let started = wait_for(async || match UnitState::of(unit)? {
+        state if state.active == "active" => Ok(Ok(())),
+        state if state.has_failed() => Err(Error::System("it has failed".into())),
         _ if service == Service::Node => Ok(Err(
             "it is not ready. The members must reach each other on ports 2379 and 2380".into(),
         )),

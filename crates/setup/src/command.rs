@@ -160,9 +160,7 @@ impl JoinArgs {
 }
 
 pub(crate) fn read_line() -> Result<String> {
-    let mut line = String::new();
-    std::io::stdin().read_line(&mut line).map_err(system::io_error("read", "standard input"))?;
-    Ok(line)
+    synod_supervisor::input::read_line().map_err(system::io_error("read", "standard input"))
 }
 
 impl Consent {

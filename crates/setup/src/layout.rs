@@ -9,6 +9,8 @@ pub const BINARY: &str = "/usr/bin/synod";
 /// The binary that `synod upgrade` has replaced.
 pub const PREVIOUS_BINARY: &str = "/usr/lib/synod/synod.previous";
 pub const UNIT_DIR: &str = "/usr/lib/systemd/system";
+/// Stops the containers in order when the machine shuts down. The worker's unit starts it.
+pub const SHUTDOWN_UNIT: &str = "synod-shutdown.service";
 /// The stored [`Machine`]. It holds no secret.
 pub const RECORD_FILE: &str = "/etc/synod/machine.json";
 pub const CLUSTER_FILE: &str = "/etc/synod/cluster.pem";
@@ -73,12 +75,21 @@ impl Service {
         format!("{UNIT_DIR}/{}", self.unit())
     }
 
-    pub fn unit_text(self) -> &'static str {
+    fn unit_text(self) -> &'static str {
         match self {
             Service::Node => include_str!("../../../deploy/synod.service"),
             Service::Worker => include_str!("../../../deploy/synod-container-worker.service"),
             Service::Balancer => include_str!("../../../deploy/synod-proxy.service"),
         }
+    }
+
+    /// Returns the path and text of each unit that the service needs. Its own comes last, and so
+    /// shows that all are written.
+    pub fn unit_files(self) -> impl Iterator<Item = (String, &'static str)> {
+        let text = include_str!("../../../deploy/synod-shutdown.service");
+        let shutdown =
+            (self == Service::Worker).then(|| (format!("{UNIT_DIR}/{SHUTDOWN_UNIT}"), text));
+        shutdown.into_iter().chain([(self.unit_file(), self.unit_text())])
     }
 
     pub fn settings_file(self) -> &'static str {

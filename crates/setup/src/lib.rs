@@ -34,7 +34,7 @@ mod upgrade;
 
 pub use backup_settings::BackupSettings;
 pub use command::{InitArgs, JoinArgs};
-pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster};
+pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster, has_fallback_cluster};
 pub use error::Error;
 pub use machines::MachineArgs;
 pub use upgrade::UpgradeArgs;

@@ -204,7 +204,7 @@ fn replace(connect: &ConnectArgs, old: Option<&RemoveArgs>, host: &Host, mode: M
     let removal =
         old.map(|old| Removal::plan(connect, &old.name, old.leave_volumes)).transpose()?;
     let address = host.address.map(|address| format!("={address}")).unwrap_or_default();
-    let add = format!("`synod machine add {}{address}`", host.destination);
+    let add = synod_advice::machine_add(format!("{}{address}", host.destination));
     let is_new = plan.steps.iter().any(|step| step.action == "enroll");
     if removal.is_some() && !is_new {
         // The old machine's name may be the new one's by now.

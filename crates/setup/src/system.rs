@@ -144,18 +144,29 @@ pub struct UnitState {
     pub is_enabled: bool,
     /// The ID of its main process, or 0.
     pub process: u32,
+    /// The automatic restarts since `systemctl reset-failed`.
+    restarts: u32,
 }
 
 impl UnitState {
     pub fn of(unit: &str) -> Result<UnitState> {
-        let text =
-            run("systemctl", &["show", "--property=ActiveState,UnitFileState,MainPID", unit])?;
+        let text = run(
+            "systemctl",
+            &["show", "--property=ActiveState,UnitFileState,MainPID,NRestarts", unit],
+        )?;
         let value = |key| text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
         Ok(UnitState {
             active: value("ActiveState=").to_owned(),
             is_enabled: value("UnitFileState=") == "enabled",
             process: value("MainPID=").parse().unwrap_or(0),
+            restarts: value("NRestarts=").parse().unwrap_or(0),
         })
+    }
+
+    /// Returns whether the unit cannot start. systemd itself keeps restarting it.
+    pub fn has_failed(&self) -> bool {
+        const RESTARTS_MAX: u32 = 5;
+        self.active == "failed" || self.active != "active" && self.restarts >= RESTARTS_MAX
     }
 
     pub fn is_stopped(&self) -> bool {

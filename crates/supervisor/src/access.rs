@@ -1,6 +1,6 @@
 //! Command-line options for client authentication and TLS server verification.
 
-use crate::CliResult;
+use crate::{CliResult, scope};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
@@ -121,6 +121,18 @@ static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
 static EXPLICIT_TLS: OnceLock<bool> = OnceLock::new();
 /// The cluster that the command fell back on.
 static DEFAULT_CLUSTER: OnceLock<DefaultCluster> = OnceLock::new();
+/// The variables that were empty when the process started, and are unset now.
+static EMPTY_VARIABLES: OnceLock<Vec<OsString>> = OnceLock::new();
+
+/// Remembers the variables that were unset because they were empty.
+pub fn set_empty_variables(names: Vec<OsString>) {
+    let _ = EMPTY_VARIABLES.set(names);
+}
+
+/// Returns whether a variable was set but empty when the process started.
+pub fn was_empty(variable: &str) -> bool {
+    EMPTY_VARIABLES.get().is_some_and(|names| names.iter().any(|name| name == variable))
+}
 
 /// The cluster of a command that is given no TLS files.
 pub enum DefaultCluster {
@@ -227,11 +239,13 @@ fn with_default(command: Command, id: &str, value: &'static str) -> Command {
 
 /// Parses the command line, and stores its access settings for all later connections. If the user
 /// names no TLS files, `default_cluster` gets the command's name, and can supply the defaults.
+/// `has_fallback` tells whether a command without flags and variables would find a cluster.
 pub fn parse<C: FromArgMatches>(
     build_command: impl Fn() -> Command,
     args_os: &[OsString],
     with_tip: fn(clap::Error) -> clap::Error,
     default_cluster: fn(&str) -> CliResult<Option<DefaultCluster>>,
+    has_fallback: fn() -> bool,
 ) -> CliResult<C> {
     let parse_with = |mut command: Command| {
         let matches = command.try_get_matches_from_mut(args_os);
@@ -246,11 +260,13 @@ pub fn parse<C: FromArgMatches>(
     let has_own_tls = ["cluster_file", "cacert", "own_cert", "own_key"].into_iter().any(is_given);
     let _ = EXPLICIT_ENDPOINTS.set(is_given("endpoints"));
     let _ = EXPLICIT_TLS.set(has_own_tls);
+    if connects(command) && matches.subcommand_name().is_some_and(synod_advice::selects_cluster) {
+        let flags = scope::cluster_flags(command, given, has_fallback);
+        let commands = scope::cluster_commands(&root);
+        scope::update(|scope| (scope.cluster, scope.cluster_commands) = (flags, commands));
+    }
     // Hidden commands start tasks, which must never get the machine's credentials.
-    let may_use_default = has_argument(command, "endpoints")
-        && has_argument(command, "own_cert")
-        && !command.is_hide_set()
-        && !has_own_tls;
+    let may_use_default = connects(command) && !command.is_hide_set() && !has_own_tls;
     let found = matches.subcommand_name().filter(|_| may_use_default).map(default_cluster);
     let found = found.transpose()?.flatten().map(|found| DEFAULT_CLUSTER.get_or_init(|| found));
     if let Some(
@@ -305,6 +321,11 @@ fn reword_number_errors(message: &str) -> String {
 /// Returns whether a command defines an argument. `ArgMatches` can tell only in debug builds.
 fn has_argument(command: &Command, argument: &str) -> bool {
     command.get_arguments().any(|known| known.get_id() == argument)
+}
+
+/// Returns whether a command takes a cluster's endpoints and credentials.
+pub(crate) fn connects(command: &Command) -> bool {
+    has_argument(command, "endpoints") && has_argument(command, "own_cert")
 }
 
 /// Connects a client to the endpoints.

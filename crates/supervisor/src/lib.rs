@@ -7,8 +7,10 @@
 pub mod access;
 pub mod guarded;
 pub mod heartbeats;
+pub mod input;
 pub mod print;
 pub mod progress;
+pub mod scope;
 pub mod service;
 pub mod signals;
 pub mod terminal;
@@ -16,6 +18,7 @@ pub mod toml_text;
 pub mod watchdog;
 
 pub use print::{note, printable};
+pub use scope::scoped;
 pub use synod_client::reason as words;
 pub use synod_process::{process_tree, shell};
 

@@ -10,8 +10,9 @@ pub fn out(line: &str) {
 }
 
 /// Prints a message to stderr, prefixed with `synod`. Escapes control characters except newlines.
+/// The commands that it advises get this process's scope.
 pub fn note(text: &str) {
-    let lines: Vec<String> = text.split('\n').map(printable).collect();
+    let lines: Vec<String> = crate::scoped(text).split('\n').map(printable).collect();
     let _ = writeln!(std::io::stderr().lock(), "synod: {}", lines.join("\n"));
 }
 

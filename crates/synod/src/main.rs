@@ -165,15 +165,18 @@ fn exit_on_broken_pipe() {
 }
 
 /// Unsets empty `SYNOD_*` variables, because scripts and unit files use an empty value to mean
-/// unset.
+/// unset. Commands still refuse to use stored credentials in the place of an empty variable.
 #[allow(unsafe_code)]
 fn unset_empty_env_vars() {
+    let mut names = Vec::new();
     for (name, value) in std::env::vars_os() {
         if value.is_empty() && name.to_string_lossy().starts_with("SYNOD_") {
             // SAFETY: no other thread was started yet.
-            unsafe { std::env::remove_var(name) };
+            unsafe { std::env::remove_var(&name) };
+            names.push(name);
         }
     }
+    access::set_empty_variables(names);
 }
 
 fn main() -> ExitCode {
@@ -201,6 +204,7 @@ fn run_command() -> ExitCode {
         &argv,
         cli_compat::with_tip,
         synod_setup::default_cluster,
+        synod_setup::has_fallback_cluster,
     ) {
         Ok(cli) => cli.command,
         Err(e) => {
@@ -312,5 +316,33 @@ mod tests {
             command.get_subcommands().for_each(|inner| check(inner, known.clone()));
         }
         check(&Cli::command(), BTreeSet::new());
+    }
+
+    #[test]
+    fn advised_commands_parse_with_and_without_a_scope() {
+        let mut cli = Cli::command();
+        let scope = synod_advice::Scope {
+            variables: Vec::new(),
+            cluster: vec!["--endpoints 127.0.0.1:1 --cacert ca.pem --user ann".into()],
+            cluster_commands: synod_supervisor::scope::cluster_commands(&cli),
+            application: vec!["-p staging".into()],
+            compose: vec!["other.yaml --override more.yaml --env-file env --profile all".into()],
+        };
+        let value = |name: &str| match name {
+            "task" => "m-00000",
+            "time" => "10m",
+            _ => "1",
+        };
+        let mut errors = Vec::new();
+        for command in synod_advice::examples(value) {
+            let (bare, scoped) = (command.to_string(), scope.apply(&command.to_string()));
+            let is_local = ["logout", "replay", "rules"].iter().any(|word| bare.contains(word));
+            assert!(scoped.contains("--endpoints") || is_local, "{scoped}");
+            for line in [bare, scoped] {
+                let parsed = cli.try_get_matches_from_mut(line.trim_matches('`').split(' '));
+                errors.extend(parsed.err().map(|e| format!("{line}: {e}")));
+            }
+        }
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the hidden commands with which a node's agent starts a task.
+//! Runs the hidden commands that start and stop a node's tasks.
 
 use clap::{FromArgMatches, Subcommand};
 use std::ffi::OsString;
@@ -23,11 +23,16 @@ pub fn run(command: &InternalCommand) -> CliResult {
     if !matches!(command, InternalCommand::Keep) {
         let _ = rustix::thread::disable_transparent_huge_pages(false);
     }
+    let runtime = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(|e| format!("cannot start a runtime: {e}"))
+    };
     let (code, reason) = match command {
         InternalCommand::Keep => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|e| format!("cannot start a runtime: {e}"))?;
-            return runtime.block_on(shim::run_shim(&["job".to_owned(), "enter".to_owned()]));
+            return runtime()?.block_on(shim::run_shim(&["job".to_owned(), "enter".to_owned()]));
+        }
+        InternalCommand::StopRemaining { data_dir } => {
+            return runtime()?.block_on(synod_server::stop_remaining_tasks(data_dir));
         }
         InternalCommand::Builtin { pid_file, command } => {
             return builtins::run(pid_file.as_deref(), command).map_err(|e| e.to_string());

@@ -1,12 +1,12 @@
 //! Reads directories, and sends what differs from the previous pass.
 
-use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record, at_path, is_portable_xattr};
+use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record, at_path};
+use crate::xattrs;
 use rustix::fs::{self, Dir, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -16,8 +16,6 @@ use xxhash_rust::xxh3::xxh3_128;
 const ENTRIES_MAX: usize = 5_000_000;
 const PATH_MAX: usize = 4_096;
 const DEPTH_MAX: usize = 256;
-/// Linux's limit on an extended attribute, and on the list of their names.
-const XATTR_BYTES_MAX: usize = 64 << 10;
 /// File times are coarse, so a file that changed shortly before a pass can change again unnoticed.
 const TIME_MARGIN_S: i64 = 2;
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -114,26 +112,8 @@ struct Walk<'a, 'b> {
     links: HashMap<(u64, u64), Vec<u8>>,
 }
 
-/// Opens the file or directory that a handle refers to, even if its name now leads elsewhere.
 fn reopen(handle: &File) -> io::Result<File> {
-    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
-}
-
-fn xattrs(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    match fs::flistxattr(file, &mut [0_u8; 0]) {
-        Ok(0) | Err(Errno::NOTSUP) => return Ok(Vec::new()),
-        listed => listed?,
-    };
-    let (mut names, mut value) = (vec![0; XATTR_BYTES_MAX], vec![0; XATTR_BYTES_MAX]);
-    let length = fs::flistxattr(file, &mut names[..])?;
-    let mut found = Vec::new();
-    for name in names[..length].split(|byte| *byte == 0).filter(|name| is_portable_xattr(name)) {
-        match fs::fgetxattr(file, name, &mut value[..]) {
-            Err(Errno::NODATA) => {}
-            length => found.push((name.to_vec(), value[..length?].to_vec())),
-        }
-    }
-    Ok(found)
+    File::open(xattrs::path_of(handle))
 }
 
 /// Reads until the buffer is full or the file ends.
@@ -198,7 +178,7 @@ impl Walk<'_, '_> {
         let (inode, previous) = (metadata.ino(), self.previous.remove(path));
         let changed =
             Some((metadata.ctime(), metadata.ctime_nsec())).filter(|t| t.0 < self.recent_s);
-        if metadata.is_file() && metadata.nlink() > 1 {
+        if !metadata.is_dir() && metadata.nlink() > 1 {
             let first = self.links.entry((metadata.dev(), inode)).or_insert_with(|| path.into());
             // Each pass renews the links, because the receiver may have replaced their file.
             if first != path {
@@ -216,7 +196,7 @@ impl Walk<'_, '_> {
             }
             previous => previous.and_then(|sent| sent.blocks).filter(|_| metadata.is_file()),
         };
-        let file = (metadata.is_file() || metadata.is_dir()).then(|| reopen(handle)).transpose()?;
+        let file = metadata.is_file().then(|| reopen(handle)).transpose()?;
         let target =
             metadata.is_symlink().then(|| fs::readlinkat(handle, "", Vec::new())).transpose()?;
         let attributes = Attributes {
@@ -226,11 +206,10 @@ impl Walk<'_, '_> {
             modified: (metadata.mtime(), metadata.mtime_nsec()),
             device: metadata.rdev(),
             target: target.map(|target| target.into_bytes()).unwrap_or_default(),
-            xattrs: file.as_ref().map(xattrs).transpose()?.unwrap_or_default(),
+            xattrs: if metadata.is_symlink() { Vec::new() } else { xattrs::read(handle)? },
         };
         let record = if old_blocks.is_some() { Record::Patch } else { Record::Entry };
         self.send(&record(path.into(), attributes))?;
-        let file = file.filter(|_| metadata.is_file());
         let blocks = file
             .map(|file| self.send_blocks(&file, metadata.len(), old_blocks.unwrap_or_default()));
         Ok(Sent { inode, changed, blocks: blocks.transpose()? })

@@ -1,18 +1,16 @@
 //! Applies a stream to new directories, which nothing else may use meanwhile.
 
-use crate::format::{Attributes, Decoder, Record, at_path, damaged, is_portable_xattr};
-use rustix::fs::{
-    self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags,
-};
+use crate::format::{Attributes, Decoder, Record, at_path, damaged};
+use crate::xattrs;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Applies a stream to empty directories, by volume name, and skips its other volumes. The result is
 /// durable. `on_checkpoint` is called when everything before a checkpoint is.
@@ -80,7 +78,7 @@ impl Place<'_> {
     fn remove(&self) -> io::Result<()> {
         match self.kind()? {
             Some(FileType::Directory) => {
-                let dir = Path::new("/proc/self/fd").join(self.dir.as_raw_fd().to_string());
+                let dir = PathBuf::from(xattrs::path_of(&self.dir));
                 std::fs::remove_dir_all(dir.join(OsStr::from_bytes(self.name)))
             }
             Some(_) => Ok(fs::unlinkat(&self.dir, self.name, AtFlags::empty())?),
@@ -100,10 +98,13 @@ impl Place<'_> {
             fs::symlinkat(&attributes.target[..], dir, *name)?;
         } else {
             fs::mknodat(dir, *name, kind, Mode::empty(), attributes.device)?;
-            fs::chmodat(dir, *name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
         }
         let (uid, gid) = owner(attributes);
         if_permitted(fs::chownat(dir, *name, uid, gid, AtFlags::SYMLINK_NOFOLLOW))?;
+        if kind != FileType::Symlink {
+            xattrs::replace(&self.open_file(OFlags::PATH)?, &attributes.xattrs)?;
+            fs::chmodat(dir, *name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+        }
         Ok(fs::utimensat(dir, *name, &times(attributes), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 }
@@ -182,12 +183,7 @@ impl Tree {
             return Err(damaged("it changes a file that it has not created"));
         }
         fs::chmodat(&place.dir, place.name, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
-        let file = place.open_file(OFlags::empty())?;
-        let mut names = vec![0; fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0)];
-        let length = fs::flistxattr(&file, &mut names[..]).unwrap_or(0);
-        let old = names[..length].split(|byte| *byte == 0).filter(|name| is_portable_xattr(name));
-        old.into_iter().try_for_each(|name| fs::fremovexattr(&file, name))?;
-        self.file = Some((file, attributes));
+        self.file = Some((place.open_file(OFlags::empty())?, attributes));
         Ok(())
     }
 
@@ -214,7 +210,7 @@ fn times(Attributes { modified, .. }: &Attributes) -> Timestamps {
 }
 
 /// As with tar, the files that another user than root extracts belong to that user.
-fn if_permitted(result: rustix::io::Result<()>) -> io::Result<()> {
+pub(crate) fn if_permitted(result: rustix::io::Result<()>) -> io::Result<()> {
     match result {
         Err(Errno::PERM) if !rustix::process::geteuid().is_root() => Ok(()),
         result => Ok(result?),
@@ -225,9 +221,7 @@ fn set_attributes(file: &File, attributes: &Attributes) -> io::Result<()> {
     // A change of the owner clears setuid bits and capabilities, so it comes first.
     let (uid, gid) = owner(attributes);
     if_permitted(fs::fchown(file, uid, gid))?;
-    for (name, value) in attributes.xattrs.iter().filter(|(name, _)| is_portable_xattr(name)) {
-        if_permitted(fs::fsetxattr(file, &name[..], value, XattrFlags::empty()))?;
-    }
+    xattrs::replace(file, &attributes.xattrs)?;
     fs::fchmod(file, Mode::from_raw_mode(attributes.mode))?;
     Ok(fs::futimens(file, &times(attributes))?)
 }

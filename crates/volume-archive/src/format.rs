@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 const MAGIC: &[u8] = b"synod volume 1\n";
 /// The unit in which files are compared and sent, and the limit for all other byte strings.
 pub(crate) const BLOCK_BYTES: usize = 256 << 10;
-const XATTRS_MAX: u64 = 1_024;
+pub(crate) const XATTRS_MAX: u64 = 1_024;
 
 /// The metadata of a directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -14,9 +14,11 @@
 mod export;
 mod extract;
 mod format;
+pub mod tar_reader;
 mod tarball;
 #[cfg(test)]
 mod tests;
+mod xattrs;
 
 pub use export::{Exporter, Pass};
 pub use extract::extract;

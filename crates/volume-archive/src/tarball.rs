@@ -2,6 +2,7 @@
 //! modes survive without root.
 
 use crate::format::{Attributes, BLOCK_BYTES, Decoder, Encoder, Record, at_path, damaged};
+use crate::tar_reader::{Entry, TarReader, XATTR_PREFIX};
 use rustix::fs::{FileType, major, makedev, minor};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -9,13 +10,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
-use tar::{Archive, Builder, Entry, EntryType, Header};
+use tar::{Builder, EntryType, Header};
 
 const PERMISSIONS: u32 = 0o7777;
-const KINDS: [(EntryType, FileType); 8] = [
+const KINDS: [(EntryType, FileType); 6] = [
     (EntryType::Regular, FileType::RegularFile),
-    (EntryType::Continuous, FileType::RegularFile),
-    (EntryType::GNUSparse, FileType::RegularFile),
     (EntryType::Directory, FileType::Directory),
     (EntryType::Symlink, FileType::Symlink),
     (EntryType::Fifo, FileType::Fifo),
@@ -24,7 +23,7 @@ const KINDS: [(EntryType, FileType); 8] = [
 ];
 
 /// Fails at the end of the input. A whole archive ends with a block of zeros before that, and the
-/// library would take one that is cut off between two files for whole.
+/// reader would take one that is cut off between two files for whole.
 struct Unending<R>(R);
 
 impl<R: Read> Read for Unending<R> {
@@ -48,25 +47,40 @@ fn inner_path(path: &[u8], strip: usize) -> io::Result<Option<Vec<u8>>> {
     Ok(names.get(strip..).map(kept))
 }
 
-fn attributes_of(entry: &Entry<'_, impl Read>, kind: FileType) -> io::Result<Attributes> {
-    let header = entry.header();
-    let id =
-        |id: u64| u32::try_from(id).map_err(|_| io::Error::other("its owner's ID is too large"));
-    let device = match kind {
-        FileType::CharacterDevice | FileType::BlockDevice => {
-            makedev(header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0))
-        }
-        _ => 0,
-    };
+fn attributes_of(entry: &Entry, kind: FileType) -> io::Result<Attributes> {
+    if entry.has_text_acl {
+        return Err(io::Error::other("its ACL is only text: use `tar --xattrs` without `--acls`"));
+    }
+    // The highest ID means "unchanged" to the kernel.
+    if entry.uid.max(entry.gid) == u32::MAX {
+        return Err(io::Error::other("its owner's ID is too large"));
+    }
+    // GNU tar escapes the two characters that would break a record.
+    let unescape = |name: &str| name.replace("%3D", "=").replace("%25", "%").into_bytes();
+    let xattrs = entry.xattrs.iter().map(|(name, value)| (unescape(name), value.clone()));
     Ok(Attributes {
-        mode: kind.as_raw_mode() | (header.mode()? & PERMISSIONS),
-        uid: id(header.uid()?)?,
-        gid: id(header.gid()?)?,
-        modified: (header.mtime()? as i64, 0),
-        device,
-        target: entry.link_name_bytes().unwrap_or_default().into_owned(),
-        xattrs: Vec::new(),
+        mode: kind.as_raw_mode() | entry.mode,
+        uid: entry.uid,
+        gid: entry.gid,
+        modified: (entry.mtime, 0),
+        device: makedev(entry.device.0, entry.device.1),
+        target: entry.link.as_os_str().as_bytes().into(),
+        xattrs: xattrs.collect(),
     })
+}
+
+/// Writes the extended attributes of the next entry as `tar --xattrs` does.
+fn append_xattrs(builder: &mut Builder<impl Write>, attributes: &Attributes) -> io::Result<()> {
+    let mut records = Vec::new();
+    for (name, value) in &attributes.xattrs {
+        let name = std::str::from_utf8(name)
+            .map_err(|_| io::Error::other("the name of an extended attribute is not UTF-8"))?;
+        records.push((
+            format!("{XATTR_PREFIX}{}", name.replace('%', "%25").replace('=', "%3D")),
+            value,
+        ));
+    }
+    builder.append_pax_extensions(records.iter().map(|(key, value)| (&key[..], &value[..])))
 }
 
 struct Importer<'a> {
@@ -89,15 +103,20 @@ impl Importer<'_> {
                 let mode = FileType::Directory.as_raw_mode() | 0o755;
                 self.send(&Record::Entry(
                     path[..end].into(),
-                    Attributes { mode, ..child.clone() },
+                    Attributes { mode, xattrs: Vec::new(), ..child.clone() },
                 ))?;
             }
         }
         Ok(())
     }
 
-    fn send_entry(&mut self, entry: &mut Entry<'_, impl Read>, path: Vec<u8>) -> io::Result<()> {
-        let listed = entry.header().entry_type();
+    fn send_entry(
+        &mut self,
+        entry: &Entry,
+        contents: &mut TarReader<impl Read>,
+        path: Vec<u8>,
+    ) -> io::Result<()> {
+        let listed = entry.kind;
         let kind = KINDS.iter().find(|kinds| kinds.0 == listed).map(|kinds| kinds.1);
         let attributes = attributes_of(entry, kind.unwrap_or(FileType::RegularFile))?;
         if path.is_empty() && kind != Some(FileType::Directory) {
@@ -117,17 +136,15 @@ impl Importer<'_> {
         if kind != FileType::RegularFile {
             return Ok(());
         }
-        let mut offset = 0;
         loop {
-            let mut block = Vec::new();
-            let count = entry.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+            let (offset, mut block) = (contents.skip_hole(BLOCK_BYTES as u64), Vec::new());
+            let count = contents.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
             if count == 0 {
                 return self.send(&Record::Close(offset));
             }
             if block.iter().any(|byte| *byte != 0) {
                 self.send(&Record::Data(offset, block))?;
             }
-            offset += count as u64;
         }
     }
 }
@@ -135,38 +152,25 @@ impl Importer<'_> {
 /// Writes a tar archive as the stream of one volume, without the first `strip` components of each
 /// path. After an error, the stream has no end, so its receiver discards it.
 pub fn from_tar(
-    input: impl Read,
+    mut input: impl Read,
     volume: &str,
     strip: usize,
     out: &mut dyn Write,
 ) -> io::Result<()> {
     let mut importer = Importer { encoder: Encoder::default(), out, strip, dirs: BTreeSet::new() };
     importer.send(&Record::Volume(volume.into()))?;
-    let mut archive = Archive::new(Unending(input));
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        let listed = entry.path_bytes().into_owned();
-        if entry.header().entry_type().is_pax_global_extensions() {
-            continue;
-        }
-        // The library would take a sparse file's map for its contents, and skips a record that has
-        // a newline.
-        let is_misread = |field: io::Result<tar::PaxExtension<'_>>| {
-            field.map_or(true, |field| field.key_bytes().starts_with(b"GNU.sparse."))
-        };
-        if entry.pax_extensions()?.is_some_and(|mut fields| fields.any(is_misread)) {
-            let reason = "its PAX records are not supported: use `tar --format=gnu`";
-            return Err(at_path(&listed, io::Error::other(reason)));
-        }
-        if let Some(path) = inner_path(&listed, strip)? {
-            importer.send_entry(&mut entry, path).map_err(|e| at_path(&listed, e))?;
+    let mut archive = TarReader::new(Unending(&mut input));
+    while let Some(entry) = archive.next_entry()? {
+        let listed = entry.path.as_os_str().as_bytes();
+        if let Some(path) = inner_path(listed, strip)? {
+            importer.send_entry(&entry, &mut archive, path).map_err(|e| at_path(listed, e))?;
         }
     }
     if importer.dirs.is_empty() {
         return Err(io::Error::other("the archive has no files"));
     }
     // The writer of a pipe fails if its padding is not read.
-    io::copy(&mut archive.into_inner().0, &mut io::sink())?;
+    io::copy(&mut input, &mut io::sink())?;
     importer.send(&Record::End)?;
     importer.out.flush()
 }
@@ -284,6 +288,7 @@ impl Spooled {
             header.set_size(0);
             let name = OsStr::from_bytes(if path.is_empty() { b"./" } else { path });
             let first = *first_paths.entry(number).or_insert(name);
+            append_xattrs(&mut builder, &inode.attributes).map_err(|e| at_path(path, e))?;
             if first != name {
                 header.set_entry_type(EntryType::Link);
                 builder.append_link(&mut header, name, first)

@@ -2,13 +2,15 @@
 
 use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record};
 use crate::{Exporter, Pass, Spooled, extract, from_tar};
+use rustix::fs::{CWD, FileType, Mode, XattrFlags, lremovexattr, lsetxattr, mknodat};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use synod_base::Rng;
 use tempfile::{TempDir, tempdir};
 
@@ -37,6 +39,35 @@ fn extracted(stream: &[u8]) -> io::Result<TempDir> {
     extract(stream, &[("data".into(), copy.path().into())].into(), &mut || Ok(())).map(|()| copy)
 }
 
+/// Returns an ACL that lets one more user read, in the kernel's format.
+fn acl(user: u32) -> Vec<u8> {
+    let entries = [(0x01, 7, 0), (0x02, 4, user), (0x04, 5, 0), (0x10, 5, 0), (0x20, 0, 0)];
+    let words = entries.into_iter().flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
+    [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect()
+}
+
+fn output(command: &mut Command) -> Vec<u8> {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+/// Returns what rsync would change in a copy. It ignores fractions of seconds, which tar lacks.
+fn differences(source: &Path, copy: &Path) -> String {
+    let mut rsync = Command::new("rsync");
+    rsync.args(["-naHAXci", "--delete", "--numeric-ids"]).args([source.join(""), copy.join("")]);
+    String::from_utf8_lossy(&output(&mut rsync)).into_owned()
+}
+
+fn gnu_tar(dir: &Path, args: &[&str]) -> Vec<u8> {
+    output(Command::new("tar").args(args).current_dir(dir))
+}
+
+fn imported(archive: &[u8]) -> io::Result<TempDir> {
+    let mut stream = Vec::new();
+    from_tar(archive, "data", 0, &mut stream).and_then(|()| extracted(&stream))
+}
+
 /// Makes a random change. Many fail, because their paths have the wrong type.
 fn change(root: &Path, rng: &mut Rng) -> io::Result<()> {
     let mut path = || {
@@ -47,16 +78,33 @@ fn change(root: &Path, rng: &mut Rng) -> io::Result<()> {
     };
     let (path, other) = (path(), path());
     let offset = rng.below(3 * BLOCK_BYTES as u64);
-    let open = || File::options().create(true).truncate(false).write(true).open(&path);
-    match rng.below(12) {
+    // Opening a FIFO only for writing would block.
+    let open = || File::options().create(true).truncate(false).read(true).write(true).open(&path);
+    let set = |name: &str, value: &[u8]| Ok(lsetxattr(&path, name, value, XattrFlags::empty())?);
+    let name = ["user.type", "user.a=b%3D"][rng.below(2) as usize];
+    let id = rng.below(3) as u32 * 5_000_005;
+    match rng.below(20) {
         0..3 => open()?.write_all_at(&rng.below(u64::MAX).to_le_bytes(), offset),
         3 => open()?.set_len(offset),
         4 => open()?.write_all_at(&vec![0; 2 * BLOCK_BYTES], 0),
         5 | 6 => fs::create_dir_all(path),
         7 => fs::rename(path, other),
-        8 if other.symlink_metadata()?.is_file() => fs::hard_link(other, path),
+        8 => fs::hard_link(other, path),
         9 => symlink("missing/target", path),
-        10 => fs::set_permissions(path, PermissionsExt::from_mode(0o700 + rng.below(0o100) as u32)),
+        10 => {
+            fs::set_permissions(path, PermissionsExt::from_mode(0o700 | rng.below(0o10_000) as u32))
+        }
+        11 | 12 => set(name, &b"two\nlines\0"[..rng.below(11) as usize]),
+        13 => Ok(lremovexattr(&path, name)?),
+        14 => set("system.posix_acl_access", &acl(id)),
+        15 => set("system.posix_acl_default", &acl(id)),
+        // Version 2, with CAP_NET_BIND_SERVICE.
+        16 if path.is_file() => set(
+            "security.capability",
+            [2 << 24, 1 << 10, 0, 0, 0].map(u32::to_le_bytes).as_flattened(),
+        ),
+        17 => lchown(path, Some(id), Some(id + 1)),
+        18 => Ok(mknodat(CWD, &path, FileType::Fifo, Mode::RWXU, 0)?),
         _ => fs::remove_file(&path).or_else(|_| fs::remove_dir_all(path)),
     }
 }
@@ -81,30 +129,57 @@ impl io::Write for Interfering<'_> {
 
 #[test]
 fn copy_equals_the_directory_at_the_last_pass() {
+    synod_testkit::require_program("rsync", "apt-get install rsync");
     for seed in 0..60 {
         let (source, rng, mut stream) = (tempdir().unwrap(), &mut Rng::new(seed), Vec::new());
         let (root, mut exporter) =
             (source.path(), Exporter::new([("data".into(), source.path().into())]));
         for _ in 0..3 {
-            (0..40).for_each(|_| drop(change(root, rng)));
+            (0..60).for_each(|_| drop(change(root, rng)));
             exporter
                 .pass(&mut Interfering { stream: &mut stream, root, rng }, &Pass::default())
                 .unwrap();
         }
         exporter.pass(&mut stream, &Pass { is_last: true, ..Pass::default() }).unwrap();
         exporter.finish(&mut stream).unwrap();
-        assert_eq!(listing(extracted(&stream).unwrap().path()), listing(root), "seed {seed}");
-        let mut imported = Vec::new();
-        from_tar(&to_tar(&stream)[..], "data", 0, &mut imported).unwrap();
-        // Tar has no fractions of seconds.
-        let coarse = |root: &Path| {
-            let cut = |text: String| {
-                text.split_once("tv_nsec").map(|(a, b)| a.to_owned() + b.split_once('}').unwrap().1)
-            };
-            Vec::from_iter(listing(root).into_iter().map(|(path, text)| (path, cut(text).unwrap())))
-        };
-        assert_eq!(coarse(extracted(&imported).unwrap().path()), coarse(root), "seed {seed}");
+        let copy = extracted(&stream).unwrap();
+        assert_eq!(listing(copy.path()), listing(root), "seed {seed}");
+        assert_eq!(differences(root, copy.path()), "", "seed {seed}");
+        let gnu_archive = gnu_tar(root, &["-c", "--xattrs", "--sparse", "."]);
+        for archive in [to_tar(&stream), gnu_archive] {
+            assert_eq!(differences(root, imported(&archive).unwrap().path()), "", "seed {seed}");
+        }
     }
+}
+
+#[test]
+fn acls_and_attributes_pass_through_gnu_tar() {
+    synod_testkit::require_program("rsync", "apt-get install rsync");
+    let [source, copy, scratch] = [(); 3].map(|()| tempdir().unwrap());
+    let file = source.path().join("long name ".repeat(20));
+    fs::write(&file, "row").unwrap();
+    for (name, value) in [("user.type", b"a\nb".to_vec()), ("system.posix_acl_access", acl(10))] {
+        lsetxattr(&file, name, &value, XattrFlags::empty()).unwrap();
+    }
+    let (mut exporter, mut stream) =
+        (Exporter::new([("data".into(), source.path().into())]), Vec::new());
+    exporter.pass(&mut stream, &Pass::default()).unwrap();
+    exporter.finish(&mut stream).unwrap();
+    let archive = scratch.path().join("data.tar");
+    fs::write(&archive, to_tar(&stream)).unwrap();
+    gnu_tar(copy.path(), &["-xpf", archive.to_str().unwrap(), "--xattrs", "--xattrs-include=*"]);
+    assert_eq!(differences(source.path(), copy.path()), "");
+    let error = imported(&gnu_tar(source.path(), &["-c", "--acls", "."])).unwrap_err();
+    assert!(error.to_string().contains("tar --xattrs"), "{error}");
+}
+
+#[test]
+fn holes_take_neither_space_nor_time() {
+    let source = tempdir().unwrap();
+    File::create(source.path().join("disk")).unwrap().write_all_at(b"end", 1 << 40).unwrap();
+    let copy = imported(&gnu_tar(source.path(), &["-c", "--sparse", "."])).unwrap();
+    let file = copy.path().join("disk").metadata().unwrap();
+    assert!(file.len() == (1 << 40) + 3 && file.blocks() < 4_096, "{file:?}");
 }
 
 fn to_tar(stream: &[u8]) -> Vec<u8> {

@@ -73,3 +73,20 @@ fn comparison_finds_missing_changed_and_extra_keys_and_damaged_objects() {
     std::fs::write(&file, bytes).unwrap();
     assert!(has_mismatch(&saved));
 }
+
+#[test]
+fn unreadable_backup_is_reported_and_not_taken_for_absent() {
+    let (dir, mut cluster) = (tempfile::tempdir().unwrap(), Cluster::default());
+    let (repository, manifests) = (open(dir.path(), 1).unwrap(), dir.path().join("target/backups"));
+    let first = cluster.back_up(&repository).unwrap();
+    flip_bit(&manifests.join(&first.id));
+    let later = UNIX_EPOCH + Duration::from_secs(9);
+    let second = create(&repository, &mut cluster, later, &no_progress).unwrap();
+    assert!(second.warnings.concat().contains(&first.id), "{:?}", second.warnings);
+    for selection in [Selection::Backup(&second.manifest.id), Selection::LatestOf(&first.cluster)] {
+        assert!(repository.history(selection).unwrap().unreadable().contains_key(&first.id));
+    }
+    std::fs::remove_dir_all(&manifests).unwrap();
+    std::fs::write(&manifests, "").unwrap();
+    assert!(matches!(repository.manifests(), Err(BackupError::Target(_))));
+}

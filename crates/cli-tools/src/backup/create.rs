@@ -67,8 +67,11 @@ pub(super) fn run(location: Location, key_file: Option<&Path>, connect: &Connect
     }
     let runtime = new_runtime()?;
     cluster::check_access(&runtime, connect)?;
-    if let Some(last) =
-        read_last_backup(&runtime, connect).filter(|last| last.target == fingerprint)
+    let last = read_last_backup(&runtime, connect).unwrap_or_else(|reason| {
+        warnings.push(format!("cannot check that the target still has the last backup: {reason}"));
+        None
+    });
+    if let Some(last) = last.filter(|last| last.target == fingerprint)
         && repository.list().is_ok_and(|backups| backups.is_empty())
     {
         warnings.push(format!(
@@ -76,6 +79,7 @@ pub(super) fn run(location: Location, key_file: Option<&Path>, connect: &Connect
             last.id
         ));
     }
+    super::interrupt::release_locks_on_signal(&repository)?;
     let (started_at, objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
     let mut source = RunningCluster { runtime: &runtime, connect, objects };
     let result = synod_backup::create(&repository, &mut source, started_at, &progress_printer());
@@ -159,10 +163,12 @@ fn summary(manifest: &Manifest) -> String {
     printable(&text)
 }
 
-fn read_last_backup(runtime: &Runtime, connect: &ConnectArgs) -> Option<LastBackup> {
-    let client = cluster::call(runtime, connect, connect_client(&connect.endpoints)).ok()?;
-    serde_json::from_slice(&cluster::call(runtime, connect, client.get(LAST_BACKUP_KEY)).ok()??)
-        .ok()
+fn read_last_backup(runtime: &Runtime, connect: &ConnectArgs) -> CliResult<Option<LastBackup>> {
+    let stored = cluster::with_retries(|| {
+        let client = cluster::call(runtime, connect, connect_client(&connect.endpoints))?;
+        cluster::call(runtime, connect, client.get(LAST_BACKUP_KEY))
+    })?;
+    stored.map(|json| serde_json::from_slice(&json).map_err(|e| e.to_string())).transpose()
 }
 
 /// Records when each volume was last copied. One that this backup lacks keeps its earlier time.

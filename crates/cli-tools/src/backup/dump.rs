@@ -1,5 +1,6 @@
 //! `synod backup dump`: writes one volume's dump to a file, or its files to a directory, without a cluster.
 
+use super::saved::Saved;
 use super::{KindArg, SelectionArgs, SourceArgs, describe_copy, progress_printer};
 use crate::CliResult;
 use clap::Args;
@@ -11,7 +12,8 @@ use synod_supervisor::{note, printable};
 
 #[derive(Args)]
 pub(super) struct DumpArgs {
-    /// Volume, as shown by `synod backup list --output json`; the default instance is 0
+    /// Volume, as shown by `synod backup list --output json`; the default instance is 0, or the primary
+    /// of a replicated database
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
     /// File to create, or - for stdout. For a volume that was copied as files, the directory to create
@@ -48,6 +50,15 @@ fn find<'a>(history: &'a History, volume: &str) -> CliResult<VolumeCopy<'a>> {
     })
 }
 
+/// Returns whether `volume` is the name, without a number, of a replicated database's volumes.
+fn is_replicated(repository: &Repository, history: &History, volume: &str) -> CliResult<bool> {
+    let mut backups = history.backups().iter();
+    match backups.rfind(|backup| backup.volumes.iter().any(|v| v.has(volume) && v.instance > 0)) {
+        Some(backup) => Ok(Saved::read(repository, backup)?.jobs.database_with(volume).is_some()),
+        None => Ok(false),
+    }
+}
+
 fn write(repository: &Repository, dump: &Dump, mut to: impl Write, name: &Path) -> CliResult {
     let failed = |e: std::io::Error| format!("{}: {e}", name.display());
     let (progress, mut done) = (progress_printer(), 0);
@@ -73,7 +84,7 @@ fn write_file(repository: &Repository, copy: &VolumeCopy<'_>, file: &Path) -> Cl
 }
 
 /// Extracts one volume of a copy into the new directory `dir`.
-fn extract_files(
+pub(super) fn extract_files(
     repository: &Repository,
     copy: &VolumeCopy<'_>,
     name: &str,
@@ -106,8 +117,11 @@ pub(super) fn run(DumpArgs { volume, file, source, selection, kind }: &DumpArgs)
         return Err(format!("{} already exists: choose another name", file.display()));
     }
     let repository = source.location.open()?;
-    let history = kind.filter(repository.history(selection.get()).map_err(|e| e.to_string())?);
-    let copy = find(&history, volume)?;
+    let history = kind.filter(selection.history(&repository)?);
+    let copy = match is_replicated(&repository, &history, volume)? {
+        true => super::replicas::choose(&repository, &history, volume, None)?.0,
+        false => find(&history, volume)?,
+    };
     let labels = copy.volumes.labels().join(", ");
     note(&printable(&format!("volume {labels}: {}", describe_copy(&history, &copy))));
     if copy.volumes.is_files {

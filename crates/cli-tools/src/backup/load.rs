@@ -179,8 +179,10 @@ impl<'a> Loader<'a> {
             has_reported |= should_report;
             for load in loads.iter_mut().filter(|load| load.result.is_none()) {
                 let LoadRequest { job: Job { name, .. }, instance, .. } = &load.request;
-                let reason =
-                    format!("{name}/{instance} is not ready: see `synod job status {name}`");
+                let reason = format!(
+                    "{name}/{instance} is not ready: see {}",
+                    synod_advice::job_status(name)
+                );
                 if since.elapsed() > READY_TIMEOUT {
                     load.result = Some(Err(reason));
                 } else if should_report {

@@ -4,6 +4,7 @@
 //! and authenticates its data, before it writes.
 
 mod bucket;
+mod database;
 mod dumps;
 mod files;
 mod keys;
@@ -53,7 +54,7 @@ pub(super) struct RecoverArgs {
     /// Restore the data of all lost volumes, as is needed after `synod backup restore`
     #[arg(long)]
     volumes: bool,
-    /// Overwrite existing keys, objects and volume data
+    /// Overwrite existing keys and objects, and replace the data of volumes, which is kept as orphans
     #[arg(long)]
     replace: bool,
     /// Show what would be written and overwritten, without changing anything
@@ -100,6 +101,8 @@ struct Recovery<'a> {
     asks: bool,
     /// If set, only these volumes are recovered, and each gets a new directory.
     only: Option<BTreeSet<VolumeKey>>,
+    /// The replica whose copy a database gets, instead of the primary's.
+    replica: Option<u32>,
 }
 
 impl Recovery<'_> {
@@ -122,9 +125,7 @@ impl Recovery<'_> {
             std::io::stderr(),
             "Data that is newer than the backup will be lost. Continue? [y/N] "
         );
-        let mut answer = String::new();
-        std::io::stdin()
-            .read_line(&mut answer)
+        let answer = synod_supervisor::input::read_line()
             .map_err(|e| format!("cannot read the answer: {e}"))?;
         let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
         if is_approved { Ok(true) } else { Err("nothing was changed".into()) }
@@ -154,7 +155,7 @@ impl Recovery<'_> {
 
 pub(super) fn run(args: &RecoverArgs) -> CliResult {
     let repository = &args.location.open()?;
-    let history = &repository.history(args.selection.get()).map_err(|e| e.to_string())?;
+    let history = &args.selection.history(repository)?;
     let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
     note(&format!("recovering from {}", describe(manifest)));
     let RecoverArgs { replace, dry_run, yes, .. } = *args;
@@ -171,6 +172,7 @@ pub(super) fn run(args: &RecoverArgs) -> CliResult {
         dry_run,
         asks,
         only: None,
+        replica: None,
     };
     let counts = if let Some(bucket) = &args.bucket {
         let into = args.into.as_ref().unwrap_or(bucket);

@@ -3,10 +3,11 @@
 use crate::CliResult;
 use synod_backup::{Manifest, Repository, read_keys};
 use synod_client::Entry;
-use synod_jobs::{Entries, JobSnapshot};
+use synod_jobs::{ApplicationKeys, Entries, JobSnapshot, etcd_prefix};
 use synod_kv_coordination::JOBS;
 use synod_kv_state::KeyValue;
 use synod_proxy::ROUTES;
+use synod_supervisor::note;
 
 /// The state of the applications when a backup was made.
 pub(super) struct Saved {
@@ -31,6 +32,27 @@ impl Saved {
             Ok(())
         });
         read.map_err(|e| e.to_string())?;
-        Ok(Saved { jobs: JobSnapshot::from_entries(&entries), routes })
+        let jobs = JobSnapshot::from_entries(&entries);
+        for key in jobs.unreadable.keys() {
+            note(&format!("warning: the record {key:?} in backup {} cannot be read", manifest.id));
+        }
+        Ok(Saved { jobs, routes })
     }
+}
+
+/// Reads the keys of an application's containers.
+pub(super) fn application_keys(
+    repository: &Repository,
+    manifest: &Manifest,
+    application: &str,
+) -> CliResult<ApplicationKeys> {
+    let main = manifest.cells.first().ok_or("the backup has no cells")?;
+    let mut keys = ApplicationKeys::new();
+    let read = read_keys(repository, main, etcd_prefix(application).as_bytes(), |pairs| {
+        for pair in pairs {
+            keys.insert(String::from_utf8_lossy(&pair.key).into_owned(), pair.value);
+        }
+        Ok(())
+    });
+    read.map(|()| keys).map_err(|e| e.to_string())
 }

@@ -12,15 +12,17 @@ use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, IsTerminal, Read, 
 use std::path::{Path, PathBuf};
 use synod_backup::ProgressFn;
 use synod_cli::client::ConnectArgs;
+use synod_cli::job::volume_transfer::Reseeder;
 use synod_cli::job::{select_volume, volume_transfer, wait_for_services};
 use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{
-    DEFAULT_APPLICATION, JobSnapshot, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, now_ms,
-    volume_label,
+    DEFAULT_APPLICATION, JobSnapshot, SeedSource, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,
+    now_ms, volume_label,
 };
 use synod_jobs_placement::{format_bytes, validate_name};
 use synod_supervisor::{line, note, printable};
 use synod_volume_archive::{Exporter, Pass, Spooled, extract, from_tar};
+use tokio::runtime::Runtime;
 
 /// The first bytes of gzip, Zstandard and xz files.
 const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ"];
@@ -114,6 +116,9 @@ impl Read for Metered<'_> {
 /// Parses the name of a volume that need not exist.
 pub(super) fn parse_key(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey> {
     let (name, number) = volume.split_once('/').unwrap_or((volume, "0"));
+    if view.database_with(volume).is_some() {
+        return Ok((volume.to_owned(), 0));
+    }
     let is_similar = |key: &VolumeKey| key.0 == volume || key.0.ends_with(&format!("_{volume}"));
     if view.volumes.keys().any(is_similar) {
         return select_volume(view, volume);
@@ -127,8 +132,10 @@ pub(super) fn parse_key(view: &JobSnapshot, volume: &str) -> CliResult<VolumeKey
 pub(super) fn note_orphan(key: &VolumeKey, VolumeRecord { node, created_ms, .. }: &VolumeRecord) {
     let label = volume_label(key);
     note(&format!(
-        "the old data is kept as an orphan: `synod volume adopt {node} {label} --created {created_ms} --replace` goes back to it, \
-         and `synod volume remove {label} --orphan {created_ms}` deletes it"
+        "the old data is kept as an orphan: {} goes back to it, \
+         and {} deletes it",
+        synod_advice::volume_adopt_replacing(node, &label, created_ms),
+        synod_advice::volume_remove_orphan(&label, created_ms)
     ));
 }
 
@@ -151,8 +158,16 @@ impl ImportArgs {
         }
     }
 
-    fn plan(&self, view: &JobSnapshot, key: &VolumeKey) -> CliResult<VolumeSwitch> {
-        if view.volumes.contains_key(key) && !self.replace {
+    fn plan(
+        &self,
+        runtime: &Runtime,
+        view: &JobSnapshot,
+        key: &VolumeKey,
+        database: Option<Reseeder<'_>>,
+    ) -> CliResult<VolumeSwitch> {
+        let is_replaced =
+            |other: &VolumeKey| other == key || database.is_some() && other.0 == key.0;
+        if view.volumes.keys().any(is_replaced) && !self.replace {
             return Err(format!(
                 "volume {} exists. With --replace, its services switch to the imported data, and what it has now becomes an orphan",
                 volume_label(key)
@@ -164,9 +179,17 @@ impl ImportArgs {
             ..VolumeRecord::default()
         };
         let (records, jobs) = ([(key.clone(), record)].into(), view.jobs_with([key]));
-        match &self.node {
-            Some(node) => view.plan_switch(records, &jobs, node, now_ms()),
-            None => view.plan_replacement(&records, &jobs, now_ms()),
+        match (database, &self.node) {
+            (Some(_), Some(_)) => {
+                Err("--node is not for the volumes of a replicated database".into())
+            }
+            (Some(database), None) => runtime.block_on(database.plan(
+                view,
+                SeedSource::Copies(records),
+                Default::default(),
+            )),
+            (None, Some(node)) => view.plan_switch(records, &jobs, node, now_ms()),
+            (None, None) => view.plan_replacement(&records, &jobs, now_ms()),
         }
     }
 
@@ -200,7 +223,10 @@ impl ImportArgs {
         let jobs = Jobs::connect(connect)?;
         let view = jobs.view()?;
         let key = parse_key(&view, &self.volume)?;
-        let (label, switch) = (volume_label(&key), self.plan(&view, &key)?);
+        let reseeder = |job| Reseeder { connect, jobs: &jobs.client, job, seed: key.1 };
+        let database = view.database_with(&key.0).map(reseeder);
+        let (label, switch) =
+            (volume_label(&key), self.plan(&jobs.runtime, &view, &key, database)?);
         let (request, node) = ((VolumeOperation::Receive, switch.copies()), &switch.node);
         let progress = progress_printer();
         let remote = RemoteCommand::start_transfer(connect, &view, node, request)?;
@@ -208,8 +234,14 @@ impl ImportArgs {
         let written = self.write_stream(&label, &mut out);
         let sent = out.into_parts().0.finish(written, &self.source);
         let bytes = sent.map_err(|reason| format!("nothing was imported: {reason}"))?;
-        let switched = volume_transfer::switch(connect, &jobs.client, &switch, async { Ok(()) });
-        jobs.runtime.block_on(switched)?;
+        jobs.runtime.block_on(async {
+            match database {
+                Some(database) => database.run(&switch).await,
+                None => {
+                    volume_transfer::switch(connect, &jobs.client, &switch, async { Ok(()) }).await
+                }
+            }
+        })?;
         let old = view.volumes.get(&key).map(|stored| &stored.record);
         if connect.is_json() {
             let orphan = old.map(|old| json!({ "node": old.node, "created_ms": old.created_ms }));
@@ -219,7 +251,7 @@ impl ImportArgs {
             );
         } else {
             line!("imported {} into {label} on {node}", format_bytes(bytes));
-            old.into_iter().for_each(|old| note_orphan(&key, old));
+            old.into_iter().filter(|_| database.is_none()).for_each(|old| note_orphan(&key, old));
         }
         jobs.runtime.block_on(wait_for_services(connect, &jobs.client, &[key]))
     }

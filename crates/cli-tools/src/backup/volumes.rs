@@ -2,6 +2,7 @@
 
 use super::cluster::{block_on, with_retries};
 use crate::CliResult;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_backup::{
     BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
@@ -10,10 +11,11 @@ use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
 use synod_jobs::{
-    AUTOMATIC_DUMP_VARIABLE, Database, DumpAction, DumpTarget, Job, JobClient, JobSnapshot, Script,
-    VolumeId,
+    AUTOMATIC_DUMP_VARIABLE, AutomaticDump, Database, DumpAction, DumpTarget, Job, JobClient,
+    JobSnapshot, PrimaryCheck, Script, VolumeId,
 };
 use synod_supervisor::access::connect as connect_client;
+use synod_supervisor::note;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -24,6 +26,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 /// How long a worker takes to reload, as it does when a member joins.
 const RELOAD_TIME: Duration = Duration::from_secs(2);
+/// How long a replicated database may take to elect a primary.
+const FAILOVER_TIME: Duration = Duration::from_secs(45);
+/// How many primaries of one database a backup tries to copy.
+const PRIMARY_COPIES_MAX: usize = 3;
 /// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
 
@@ -64,10 +70,11 @@ impl DumpBudget {
         DumpBudget { application: application.into(), time: Duration::from_secs(seconds), bytes }
     }
 
-    fn exceeded(&self, what: &str) -> String {
+    fn exceeded(&self, what: &str, flag: &'static str) -> String {
         let application = &self.application;
         format!(
-            "the dumps of application {application} exceed their {what} limit; raise it with `synod application set {application} --dump-{what}`"
+            "the dumps of application {application} exceed their {what} limit; raise it with {}",
+            synod_advice::application_set(application).flag(flag)
         )
     }
 }
@@ -190,14 +197,14 @@ impl RemoteCommand {
                 Ok(None) => Some(Ok(())),
                 Err(_) if limit == IDLE_TIMEOUT => Some(Err(stall_error())),
                 Ok(Some(data)) if data.len() as u64 > budget.bytes => {
-                    Some(Err(budget.exceeded("size")))
+                    Some(Err(budget.exceeded("size", "--dump-size")))
                 }
                 Ok(Some(data)) if !limit.is_zero() => {
                     budget.bytes -= data.len() as u64;
                     progress("saving a dump", writer.write(&data)?, None);
                     None
                 }
-                _ => Some(Err(budget.exceeded("time"))),
+                _ => Some(Err(budget.exceeded("time", "--dump-time"))),
             };
             budget.time = budget.time.saturating_sub(started.elapsed());
             if let Some(end) = end {
@@ -212,6 +219,18 @@ impl RemoteCommand {
     }
 }
 
+/// Saves the volumes of one backup.
+struct VolumeSaver<'a> {
+    runtime: &'a Runtime,
+    connect: &'a ConnectArgs,
+    repository: &'a Repository,
+    progress: ProgressFn<'a>,
+    view: JobSnapshot,
+    read_at: Instant,
+    /// The budgets by application, by unrelated service, and by whether the dumps are automatic.
+    budgets: BTreeMap<(String, Option<String>, bool), DumpBudget>,
+}
+
 /// Saves all volumes, and lists those that are left out with the reason.
 pub(super) fn dump_all(
     runtime: &Runtime,
@@ -219,69 +238,169 @@ pub(super) fn dump_all(
     repository: &Repository,
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InstanceVolumes>, BackupError> {
-    let read_view = || read_view(runtime, connect);
-    let mut view = with_retries(read_view).map_err(BackupError::Cluster)?;
-    let mut read_at = Instant::now();
-    let (mut volumes, mut budgets) = (Vec::new(), std::collections::BTreeMap::new());
-    for target in view.dump_targets() {
-        let DumpTarget { application, service, instance, volumes: created_ms, mut action } = target;
+    let first = read_view(runtime, connect)?;
+    let (view, read_at, budgets) = (first.clone(), Instant::now(), BTreeMap::new());
+    let mut saver = VolumeSaver { runtime, connect, repository, progress, view, read_at, budgets };
+    let database_of = |target: &DumpTarget| {
+        let job = first.database_with(target.volumes.keys().next()?)?;
+        (job.name == target.service && !matches!(target.action, DumpAction::Skip(_))).then_some(job)
+    };
+    let (targets, mut volumes, mut saved) = (first.dump_targets(), Vec::new(), BTreeSet::new());
+    for target in &targets {
+        match database_of(target) {
+            None => volumes.extend(saver.save(target)?),
+            Some(job) if saved.insert(&job.name) => {
+                let replicas = targets.iter().filter(|other| database_of(other) == Some(job));
+                volumes.extend(saver.save_database(job, &Vec::from_iter(replicas))?);
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(volumes)
+}
+
+impl VolumeSaver<'_> {
+    /// Reads the jobs again, and returns the previous view.
+    fn refresh(&mut self) -> Result<JobSnapshot, BackupError> {
+        let view = read_view(self.runtime, self.connect)?;
+        self.read_at = Instant::now();
+        Ok(std::mem::replace(&mut self.view, view))
+    }
+
+    /// Returns a database's primary and its token, and outlasts a failover.
+    fn await_primary(&mut self, job: &Job) -> Result<Option<(u32, i64)>, BackupError> {
+        let started = Instant::now();
+        loop {
+            self.refresh()?;
+            let primary = self.view.sole_primary(job);
+            if primary.is_some() || started.elapsed() > FAILOVER_TIME {
+                return Ok(primary);
+            }
+            (self.progress)("waiting for a database to have a primary", 0, None);
+            std::thread::sleep(VIEW_MAX_AGE);
+        }
+    }
+
+    /// Saves the replica that is the primary before and after its copy. It has all earlier commits, and
+    /// was not rewound meanwhile. Returns nothing if there is none.
+    fn save_primary(
+        &mut self,
+        job: &Job,
+        replicas: &[&DumpTarget],
+    ) -> Result<Vec<InstanceVolumes>, BackupError> {
+        let interval = job.primary_check().map_or(0, PrimaryCheck::interval_millis);
+        let mut primary = self.await_primary(job)?;
+        for _ in 0..PRIMARY_COPIES_MAX {
+            let Some(before) = primary else { break };
+            let mut copies = Vec::new();
+            for target in replicas.iter().filter(|target| target.instance == before.0) {
+                copies.extend(self.save(target)?);
+            }
+            // The view must show a check that ran after the copy.
+            std::thread::sleep(Duration::from_millis(interval).min(FAILOVER_TIME) + VIEW_MAX_AGE);
+            primary = self.await_primary(job)?;
+            if primary == Some(before) {
+                copies.iter_mut().for_each(|copy| copy.is_primary = true);
+                return Ok(copies);
+            }
+            note(&format!("the primary of {} has changed while it was copied", job.name));
+        }
+        Ok(Vec::new())
+    }
+
+    /// Saves a replicated database. The primary comes first, so that the standbys cannot use up its budget.
+    fn save_database(
+        &mut self,
+        job: &Job,
+        replicas: &[&DumpTarget],
+    ) -> Result<Vec<InstanceVolumes>, BackupError> {
+        let mut volumes = self.save_primary(job, replicas)?;
+        let primary = volumes.first().map(|copy| copy.instance);
+        for target in replicas.iter().filter(|target| Some(target.instance) != primary) {
+            for mut copy in self.save(target)? {
+                if primary.is_none() {
+                    copy.remark = Some(format!(
+                        "{} had no steady primary, so this copy may lack commits",
+                        job.name
+                    ));
+                } else if let VolumeData::Failed(reason) = &copy.data {
+                    copy.data = VolumeData::Skipped(format!(
+                        "it is a standby, which a restore does not need, and {reason}"
+                    ));
+                }
+                volumes.push(copy);
+            }
+        }
+        volumes.sort_by_key(|copy| copy.instance);
+        Ok(volumes)
+    }
+
+    /// Stores a command's output. Nobody has asked for the automatic dumps, so they must not use up the
+    /// budget of the rest.
+    fn store(
+        &mut self,
+        target: &DumpTarget,
+        is_automatic: bool,
+        started: CliResult<RemoteCommand>,
+    ) -> Result<CliResult<Dump>, BackupError> {
+        let DumpTarget { application, service, .. } = target;
+        // The services without an application are unrelated, so each has its own budget.
+        let unrelated = (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone());
+        let budget = self.budgets.entry((application.clone(), unrelated, is_automatic));
+        let budget = budget.or_insert_with(|| DumpBudget::new(&self.view, application));
+        match started {
+            Ok(running) => running.dump(self.repository, budget, self.progress),
+            Err(reason) => Ok(Err(reason)),
+        }
+    }
+
+    fn attempt(
+        &mut self,
+        target: &DumpTarget,
+        action: &DumpAction,
+    ) -> Result<VolumeData, BackupError> {
+        let (connect, view, service) = (self.connect, &self.view, &target.service);
+        let (started, what) = match action {
+            DumpAction::Skip(reason) => return Ok(VolumeData::Skipped(reason.clone())),
+            DumpAction::Fail(reason) => return Ok(VolumeData::Failed(reason.clone())),
+            DumpAction::Run(command) => {
+                let script = Script { command: command.clone(), input: String::new() };
+                let started =
+                    RemoteCommand::start(connect, view, (service, target.instance), &script);
+                (started, format!("the dump of service {service}"))
+            }
+            DumpAction::CopyFiles(node, ids) => {
+                let request = (VolumeOperation::Snapshot, ids.clone());
+                let started = RemoteCommand::start_transfer(connect, view, node, request);
+                (started, format!("copying its files from {node}"))
+            }
+        };
+        let failed = |reason| VolumeData::Failed(format!("{what} failed: {reason}"));
+        Ok(self.store(target, false, started)?.map_or_else(failed, VolumeData::Dump))
+    }
+
+    /// Saves the volumes of one instance.
+    fn save(&mut self, target: &DumpTarget) -> Result<Vec<InstanceVolumes>, BackupError> {
+        let DumpTarget { service, instance, volumes: created_ms, mut action, .. } = target.clone();
         // An instance may have restarted during the previous dump.
-        if read_at.elapsed() > VIEW_MAX_AGE {
-            view = with_retries(read_view).map_err(BackupError::Cluster)?;
-            read_at = Instant::now();
+        if self.read_at.elapsed() > VIEW_MAX_AGE {
+            self.refresh()?;
         }
         if matches!(action, DumpAction::Run(_)) {
             let removed = || DumpAction::Fail(format!("service {service} was changed meanwhile"));
-            action = view.dump_action(&service, instance).unwrap_or_else(removed);
+            action = self.view.dump_action(&service, instance).unwrap_or_else(removed);
         }
-        // The services without an application are unrelated, so each has its own budget.
-        let is_unrelated = application == synod_jobs::DEFAULT_APPLICATION;
-        let key = (application.clone(), is_unrelated.then(|| service.clone()));
-        // Nobody has asked for the automatic dumps, so they must not use up the budget of the rest.
-        let mut save = |is_automatic: bool, started: CliResult<RemoteCommand>| {
-            let budget = budgets
-                .entry((key.clone(), is_automatic))
-                .or_insert_with(|| DumpBudget::new(&view, &application));
-            started.map_or_else(
-                |reason| Ok(Err(reason)),
-                |running| running.dump(repository, budget, progress),
-            )
-        };
-        let automatic = match &action {
-            DumpAction::CopyFiles(_, ids) => view.automatic_dumps(ids),
-            _ => Vec::new(),
-        };
         let is_files = matches!(action, DumpAction::CopyFiles(..));
-        let mut attempt = |view: &JobSnapshot| {
-            let (started, what) = match &action {
-                DumpAction::Skip(reason) => return Ok(VolumeData::Skipped(reason.clone())),
-                DumpAction::Fail(reason) => return Ok(VolumeData::Failed(reason.clone())),
-                DumpAction::Run(command) => {
-                    let script = Script { command: command.clone(), input: String::new() };
-                    let started =
-                        RemoteCommand::start(connect, view, (&service, instance), &script);
-                    (started, format!("the dump of service {service}"))
-                }
-                DumpAction::CopyFiles(node, ids) => {
-                    let request = (VolumeOperation::Snapshot, ids.clone());
-                    let started = RemoteCommand::start_transfer(connect, view, node, request);
-                    (started, format!("copying its files from {node}"))
-                }
-            };
-            let failed = |reason| VolumeData::Failed(format!("{what} failed: {reason}"));
-            save(false, started).map(|saved| saved.map_or_else(failed, VolumeData::Dump))
-        };
-        let mut data = attempt(&view)?;
+        let mut data = self.attempt(target, &action)?;
         if matches!(data, VolumeData::Failed(_)) && !matches!(action, DumpAction::Fail(_)) {
             // A task that starts during the pause spoils a copy, and a worker that reloads ends any.
             std::thread::sleep(RELOAD_TIME);
-            let now = with_retries(read_view).map_err(BackupError::Cluster)?;
-            if is_files || has_reloaded(&view, &now) {
-                data = attempt(&now)?;
+            let before = self.refresh()?;
+            if is_files || has_reloaded(&before, &self.view) {
+                data = self.attempt(target, &action)?;
             }
         }
         let names = created_ms.keys().cloned().collect();
-        let (database, remark) = (None, None);
         let first = InstanceVolumes {
             service,
             instance,
@@ -289,19 +408,32 @@ pub(super) fn dump_all(
             created_ms,
             data,
             is_files,
-            database,
-            remark,
+            database: None,
+            remark: None,
+            is_primary: false,
         };
+        let DumpAction::CopyFiles(_, ids) = &action else { return Ok(vec![first]) };
         let mut dumps = Vec::new();
-        for (job, database, is_preferred) in automatic {
-            let started =
-                RemoteCommand::start(connect, &view, (&job.name, 0), &database.dump_script(job));
-            dumps
-                .push((automatic_entry(&first, job, database, save(true, started)?), is_preferred));
+        for planned in self.view.automatic_dumps(ids) {
+            let AutomaticDump { job, database, probe, .. } = &planned;
+            let mut run = |script: &Script| {
+                let started =
+                    RemoteCommand::start(self.connect, &self.view, (&job.name, 0), script);
+                self.store(target, true, started)
+            };
+            let is_proven =
+                probe.as_ref().map(&mut run).transpose()?.is_some_and(|end| end.is_ok());
+            let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
+                (true, true) => DumpRank::Preferred,
+                (true, false) => DumpRank::Substitute,
+                (false, _) if planned.is_recognised => DumpRank::Supplement,
+                (false, _) => continue,
+            };
+            let dump = run(&database.dump_script(job))?;
+            dumps.push((automatic_entry(&first, job, *database, dump), rank));
         }
-        volumes.extend(with_automatic_dumps(first, dumps));
+        Ok(with_automatic_dumps(first, dumps))
     }
-    Ok(volumes)
 }
 
 /// Returns whether a node's agent has started again between two views.
@@ -311,11 +443,14 @@ fn has_reloaded(before: &JobSnapshot, now: &JobSnapshot) -> bool {
     })
 }
 
-fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> CliResult<JobSnapshot> {
-    block_on(runtime, Duration::from_secs(connect.timeout), async {
-        let jobs = JobClient::new(connect_client(&connect.endpoints).await?);
-        jobs.view().await.map_err(|e| e.to_string())
-    })
+fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> Result<JobSnapshot, BackupError> {
+    let read = || {
+        block_on(runtime, Duration::from_secs(connect.timeout), async {
+            let jobs = JobClient::new(connect_client(&connect.endpoints).await?);
+            jobs.view().await.map_err(|e| e.to_string())
+        })
+    };
+    with_retries(read).map_err(BackupError::Cluster)
 }
 
 /// Describes the automatic dump of a service whose volumes are among `files`.
@@ -326,7 +461,10 @@ fn automatic_entry(
     dump: CliResult<Dump>,
 ) -> InstanceVolumes {
     let mut created_ms = files.created_ms.clone();
-    created_ms.retain(|name, _| job.volume_keys(0).any(|key| key.0 == *name));
+    created_ms.retain(|name, _| {
+        job.own_volumes()
+            .any(|mount| mount.name == *name && database.keeps_data_in(job, &mount.path))
+    });
     InstanceVolumes {
         service: job.name.clone(),
         instance: 0,
@@ -336,17 +474,29 @@ fn automatic_entry(
         is_files: false,
         database: Some(database.name().into()),
         remark: None,
+        is_primary: false,
     }
+}
+
+/// How an automatic dump compares with the files of its volumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DumpRank {
+    /// It has newer data.
+    Preferred,
+    /// It has the same data.
+    Substitute,
+    /// The files may also have the data of other programs.
+    Supplement,
 }
 
 /// Orders a copy of files and its automatic dumps by preference. If one kind has failed and the
 /// other stands in for it, the failure is only a remark.
 fn with_automatic_dumps(
     mut files: InstanceVolumes,
-    dumps: Vec<(InstanceVolumes, bool)>,
+    dumps: Vec<(InstanceVolumes, DumpRank)>,
 ) -> Vec<InstanceVolumes> {
     let (mut before, mut after) = (Vec::new(), Vec::new());
-    for (mut dump, is_preferred) in dumps {
+    for (mut dump, rank) in dumps {
         match (dump.omission_reason(), files.omission_reason()) {
             (Some(reason), _) => {
                 files.remark = Some(format!(
@@ -354,11 +504,11 @@ fn with_automatic_dumps(
                     dump.service
                 ));
             }
-            (None, Some(reason)) if dump.names == files.names => {
+            (None, Some(reason)) if dump.names == files.names && rank != DumpRank::Supplement => {
                 dump.remark = Some(format!("it has only a dump, because {reason}"));
                 return vec![dump];
             }
-            _ if is_preferred => before.push(dump),
+            _ if rank == DumpRank::Preferred => before.push(dump),
             _ => after.push(dump),
         }
     }
@@ -383,9 +533,13 @@ mod tests {
             is_files,
             database: None,
             remark: None,
+            is_primary: false,
         };
         let stored = |files: bool, dump: bool| -> Vec<_> {
-            let all = with_automatic_dumps(copy(true, files), vec![(copy(false, dump), false)]);
+            let all = with_automatic_dumps(
+                copy(true, files),
+                vec![(copy(false, dump), DumpRank::Substitute)],
+            );
             all.iter().map(|v| (v.is_files, v.dump().is_some(), v.remark.is_some())).collect()
         };
         assert_eq!(stored(true, true), [(true, true, false), (false, true, false)]);

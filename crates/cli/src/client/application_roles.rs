@@ -4,6 +4,7 @@
 use super::ConnectArgs;
 use crate::CliResult;
 use clap::Args;
+use std::time::Duration;
 use synod_api_proto::authpb::{Permission, permission::Type};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
@@ -12,7 +13,7 @@ use synod_jobs::permission_keys::{
     APPLICATIONS, application_prefix, host_key, image_prefix, jobs_key, network_key,
     shared_image_key, unconfined_key,
 };
-use synod_jobs::{DEFAULT_APPLICATION, ImageReference, etcd_prefix};
+use synod_jobs::{DEFAULT_APPLICATION, ImageReference, JobClient, JobError, Scope, etcd_prefix};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{file::FILES, prefix_range};
 use synod_proxy::{ROUTES, route_key};
@@ -27,7 +28,7 @@ pub(super) struct GrantApplicationArgs {
     /// Let the role route this host's requests to the application
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
-    /// Let the role run the images of this shared repository, such as postgres
+    /// Let the role run all images in and below this shared repository, such as postgres
     #[arg(long = "image", value_name = "REPOSITORY")]
     images: Vec<String>,
     /// Let the application join this network, which applications share (`external` in Compose)
@@ -43,6 +44,9 @@ pub(super) struct GrantApplicationArgs {
     /// Give read-only access to the application's jobs, logs and images, but not to its secret files
     #[arg(long, conflicts_with_all = ["hosts", "networks", "unconfined", "etcd"])]
     read_only: bool,
+    /// Let the role see the stopped jobs, and their logs, that an earlier owner of the name has left
+    #[arg(long)]
+    inherit: bool,
 }
 
 fn key_permission(key: String, kind: Type) -> Permission {
@@ -66,10 +70,43 @@ fn repository_of(image: &str) -> CliResult<String> {
             "--image {image}: leave out the registry's address, as in --image {rest}"
         ));
     }
-    Ok(image.parse::<ImageReference>()?.name)
+    let name = image.parse::<ImageReference>()?.name;
+    if image.contains([':', '@']) {
+        return Err(format!(
+            "--image {image}: a grant cannot be limited to a tag or a digest; to grant the whole repository, use --image {name}"
+        ));
+    }
+    Ok(name)
+}
+
+/// Returns whether an application has no owner, and has jobs that are all stopped or have ended.
+async fn is_abandoned(jobs: &JobClient, application: &str) -> Result<bool, JobError> {
+    let view = jobs.scoped(Scope::Application(application.into())).view().await?;
+    let records = view.jobs.values().map(|stored| &stored.record);
+    let own: Vec<_> =
+        records.filter(|record| record.job.application_name() == application).collect();
+    if own.is_empty() || own.iter().any(|record| !record.stopped && !view.has_ended(record)) {
+        return Ok(false);
+    }
+    Ok(jobs.applications(Some(application)).await?.iter().all(|status| status.owners.is_empty()))
 }
 
 impl GrantApplicationArgs {
+    async fn check_leftovers(&self, c: &ConnectArgs) -> CliResult {
+        let (name, timeout) = (&self.application, Duration::from_secs(c.timeout));
+        let jobs = JobClient::new(synod_supervisor::access::connect(&c.endpoints).await?);
+        let found = tokio::time::timeout(timeout, is_abandoned(&jobs, name)).await;
+        let found = found.map_err(|_| format!("no answer within {} s", c.timeout))?;
+        if found.map_err(|e| e.to_string())? {
+            return Err(format!(
+                "application {name} has no owner, but it has stopped jobs, whose settings and logs the role would see: \
+                 delete them with {}, or pass --inherit",
+                synod_advice::application_forget(name)
+            ));
+        }
+        Ok(())
+    }
+
     fn permissions(&self) -> CliResult<Vec<Permission>> {
         let application = &self.application;
         validate_name("application", application)?;
@@ -118,11 +155,21 @@ impl GrantApplicationArgs {
         auth: &mut AuthClient<Connection>,
     ) -> CliResult {
         let permissions = self.permissions()?;
-        if !c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role) {
+        let exists =
+            c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles.contains(&self.role);
+        let mut stale = if exists {
+            granted(c, auth, &self.role, &self.application).await?
+        } else {
+            Vec::new()
+        };
+        let jobs_key = jobs_key(&self.application);
+        if !self.inherit && stale.iter().all(|old| old.key != jobs_key.as_bytes()) {
+            self.check_leftovers(c).await?;
+        }
+        if !exists {
             c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
         }
         // Revoking first means that an interrupted command leaves too few rights, never too many.
-        let mut stale = granted(c, auth, &self.role, &self.application).await?;
         stale.retain(|old| !permissions.contains(old));
         revoke_all(c, auth, &self.role, stale).await?;
         for permission in permissions {
@@ -195,7 +242,21 @@ pub(super) async fn revoke(
     }
     revoke_all(c, auth, role, granted).await?;
     synod_supervisor::note(&format!(
-        "the application's services, schedules, routes, volumes and files remain; see `synod application show {application}`"
+        "the application's services, schedules, routes, volumes and files remain; see {}",
+        synod_advice::application_show(application)
     ));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tag_or_digest_does_not_grant_its_repository() {
+        assert_eq!(repository_of("team/app").unwrap(), "team/app");
+        for image in ["postgres:16".to_owned(), format!("postgres@sha256:{}", "a".repeat(64))] {
+            assert!(repository_of(&image).unwrap_err().ends_with("use --image postgres"));
+        }
+    }
 }

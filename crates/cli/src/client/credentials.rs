@@ -113,8 +113,9 @@ impl CredentialArgs {
                 } else {
                     println!("{}", new.to_text());
                     note(&format!(
-                        "keep this secret: it acts as {} until {expiry}, or until `synod credential revoke {}`",
-                        new.user, new.id
+                        "keep this secret: it acts as {} until {expiry}, or until {}",
+                        new.user,
+                        synod_advice::credential_revoke(&new.id)
                     ));
                 }
             }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
 use synod_diagnose_collector::load_timeline;
-use synod_supervisor::printable;
+use synod_supervisor::{printable, scoped};
 use tokio::task::JoinSet;
 
 /// Number of preceding events to show.
@@ -210,7 +210,7 @@ impl ExplainArgs {
             (None, None) => fetch_diagnosis(&self.connect, "/synod/diagnosis").await?,
         };
         match self.connect.output {
-            OutputFormat::Json => println!("{diagnosis}"),
+            OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),
             OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
             OutputFormat::Text => {
                 print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE))
@@ -240,7 +240,7 @@ impl DoctorArgs {
                 if let Some(fields) = diagnosis.as_object_mut() {
                     fields.insert("zone_loss".into(), serde_json::json!(zones));
                 }
-                println!("{diagnosis}");
+                println!("{}", scoped_json(diagnosis, "remedy"));
             }
             OutputFormat::Text => {
                 print!("{}", format_diagnosis(&view, usize::MAX));
@@ -252,6 +252,17 @@ impl DoctorArgs {
         }
         Ok(())
     }
+}
+
+/// Adds this process's scope to the advice in `field` of the entries of a report's lists.
+pub(crate) fn scoped_json(mut report: Value, field: &str) -> Value {
+    let values = report.as_object_mut().into_iter().flat_map(|fields| fields.values_mut());
+    for entry in values.filter_map(Value::as_array_mut).flatten() {
+        if let Some(Value::String(advice)) = entry.get_mut(field) {
+            *advice = scoped(advice);
+        }
+    }
+    report
 }
 
 /// Returns the recorder directory within a node's data directory.
@@ -381,10 +392,10 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
         // A line begins with its time, so the set also sorts them.
         out += &labelled("after", changes.collect::<BTreeSet<_>>());
-        out += &format!("  do    {}\n", printable(&incident.remedy));
+        out += &format!("  do    {}\n", printable(&scoped(&incident.remedy)));
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
-        let (summary, remedy) = (printable(&warning.summary), printable(&warning.remedy));
+        let (summary, remedy) = (printable(&warning.summary), printable(&scoped(&warning.remedy)));
         out += &format!("\n{summary} (warning)\n  do    {remedy}\n");
     }
     let anomalies = diagnosis.anomalies.iter().filter(|_| is_shown("anomalies".into()));

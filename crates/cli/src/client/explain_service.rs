@@ -112,7 +112,7 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
         report["changes"] = json!(changes);
         report["usage"] = json!(usage.as_ref().ok());
         report["usage_error"] = json!(usage.err());
-        println!("{report}");
+        println!("{}", super::scoped_json(report, "remedy"));
         return Ok(());
     }
     println!("{}", format_diagnosis(&DiagnosisView::parse(&report)?, usize::MAX));

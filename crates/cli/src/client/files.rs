@@ -4,12 +4,12 @@ use super::leases::parse_id;
 use super::{ConnectArgs, display_bytes};
 use crate::CliResult;
 use clap::{Args, Subcommand};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::time::Duration;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::file_client::FileClient;
 use synod_client::{Connection, Error, FileEvent, FileEventKind, Sequencer};
-use synod_kv_coordination::file::SECRET_HEADER;
+use synod_kv_coordination::file::{CONTENTS_BYTES_MAX, SECRET_HEADER};
 use tonic::metadata::MetadataValue;
 
 /// Longest wait for cache invalidation that a server accepts, in milliseconds.
@@ -196,12 +196,8 @@ impl FileArgs {
     async fn set(&self, mut files: FileClient<Connection>, args: &SetArgs) -> CliResult {
         let contents = match &args.contents {
             Some(text) => text.clone().into_bytes(),
-            None => {
-                let mut stdin_bytes = Vec::new();
-                let read = std::io::stdin().lock().read_to_end(&mut stdin_bytes);
-                read.map_err(|e| format!("cannot read standard input: {e}"))?;
-                stdin_bytes
-            }
+            None => synod_supervisor::input::read(std::io::stdin(), CONTENTS_BYTES_MAX)
+                .map_err(|e| format!("cannot read standard input: {e}"))?,
         };
         let set = v1::FileSetRequest {
             path: args.path.clone(),

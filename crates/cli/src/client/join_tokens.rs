@@ -135,7 +135,12 @@ async fn list(connect: &ConnectArgs) -> CliResult {
     let (_, text) = fetch_tokens(connect).await?;
     let tokens: Vec<TokenInfo> = serde_json::from_str(&text).map_err(|e| e.to_string())?;
     if tokens.is_empty() && !connect.is_json() {
-        println!("no join tokens found; create one with `synod join-token create`");
+        println!(
+            "{}",
+            synod_supervisor::scoped(
+                "no join tokens found; create one with `synod join-token create`"
+            )
+        );
     }
     let mut rows = Vec::new();
     for token in tokens {

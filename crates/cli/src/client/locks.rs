@@ -221,7 +221,8 @@ async fn warn_if_blocked(client: &Client, name: &str) -> Infallible {
     {
         print::note(&format!(
             "waiting for lock {name:?}: blocked by key {key:?}, which \
-             has no session (remove the key with `synod del {key}`)"
+             has no session (remove the key with {})",
+            synod_advice::del(&key)
         ));
     }
     std::future::pending().await

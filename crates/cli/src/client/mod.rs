@@ -51,6 +51,7 @@ pub use credentials::CredentialArgs;
 pub use dashboards::DashboardArgs;
 pub use elect::ElectArgs;
 pub use endpoint::EndpointArgs;
+pub(crate) use explain::scoped_json;
 pub use explain::{DoctorArgs, ExplainArgs};
 pub use files::FileArgs;
 pub use join_tokens::JoinTokenArgs;

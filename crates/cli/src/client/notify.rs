@@ -126,9 +126,7 @@ fn read_url() -> CliResult<String> {
     if std::io::stdin().is_terminal() {
         eprint!("URL: ");
     }
-    let mut url = String::new();
-    std::io::stdin().read_line(&mut url).map_err(|e| format!("cannot read the URL: {e}"))?;
-    Ok(url)
+    synod_supervisor::input::read_line().map_err(|e| format!("cannot read the URL: {e}"))
 }
 
 fn print_list(connect: &ConnectArgs, receivers: Vec<ReceiverInfo>) {

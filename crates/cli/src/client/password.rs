@@ -2,7 +2,7 @@
 
 use crate::CliResult;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
-use std::io::{BufRead, Read, stdin};
+use std::io::{Read, stdin};
 
 /// Input limit, far more than any password hash uses.
 const BYTES_MAX: u64 = 4_096;
@@ -66,9 +66,12 @@ fn prompt(question: &str, interrupt: u8) -> CliResult<String> {
 }
 
 fn read_stdin_line() -> CliResult<String> {
-    let mut line = Vec::new();
-    stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line).map_err(read_error)?;
-    Ok(decode_password(&line)?.trim_end_matches(['\r', '\n']).to_owned())
+    let line = synod_supervisor::input::read_line().map_err(read_error)?;
+    let password = line.trim_end_matches(['\r', '\n']);
+    match password.len() as u64 > BYTES_MAX {
+        true => Err(format!("a password is limited to {BYTES_MAX} bytes")),
+        false => Ok(password.to_owned()),
+    }
 }
 
 fn decode_password(bytes: &[u8]) -> CliResult<String> {

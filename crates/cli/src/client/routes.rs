@@ -107,11 +107,13 @@ pub(crate) async fn check_route(
     removed: &[String],
 ) -> CliResult<bool> {
     let stored = get(client, &route_key(route)?).await?;
-    match stored.and_then(|stored| serde_json::from_slice::<RouteTarget>(&stored).ok()) {
+    let stored = stored.map(|stored| serde_json::from_slice::<RouteTarget>(&stored)).transpose();
+    match stored.map_err(|e| format!("{route} has a route that cannot be read: {e}"))? {
         Some(stored) if stored.service == service => Ok(true),
         Some(stored) if removed.contains(&stored.service) => Ok(false),
+        // No command is advised, because a copy of an application would take the original's visitors.
         Some(RouteTarget { service: other, .. }) => Err(format!(
-            "{route} is routed to service {other:?}; to change the route, run `synod route set {route} {service}`"
+            "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => Ok(false),
     }

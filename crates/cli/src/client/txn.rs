@@ -5,12 +5,13 @@ use super::{txn_parser, txn_resolve};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use std::io::{IsTerminal, Read};
+use std::io::{IsTerminal, stdin};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::transaction_client::TransactionClient;
 use synod_kv_twophase::CROSS_CELL_HEADER;
+use synod_supervisor::input;
 
 /// Arguments of `synod txn`.
 ///
@@ -120,10 +121,10 @@ impl TxnArgs {
             failure: ops(&self.failure)?,
         };
         let is_empty = |request: &pb::TxnRequest| *request == pb::TxnRequest::default();
-        let mut input = std::io::stdin();
-        if is_empty(&request) && !input.is_terminal() {
-            let mut text = String::new();
-            input.read_to_string(&mut text).map_err(|e| format!("standard input: {e}"))?;
+        if is_empty(&request) && !stdin().is_terminal() {
+            let bytes = input::read(stdin(), input::DOCUMENT_BYTES_MAX)
+                .map_err(|e| format!("standard input: {e}"))?;
+            let text = String::from_utf8(bytes).map_err(|e| format!("standard input: {e}"))?;
             if !text.is_empty() {
                 request = txn_parser::parse_txn(&text)?;
             }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_jobs::api::ApplicationStatus;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
-use synod_jobs::{Application, JobChange, JobClient, QuotaKind};
+use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
 use synod_jobs_placement::format_bytes;
 use synod_oci::ContainerOptions;
 use synod_supervisor::{line, note};
@@ -40,6 +40,17 @@ enum ApplicationCommand {
     Reset {
         /// Application name
         name: String,
+    },
+    /// Delete the jobs of a stopped application, so that the next team with its name sees neither them
+    /// nor their logs. Its volumes, files and images stay
+    Forget {
+        /// Application name
+        name: String,
+    },
+    /// Delete a record of an application, a job or a volume that `synod explain` reports as unreadable
+    Discard {
+        /// The record's key, such as synod/job/job/shop-web
+        key: String,
     },
 }
 
@@ -71,6 +82,9 @@ struct SetArgs {
     /// Series that are scraped from its services
     #[arg(long, value_name = "COUNT")]
     series: Option<String>,
+    /// Size of its containers' etcd keys and of its secret files, with their old versions
+    #[arg(long, value_name = "SIZE")]
+    keys: Option<String>,
     /// Time that its dumps may take in one backup [default: 2h]
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     dump_time: Option<u64>,
@@ -130,10 +144,10 @@ fn format_host_ports(ranges: &[(u16, u16)]) -> Vec<String> {
 
 impl SetArgs {
     fn apply(&self, mut record: Application) -> CliResult<Application> {
-        let SetArgs { memory, cpu, jobs, files, images, volumes, logs, series, .. } = self;
+        let SetArgs { memory, cpu, jobs, files, images, volumes, logs, series, keys, .. } = self;
         for (kind, text) in QuotaKind::ALL
             .into_iter()
-            .zip([memory, cpu, jobs, files, images, volumes, logs, series])
+            .zip([memory, cpu, jobs, files, images, volumes, logs, series, keys])
         {
             let Some(text) = text else { continue };
             let amount = match kind {
@@ -185,6 +199,15 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
             ApplicationCommand::Show { name } => {
                 return existing(&name).await.map(|status| show(&connect, &status));
             }
+            ApplicationCommand::Forget { name } => {
+                let name = existing(&name).await?.name;
+                let view = with_timeout(&connect, jobs.view()).await?;
+                for (job, write) in view.forget_jobs(&name)? {
+                    delete(&connect, &jobs, &job, write).await?;
+                }
+                return Ok(());
+            }
+            ApplicationCommand::Discard { key } => return discard(&connect, &jobs, &key).await,
             ApplicationCommand::Reset { name } => (existing(&name).await?.name, None),
             ApplicationCommand::Set(args) => {
                 synod_jobs_placement::validate_name("application", &args.name)?;
@@ -209,6 +232,25 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
         find(&name).await?.iter().for_each(|status| show(&connect, status));
         Ok(())
     })
+}
+
+async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResult {
+    let write = with_timeout(connect, jobs.view()).await?.discard_unreadable(key);
+    let write = write
+        .ok_or_else(|| format!("the record {key:?} does not exist, or this release can read it"))?;
+    delete(connect, jobs, key, write).await
+}
+
+async fn delete(connect: &ConnectArgs, jobs: &JobClient, name: &str, write: JobWrite) -> CliResult {
+    if !with_timeout(connect, jobs.commit(write)).await? {
+        return Err(format!("{name} was changed concurrently; try again"));
+    }
+    if connect.is_json() {
+        println!("{}", json!({ "deleted": name }));
+    } else {
+        line!("deleted {name}");
+    }
+    Ok(())
 }
 
 fn usage(status: &ApplicationStatus, kind: QuotaKind) -> String {

@@ -7,6 +7,7 @@ mod load;
 mod logins;
 mod options;
 mod release;
+pub(super) mod scope;
 mod start;
 mod urls;
 
@@ -57,6 +58,7 @@ pub(super) async fn run(
     if !project.findings.refused.is_empty() && !can_stop {
         return Err(refusal(connect, &project));
     }
+    scope::enter(&project.name, Some(file), args);
     let jobs = ready::connect(connect).await?;
     let jobs = jobs.scoped(synod_jobs::Scope::Application(project.name.clone()));
     if args.down {
@@ -219,7 +221,8 @@ fn format_findings(findings: &Findings) -> String {
 
 fn findings_json(project: &Project) -> Value {
     let Findings { refused, ignored } = &project.findings;
-    json!({ "application": project.name, "refused": refused, "ignored": ignored })
+    let findings = json!({ "application": project.name, "refused": refused, "ignored": ignored });
+    crate::client::scoped_json(findings, "message")
 }
 
 /// Returns the error for a refused file. With `--output json`, also prints the findings.
@@ -239,6 +242,10 @@ fn print_plan(
     missing_images: &[String],
     outside_files: &BTreeSet<String>,
 ) {
+    let jobs = Vec::from_iter(project.services.iter().map(|service| &service.job));
+    let mut volumes = synod_jobs::VolumeProtection::list(&jobs);
+    let mounts = || steps.iter().flat_map(|step| &step.service.job.volumes);
+    volumes.retain(|one| mounts().any(|mount| mount.name == one.volume));
     if connect.is_json() {
         let step = |Step { service, action, changes }: &Step<'_>| {
             json!({
@@ -256,6 +263,7 @@ fn print_plan(
         plan["dry_run"] = json!(args.dry_run);
         plan["services"] = steps.iter().map(step).collect();
         plan["groups"] = json!(project.groups());
+        plan["volumes"] = json!(volumes);
         plan["orphans"] = json!(orphans);
         plan["missing_images"] = json!(missing_images);
         plan["outside_files"] = json!(outside_files);
@@ -280,6 +288,10 @@ fn print_plan(
             "{}",
             printable(&format!("{}: uses {} of {node}{warning}", job.name, used.join(", ")))
         );
+    }
+    for one in volumes {
+        line!("volume {}: {}", one.volume, one.backup);
+        one.warnings.iter().for_each(|warning| line!("  warning: {warning}"));
     }
     for Step { service, action, changes } in steps {
         // `tcp` is off for a service with hosts, and is no word of the file.

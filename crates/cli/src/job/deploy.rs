@@ -4,7 +4,7 @@ use super::compose::{self, ComposeArgs, PullPolicy, ServiceOptions};
 use super::jobspec_blocks::scaling_metric;
 use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
 use super::logs::watch_views;
-use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
+use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling, scaled};
 use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, ready, show, upload, variables, volumes, with_timeout};
 use crate::CliResult;
@@ -385,9 +385,10 @@ impl DeployArgs {
         self.assign_application(&mut job, current);
         match job.command.is_empty() && job.image.is_none() {
             true if compose::discover::has_compose_file() => Err(format!(
-                "service {0:?} not found: `synod deploy --service {0}` deploys a service of the \
+                "service {0:?} not found: {1} deploys a service of the \
                  Compose file. To create another, pass --image IMAGE or --command PROGRAM",
-                self.name
+                self.name,
+                synod_advice::deploy_service(&self.name)
             )),
             true => Err(format!(
                 "service {:?} not found: to create it, \
@@ -402,20 +403,6 @@ impl DeployArgs {
 /// Returns whether the argument is a job file rather than a job name.
 fn is_job_file(name: &str) -> bool {
     name.contains('/') || name.ends_with(".hcl") || name.ends_with(".nomad")
-}
-
-/// Returns a service's spec with another instance count.
-pub(super) fn scaled(job: &Job, count: InstanceCount) -> CliResult<Job> {
-    let name = &job.name;
-    if count == InstanceCount::Fixed(0) {
-        return Err(format!(
-            "the instance count cannot be 0: stop the service with `synod stop {name}`, and start it again with `synod start {name}`"
-        ));
-    }
-    if job.every_node {
-        return Err(format!("{name} runs on every node, so its count cannot be set"));
-    }
-    apply_scaling(job.clone(), Some(count), ScalingTargets::default())
 }
 
 /// Runs `synod job scale`, which sets the instance count.
@@ -550,7 +537,8 @@ pub(super) async fn follow_rollout(
             let next_step = match view.final_end(record, failed.task) {
                 Some(_) => "it does not run again until you deploy or restart it".to_owned(),
                 None => {
-                    format!("the service keeps retrying until you stop it: `synod stop {name}`")
+                    let stop = synod_advice::stop(compose::scope::target_of(&record.job));
+                    format!("the service keeps retrying until you stop it: {stop}")
                 }
             };
             return Err(format_failure(name, &failed, &next_step));

@@ -87,7 +87,8 @@ impl DrainArgs {
         }
         self.wait_drained(connect, jobs).await?;
         let message = format!(
-            "{name} is drained; `synod job drain {name} --off` makes it accept tasks again"
+            "{name} is drained; {} makes it accept tasks again",
+            synod_advice::job_drain_off(&self.node)
         );
         print_result(connect, &self.node, true, &message)
     }
@@ -124,7 +125,7 @@ impl DrainArgs {
 fn print_result(connect: &ConnectArgs, node: &str, drained: bool, message: &str) -> CliResult {
     match connect.is_json() {
         true => println!("{}", json!({ "node": node, "drained": drained })),
-        false => println!("{message}"),
+        false => println!("{}", synod_supervisor::scoped(message)),
     }
     Ok(())
 }

@@ -160,7 +160,7 @@ impl ServiceExecArgs {
         let no_tty = self.process.no_tty || is_json;
         let exec = ExecArgs { job, task: selection.instance, no_tty, command };
         if exec.find_run(&view).is_err() {
-            note(&format!("`synod run {}` needs no running instance", self.target));
+            note(&format!("{} needs no running instance", synod_advice::run(&self.target)));
         }
         terminal::exit(exec.run(&finder.connect, &view, Printer::new(is_json)).await?)
     }

@@ -92,9 +92,14 @@ impl ExecArgs {
         let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
         found.ok_or_else(|| match self.task {
             Some(task) => {
-                format!("task {task} of job {name} is not running: see `synod job status {name}`")
+                format!(
+                    "task {task} of job {name} is not running: see {}",
+                    synod_advice::job_status(name)
+                )
             }
-            None => format!("no task of job {name} is running: see `synod job status {name}`"),
+            None => {
+                format!("no task of job {name} is running: see {}", synod_advice::job_status(name))
+            }
         })
     }
 }

@@ -68,7 +68,10 @@ pub(super) fn read(path: &Path, is_service: bool) -> CliResult<Vec<JobFile>> {
             "the job file is too large: {size} bytes, limit {BYTES_MAX}"
         )));
     }
-    let text = std::fs::read(path).map_err(|e| with_path(&e))?;
+    // A pipe or a device has no size.
+    let text = std::fs::File::open(path)
+        .and_then(|file| synod_supervisor::input::read(file, BYTES_MAX as usize))
+        .map_err(|e| with_path(&e))?;
     let text = decode_text(&text).map_err(|e| with_path(&e))?;
     let groups = parse_file(&text, is_service);
     let (mut files, mut warned) = (Vec::new(), BTreeSet::new());

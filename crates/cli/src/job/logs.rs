@@ -367,7 +367,8 @@ pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &s
         let limit = known.record.specs().map(|job| job.stop.time_limit()).max().unwrap_or_default();
         if started.elapsed().saturating_sub(limit) > Duration::from_secs(connect.timeout) {
             note(&format!(
-                "job {name} is still stopping: see `synod job status {name}` for the reason"
+                "job {name} is still stopping: see {} for the reason",
+                synod_advice::job_status(name)
             ));
             return Ok(());
         }
@@ -456,7 +457,7 @@ pub(super) async fn print_earlier_runs(
     if printed_any {
         Ok(())
     } else {
-        Err(format!("no earlier run found: `synod job logs {name}` shows the latest run"))
+        Err(format!("no earlier run found: {} shows the latest run", synod_advice::job_logs(name)))
     }
 }
 
@@ -485,7 +486,8 @@ async fn service_logs(
         if is_done {
             if follower.readers.is_empty() {
                 note(&format!(
-                    "no instance of {name} has run yet: see `synod job status {name}` for the reason"
+                    "no instance of {name} has run yet: see {} for the reason",
+                    synod_advice::job_status(name)
                 ));
             }
             return Ok(());

@@ -186,6 +186,9 @@ pub enum InternalCommand {
     /// Supervise a task on this node
     #[command(hide = true)]
     Keep,
+    /// Wait for a worker to exit, and stop the tasks that it has left running
+    #[command(hide = true)]
+    StopRemaining { data_dir: PathBuf },
     /// Execute the runtime that starts a task's container
     #[command(hide = true)]
     Contain {

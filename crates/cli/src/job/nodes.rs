@@ -101,7 +101,12 @@ pub(super) fn node_json(name: &str, offer: &NodeOffer, capacity: Option<&NodeCap
 pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
     let capacity = free_capacity(&view.cluster_state(now_ms()));
     if capacity.queues.is_empty() && !connect.is_json() {
-        println!("no queue is in use; submit a job to one with `synod job run --queue NAME`");
+        println!(
+            "{}",
+            synod_supervisor::scoped(
+                "no queue is in use; submit a job to one with `synod job run --queue NAME`"
+            )
+        );
     }
     let percent = |milli: u32| format!("{} %", f64::from(milli) / 10.0);
     let mut rows = Vec::new();
@@ -129,7 +134,12 @@ pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
 pub(super) fn print_licences(connect: &ConnectArgs, view: &JobSnapshot) {
     let free_licences = free_capacity(&view.cluster_state(now_ms())).licences;
     if view.licences.is_empty() && !connect.is_json() {
-        println!("the cluster has no licences; add some with `synod job licence NAME COUNT`");
+        println!(
+            "{}",
+            synod_supervisor::scoped(
+                "the cluster has no licences; add some with `synod job licence NAME COUNT`"
+            )
+        );
     }
     for ((name, licences), free) in view.licences.iter().zip(free_licences) {
         match connect.is_json() {

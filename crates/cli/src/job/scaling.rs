@@ -1,5 +1,6 @@
 //! Parses a service's instance count and autoscaling options.
 
+use super::compose::scope::target_of;
 use crate::CliResult;
 use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, ScalingPolicy};
 
@@ -9,6 +10,22 @@ pub(super) enum InstanceCount {
     Fixed(u32),
     /// An autoscaling range, from minimum to maximum.
     Between(u32, u32),
+}
+
+/// Returns a service's spec with another instance count.
+pub(super) fn scaled(job: &Job, count: InstanceCount) -> CliResult<Job> {
+    let name = &job.name;
+    if count == InstanceCount::Fixed(0) {
+        return Err(format!(
+            "the instance count cannot be 0: stop the service with {}, and start it again with {}",
+            synod_advice::stop(target_of(job)),
+            synod_advice::start(target_of(job))
+        ));
+    }
+    if job.every_node {
+        return Err(format!("{name} runs on every node, so its count cannot be set"));
+    }
+    apply_scaling(job.clone(), Some(count), ScalingTargets::default())
 }
 
 pub(super) fn parse_count(text: &str) -> CliResult<InstanceCount> {

@@ -73,7 +73,10 @@ pub(super) fn parse_periodic(block: &Block) -> CliResult<Schedule> {
 pub(super) fn run_now(view: &JobSnapshot, name: &str) -> CliResult<Job> {
     let stored = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
     if stored.record.job.schedule.is_none() {
-        return Err(format!("job {name:?} has no schedule; `synod job restart {name}` reruns it"));
+        return Err(format!(
+            "job {name:?} has no schedule; {} reruns it",
+            synod_advice::job_restart(name)
+        ));
     }
     Ok(stored.record.job.run_at(now_ms()))
 }
@@ -82,7 +85,7 @@ pub(super) fn run_now(view: &JobSnapshot, name: &str) -> CliResult<Job> {
 pub(super) fn describe_next_run(job: &Job) -> Option<String> {
     let schedule = job.schedule.as_ref()?;
     let next = schedule.format_local(schedule.next_after(now_ms())?);
-    Some(format!("next run at {next}; `synod job trigger {}` starts one now", job.name))
+    Some(format!("next run at {next}; {} starts one now", synod_advice::job_trigger(&job.name)))
 }
 
 /// Prints a job's schedule and its recent runs, as part of its status.

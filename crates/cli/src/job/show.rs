@@ -1,5 +1,6 @@
 //! Formats jobs as text and JSON.
 
+use super::compose::scope::target_of;
 use crate::CliResult;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::json;
@@ -8,7 +9,7 @@ use synod_jobs::{
     ReleaseStep, Rollout, ScalingPolicy, explanation_json, now_ms,
 };
 use synod_jobs_placement::Explanation;
-use synod_supervisor::{line, printable};
+use synod_supervisor::{line, printable, scoped};
 
 /// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;
@@ -75,7 +76,7 @@ pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, dry_run: &DryRun) {
         line!("{waiting} of {} would wait", format_task_count(job.count));
     }
     if let (Some(reason), true) = (&dry_run.pending_reason, dry_run.victims.is_empty()) {
-        println!("{}", indent(&reason.to_string(), "  "));
+        println!("{}", indent(&scoped(&reason.to_string()), "  "));
     }
 }
 
@@ -110,14 +111,15 @@ pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
 
 /// Prints a service's current version and the versions it can revert to.
 fn print_versions(
-    name: &str,
+    job: &Job,
     Rollout { version, in_progress: open, previous: before, failed, past, .. }: &Rollout,
 ) {
     let replaced = before.as_ref().filter(|_| *open);
     match replaced {
         Some(replaced) => line!(
-            "  version {version} is replacing version {}; `synod rollback {name}` cancels the update",
-            replaced.number
+            "  version {version} is replacing version {}; {} cancels the update",
+            replaced.number,
+            scoped(&synod_advice::rollback(target_of(job)).to_string())
         ),
         None if *open => line!("  version {version} is starting"),
         None => line!("  version {version}"),
@@ -141,7 +143,8 @@ pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
     let (step, version) = (record.job.release_job_name(), record.rollout.version);
     record.rollout.release.filter(|state| *state != ReleaseStep::Failed).map(|_| {
         format!(
-            "version {version} is waiting for its release command: see `synod job status {step}`"
+            "version {version} is waiting for its release command: see {}",
+            synod_advice::job_status(step)
         )
     })
 }
@@ -171,9 +174,9 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         line!("  image {} {digest}", display_inline(image.name.as_bytes()));
     }
     if job.job.is_service {
-        print_versions(name, &job.rollout);
+        print_versions(&job.job, &job.rollout);
         if let Some(text) = describe_release_step(job) {
-            line!("  {text}");
+            line!("  {}", scoped(&text));
         }
         super::volume_command::print_for_job(view, name);
     }
@@ -201,13 +204,13 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         line!("  ({} more; use --output json to see all)", job.job.count - TASKS_SHOWN);
     }
     if let Some(reason) = view.explain_pending(stored) {
-        println!("  pending:\n{}", indent(&reason.to_string(), "    "));
+        println!("  pending:\n{}", indent(&scoped(&reason.to_string()), "    "));
     }
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
-        let reason = indent(&reason.to_string(), "    ");
+        let reason = indent(&scoped(&reason.to_string()), "    ");
         println!("  instances stay on a drained node until another node has capacity:\n{reason}");
     } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
-        let reason = indent(&reason.to_string(), "    ");
+        let reason = indent(&scoped(&reason.to_string()), "    ");
         println!(
             "  the old version keeps running until there is capacity for the new one:\n{reason}"
         );
@@ -268,7 +271,7 @@ pub(super) async fn list(
         next = last;
     }
     if rows.is_empty() && !connect.is_json() {
-        line!("no jobs found; start one with `synod job run --command PROGRAM`");
+        line!("{}", scoped("no jobs found; start one with `synod job run --command PROGRAM`"));
     }
     rows.sort_by_key(|(submitted_ms, _)| *submitted_ms);
     rows.iter().for_each(|(_, row)| println!("{row}"));

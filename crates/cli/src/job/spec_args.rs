@@ -305,7 +305,8 @@ impl JobSpecArgs {
         check_no_input(name)?;
         if !volumes.is_empty() {
             note(&format!(
-                "warning: the job does not get the volumes of {name}; `synod job exec {name}` does"
+                "warning: the job does not get the volumes of {name}; {} does",
+                synod_advice::job_exec(name)
             ));
         }
         Ok(())
@@ -338,7 +339,8 @@ impl JobSpecArgs {
                 };
                 if let Some(host) = file.hosts.first() {
                     return Err(format!(
-                        "in {file}: host = {host:?} is only supported by `synod deploy {file}`",
+                        "in {file}: host = {host:?} is only supported by {}",
+                        synod_advice::deploy(path.display()),
                         file = path.display()
                     ));
                 }
@@ -403,8 +405,9 @@ pub(super) fn check_no_input(service: &str) -> CliResult {
         return Ok(());
     }
     Err(format!(
-        "a job cannot read stdin: use `synod run {service} COMMAND` or `synod job exec {service} -- \
-         COMMAND`, or add `</dev/null` if it needs no input"
+        "a job cannot read stdin: use {} or {}, or add `</dev/null` if it needs no input",
+        synod_advice::run(service).arg("COMMAND"),
+        synod_advice::job_exec(service).flag("--").arg("COMMAND")
     ))
 }
 

@@ -1,8 +1,11 @@
 //! Variables from the command line and from files in the format of `.env`.
 
 use crate::CliResult;
+use std::fmt::Display;
+use std::fs::File;
 use std::path::PathBuf;
-use synod_compose::{Variables, read_env_file};
+use synod_compose::{FILE_BYTES_MAX, Variables, read_env_file, uses_unset_variable};
+use synod_supervisor::{input, note};
 
 /// Returns this process's variables.
 pub(super) fn environment() -> Variables {
@@ -16,10 +19,14 @@ pub(super) fn environment() -> Variables {
 pub(super) fn read_files(paths: &[PathBuf]) -> CliResult<Variables> {
     let mut variables = Variables::new();
     for path in paths {
-        let text = std::fs::read(path).map_err(|e| e.to_string());
-        let text = text.and_then(|text| synod_base::decode_text(&text).map_err(|e| e.to_string()));
-        let read = text.and_then(|text| read_env_file(&text, &environment()));
-        variables.extend(read.map_err(|e| format!("{}: {e}", path.display()))?);
+        let with_path = |e: &dyn Display| format!("{}: {e}", path.display());
+        let bytes = File::open(path).and_then(|file| input::read(file, FILE_BYTES_MAX));
+        let bytes = bytes.map_err(|e| with_path(&e))?;
+        let text = synod_base::decode_text(&bytes).map_err(|e| with_path(&e))?;
+        variables.extend(read_env_file(&text, &environment()).map_err(|e| with_path(&e))?);
+        if uses_unset_variable(&text, &environment()) {
+            note(&with_path(&"a $NAME that is not set counts as empty; single quotes keep a $"));
+        }
     }
     Ok(variables)
 }

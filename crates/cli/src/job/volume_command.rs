@@ -1,6 +1,7 @@
 //! `synod volume`: lists, moves, removes and reattaches the local volumes of services.
 
 use super::logs::watch_views;
+use super::volume_transfer::Reseeder;
 use super::with_timeout;
 use crate::CliResult;
 use crate::client::{ConnectArgs, table};
@@ -10,8 +11,8 @@ use std::io::{IsTerminal, stderr, stdin};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_jobs::JobChange;
 use synod_jobs::{
-    Job, JobClient, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
-    volume_label as label,
+    Job, JobClient, JobSnapshot, SeedSource, Stored, VolumeCondition, VolumeId, VolumeKey,
+    VolumeRecord, volume_label as label,
 };
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note, printable};
@@ -68,6 +69,10 @@ pub enum VolumeCommand {
         /// becomes an orphan
         #[arg(long, requires = "volume")]
         replace: bool,
+        /// For a replicated database: make the orphan the primary, and let all other replicas copy it.
+        /// Their data becomes orphans
+        #[arg(long, requires_all = ["replace", "created"])]
+        as_primary: bool,
     },
     /// Let clients reach a volume as it is, although the load of its dump has not succeeded
     CancelLoad {
@@ -114,9 +119,12 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 let asks = !yes && !forget && stdin().is_terminal() && stderr().is_terminal();
                 remove(&connect, &jobs, &view, &volume, forget, asks).await
             }
-            VolumeCommand::Adopt { node, volume, created, replace } => {
+            VolumeCommand::Adopt { node, volume, created, replace, as_primary } => {
                 let orphans = select_orphans(&view, &node, volume.as_deref(), created)?;
-                adopt(&connect, &jobs, &node, &orphans, replace).await
+                match as_primary {
+                    true => adopt_as_primary(&connect, &jobs, &node, &orphans).await,
+                    false => adopt(&connect, &jobs, &node, &orphans, replace).await,
+                }
             }
             VolumeCommand::CancelLoad { volume } => {
                 cancel_load(&connect, &jobs, &view, &volume).await
@@ -213,7 +221,8 @@ pub(super) fn print_for_job(view: &JobSnapshot, job: &str) {
                 }
                 VolumeCondition::Stranded(node) => {
                     format!(
-                        ", but its data is on {node}: `synod volume adopt {node}` reattaches it"
+                        ", but its data is on {node}: {} reattaches it",
+                        synod_advice::volume_adopt_all(&node)
                     )
                 }
                 VolumeCondition::Unloaded | VolumeCondition::Doubtful => {
@@ -291,15 +300,38 @@ async fn adopt(
     for orphan in orphans {
         let change = JobChange::AdoptVolume { node: node.into(), volume: orphan.clone(), replace };
         with_timeout(connect, jobs.change(change)).await?;
-        match connect.is_json() {
-            true => println!(
-                "{}",
-                json!({ "volume": orphan.name, "instance": orphan.instance, "node": node, "created_ms": orphan.created_ms })
-            ),
-            false => line!("adopted {} on {node}", label(&orphan.key())),
-        }
+        print_adopted(connect, node, orphan);
     }
     Ok(())
+}
+
+async fn adopt_as_primary(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    node: &str,
+    orphans: &[VolumeId],
+) -> CliResult {
+    let [orphan] = orphans else { return Err("several orphans match: name one instance".into()) };
+    let jobs = &JobClient::new(jobs.client());
+    let view = with_timeout(connect, jobs.view()).await?;
+    let job = view.database_with(&orphan.name).ok_or_else(|| {
+        format!("volume {} belongs to no replicated database: leave out --as-primary", orphan.name)
+    })?;
+    let reseeder = Reseeder { connect, jobs, job, seed: orphan.instance };
+    let source = SeedSource::Orphans(node.into(), orphan.created_ms);
+    reseeder.run(&reseeder.plan(&view, source, Default::default()).await?).await?;
+    print_adopted(connect, node, orphan);
+    Ok(())
+}
+
+fn print_adopted(connect: &ConnectArgs, node: &str, orphan: &VolumeId) {
+    match connect.is_json() {
+        true => println!(
+            "{}",
+            json!({ "volume": orphan.name, "instance": orphan.instance, "node": node, "created_ms": orphan.created_ms })
+        ),
+        false => line!("adopted {} on {node}", label(&orphan.key())),
+    }
 }
 
 async fn cancel_load(
@@ -363,8 +395,8 @@ fn confirm_removal(labels: &[String]) -> CliResult {
         "This deletes the current data of {}, and keeps no copy. Continue? [y/N] ",
         labels.join(", ")
     );
-    let mut answer = String::new();
-    stdin().read_line(&mut answer).map_err(|e| format!("cannot read the answer: {e}"))?;
+    let answer =
+        synod_supervisor::input::read_line().map_err(|e| format!("cannot read the answer: {e}"))?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err("nothing was deleted".into()),

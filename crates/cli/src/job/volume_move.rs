@@ -261,9 +261,8 @@ pub(super) async fn run(
     let kept = |reason: String| {
         let adopt = |id: &VolumeId| {
             format!(
-                "\n  synod volume adopt {from} {} --created {} --replace",
-                volume_label(&id.key()),
-                id.created_ms
+                "\n  {}",
+                synod_advice::volume_adopt_replacing(from, volume_label(&id.key()), id.created_ms)
             )
         };
         format!(

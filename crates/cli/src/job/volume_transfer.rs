@@ -1,5 +1,7 @@
 //! The client's side of copying volumes, for `synod volume move` and for backups.
 
+mod reseed;
+
 use super::exec::start_session;
 use super::with_timeout;
 use crate::CliResult;
@@ -12,6 +14,8 @@ use synod_supervisor::note;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
+pub use reseed::Reseeder;
+
 /// How long a node may be silent. It sends pings while a command runs.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How much of a failed command's stderr is reported.
@@ -19,6 +23,8 @@ const STDERR_BYTES_MAX: usize = 1 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a switch outlasts a cluster that does not answer.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
+/// How long a switch waits for the holds of an interrupted command to expire.
+const CONTENTION_MAX: Duration = Duration::from_secs(30);
 
 /// Starts an operation on a node's volumes. `input` and the result both carry frames.
 pub async fn start(
@@ -79,7 +85,8 @@ pub async fn switch(
     let session = client.open_session(SessionOptions::named("synod volume"));
     let session = session.await.map_err(|e| e.to_string())?;
     let (mut complete_copies, mut has_held) = (Some(complete_copies), false);
-    let mut answered = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
+    let mut answered = started;
     let result = loop {
         let view = match with_timeout(connect, jobs.view()).await {
             Ok(view) => view,
@@ -111,6 +118,12 @@ pub async fn switch(
                     let _ = commit(write).await;
                 }
                 break Ok(());
+            }
+            SwitchStep::Refuse(_)
+                if switch.is_contended(&view, session.id())
+                    && started.elapsed() < CONTENTION_MAX =>
+            {
+                Ok(false)
             }
             SwitchStep::Refuse(reason) => break Err(reason),
         };

@@ -51,8 +51,8 @@ pub fn run(output: &str, as_json: bool) -> CliResult {
     );
     if let Some(task) = failed_task(output) {
         println!(
-            "  the job failed at {task}: `synod mapreduce replay {} {task}` reruns that task",
-            printable(output)
+            "  the job failed at {task}: {} reruns that task",
+            synod_supervisor::scoped(&synod_advice::mapreduce_replay(output, &task).to_string())
         );
         return Ok(());
     }

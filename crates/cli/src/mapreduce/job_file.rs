@@ -71,7 +71,9 @@ pub fn read(path: &Path, backend: &Backend) -> Result<JobRequest, JobError> {
         let reason = format!("the job file is too large: {size} bytes, limit {BYTES_MAX}");
         return Err(JobError::Settings(with_path(&reason)));
     }
-    let text = std::fs::read(path).map_err(|e| JobError::Io(with_path(&e)))?;
+    let text = std::fs::File::open(path)
+        .and_then(|file| synod_supervisor::input::read(file, BYTES_MAX as usize))
+        .map_err(|e| JobError::Io(with_path(&e)))?;
     let text = decode_text(&text).map_err(|reason| JobError::Settings(with_path(&reason)))?;
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let mut spec = parse(&text, &name, backend).map_err(|e| JobError::Settings(with_path(&e)))?;

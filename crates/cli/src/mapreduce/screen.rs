@@ -8,7 +8,6 @@ use synod_mapreduce::{
     BadRecord, FailureCause, InputSplit, JobTotals, Phase, Plan, TaskFailure, TaskId, TaskTracker,
 };
 use synod_mapreduce_runner::{ProgressObserver, StatsWriter, WorkDir, locate_line};
-use synod_supervisor::shell::shell_quote;
 use synod_supervisor::{note, printable};
 
 /// Refresh interval of the progress line.
@@ -223,12 +222,11 @@ impl Screen {
         let dir = WorkDir::for_plan(plan);
         let output = plan.bucket.clone();
         let output = output.unwrap_or_else(|| dir.output().display().to_string());
-        let output = shell_quote(&output);
         if self.style != OutputStyle::Hadoop {
             note(&format!("the job has failed at {}", format_failure(plan, failure)));
         }
         if let FailureCause::Program(_) = failure.cause {
-            note(&format!("to rerun that task:  synod mapreduce replay {output} {task}"));
+            note(&format!("to rerun that task: {}", synod_advice::mapreduce_replay(output, task)));
         }
     }
 }

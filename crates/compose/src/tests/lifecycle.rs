@@ -63,8 +63,12 @@ fn replicas_of_a_database_get_their_own_volumes_only_on_request() {
 #[test]
 fn restart_policies_become_limits() {
     for (settings, limit) in [
-        ("scale: 1", None),
-        ("restart: ''", None),
+        ("scale: 1", Some(u32::MAX)),
+        ("restart: ''", Some(u32::MAX)),
+        ("command: psql -U postgres", Some(u32::MAX)),
+        ("command: postgres -c fsync=on", None),
+        ("healthcheck: { test: 'true' }", None),
+        ("ports: [80]", None),
         ("restart: unless-stopped", None),
         ("restart: 'no'", Some(0)),
         ("restart: on-failure", Some(u32::MAX)),

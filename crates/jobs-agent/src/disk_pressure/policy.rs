@@ -107,7 +107,8 @@ impl Policy {
                 let [used, quota, grown] = [*used, *quota, grown].map(format_bytes);
                 let reason = format!(
                     "application {name} exceeds its volumes quota: it uses {used} of {quota}, and \
-                     this task has just added {grown}; see `synod application show {name}`"
+                     this task has just added {grown}; see {}",
+                    synod_advice::application_show(name)
                 );
                 verdicts.push(Verdict { run, cause: Cause::Quota(name.clone()), reason });
             }

@@ -10,6 +10,7 @@ use crate::task_health::{TaskHealth, next_health};
 use std::pin::Pin;
 use std::time::Duration;
 use synod_client::{Change, since_boot_ms};
+use synod_jobs::model::scheduling::shutdown;
 use synod_jobs::model::spec::container_check::ContainerCheck;
 use synod_jobs::model::spec::lifecycle::DRAIN_TIMEOUT;
 use synod_jobs::model::state::keys;
@@ -101,8 +102,8 @@ impl TaskRunner {
                         is_granted = !commands.is_closed();
                         shutting_down |= command == TaskCommand::Shutdown;
                         gate = None;
-                        begin_stop(&mut shim, instance.take(), &mut draining, shutting_down).await;
-                        if let TaskCommand::Stop(reason) = command {
+                        begin_stop(&mut shim, instance.take(), &mut draining, &command).await;
+                        if let (TaskCommand::Stop(reason), false) = (command, *stop_reason == Some(StopReason::Stopped)) {
                             *stop_reason = Some(reason);
                         }
                     }
@@ -252,11 +253,16 @@ async fn begin_stop(
     shim: &mut ShimHandle,
     instance: Option<Registration>,
     draining: &mut PendingFuture<'_>,
-    shutting_down: bool,
+    command: &TaskCommand,
 ) {
+    let shutting_down = *command == TaskCommand::Shutdown;
     if instance.is_some() {
         // A stopping node cannot wait long.
-        let timeout = if shutting_down { SHUTDOWN_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
+        let timeout = match command {
+            TaskCommand::Stop(reason) if shutdown::is_cause_of(reason) => shutdown::DRAIN_TIMEOUT,
+            TaskCommand::Stop(_) => DRAIN_TIMEOUT,
+            _ => SHUTDOWN_DRAIN_TIMEOUT,
+        };
         *draining = deregister(instance, timeout);
     } else if draining.is_none() || shutting_down {
         *draining = None;

@@ -71,12 +71,16 @@ pub(crate) fn initial_members(initial_cluster: &[(String, String)], token: &str)
 
 pub(crate) type InitialMembers = BTreeMap<u64, (String, Vec<String>)>;
 
-/// Returns whether a data directory contains any journal segment.
+/// Returns whether a data directory may contain a journal segment. A journal that cannot be listed is
+/// not lost, and must not start a rebuild.
 pub(crate) fn has_journal(dir: &Path) -> bool {
-    let entries = std::fs::read_dir(dir.join("journal"));
-    entries.is_ok_and(|files| {
-        files.flatten().any(|e| e.path().extension().is_some_and(|x| x == "seg"))
-    })
+    use std::io::ErrorKind::{NotADirectory, NotFound};
+    match std::fs::read_dir(dir.join("journal")) {
+        Ok(mut files) => files.any(|file| {
+            file.ok().is_none_or(|file| file.path().extension().is_some_and(|x| x == "seg"))
+        }),
+        Err(e) => !matches!(e.kind(), NotFound | NotADirectory),
+    }
 }
 
 impl MemberIdentity {
@@ -125,5 +129,18 @@ impl MemberIdentity {
             seeds: Vec::new(),
             journal: false,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn journal_that_cannot_be_listed_is_not_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!has_journal(dir.path()));
+        std::os::unix::fs::symlink("journal", dir.path().join("journal")).unwrap();
+        assert!(has_journal(dir.path()));
     }
 }

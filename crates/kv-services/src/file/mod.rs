@@ -7,7 +7,7 @@ mod write;
 
 pub use events::{Event, events};
 pub use invalidation::{invalidations, release};
-pub use quota::{FileQuotas, QuotaCheck, directory_bytes};
+pub use quota::{FileQuotas, QuotaCheck, QuotaLookup, directory_bytes};
 pub use write::{DeleteFileRequest, SetRequest, WriteResponse, delete, set};
 
 use crate::sealing::is_sealed;

@@ -14,7 +14,8 @@ const PAGE_BYTES: usize = 4 << 20;
 
 /// Takes the bytes used before and after a change, and returns the refusal if there is one.
 pub type QuotaCheck = Box<dyn Fn(u64, u64) -> Result<(), String> + Send + Sync>;
-type QuotaLookup = fn(&Keyspace, &str) -> Option<QuotaCheck>;
+/// Finds the check of an application's quota, if it has one.
+pub type QuotaLookup = fn(&Keyspace, &str) -> Option<QuotaCheck>;
 
 /// The quotas of top-level directories.
 #[derive(Default)]

@@ -80,6 +80,25 @@ impl<V: StoreView> PublishedState<V> {
         Ok(Ok(HistoryPage { revisions: found, next_revision: to.saturating_add(1).max(from) }))
     }
 
+    /// Returns the logical size of the keys in a range, with their versions that are not compacted.
+    pub fn retained_bytes(&self, range: &KeyRange) -> Result<u64, StoreError> {
+        let (context, next_key) = (self.read_context(), records::successor_key(&range.key));
+        let (from, to) = records::bounds(range).unwrap_or((&range.key[..], Some(&next_key[..])));
+        let size = |kv: KeyValue| records::logical_size(&kv.key, &kv.value);
+        let mut bytes = 0;
+        for kv in context.pairs(from, to, self.revision) {
+            bytes += size(kv?);
+        }
+        let (start, end) = (records::versions_from(from), to.map(records::versions_from));
+        for item in self.view.scan(Space::Versions, &start, end.as_deref(), false) {
+            let (stored, record) = item?;
+            if records::superseded_by(record)? > self.compacted {
+                bytes += size(context.load_event(records::parse_version_key(&stored)?.1)?.kv);
+            }
+        }
+        Ok(bytes)
+    }
+
     /// Builds a revision from the gathered events.
     fn build_revision(
         &self,

@@ -4,7 +4,8 @@ use synod_diagnose::Certainty;
 use synod_jobs::{
     Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
 };
-use synod_notify::Matchers;
+use synod_kv_services::Error;
+use synod_notify::{Ledger, Matchers, Outbox};
 
 const OOM: RunEnd = RunEnd::OutOfMemory { limit: 1 << 20 };
 const EXIT: RunEnd = RunEnd::Exited { code: 7 };
@@ -238,4 +239,72 @@ fn lost_volume_speaks_for_the_verdict_on_its_service() {
     let lost = VolumeRecord { node: "a".into(), ..VolumeRecord::default() };
     jobs.volumes.insert((db.job.volumes[0].name.clone(), 0), stored(lost));
     assert_eq!(causes_for_db(db, jobs), ["service down", "clients suffer"]);
+}
+
+/// Returns the state in which `shop-web`, which has a secret, keeps crashing with this output.
+fn crashing(stderr: &str) -> Observation {
+    let mut jobs = JobSnapshot::default();
+    add_exits(&mut jobs, "shop", &EXIT, &[1, 2, 3]);
+    let task = &mut jobs.tasks.get_mut(&("shop-web".into(), 0)).unwrap().record;
+    task.backoff.as_mut().unwrap().stderr = stderr.into();
+    let job = &mut jobs.jobs.get_mut("shop-web").unwrap().record.job;
+    job.env_from.insert("STRIPE".into(), "shop/stripe".into());
+    Observation { jobs: Arc::new(jobs), now_ms: 5_000, ..Observation::default() }
+}
+
+#[test]
+fn silence_of_a_team_does_not_mute_the_receivers_of_the_cluster() {
+    for team_only in [false, true] {
+        let matchers = Matchers { application: Some("shop".into()), ..Matchers::default() };
+        let silences = vec![Silence { matchers, until_ms: 9_000, team_only, ..Silence::default() }];
+        let observation = Observation { silences, ..crashing("") };
+        let is_muted = |owner| observation.findings("ops", &receiver(owner, 0))[0].is_silenced;
+        assert_eq!([is_muted(Some("shop")), is_muted(None)], [true, !team_only]);
+    }
+}
+
+#[test]
+fn passwords_and_secrets_reach_no_receiver() {
+    let printed = "postgres://u:pw@db refuses sk_live_1";
+    let mut observation = crashing(printed);
+    let evidence = vec![printed.into()];
+    observation.incidents.push(Incident { evidence, ..incident(Cause::ServiceDown, "shop-web") });
+    for (stored, output) in [(Some("sk_live_1"), "postgres://u:***@db refuses ***"), (None, "")] {
+        let read = |_: &str| stored.map(bytes::Bytes::from).ok_or(Error::Denied);
+        observation.secrets =
+            Arc::new(KnownSecrets::collect(&observation.jobs, |_| Ok(Vec::new()), read));
+        for owner in [None, Some("shop")] {
+            let findings = observation.findings("ops", &receiver(owner, 0));
+            assert_eq!(findings[0].output, output);
+            let all = format!("{findings:?}");
+            assert!(!all.contains("sk_live") && !all.contains(":pw@"), "{all}");
+        }
+    }
+}
+
+#[test]
+fn secret_of_a_version_that_was_rolled_back_is_masked() {
+    let (mut jobs, stderr) = (JobSnapshot::default(), "bad key sk_live_2".into());
+    let failed = Some(RolloutFailure { version: 2, stderr, ..RolloutFailure::default() });
+    add_service(&mut jobs, "shop", Rollout { version: 1, failed, ..Rollout::default() });
+    let list = |application: &str| Ok(vec![format!("{application}/new")]);
+    let secrets = Arc::new(KnownSecrets::collect(&jobs, list, |_| Ok("sk_live_2".into())));
+    let observation = Observation { jobs: Arc::new(jobs), secrets, ..Observation::default() };
+    assert_eq!(observation.findings("ops", &receiver(None, 0))[0].output, "bad key ***");
+}
+
+#[test]
+fn finding_whose_source_cannot_be_read_is_not_resolved() {
+    let unreadable = [("synod/job/job/shop-web".to_owned(), 1)].into();
+    let jobs = Arc::new(JobSnapshot { unreadable, ..JobSnapshot::default() });
+    let observation = Observation { jobs, lacks_alerts: true, ..Observation::default() };
+    for (key, is_resolved) in [("alert/1", false), ("job/shop-web", false), ("job/blog-web", true)]
+    {
+        let mut outbox = Outbox::new(Ledger::default(), 0);
+        outbox.observe(&[Finding { key: key.into(), ..Finding::default() }], 0);
+        outbox.record(Ok(()), 0);
+        outbox.keep_open(|key| observation.is_unknown(key), 60_000);
+        outbox.observe(&[], 60_000);
+        assert_eq!(outbox.due(60_000).is_some(), is_resolved, "{key}");
+    }
 }

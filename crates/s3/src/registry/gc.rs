@@ -143,9 +143,11 @@ async fn collect_garbage(
         return Ok(0);
     }
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
-    if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
+    if nodes.iter().any(|node| {
+        node.status.as_ref().map_or(!node.lost, |status| status.quarantined_image_files > 0)
+    }) {
         tracing::info!(
-            "not deleting unused image layers while any of the image registry's files are quarantined"
+            "not deleting unused image layers while a node is unreachable, or any of the image registry's files are quarantined"
         );
         return Ok(0);
     }

@@ -28,7 +28,8 @@ impl EtcdFile {
     /// Reads and parses the file.
     pub fn read(path: &Path) -> CliResult<EtcdFile> {
         let file_error = |reason: String| format!("--config-file {}: {reason}", path.display());
-        let bytes = std::fs::read(path).map_err(|e| file_error(e.to_string()))?;
+        let bytes =
+            synod_supervisor::input::read_document(path).map_err(|e| file_error(e.to_string()))?;
         let text = decode_text(&bytes).map_err(|e| file_error(e.to_string()))?;
         EtcdFile::parse(&text).map_err(file_error)
     }

@@ -15,7 +15,8 @@ struct Sources<'a> {
 /// name or by file path.
 pub(crate) fn annotate(error: String, file: Option<&Path>) -> String {
     let arguments = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let read = |path| synod_base::decode_text(&std::fs::read(path).ok()?).ok();
+    let read =
+        |path| synod_base::decode_text(&synod_supervisor::input::read_document(path).ok()?).ok();
     let file = file.and_then(|path| Some((path, read(path)?)));
     Sources { arguments, variable: &|name| std::env::var(name).ok(), file }.annotate(error)
 }

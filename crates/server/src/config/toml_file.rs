@@ -9,7 +9,8 @@ use synod_supervisor::toml_text::parse;
 /// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {
     let path_text = path.display();
-    let bytes = std::fs::read(path).map_err(|e| format!("cannot read {path_text}: {e}"))?;
+    let bytes = synod_supervisor::input::read_document(path)
+        .map_err(|e| format!("cannot read {path_text}: {e}"))?;
     let text = decode_text(&bytes).map_err(|e| format!("{path_text}: {e}"))?;
     parse(&text).map_err(|reason| format!("{path_text}: {reason}"))
 }

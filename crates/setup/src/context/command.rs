@@ -99,22 +99,29 @@ fn name_after(host: &str) -> String {
 }
 
 /// Returns the stored context of the same cluster and user.
-fn find(store: &Store, ca: &str, user: &str, name: Option<&str>) -> Option<(String, Context)> {
-    let names = store.names().into_iter().filter(|one| name.is_none_or(|name| name == one));
+fn find(
+    store: &Store,
+    ca: &str,
+    user: &str,
+    name: Option<&str>,
+) -> Result<Option<(String, Context)>> {
+    let names = store.names()?.into_iter().filter(|one| name.is_none_or(|name| name == one));
     let mut stored = names.filter_map(|name| store.load(&name).ok().map(|context| (name, context)));
-    stored.find(|(_, Context { credential, .. })| credential.ca == ca && credential.user == user)
+    Ok(stored
+        .find(|(_, Context { credential, .. })| credential.ca == ca && credential.user == user))
 }
 
 fn name_taken(name: &str) -> Error {
     Error::BadArgument(format!(
-        "context {name} belongs to another cluster or user: choose another name, or run `synod logout {name}`"
+        "context {name} belongs to another cluster or user: choose another name, or run {}",
+        synod_advice::logout(name)
     ))
 }
 
 /// Stores a credential as the current context, and returns that context's name. An earlier login of
 /// the same user to the same cluster is replaced.
 fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -> Result<String> {
-    let (earlier, taken) = (find(store, &credential.ca, &credential.user, name), store.names());
+    let (earlier, taken) = (find(store, &credential.ca, &credential.user, name)?, store.names()?);
     let name = match (&earlier, name) {
         (Some((name, _)), _) => name.clone(),
         (None, Some(name)) if taken.iter().any(|one| one == name) => return Err(name_taken(name)),
@@ -211,12 +218,16 @@ impl LogoutArgs {
     pub fn run(self) -> std::result::Result<(), Error> {
         let store = Store::locate()?;
         let reason = "there is no current context: `synod context` lists all";
-        let name = self.name.or_else(|| active_name(&store));
+        let name = match self.name {
+            None => active_name(&store)?,
+            name => name,
+        };
         let name = name.ok_or_else(|| Error::BadArgument(reason.into()))?;
         if !self.forget {
             revoke(&store.load(&name)?.credential).map_err(|e| {
                 Error::Cluster(format!(
-                    "cannot revoke the credential: {e}\nIf the cluster is gone, run `synod logout --forget {name}`"
+                    "cannot revoke the credential: {e}\nIf the cluster is gone, run {}",
+                    synod_advice::logout_forget(&name)
                 ))
             })?;
         }
@@ -247,7 +258,7 @@ impl ContextArgs {
             }
             return Ok(());
         }
-        let (names, active, mut rows) = (store.names(), active_name(&store), Vec::new());
+        let (names, active, mut rows) = (store.names()?, active_name(&store)?, Vec::new());
         if names.is_empty() && !is_json {
             note("there are no contexts: `synod login USER@HOST` adds one");
         }

@@ -11,12 +11,23 @@ use std::time::Duration;
 use synod_jobs::now_ms;
 use synod_join::credential::{Credential, Standing};
 use synod_supervisor::access::{
-    DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_cluster, has_explicit_endpoints,
+    DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_cluster, has_explicit_endpoints, was_empty,
 };
-use synod_supervisor::{CliResult, note};
+use synod_supervisor::{CliResult, note, scope};
 
 const CONTEXT_VARIABLE: &str = "SYNOD_CONTEXT";
 const CREDENTIAL_VARIABLE: &str = "SYNOD_CREDENTIAL";
+/// The variables that say who the user is, even if a context is named.
+const IDENTITY_VARIABLES: [&str; 2] = [CREDENTIAL_VARIABLE, "SYNOD_USER"];
+/// The other variables that replace the current context, or this machine's cluster.
+const CLUSTER_VARIABLES: [&str; 6] = [
+    CONTEXT_VARIABLE,
+    "SYNOD_ENDPOINTS",
+    "SYNOD_CLUSTER_FILE",
+    "SYNOD_CACERT",
+    "SYNOD_CERT",
+    "SYNOD_KEY",
+];
 /// The commands that take endpoints, but must never use a default's credentials: the services, which
 /// have their own identities, the demo, which has its own cluster, and the client of an etcd.
 const EXCLUDED: [&str; 4] = ["worker", "proxy", "demo", "takeover"];
@@ -70,25 +81,91 @@ pub fn default_cluster(command: &str) -> CliResult<Option<DefaultCluster>> {
     select().map_err(|e| e.to_string())
 }
 
+/// Returns a variable. One that is not UTF-8 must not count as unset.
+fn variable(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+}
+
+fn current_name() -> Result<Option<String>> {
+    Store::locate().map_or(Ok(None), |store| store.current())
+}
+
+/// Returns whether a command that names no cluster would find one with stored credentials.
+pub fn has_fallback_cluster() -> bool {
+    match variable(CONTEXT_VARIABLE) {
+        Some(name) => name != LOCAL,
+        None => !matches!(current_name(), Ok(None)) || matches!(inspect::record(), Ok(Some(_))),
+    }
+}
+
+/// Fails if one of the variables was empty. That is how a missing secret looks in CI, and stored
+/// credentials may have more rights, or belong to another cluster.
+fn refuse_empty(variables: &[&str]) -> Result {
+    // Setup clears the variables on other machines in this way.
+    let is_local = variable(CONTEXT_VARIABLE).is_some_and(|name| name == LOCAL);
+    match variables.iter().find(|name| was_empty(name)).filter(|_| !is_local) {
+        Some(name) => Err(Error::BadArgument(format!(
+            "{name} is set but empty: give it a value, or unset it"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the user has not tried to name something else than the stored credentials.
+fn allow_stored_credentials() -> Result {
+    refuse_empty(&IDENTITY_VARIABLES)?;
+    match variable(CONTEXT_VARIABLE) {
+        Some(_) => Ok(()),
+        None => refuse_empty(&CLUSTER_VARIABLES),
+    }
+}
+
+/// Makes advice repeat the context's variable, if a command without it would choose otherwise.
+fn advise_context() {
+    let Some(name) = variable(CONTEXT_VARIABLE) else { return };
+    let is_implied = current_name().is_ok_and(|current| {
+        match choose(None, current.as_deref(), has_explicit_endpoints(), has_trial_cluster) {
+            Choice::Current(current) => current == name,
+            _ => name == LOCAL,
+        }
+    });
+    if !is_implied {
+        let assignment = format!("{CONTEXT_VARIABLE}={}", synod_advice::quote(&name, "NAME"));
+        scope::update(|scope| scope.variables = vec![assignment]);
+    }
+}
+
 fn select() -> Result<Option<DefaultCluster>> {
-    if let Ok(text) = std::env::var(CREDENTIAL_VARIABLE) {
+    refuse_empty(&[CREDENTIAL_VARIABLE])?;
+    if let Some(text) = variable(CREDENTIAL_VARIABLE) {
         let reason = "is invalid or incomplete; `synod credential create` prints a credential";
         let invalid = || Error::BadArgument(format!("{CREDENTIAL_VARIABLE} {reason}"));
-        return connect(&mut Credential::parse(&text).ok_or_else(invalid)?).map(Some);
+        let cluster = connect(&mut Credential::parse(&text).ok_or_else(invalid)?)?;
+        if has_fallback_cluster() {
+            // In a shell that lacks the credential, this is empty, and so refused.
+            let assignment = format!("{CREDENTIAL_VARIABLE}=\"${CREDENTIAL_VARIABLE}\"");
+            scope::update(|scope| scope.variables = vec![assignment]);
+        }
+        return Ok(Some(cluster));
     }
-    let named = std::env::var(CONTEXT_VARIABLE).ok();
-    let current = Store::locate().ok().and_then(|store| store.current());
-    let has_endpoints = has_explicit_endpoints();
+    advise_context();
+    let (named, has_endpoints) = (variable(CONTEXT_VARIABLE), has_explicit_endpoints());
+    let current = if named.is_some() || has_endpoints { None } else { current_name()? };
     match choose(named.as_deref(), current.as_deref(), has_endpoints, has_trial_cluster) {
-        Choice::Local => Ok(machine_cluster().filter(|_| !has_endpoints)),
+        Choice::Local if has_endpoints => Ok(None),
+        Choice::Local => machine_cluster(),
         Choice::LocalInsteadOf(name) => {
             note(&format!(
                 "using the cluster that runs on this computer, not context {name} ({CONTEXT_VARIABLE}={name} selects that)"
             ));
             Ok(None)
         }
-        Choice::Named(name) => use_context(name).map(Some),
+        Choice::Named(name) => {
+            allow_stored_credentials()?;
+            use_context(name).map(Some)
+        }
         Choice::Current(name) => {
+            allow_stored_credentials()?;
             note(&format!("using context {name}"));
             use_context(name).map(Some)
         }
@@ -133,34 +210,42 @@ fn connect(credential: &mut Credential) -> Result<DefaultCluster> {
 }
 
 /// Returns the cluster of a machine that `synod init` or `synod join` has set up.
-fn machine_cluster() -> Option<DefaultCluster> {
-    let machine = inspect::record().ok()??;
+fn machine_cluster() -> Result<Option<DefaultCluster>> {
+    // Without the record, the command has no credentials, and the machine's cluster refuses it.
+    let Ok(Some(machine)) = inspect::record() else { return Ok(None) };
     let identity = inspect::worker_identity().ok().flatten();
     if !std::path::Path::new(CLUSTER_FILE).exists() {
-        return Some(DefaultCluster::Unusable(
+        return Ok(Some(DefaultCluster::Unusable(
             "this machine has no credentials to manage its cluster: run the command as root on a voting machine, or run `synod login`",
-        ));
+        )));
     }
     if !rustix::process::geteuid().is_root() {
-        return Some(DefaultCluster::Unusable(
+        return Ok(Some(DefaultCluster::Unusable(
             "only root can use this machine's cluster without credentials: try sudo",
-        ));
+        )));
     }
+    allow_stored_credentials()?;
     // The worker keeps its list of the members current.
     let endpoints =
         identity.map_or_else(|| machine.endpoint(), |identity| identity.endpoints.join(","));
-    Some(DefaultCluster::Machine { endpoints, cluster_file: CLUSTER_FILE })
+    Ok(Some(DefaultCluster::Machine { endpoints, cluster_file: CLUSTER_FILE }))
 }
 
 /// Returns the context that a variable names, or else the current one.
-pub fn active_name(store: &Store) -> Option<String> {
-    std::env::var(CONTEXT_VARIABLE).ok().or_else(|| store.current()).filter(|name| name != LOCAL)
+pub fn active_name(store: &Store) -> Result<Option<String>> {
+    refuse_empty(&[CONTEXT_VARIABLE])?;
+    match variable(CONTEXT_VARIABLE) {
+        Some(name) => Ok((name != LOCAL).then_some(name)),
+        None => store.current(),
+    }
 }
 
 /// Returns the SSH destinations that the active context knows.
 pub fn stored_hosts() -> Result<Vec<String>> {
     let store = Store::locate()?;
-    let Some(name) = active_name(&store) else { return Ok(Vec::new()) };
+    let Some(name) = active_name(&store)? else { return Ok(Vec::new()) };
+    allow_stored_credentials()?;
+    advise_context();
     note(&format!("using context {name}"));
     Ok(store.load(&name)?.hosts.into_values().collect())
 }
@@ -171,14 +256,16 @@ pub fn default_hosts() -> Result<Vec<String>> {
     if has_explicit_cluster() || std::env::var_os(CREDENTIAL_VARIABLE).is_some() {
         return Ok(Vec::new());
     }
-    let named = SELECTED.get().cloned().or_else(|| std::env::var(CONTEXT_VARIABLE).ok());
-    let current = Store::locate().ok().and_then(|store| store.current());
+    let named = SELECTED.get().cloned().or_else(|| variable(CONTEXT_VARIABLE));
+    let current = if named.is_some() { None } else { current_name()? };
+    advise_context();
     match choose(named.as_deref(), current.as_deref(), false, has_trial_cluster) {
-        Choice::Local if matches!(machine_cluster(), Some(DefaultCluster::Machine { .. })) => {
+        Choice::Local if matches!(machine_cluster()?, Some(DefaultCluster::Machine { .. })) => {
             Ok(vec![String::new()])
         }
         Choice::Local | Choice::LocalInsteadOf(_) => Ok(Vec::new()),
         Choice::Named(name) | Choice::Current(name) => {
+            allow_stored_credentials()?;
             let context = Store::locate()?.load(name)?;
             let endpoints = &context.credential.endpoints;
             let logins = context.login_host.map(|host| with_other_voters(host, endpoints));

@@ -1,7 +1,7 @@
 //! The files of the contexts, in the user's configuration directory.
 
 use crate::error::{Error, Result};
-use crate::system::io_error;
+use crate::system::{io_error, optional};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -77,13 +77,14 @@ impl Store {
         self.0.join(format!("{name}.json"))
     }
 
-    pub fn names(&self) -> Vec<String> {
-        let files = fs::read_dir(&self.0).into_iter().flatten().flatten();
+    pub fn names(&self) -> Result<Vec<String>> {
+        let files = fs::read_dir(&self.0).and_then(|files| files.collect::<io::Result<Vec<_>>>());
+        let files = optional(files, &self.0.to_string_lossy())?.into_iter().flatten();
         let names =
             files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".json")?.into()));
         let mut names: Vec<String> = names.collect();
         names.sort();
-        names
+        Ok(names)
     }
 
     pub fn load(&self, name: &str) -> Result<Context> {
@@ -98,8 +99,9 @@ impl Store {
         // The parser's message could quote the key.
         serde_json::from_slice(&text).map_err(|_| {
             Error::System(format!(
-                "{} is damaged: run `synod logout --forget {name}`",
-                path.display()
+                "{} is damaged: run {}",
+                path.display(),
+                synod_advice::logout_forget(name)
             ))
         })
     }
@@ -111,15 +113,23 @@ impl Store {
     /// Deletes a context. If it is the current one, no other takes its place.
     pub fn delete(&self, name: &str) -> Result {
         check_name(name)?;
-        if self.current().as_deref() == Some(name) {
+        if self.current()?.as_deref() == Some(name) {
             self.set_current(LOCAL)?;
         }
         fs::remove_file(self.path(name)).map_err(io_error("delete", self.path(name)))
     }
 
-    pub fn current(&self) -> Option<String> {
-        let name = fs::read_to_string(self.0.join(CURRENT_FILE)).ok()?.trim().to_owned();
-        (name != LOCAL).then_some(name)
+    pub fn current(&self) -> Result<Option<String>> {
+        let path = self.0.join(CURRENT_FILE);
+        match fs::read_to_string(&path) {
+            Ok(text) => Ok(Some(text.trim().to_owned()).filter(|name| name != LOCAL)),
+            Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                Ok(None)
+            }
+            // A process that has changed its user often keeps the other user's HOME.
+            Err(e) if e.kind() == ErrorKind::PermissionDenied && !self.0.exists() => Ok(None),
+            Err(e) => Err(io_error("read", &path)(e)),
+        }
     }
 
     pub fn set_current(&self, name: &str) -> Result {
@@ -137,5 +147,21 @@ impl Store {
             Ok(())
         };
         write().map_err(io_error("write", path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_store_is_not_an_empty_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, file) = (Store(dir.path().into()), dir.path().join(CURRENT_FILE));
+        assert!(matches!(store.current(), Ok(None)));
+        assert!(Store(file.clone()).names().is_ok_and(|names| names.is_empty()));
+        fs::write(&file, b"\xff").unwrap();
+        assert!(store.current().is_err());
+        assert!(Store(file).names().is_err());
     }
 }

@@ -97,6 +97,8 @@ async fn gather(connect: &ConnectArgs, name: &str) -> CliResult<Facts> {
     if own.len() > 1 {
         return Err(format!("several members have the name {name:?}: see `synod member list`"));
     }
+    // An unreadable volume may have its only copy on this machine.
+    view.check_all_volumes_readable()?;
     let volumes =
         view.volumes.iter().filter(|(_, one)| one.record.node == name && !one.record.removing);
     let sole_copies = match own.last() {

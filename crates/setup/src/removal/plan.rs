@@ -104,7 +104,8 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
     if !volumes.is_empty() && !leave_volumes {
         let remedy = match facts.is_connected {
             true => &format!(
-                "Move them with `synod job drain {name} --move-volumes`, or pass --leave-volumes to give them up"
+                "Move them with {}, or pass --leave-volumes to give them up",
+                synod_advice::job_drain_moving_volumes(name)
             ),
             false => {
                 "If the machine is lost for good, first run the `synod volume recover` that `synod explain` prints, or pass --leave-volumes to give them up"

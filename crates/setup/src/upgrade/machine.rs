@@ -7,7 +7,7 @@ use crate::apply::{
 use crate::command::Mode;
 use crate::error::{Error, Result};
 use crate::inspect::{self, is_this_program};
-use crate::layout::{BINARY, CLUSTER_FILE, Machine, PREVIOUS_BINARY, Service};
+use crate::layout::{BINARY, CLUSTER_FILE, Machine, PREVIOUS_BINARY, SHUTDOWN_UNIT, Service};
 use crate::report::PlannedStep;
 use crate::system::{self, UnitState, run as run_program};
 use std::time::Duration;
@@ -128,7 +128,7 @@ impl Subject {
         run_program("systemctl", &["daemon-reload"])?;
         let before = UnitState::of(unit)?;
         let reloads = service == Service::Worker && before.active == "active";
-        // This lifts the limit on restarts.
+        // This resets the count of restarts.
         let _ = run_program("systemctl", &["reset-failed", unit]);
         run_program(
             "systemctl",
@@ -136,7 +136,7 @@ impl Subject {
         )?;
         let restarted = wait_for(async || {
             let state = UnitState::of(unit)?;
-            if state.active == "failed" {
+            if state.has_failed() {
                 return Err(Error::System("it has failed".into()));
             }
             let is_new = match service {
@@ -178,6 +178,11 @@ impl Subject {
             Step::KeepPrevious => apply::copy_program(BINARY, PREVIOUS_BINARY),
             Step::WriteUnit(service) => apply::write_unit(*service),
             Step::InstallBinary => apply::copy_program(system::OWN_BINARY, BINARY),
+            Step::LoadUnits => {
+                run_program("systemctl", &["daemon-reload"])?;
+                // It waits for the other units, which the upgrade may have yet to repair.
+                run_program("systemctl", &["start", "--no-block", SHUTDOWN_UNIT]).map(drop)
+            }
             Step::Restart(service) => self.restart(*service).await,
             Step::Verify => {
                 apply::verify().await?;
@@ -189,8 +194,10 @@ impl Subject {
     fn facts(&self, is_healthy: bool) -> Result<Facts> {
         let (mut other_units, mut stale) = (Vec::new(), Vec::new());
         for service in self.services.iter().copied() {
-            let is_other =
-                system::read(&service.unit_file())?.as_deref() != Some(service.unit_text());
+            let mut is_other = false;
+            for (path, text) in service.unit_files() {
+                is_other |= system::read(&path)?.as_deref() != Some(text);
+            }
             other_units.extend(is_other.then_some(service));
             stale.extend((!is_current(service)?).then_some(service));
         }
@@ -201,6 +208,7 @@ impl Subject {
             is_healthy,
             missing_packages: if has_apt { inspect::missing_packages() } else { Vec::new() },
             other_units,
+            lacks_shutdown_unit: UnitState::of(SHUTDOWN_UNIT)?.is_stopped(),
             stale,
         })
     }
@@ -255,7 +263,7 @@ pub fn run(mode: Mode) -> Result {
             name: name.clone(),
             member: subject.is_member(),
             leader: subject.is_member() && subject.is_leader().await == Some(true),
-            unfinished: facts.is_installed && !steps.is_empty(),
+            unfinished: facts.is_installed && !facts.stale.is_empty(),
             dry_run: mode.dry_run,
             steps: steps.iter().map(|step| PlannedStep::new(step.action(), step)).collect(),
             problems: problems.clone(),

@@ -6,7 +6,7 @@
 //! - A machine that is half upgraded is finished before another is touched.
 
 use crate::error::{Error, Result};
-use crate::layout::{BINARY, PREVIOUS_BINARY, Service, UNIT_DIR};
+use crate::layout::{BINARY, PREVIOUS_BINARY, SHUTDOWN_UNIT, Service, UNIT_DIR};
 use crate::report::{PlannedStep, write_steps};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -22,6 +22,8 @@ pub struct Facts {
     pub missing_packages: Vec<&'static str>,
     /// The services whose units differ from this program's.
     pub other_units: Vec<Service>,
+    /// Whether the unit that stops the containers at a shutdown is inactive.
+    pub lacks_shutdown_unit: bool,
     /// The services that do not run this program, in the order of their start.
     pub stale: Vec<Service>,
 }
@@ -33,6 +35,7 @@ pub enum Step {
     KeepPrevious,
     WriteUnit(Service),
     InstallBinary,
+    LoadUnits,
     Restart(Service),
     Verify,
 }
@@ -46,6 +49,7 @@ impl Step {
             Step::KeepPrevious => "keep_previous",
             Step::WriteUnit(_) => "write_unit",
             Step::InstallBinary => "install_binary",
+            Step::LoadUnits => "load_units",
             Step::Restart(_) => "restart",
             Step::Verify => "verify",
         }
@@ -62,6 +66,7 @@ impl fmt::Display for Step {
             Step::KeepPrevious => write!(f, "keep the installed program as {PREVIOUS_BINARY}"),
             Step::WriteUnit(service) => write!(f, "write {UNIT_DIR}/{}", service.unit()),
             Step::InstallBinary => write!(f, "copy this program to {BINARY}"),
+            Step::LoadUnits => write!(f, "load the units, and start {SHUTDOWN_UNIT}"),
             Step::Restart(Service::Worker) => write!(f, "reload {}", Service::Worker.unit()),
             Step::Restart(service) => write!(f, "restart {}", service.unit()),
             Step::Verify => f.write_str("check the machine's services and containers"),
@@ -71,7 +76,8 @@ impl fmt::Display for Step {
 
 /// Returns no steps for a machine that is up to date.
 pub fn plan(facts: &Facts) -> Vec<Step> {
-    if facts.is_installed && facts.stale.is_empty() {
+    let loads_units = facts.lacks_shutdown_unit || !facts.other_units.is_empty();
+    if facts.is_installed && facts.stale.is_empty() && !loads_units {
         return Vec::new();
     }
     let mut steps = vec![Step::CheckMembers];
@@ -80,9 +86,10 @@ pub fn plan(facts: &Facts) -> Vec<Step> {
         steps.extend((!packages.is_empty()).then_some(Step::InstallPackages(packages)));
         let keeps = facts.is_previous.is_none_or(|is_this| !is_this && facts.is_healthy);
         steps.extend(keeps.then_some(Step::KeepPrevious));
-        steps.extend(facts.other_units.iter().copied().map(Step::WriteUnit));
-        steps.push(Step::InstallBinary);
     }
+    steps.extend(facts.other_units.iter().copied().map(Step::WriteUnit));
+    steps.extend((!facts.is_installed).then_some(Step::InstallBinary));
+    steps.extend(loads_units.then_some(Step::LoadUnits));
     steps.extend(facts.stale.iter().copied().map(Step::Restart));
     steps.push(Step::Verify);
     steps
@@ -146,6 +153,16 @@ mod tests {
         );
         facts.stale.clear();
         assert_eq!(plan(&facts), []);
+    }
+
+    #[test]
+    fn binary_that_was_copied_by_hand_still_gets_its_units() {
+        let facts =
+            Facts { is_installed: true, other_units: vec![Service::Worker], ..Facts::default() };
+        assert_eq!(
+            plan(&facts),
+            [Step::CheckMembers, Step::WriteUnit(Service::Worker), Step::LoadUnits, Step::Verify]
+        );
     }
 
     #[test]

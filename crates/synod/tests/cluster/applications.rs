@@ -137,9 +137,12 @@ fn check_jobs_are_apart(ann: &User<'_>, bob: &User<'_>) {
     for command in
         ["status blog-web", "logs blog-web", "logs blog-web --earlier", "restart blog-web"]
     {
-        ann.fails(&format!("job {command}"), "not found (see `synod job list`)");
+        ann.fails(&format!("job {command}"), "not found (see `synod job list --endpoints");
     }
-    ann.fails("job run --like blog-web --command env", "not found: create it with `synod deploy`");
+    ann.fails(
+        "job run --like blog-web --command env",
+        "not found: create it with `synod deploy --endpoints",
+    );
     assert!(!ann.ok("job list").contains("blog") && !ann.ok("volume list").contains("blog"));
     let token = &bob.status("blog-web")["tasks"][0]["record"]["state"]["token"];
     for page in ["output?task=blog-web.0.", "ticket?task=blog-web.0.", "logs?job=blog-web&x="] {
@@ -170,7 +173,10 @@ fn check_resources_are_apart(cluster: &Cluster, ann: &User<'_>, bob: &User<'_>) 
     ann.fails(&deploy("--env-from P=blog/password --command env"), "may read the file");
     ann.fails(&deploy("--volume blog-data --command ls"), "belongs to another application");
     ann.fails(&deploy("--volume blog-new --command ls"), "must start with");
-    ann.fails("volume remove blog-data", "not found; see `synod volume list`");
+    ann.fails(
+        "volume remove blog-data",
+        &format!("not found; see `synod volume list --endpoints {} --user ann`", ann.endpoints),
+    );
 
     until("the registry", || bob.push(cluster, "blog/web") == 201);
     assert_eq!((ann.push(cluster, "blog/web"), ann.push(cluster, "shop/web")), (403, 201));

@@ -220,7 +220,8 @@ fn earlier_runs_keep_their_logs_and_version() {
     let mut extra = printed.lines().filter(|line| line.starts_with("  task 1"));
     assert!(extra.all(|line| line.contains("extra instance during the update")), "{printed}");
     assert!(
-        text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` shows the names")
+        text(&run(&at, &["explain", "job"]).stderr)
+            .contains(&format!("`synod job list --endpoints {at}` shows the names"))
     );
 }
 

@@ -74,6 +74,25 @@ fn new_grant_replaces_the_old_one() {
 }
 
 #[test]
+fn next_owner_of_a_name_does_not_see_the_old_logs() {
+    let cluster = start_with_teams();
+    let endpoints = cluster.endpoints();
+    let [root, ann, bob] = ["root", "ann", "bob"].map(|name| User { endpoints: &endpoints, name });
+    let run = "job run --application shop --name report --cores 0.1 --command echo";
+    ann.ok(&format!("{run} old-team"));
+    wait_for_text(&ann, "job logs shop-report --grep team", "old-team");
+    root.ok("role revoke-application ann-role shop");
+    let grant = "role grant-application bob-role shop --unconfined";
+    root.fails(grant, "application forget");
+    root.ok("role grant-application auditor shop --read-only --inherit");
+    root.ok("application forget shop");
+    root.ok(grant);
+    bob.ok(&format!("{run} new-team"));
+    let logs = bob.ok("job logs shop-report --grep team");
+    assert!(logs.contains("new-team") && !logs.contains("old-team"), "{logs}");
+}
+
+#[test]
 fn administrator_sets_quotas_and_privileges() {
     let cluster = start_with_teams();
     let endpoints = cluster.endpoints();

@@ -101,6 +101,30 @@ fn files_and_images_stay_within_their_quotas() {
 }
 
 #[test]
+fn keys_and_old_versions_count_until_they_are_compacted() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    cluster.start_all();
+    let (at, value) = (cluster.endpoints(), "x".repeat(10_000));
+    set_quota(&cluster, "shop", &json!({ "keys": 45_000 }));
+    let put = format!("put {}a", synod_jobs::etcd_prefix("shop"));
+    let writes = ["file set --parents shop/a", put.as_str()];
+    for write in writes.repeat(2) {
+        succeeds(&at, write, &[&value]);
+    }
+    for write in writes {
+        fails_with(&at, write, &[&value], "shop would exceed its keys quota");
+    }
+    succeeds(&at, "put /synod/applications/shopping/a", &[&value]);
+    succeeds(&at, "file del shop/a", &[]);
+    assert!((40_000..41_000).contains(&usage(&cluster, "shop", "keys")));
+
+    let revision = call(&cluster, "read", &json!({}))["revision"].to_string();
+    succeeds(&at, "compact", &[&revision]);
+    assert!((10_000..11_000).contains(&usage(&cluster, "shop", "keys")));
+    succeeds(&at, &put, &[&value]);
+}
+
+#[test]
 fn quota_on_volumes_covers_all_nodes() {
     let mut cluster = Cluster::prepare(2, &["--jobs"]);
     let _disks: Vec<Mounted> = cluster.nodes.iter().map(|n| Mounted::new(&n.dir, "500m")).collect();

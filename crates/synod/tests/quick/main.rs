@@ -1,6 +1,7 @@
 //! The few quick tests with real processes that `cargo xtask test` runs.
 
 mod access_table;
+mod cli_safety;
 mod cli_usability;
 #[path = "../cluster/common/mod.rs"]
 mod common;

@@ -3,6 +3,8 @@
 //! a seed corpus, one directory per target.
 
 use crate::common;
+#[path = "mutations/applications.rs"]
+mod applications;
 #[path = "../../../../fuzz/src/lib.rs"]
 #[allow(dead_code)]
 mod entries;

@@ -1,5 +1,6 @@
 //! Chooses the dump for each instance with volumes, and says what loading it will do.
 
+use super::database::{self, DatabaseRestore};
 use super::files::{self, Restore};
 use super::{Counts, Recovery};
 use crate::CliResult;
@@ -74,6 +75,7 @@ pub(super) struct Plan<'a> {
     pub loads: Vec<Load<'a>>,
     /// The copies of files, which are restored before any dump is loaded.
     pub restores: Vec<Restore<'a>>,
+    pub databases: Vec<DatabaseRestore<'a>>,
     /// One line for each load.
     pub lines: Vec<String>,
     /// Whether a load overwrites or abandons data.
@@ -97,13 +99,21 @@ impl<'a> Plan<'a> {
             saved: [(recovery.manifest.id.as_str(), saved.clone())].into(),
             loads: Vec::new(),
             restores: Vec::new(),
+            databases: Vec::new(),
             lines: Vec::new(),
             is_destructive: false,
             has_lost_volume: false,
             counts: Counts::default(),
         };
-        let services: Vec<&Job> =
-            services.iter().copied().filter(|job| plan.admits_replicas(job)).collect();
+        let (databases, services): (Vec<&Job>, Vec<&Job>) =
+            services.iter().partition(|job| job.is_replicated_database());
+        for job in databases {
+            if job.replica_keys().any(|key| recovery.includes(&key))
+                && let Err(reason) = database::plan(&mut plan, loader, job)
+            {
+                plan.fail(&format!("database {}", job.name), &reason);
+            }
+        }
         files::plan(&mut plan, &services);
         for job in services.iter().filter(|job| job.owns_volumes()) {
             // Whoever replaces a volume by name wants the backup, and not the data of earlier restores.
@@ -128,26 +138,17 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
-    /// Refuses to restore all replicas of a database at once. Their copies are of different times, so
-    /// a standby could be ahead of the primary that it then follows.
-    fn admits_replicas(&mut self, job: &Job) -> bool {
-        if job.primary_check().is_none() || job.count == 1 || self.recovery.only.is_some() {
-            return true;
-        }
-        let mut keys = (0..job.count).flat_map(|instance| job.volume_keys(instance));
-        if self.recovery.replace
-            || !keys.all(|key| self.view.volume_condition(&job.name, &key).has_data())
-        {
-            let reason = "its replicas' copies are of different times. Restore one of them with \
-                          `synod volume restore` (docs/use/databases.md#restore-a-backup)";
-            self.fail(&format!("service {}", job.name), reason);
-        }
-        false
+    pub(super) fn warn_of_shrinkage(&mut self, copy: &VolumeCopy<'_>) {
+        let shrinkages = self.recovery.history.shrinkages();
+        let warnings = shrinkages.iter().filter(|shrinkage| shrinkage.concerns(copy));
+        self.lines.extend(warnings.map(|shrinkage| format!("  warning: {shrinkage}")));
     }
 
     /// Returns the backup whose copy a volume gets.
     pub fn source_of(&self, key: &VolumeKey) -> Option<&'a Manifest> {
         let restored = self.restores.iter().find_map(|restore| restore.source_of(key));
+        let restored =
+            restored.or_else(|| self.databases.iter().find_map(|one| one.source_of(key)));
         let covers = |load: &&Load<'a>| {
             load.request.job.volume_keys(load.request.instance).any(|own| own == *key)
         };
@@ -172,7 +173,10 @@ impl<'a> Plan<'a> {
             (!copy.volumes.is_files && (is_same || copy.volumes.service == job.name))
                 .then_some(copy)
         };
-        job.volume_keys(instance).filter_map(copy_of).max_by_key(|copy| &copy.backup.id)
+        job.volume_keys(instance)
+            .filter(|key| self.recovery.includes(key))
+            .filter_map(copy_of)
+            .max_by_key(|copy| &copy.backup.id)
     }
 
     /// Checks that the volumes of a copy belonged to the application that is to get them.
@@ -199,9 +203,15 @@ impl<'a> Plan<'a> {
     }
 
     fn add(&mut self, job: &Job, instance: u32) -> CliResult {
+        let (copy, mut covered) = (self.find_copy(job, instance), job.clone());
+        // The other volumes of a database, such as that of its init scripts, are restored as files.
+        if let Some(copy) = copy.filter(|copy| copy.volumes.database.is_some()) {
+            covered.volumes.retain(|mount| copy.volumes.has(&mount.name));
+        }
+        let job = &covered;
         let condition = |key: VolumeKey| (self.view.volume_condition(&job.name, &key), key);
         let conditions: Vec<_> = job.volume_keys(instance).map(condition).collect();
-        let Some(copy) = self.find_copy(job, instance) else {
+        let Some(copy) = copy else {
             let mut rest = conditions;
             rest.retain(|(_, key)| {
                 self.recovery.includes(key) && files::last_copy(self, key).is_none()
@@ -221,15 +231,9 @@ impl<'a> Plan<'a> {
                 VolumeCondition::Stranded(node) => {
                     effects.push(format!("leaves {label} on {node} as an orphan"));
                 }
-                // An automatic dump is made to be loaded into a new instance.
-                _ if condition.has_data()
-                    && (self.recovery.only.is_some() || copy.volumes.database.is_some()) =>
-                {
+                _ if condition.has_data() => {
                     load.request.abandon.extend(self.recovery.replace.then(|| key.clone()));
                     effects.push(format!("replaces the data in {label}, which becomes an orphan"));
-                }
-                _ if condition.has_data() => {
-                    effects.push(format!("overwrites the data in {label} (`synod volume restore` would keep it as an orphan)"))
                 }
                 _ => {}
             }
@@ -248,9 +252,18 @@ impl<'a> Plan<'a> {
                 format!("{label}: load {source}{}", effects.collect::<String>())
             }
         });
-        let shrinkages = self.recovery.history.shrinkages();
-        let warnings = shrinkages.iter().filter(|shrinkage| shrinkage.concerns(&copy));
-        self.lines.extend(warnings.map(|shrinkage| format!("  warning: {shrinkage}")));
+        self.warn_of_shrinkage(&copy);
+        let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
+        for mount in
+            mounts.filter(|mount| mount.content().is_some() && copy.volumes.database.is_none())
+        {
+            if job.own_volumes().any(|volume| volume.path == mount.path) {
+                self.lines.push(format!(
+                    "  warning: a new {} starts with the files that were deployed, and keeps those that the restore command leaves",
+                    mount.path
+                ));
+            }
+        }
         let mut names = job.own_volumes().map(|mount| &mount.name);
         if job.own_volumes().count() != copy.volumes.names.len()
             || !names.all(|name| copy.volumes.names.contains(name))
@@ -272,15 +285,22 @@ impl<'a> Plan<'a> {
             let label = volume_label(key);
             Some(match condition {
                 VolumeCondition::Stranded(node) => {
-                    format!("its data is on {node}, and `synod volume adopt {node}` reattaches it")
+                    format!(
+                        "its data is on {node}, and {} reattaches it",
+                        synod_advice::volume_adopt_all(node)
+                    )
                 }
                 VolumeCondition::NodeDown(node) => format!(
-                    "start its node {node}, or let it start empty with `synod volume remove {label} --forget`"
+                    "start its node {node}, or let it start empty with {}",
+                    synod_advice::volume_forget(&label)
                 ),
                 VolumeCondition::Missing => format!(
-                    "put its directory back, or let it start empty with `synod volume remove {label} --forget`"
+                    "put its directory back, or let it start empty with {}",
+                    synod_advice::volume_forget(&label)
                 ),
-                _ if condition.needs_load() => format!("see `synod job status {}`", job.name),
+                _ if condition.needs_load() => {
+                    format!("see {}", synod_advice::job_status(&job.name))
+                }
                 _ => return None,
             })
         };
@@ -319,6 +339,9 @@ impl<'a> Plan<'a> {
         for restore in std::mem::take(&mut self.restores) {
             restore.count(&mut self);
         }
+        for database in std::mem::take(&mut self.databases) {
+            database.count(&mut self);
+        }
         for load in std::mem::take(&mut self.loads) {
             let LoadRequest { job: Job { name, .. }, instance, .. } = &load.request;
             let planned = || {
@@ -329,7 +352,7 @@ impl<'a> Plan<'a> {
             let result = match load.result.clone().unwrap_or_else(planned) {
                 Ok(false) if self.started_empty(&load) => Err(format!(
                     "it was created empty after the backup, so it lacks the data of the dump. \
-                     Recovering with `{options} --replace` overwrites what it has now"
+                     Recovering with `{options} --replace` replaces what it has now"
                 )),
                 Err(reason) if load.has_begun => Err(format!(
                     "{reason}\n    {name} gets no clients until a load succeeds: recover it again, with `{options}`"
@@ -346,7 +369,7 @@ impl<'a> Plan<'a> {
                 Ok(true) => self.counts.recovered += 1,
                 Ok(false) => {
                     note(&format!(
-                        "{} already contains data, which is kept; --replace overwrites it",
+                        "{} already contains data, which is kept; --replace replaces it",
                         load.label()
                     ));
                     self.counts.existing += 1;

@@ -83,7 +83,8 @@ fn add<'a>(
         VolumeCondition::Removing => return Err("it is being removed".into()),
         VolumeCondition::Stranded(node) if !replace => {
             return Err(format!(
-                "its data is on {node}: `synod volume adopt {node}` reattaches it"
+                "its data is on {node}: {} reattaches it",
+                synod_advice::volume_adopt_all(node)
             ));
         }
         _ if condition.has_data() && !replace => {
@@ -115,17 +116,15 @@ fn add<'a>(
         "volume {label}: restore {}{effect}",
         describe_copy(plan.recovery.history, &copy)
     ));
-    let shrinkages = plan.recovery.history.shrinkages();
-    plan.lines
-        .extend(shrinkages.iter().filter(|s| s.concerns(&copy)).map(|s| format!("  warning: {s}")));
-    let application = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
-    let record = VolumeRecord {
-        application: record
-            .map_or(application.unwrap_or_default().into(), |r| r.application.clone()),
-        origin_ms: copy.volumes.created_ms.get(&key.0).copied().unwrap_or_default(),
-        loaded_from: copy.backup.id.clone(),
-        ..VolumeRecord::default()
-    };
+    plan.warn_of_shrinkage(&copy);
+    plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
+    if job.volumes.iter().any(|mount| mount.name == key.0 && job.keeps_in_memory(mount)) {
+        plan.lines.push(format!(
+            "  warning: {} keeps its data in memory. Without an append-only file, these files are older than the backup",
+            job.name
+        ));
+    }
+    let record = restored_record(plan, job, key, &copy);
     match plan.restores.iter_mut().find(|restore| std::ptr::eq(restore.copy.volumes, copy.volumes))
     {
         Some(restore) => drop(restore.records.insert(key.clone(), record)),
@@ -137,6 +136,23 @@ fn add<'a>(
         }),
     }
     Ok(())
+}
+
+/// Returns the owner of a restored volume, and the identity of its data.
+pub(super) fn restored_record(
+    plan: &Plan<'_>,
+    job: &Job,
+    key: &VolumeKey,
+    copy: &VolumeCopy<'_>,
+) -> VolumeRecord {
+    let recorded = plan.view.volumes.get(key).map(|stored| stored.record.application.as_str());
+    let application = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
+    VolumeRecord {
+        application: recorded.or(application).unwrap_or_default().into(),
+        origin_ms: copy.volumes.created_ms.get(&key.0).copied().unwrap_or_default(),
+        loaded_from: copy.backup.id.clone(),
+        ..VolumeRecord::default()
+    }
 }
 
 impl<'a> Restore<'a> {
@@ -199,5 +215,9 @@ pub(super) fn restore_all(plan: &mut Plan<'_>, loader: &Loader<'_>) -> bool {
     for index in 0..plan.restores.len() {
         plan.restores[index].result = Some(plan.restores[index].try_run(plan, loader));
     }
+    for index in 0..plan.databases.len() {
+        plan.databases[index].result = Some(plan.databases[index].run(plan, loader));
+    }
     plan.restores.iter().all(|restore| restore.result == Some(Ok(())))
+        && plan.databases.iter().all(|database| database.result == Some(Ok(())))
 }

@@ -144,6 +144,12 @@ pub(super) fn recover(
     }
     routes.retain(|route| {
         let target = serde_json::from_slice::<RouteTarget>(&route.value);
+        if let Err(e) = &target {
+            let key = String::from_utf8_lossy(&route.key);
+            note(&printable(&format!(
+                "warning: route {key} cannot be read, and is not recovered: {e}"
+            )));
+        }
         target.is_ok_and(|to| jobs.iter().any(|job| job.name == to.service))
     });
     let routes = Routes::plan(&loader, routes, recovery.replace)?;

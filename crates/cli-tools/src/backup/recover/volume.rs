@@ -21,7 +21,7 @@ use synod_supervisor::{line, note};
 
 #[derive(Args)]
 pub(in crate::backup) struct RestoreArgs {
-    /// Volume to restore
+    /// Volume to restore. A replicated database is always restored as a whole
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
     #[command(flatten)]
@@ -33,6 +33,10 @@ pub(in crate::backup) struct RestoreArgs {
     /// Restore the volume even if it has data, or its node is down. That data is kept as an orphan
     #[arg(long)]
     replace: bool,
+    /// For a replicated database: take this replica's copy, although it may lack commits [default: the
+    /// primary's]
+    #[arg(long, value_name = "NUMBER")]
+    replica: Option<u32>,
     /// Show what would be restored, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -83,13 +87,19 @@ impl<'a> Recovery<'a> {
             dry_run,
             asks: false,
             only,
+            replica: None,
         })
     }
 
-    /// Waits until the services of the selected volumes are healthy.
-    fn wait(&self, loader: &Loader<'_>) -> CliResult {
-        let keys = Vec::from_iter(self.only.iter().flatten().filter(|_| !self.dry_run).cloned());
-        self.runtime.block_on(wait_for_services(self.connect, &loader.jobs, &keys))
+    /// Prints the result, once the services of the selected volumes are healthy.
+    fn finish(&self, loader: &Loader<'_>, counts: Counts, emptied: &[String]) -> CliResult {
+        let must_wait = !self.dry_run && counts.failures.is_empty();
+        let keys = Vec::from_iter(self.only.iter().flatten().filter(|_| must_wait).cloned());
+        let healthy = self.runtime.block_on(wait_for_services(self.connect, &loader.jobs, &keys));
+        if healthy.is_ok() || self.connect.is_json() {
+            report(self.connect, counts, emptied, self.dry_run)?;
+        }
+        healthy
     }
 
     /// Plans the recovery of the selected volumes, and fails unless each of them gets a copy.
@@ -122,11 +132,11 @@ fn report(connect: &ConnectArgs, counts: Counts, emptied: &[String], dry_run: bo
                 copy["names"].as_array().into_iter().flatten().filter_map(|name| name.as_str());
             let labels: Vec<String> =
                 names.map(|name| format!("{name}/{}", copy["instance"])).collect();
-            line!(
-                "restored {} as of {}",
-                labels.join(", "),
-                copy["created"].as_str().unwrap_or_default()
-            );
+            let subject = match copy["service"].as_str().filter(|_| copy["replicas"].is_number()) {
+                Some(service) => format!("database {service}"),
+                None => labels.join(", "),
+            };
+            line!("restored {subject} as of {}", copy["created"].as_str().unwrap_or_default());
         }
         for label in emptied {
             line!("{label} starts empty");
@@ -139,9 +149,46 @@ fn report(connect: &ConnectArgs, counts: Counts, emptied: &[String], dry_run: bo
 }
 
 impl RestoreArgs {
+    fn open(&self) -> CliResult<(Repository, History)> {
+        let repository = self.location.open()?;
+        let history = self.selection.history(&repository)?;
+        Ok((repository, self.kind.filter(history)))
+    }
+
+    fn restore_database(&self, connect: &ConnectArgs, view: &JobSnapshot, job: &Job) -> CliResult {
+        let is_down =
+            |key| matches!(view.volume_condition(&job.name, &key), VolumeCondition::NodeDown(_));
+        if !self.replace && job.replica_keys().any(is_down) {
+            return Err(format!(
+                "database {} has data on a node that is down. With --replace, all its replicas switch to the backup's data",
+                job.name
+            ));
+        }
+        let ((repository, history), flags) = (self.open()?, (self.replace, self.dry_run));
+        let mut recovery = Recovery::of_volumes(
+            (&repository, &history),
+            connect,
+            job.replica_keys().collect(),
+            flags,
+        )?;
+        recovery.replica = self.replica;
+        let loader = Loader::connect(&repository, &recovery.runtime, connect)?;
+        let mut plan = recovery.plan(&loader, &[job])?;
+        if recovery.review(&plan.lines, false)? {
+            files::restore_all(&mut plan, &loader);
+        }
+        report(connect, plan.into_counts(), &[], self.dry_run)
+    }
+
     pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let view = Jobs::connect(connect)?.view()?;
         let key = parse_key(&view, &self.volume)?;
+        if let Some(job) = view.database_with(&key.0) {
+            return self.restore_database(connect, &view, job);
+        }
+        if self.replica.is_some() {
+            return Err(format!("--replica: volume {} belongs to no replicated database", key.0));
+        }
         let (label, mut jobs) = (volume_label(&key), view.jobs_with([&key]));
         let is_used = !jobs.is_empty();
         if !is_used {
@@ -156,9 +203,7 @@ impl RestoreArgs {
                 "no service mounts volume {label}: recover its service with `synod backup recover --service`"
             ));
         };
-        let repository = self.location.open()?;
-        let history =
-            self.kind.filter(repository.history(self.selection.get()).map_err(|e| e.to_string())?);
+        let (repository, history) = self.open()?;
         if history.last_copy(&key.0, key.1, None).is_none() {
             return Err(format!("nothing was changed: the backups have no copy of volume {label}"));
         }
@@ -194,8 +239,7 @@ impl RestoreArgs {
         {
             note_orphan(&key, &old.record);
         }
-        report(connect, counts, &[], self.dry_run)?;
-        recovery.wait(&loader)
+        recovery.finish(&loader, counts, &[])
     }
 }
 
@@ -210,7 +254,8 @@ impl RecoverNodeArgs {
         lost.retain(|volume| volume.node == *node);
         if view.offers.contains_key(node) {
             return Err(format!(
-                "node {node} is up: `synod job drain {node} --move-volumes` loses nothing"
+                "node {node} is up: {} loses nothing",
+                synod_advice::job_drain_moving_volumes(node)
             ));
         }
         if lost.is_empty() {
@@ -230,13 +275,24 @@ impl RecoverNodeArgs {
         for (LostVolume { key, has_data, is_replica, .. }, label) in lost.into_iter().zip(labels) {
             let has_copy = history.is_some_and(|h| h.last_copy(&key.0, key.1, None).is_some());
             let flag = format!("`--start-empty {label}`");
-            match (self.start_empty.contains(&label), is_replica, has_copy) {
+            let has_peer = view.database_with(&key.0).is_some_and(|job| {
+                job.replica_keys().any(|key| view.volume_condition(&job.name, &key).has_data())
+            });
+            match (self.start_empty.contains(&label), is_replica || has_peer, has_copy) {
                 _ if !has_data => drop(empty.insert(key)),
+                (false, ..) if has_peer => refusals.push(format!(
+                    "{label} is a replica of a database that still has data. With {flag}, it copies the primary"
+                )),
+                (_, false, false) if history.is_some_and(|h| !h.unreadable().is_empty()) => refusals.push(format!(
+                    "{label} may be in a backup that cannot be read. If that cannot be repaired, {} lets it start empty",
+                    synod_advice::volume_forget(&label)
+                )),
                 (true, true, _) | (true, false, false) => drop(empty.insert(key)),
                 (false, false, true) => drop(restored.insert(key)),
                 (true, false, true) => refusals.push(format!("{label} has a copy: leave it out of --start-empty")),
                 (false, true, _) => refusals.push(format!(
-                    "{label} has healthy peers. If they replicate to it, add {flag}. If not, run `synod volume restore {label}` first"
+                    "{label} has healthy peers. If they replicate to it, add {flag}. If not, run {} first",
+                    synod_advice::volume_restore(&label)
                 )),
                 (false, false, false) => refusals.push(format!(
                     "{label} is in none of these backups: it needs --from with a backup that has it, or {flag}, which loses all its data"
@@ -295,9 +351,8 @@ impl RecoverNodeArgs {
         let needs_backups =
             self.location.from.is_some() || jobs.view()?.lost_volumes().iter().any(needs_copy);
         let repository = needs_backups.then(|| self.location.open()).transpose()?;
-        let history =
-            repository.as_ref().map(|repository| repository.history(self.selection.get()));
-        let (history, view) = (history.transpose().map_err(|e| e.to_string())?, jobs.view()?);
+        let history = repository.as_ref().map(|repository| self.selection.history(repository));
+        let (history, view) = (history.transpose()?, jobs.view()?);
         let [empty, restored] = self.divide(&view, history.as_ref())?;
         let Some(source) =
             repository.as_ref().zip(history.as_ref()).filter(|_| !restored.is_empty())
@@ -325,7 +380,6 @@ impl RecoverNodeArgs {
         if !self.dry_run {
             loader.finish(&mut plan.loads);
         }
-        report(connect, plan.into_counts(), &emptied, self.dry_run)?;
-        recovery.wait(&loader)
+        recovery.finish(&loader, plan.into_counts(), &emptied)
     }
 }

@@ -15,13 +15,18 @@ pub fn has_compose_file() -> bool {
     find_file(&mut ComposeArgs::default()).is_some()
 }
 
+/// Returns the Compose file in the current directory.
+pub(super) fn default_file() -> Option<PathBuf> {
+    FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists())
+}
+
 /// Returns the first file of `--file` or `COMPOSE_FILE`, whose other files become overrides, or else
 /// the Compose file in the current directory.
 pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
     let mut files = std::mem::take(&mut args.files);
     if files.is_empty() {
         let Some(list) = std::env::var_os("COMPOSE_FILE").filter(|list| !list.is_empty()) else {
-            return FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists());
+            return default_file();
         };
         files.extend(std::env::split_paths(&list));
     }

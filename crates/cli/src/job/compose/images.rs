@@ -300,6 +300,7 @@ fn architectures(view: &JobSnapshot) -> Vec<String> {
 }
 
 fn push_commands(name: &str, source: ImageSource, target: &str) -> Vec<String> {
+    let [name, target] = [name, target].map(|image| synod_advice::quote(image, "IMAGE"));
     let obtain = match source {
         ImageSource::Registry => Some(format!("docker pull {name}")),
         ImageSource::Build => Some("docker compose build".to_owned()),

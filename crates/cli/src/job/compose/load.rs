@@ -6,7 +6,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source};
+use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
 use synod_supervisor::note;
 
 /// File stems for which Docker Compose looks for an override file in the same directory.
@@ -75,6 +75,15 @@ fn outside(directory: &Path, paths: impl IntoIterator<Item = PathBuf>) -> BTreeS
 /// Returns the project, and the files from outside its directory that it uses. Its author may not be
 /// the user, who may read more. Files that the user has named are left out.
 pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTreeSet<String>)> {
+    load_in(file, args, &crate::job::variables::environment())
+}
+
+/// Like [`load`], with these variables in the place of the process's.
+pub(super) fn load_in(
+    file: &Path,
+    args: &ComposeArgs,
+    environment: &Variables,
+) -> CliResult<(Project, BTreeSet<String>)> {
     let mut paths = vec![file.to_owned()];
     paths.extend(args.overrides.iter().cloned());
     if paths.len() == 1
@@ -96,7 +105,6 @@ pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTree
     if env_paths.is_empty() {
         env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
     }
-    let environment = crate::job::variables::environment();
     let mut implied = paths.split_off(1 + args.overrides.len());
     implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
     let used = RefCell::new(implied);
@@ -105,7 +113,7 @@ pub(super) fn load(file: &Path, args: &ComposeArgs) -> CliResult<(Project, BTree
         directory: &directory.to_string_lossy(),
         project_name: args.project_name.as_deref(),
         profiles: &args.profiles,
-        environment: &environment,
+        environment,
         env_files: &read_all(&env_paths)?,
         read_file: &|path: &str| {
             used.borrow_mut().push(path.into());

@@ -26,7 +26,14 @@ fn config_files() -> Vec<PathBuf> {
 /// Returns the stored login for a registry's `HOST` or `HOST:PORT`, if there is one.
 pub(super) fn find(host: &str) -> CliResult<Option<RegistryLogin>> {
     for file in config_files() {
-        let Ok(text) = std::fs::read(&file) else { continue };
+        let text = match synod_supervisor::input::read_document(&file) {
+            Ok(text) => text,
+            Err(e) if e.kind() == std::io::ErrorKind::FileTooLarge => {
+                return Err(format!("{}: {e}", file.display()));
+            }
+            // Public images need no login.
+            Err(_) => continue,
+        };
         let text =
             synod_base::decode_text(&text).map_err(|e| format!("{}: {e}", file.display()))?;
         // The parser's message could quote a password.

@@ -140,14 +140,14 @@ impl Pending {
     ) -> Result<(), JobError> {
         let session = client.open_session(SessionOptions::named(SESSION_NAME)).await?;
         for (mut name, source) in project.secrets.clone() {
-            let mut advice = format!("synod file set {name} --secret");
+            let mut advice = synod_advice::file_set_secret(&name);
             // An external name is a file of the cluster if the user can read one, and else a secret of
             // the application.
             if source.is_none()
                 && !name.contains('/')
                 && matches!(session.files().get(&name).await, Ok(None) | Err(Error::Refused(_)))
             {
-                advice = format!("synod secret set {name}");
+                advice = synod_advice::secret_set(&name);
                 let own = synod_compose::secret_file(&project.name, &name);
                 project.replace_file(&name, &own);
                 name = own;
@@ -160,7 +160,7 @@ impl Pending {
                 (_, Err(error)) => refuse(error),
                 (Ok(None), Ok(None)) => {
                     refuse(format!(
-                        "declared as external, but not found in the cluster; create it with `{advice}`"
+                        "declared as external, but not found in the cluster; create it with {advice}"
                     ));
                 }
                 (Ok(stored), Ok(Some(value)))

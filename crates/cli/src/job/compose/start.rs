@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_compose::{Action, Condition, Step};
 use synod_jobs::{Job, JobClient, JobSnapshot, TaskState};
-use synod_supervisor::{line, note};
+use synod_supervisor::{line, note, scoped};
 
 /// Delay before reporting why a one-off service has not finished.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
@@ -221,7 +221,8 @@ fn print_finished(connect: &ConnectArgs, name: &str, has_run: bool) {
         }
         (false, true) => line!("{name}: finished"),
         (false, false) => line!(
-            "{name}: not run again; its last run succeeded, and `synod job restart {name}` repeats it"
+            "{name}: not run again; its last run succeeded, and {} repeats it",
+            scoped(&synod_advice::job_restart(name).to_string())
         ),
     }
 }
@@ -243,8 +244,9 @@ async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> C
                         let failure =
                             format!("{name}: {end}\n{}", show::printable_lines(&tail, "    "));
                         return Err(format!(
-                            "{}\n`synod logs {name}` prints its whole output, and `synod deploy` runs it again",
-                            failure.trim_end()
+                            "{}\n{} prints its whole output, and `synod deploy` runs it again",
+                            failure.trim_end(),
+                            synod_advice::logs(name)
                         ));
                     }
                     _ => return Err(format!("job {name:?} was stopped")),
@@ -257,7 +259,9 @@ async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> C
                 Some(reason) => {
                     format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  "))
                 }
-                None => format!("waiting for {name} to finish: `synod job logs {name} --follow`"),
+                None => {
+                    format!("waiting for {name} to finish: {}", synod_advice::job_logs_follow(name))
+                }
             };
             if reported.insert(message.clone()) {
                 note(&message);

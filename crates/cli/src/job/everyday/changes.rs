@@ -6,7 +6,7 @@ use super::target::{Finder, FoundJob, Intent, ProjectArgs, label, short_name};
 use crate::CliResult;
 use crate::job::deploy::{self, POLL_INTERVAL, Until, follow_rollout, print_deployed};
 use crate::job::logs::{wait_ended, watch_views};
-use crate::job::scaling::{InstanceCount, parse_count};
+use crate::job::scaling::{InstanceCount, parse_count, scaled};
 use crate::job::with_timeout;
 use clap::Args;
 use serde_json::json;
@@ -103,7 +103,10 @@ async fn restart_instance(finder: &Finder, job: &FoundJob, instance: u32) -> Cli
         let found = record.zip(view.task(name, instance));
         let (record, task) = found.ok_or_else(|| format!("{label} was stopped"))?;
         if let Some(failed) = task.attempts.last().filter(|attempt| attempt.token > old) {
-            return Err(format!("{label} has ended again: {failed}; see `synod logs {label}`"));
+            return Err(format!(
+                "{label} has ended again: {failed}; see {}",
+                synod_advice::logs(&label)
+            ));
         }
         match &task.state {
             TaskState::Running { node, token, .. } if *token > old && task.healthy_ms.is_some() => {
@@ -207,7 +210,8 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
         if is_lasting(job) && is_orphan && job.record().stopped {
             let name = short_name(job.spec());
             note(&format!(
-                "{name} stays stopped, because the Compose file does not enable it, or another service has taken its place; `synod start {name}` starts it"
+                "{name} stays stopped, because the Compose file does not enable it, or another service has taken its place; {} starts it",
+                synod_advice::start(job.target())
             ));
         }
         // A seed that has done its work runs again only if it is named.
@@ -216,7 +220,10 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
     let stages = find_stages(&finder, &args.targets, "start", is_implied).await?;
     if let Some(job) = stages.iter().flatten().find(|job| !is_lasting(job)) {
         let label = job.label();
-        return Err(format!("{label} runs to completion: `synod restart {label}` runs it again"));
+        return Err(format!(
+            "{label} runs to completion: {} runs it again",
+            synod_advice::restart(job.target())
+        ));
     }
     for job in stages.iter().flatten() {
         let is_starting = |name: &str| stages.iter().flatten().any(|other| other.name == name);
@@ -282,7 +289,7 @@ pub(super) async fn find_running_service(
     if !job.spec().is_service {
         Err(format!("{label} is not a long-running service"))
     } else if job.record().stopped {
-        Err(format!("{label} is stopped: `synod start {label}` starts it"))
+        Err(format!("{label} is stopped: {} starts it", synod_advice::start(job.target())))
     } else {
         Ok(job.clone())
     }
@@ -323,7 +330,7 @@ impl ScaleArgs {
         let mut changes = Vec::new();
         for (word, count) in counts {
             let job = find_running_service(&finder, word, "scale").await?;
-            deploy::scaled(job.spec(), count)?;
+            scaled(job.spec(), count)?;
             changes.push((job, count));
         }
         for (job, count) in changes {

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use synod_jobs::{Grant, RELAY_PORT, TaskRecord, TaskState, now_ms};
-use synod_supervisor::{line, note};
+use synod_supervisor::{line, note, scoped};
 
 /// Arguments of `synod ps`.
 #[derive(Args)]
@@ -104,7 +104,7 @@ fn describe(job: &FoundJob, task: Option<&TaskRecord>) -> (&'static str, String)
         }
         None | Some((TaskState::Waiting, _)) => match last_run {
             Some(run) => ("restarting", format!("{run}, {} ago", format_age(run.at_ms))),
-            None => ("pending", format!("see `synod explain job {}`", job.name)),
+            None => ("pending", scoped(&format!("see {}", synod_advice::explain_job(&job.name)))),
         },
     }
 }

@@ -115,7 +115,8 @@ impl RunArgs {
             self.entrypoint.is_none() && (self.command.is_empty() || self.command == spec.command);
         if is_own_program && !service.has_ended() {
             return Err(format!(
-                "a second {label} could damage its volume {name}: name another program, or stop it first with `synod stop {label}`"
+                "a second {label} could damage its volume {name}: name another program, or stop it first with {}",
+                synod_advice::stop(service.target())
             ));
         }
         if spec.count > 1 {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use synod_base::decode_text;
 use synod_client::{Session, SessionOptions};
-use synod_compose::{read_env_file, secret_file};
+use synod_compose::{read_secrets, secret_file};
 use synod_jobs::Job;
 use synod_jobs_placement::validate_name;
 use synod_supervisor::{line, note};
@@ -36,7 +36,8 @@ pub enum SecretCommand {
         #[command(flatten)]
         project: ProjectArgs,
     },
-    /// Set a secret for each NAME=VALUE line on stdin, in the format of .env
+    /// Set a secret for each NAME=VALUE line on stdin, in the format of .env. Put a value with $ or # in
+    /// single quotes
     Import(Application),
     /// List the secrets, and the services that use them
     List(Application),
@@ -134,7 +135,8 @@ impl SecretCommand {
             }
             SecretCommand::Import(_) => {
                 let text = decode_text(&read_value("-")?).map_err(|e| format!("stdin: {e}"))?;
-                let variables = read_env_file(&text, &variables::environment())?;
+                let variables = read_secrets(&text, &variables::environment())
+                    .map_err(|e| format!("nothing was changed: {e}"))?;
                 variables.into_iter().map(|(name, value)| (name, value.into_bytes())).collect()
             }
             _ => Vec::new(),
@@ -187,7 +189,7 @@ impl Secrets {
 
     async fn set(&self, values: Vec<(String, Vec<u8>)>) -> CliResult {
         values.iter().try_for_each(|(name, _)| check_name(name))?;
-        let (mut is_sealed, mut unused, mut users) = (true, Vec::new(), BTreeSet::new());
+        let (mut is_sealed, mut unused, mut users) = (true, Vec::new(), BTreeSet::<String>::new());
         for (name, value) in values {
             let file = secret_file(&self.application, &name);
             is_sealed &= self.call(self.session.files().set_secret(&file, value)).await?.1;
@@ -217,9 +219,10 @@ impl Secrets {
                  or pass `--env-from {name}={file}` to `synod deploy SERVICE`"
             ));
         }
-        if !users.is_empty() {
-            let users = Vec::from_iter(users).join(" ");
-            note(&format!("`synod restart {users}` applies the new value"));
+        if let Some(first) = users.pop_first() {
+            let restart =
+                users.iter().fold(synod_advice::restart(first), |all, user| all.arg(user));
+            note(&format!("{restart} applies the new value"));
         }
         Ok(())
     }

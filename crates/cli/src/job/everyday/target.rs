@@ -6,6 +6,7 @@
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::discover::read_project;
+use crate::job::compose::scope::{enter_application, target_of};
 use crate::job::{TRIAL_VARIABLE, ready, with_timeout};
 use clap::Args;
 use std::collections::BTreeSet;
@@ -67,6 +68,9 @@ impl ProjectArgs {
             (project, None) => project?,
         };
         let application = given.or_else(|| Some(project.as_ref()?.name.clone()));
+        if let Some(name) = &application {
+            enter_application(name, self.file.as_deref(), &self.env_files);
+        }
         let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
         Ok(Finder { connect, jobs, intent, application, project })
     }
@@ -94,6 +98,11 @@ impl FoundJob {
 
     pub fn label(&self) -> String {
         label(self.spec())
+    }
+
+    /// Returns its name in an advised command.
+    pub fn target(&self) -> String {
+        target_of(self.spec())
     }
 
     pub fn has_ended(&self) -> bool {
@@ -318,7 +327,8 @@ impl Finder {
         if self.project_of(application).is_some_and(|project| project.disabled_jobs.contains(&job))
         {
             return Err(format!(
-                "{application}/{name} is not deployed: `synod deploy --profile PROFILE --service {name}` starts it"
+                "{application}/{name} is not deployed: {} starts it",
+                synod_advice::deploy_profile(name)
             ));
         }
         if is_bare && name == application {

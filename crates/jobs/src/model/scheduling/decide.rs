@@ -60,7 +60,7 @@ impl Transaction {
     }
 
     pub(crate) fn is_refused(&self, view: &JobSnapshot) -> bool {
-        self.keys().any(|key| view.refused_keys.contains(key))
+        self.keys().any(|key| view.refused_keys.contains(key) || view.is_key_frozen(key))
     }
 }
 

@@ -7,4 +7,5 @@ pub(crate) mod every_node;
 pub mod incremental;
 pub(crate) mod mass_loss;
 pub mod oom;
+pub mod shutdown;
 pub mod stall;

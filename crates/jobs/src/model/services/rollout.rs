@@ -33,6 +33,9 @@ const CRASHING_MAX: usize = 5;
 pub const HEALTHY_DEADLINE_MS: u64 = 300_000;
 /// An instance whose checks fail this long after starting is reported.
 const UNHEALTHY_REPORT_MS: u64 = 30_000;
+/// The time after which a standby that is still starting is reported, ms. Its start period must allow
+/// for a copy of the whole database, and the database lacks a replica meanwhile.
+const STANDBY_REPORT_MS: u64 = 60_000;
 /// The least time that the canary must be healthy before other instances are replaced.
 const CANARY_MS: u64 = 5_000;
 /// Replaces `CANARY_MS` while the canary's error rate is suspicious.
@@ -81,7 +84,7 @@ fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
 }
 
 /// Returns the least time that an instance gets to become healthy, ms.
-fn healthy_deadline_ms(job: &Job) -> u64 {
+pub(crate) fn healthy_deadline_ms(job: &Job) -> u64 {
     let start_period_ms = job.isolation.as_ref().and_then(|own| own.health_check.start_period_ms);
     HEALTHY_DEADLINE_MS.max(start_period_ms.unwrap_or(0))
 }
@@ -274,6 +277,13 @@ impl JobSnapshot {
                     && remaining_ms(*since_ms, UNHEALTHY_REPORT_MS, now_ms) == 0
                 {
                     let reason = &record.health_error;
+                    return Some((name.clone(), format!("{name}/{number} on {node}: {reason}")));
+                }
+                if let TaskState::Running { node, since_ms, .. } = &record.state
+                    && self.sole_primary(&stored.record.job).is_some_and(|(n, _)| n != number)
+                    && remaining_ms(*since_ms, STANDBY_REPORT_MS, now_ms) == 0
+                {
+                    let reason = "the standby has not caught up with the primary since it started";
                     return Some((name.clone(), format!("{name}/{number} on {node}: {reason}")));
                 }
                 let backoff =

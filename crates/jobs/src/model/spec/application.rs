@@ -1,6 +1,7 @@
 //! An application's record: its quotas, and what its containers may do.
 
-use crate::{Job, JobRecord, JobSnapshot, Overlap, RELAY_PORT, TaskState};
+use crate::model::scheduling::decide::prune_job;
+use crate::{Job, JobRecord, JobSnapshot, JobWrite, Overlap, RELAY_PORT, TaskState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs_placement::format_bytes;
@@ -48,15 +49,17 @@ pub enum QuotaKind {
     Logs,
     /// Series that one monitor scrapes from its services.
     Series,
+    /// Bytes of its files and its containers' keys, with their old versions.
+    Keys,
     /// A resource of a later release.
     #[serde(other)]
     Unknown,
 }
 
 impl QuotaKind {
-    pub const ALL: [QuotaKind; 8] = {
+    pub const ALL: [QuotaKind; 9] = {
         use QuotaKind::*;
-        [Memory, Cpu, Jobs, Files, Images, Volumes, Logs, Series]
+        [Memory, Cpu, Jobs, Files, Images, Volumes, Logs, Series, Keys]
     };
 
     /// Returns the resource's name, which is also its flag in `synod application set`.
@@ -90,11 +93,12 @@ impl Application {
         };
         Err(format!(
             "application {name} would exceed its {} quota: it uses {} of {}, and this needs {} more; \
-             see `synod application show {name}`",
+             see {}",
             kind.name(),
             kind.format(used),
             kind.format(quota),
             kind.format(needed - used),
+            synod_advice::application_show(name),
         ))
     }
 
@@ -108,16 +112,17 @@ impl Application {
 
     /// Checks the capabilities and host ports that a team asks for.
     pub fn check_privileges(&self, job: &Job) -> Result<(), String> {
-        let ask = format!(
-            "an administrator can allow it with `synod application set {}",
-            job.application_name()
-        );
+        let ask = |flag: &'static str| {
+            let set = synod_advice::application_set(job.application_name()).flag(flag).arg("LIST");
+            format!("an administrator can allow it with {set}")
+        };
         let added = job.isolation.iter().flat_map(|isolation| &isolation.container.cap_add);
         let beyond_docker = added.filter(|name| !ContainerOptions::is_default_in_docker(name));
         let mut names = beyond_docker.map(|name| name.trim_start_matches("CAP_"));
         if let Some(name) = names.find(|name| !self.capabilities.contains(*name)) {
             return Err(format!(
-                "the application may not add the capability {name}; {ask} --capabilities`"
+                "the application may not add the capability {name}; {}",
+                ask("--capabilities")
             ));
         }
         let Some(ranges) = &self.host_ports else { return Ok(()) };
@@ -130,7 +135,10 @@ impl Application {
             {
                 let port =
                     port.number.map_or("a dynamic port".into(), |number| format!("port {number}"));
-                return Err(format!("the application may not publish {port}; {ask} --host-ports`"));
+                return Err(format!(
+                    "the application may not publish {port}; {}",
+                    ask("--host-ports")
+                ));
             }
         }
         Ok(())
@@ -151,6 +159,27 @@ impl JobSnapshot {
     /// Returns the memory, CPU and jobs that an application's jobs may hold at once.
     pub fn reserved_by(&self, application: &str) -> Amounts {
         self.sum_reservations(self.active_jobs_of(application))
+    }
+
+    /// Builds the writes that delete all of an application's jobs, by name. A team sees only the runs
+    /// that are newer than a job's record, so this also hides their logs from the name's next owner.
+    pub fn forget_jobs(&self, application: &str) -> Result<Vec<(String, JobWrite)>, String> {
+        self.check_jobs_readable(application)?;
+        if let Some(active) = self.active_jobs_of(application).next() {
+            return Err(format!("job {} has not ended: stop it first", active.job.name));
+        }
+        let own = self
+            .jobs
+            .iter()
+            .filter(|(_, stored)| stored.record.job.application_name() == application);
+        let writes = own.map(|(name, stored)| {
+            let txn = prune_job(stored);
+            (
+                name.clone(),
+                JobWrite { conditions: txn.conditions, changes: txn.changes, record: None },
+            )
+        });
+        Ok(writes.collect())
     }
 
     fn active_jobs_of<'a>(&'a self, application: &'a str) -> impl Iterator<Item = &'a JobRecord> {
@@ -214,10 +243,12 @@ impl JobSnapshot {
     /// Checks that a job's new record keeps its application within its quotas.
     pub(crate) fn check_job_quotas(&self, record: &JobRecord) -> Result<(), String> {
         let name = record.job.application_name();
+        self.check_application_readable(name)?;
         let application = self.application(name);
         if !application.limits_jobs() {
             return Ok(());
         }
+        self.check_jobs_readable(name)?;
         let overlaps = |record: &JobRecord| {
             !record.stopped
                 && record

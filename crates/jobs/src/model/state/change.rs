@@ -242,6 +242,7 @@ impl JobChange {
 impl JobSnapshot {
     /// Checks a change against this state, and returns its write.
     pub fn prepare(&self, change: &JobChange, now_ms: u64) -> Result<JobWrite, JobError> {
+        self.check_change_readable(change).map_err(JobError::Invalid)?;
         let mut write = self.plan_write(change, now_ms)?;
         let Some(record) = write.record.as_ref().filter(|record| !record.stopped) else {
             return Ok(write);

@@ -27,8 +27,9 @@ impl fmt::Display for JobError {
             JobError::Invalid(reason) => write!(f, "{reason}"),
             JobError::StillActive(name) => write!(
                 f,
-                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or use \
-                 another name"
+                "job {name:?} has not ended; stop it first ({}) or use \
+                 another name",
+                synod_advice::job_stop(name)
             ),
             JobError::Stopping(name) => {
                 write!(f, "job {name:?} is being stopped: try again in a few seconds")

@@ -11,3 +11,4 @@ pub mod run_outcome;
 pub mod runs;
 pub(crate) mod scope;
 pub(crate) mod snapshot;
+mod unreadable;

@@ -1,6 +1,7 @@
 //! The JSON records stored in the keys.
 
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
+use crate::model::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::model::services::rollout::VERSION_SEPARATOR;
 use crate::model::spec::job::is_zero;
 use crate::model::state::change::RESTART_PREEMPTOR;
@@ -299,6 +300,9 @@ impl fmt::Display for RunEnd {
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
                 write!(f, "its node was drained")
+            }
+            RunEnd::Preempted { preemptor } if preemptor == SHUTDOWN_PREEMPTOR => {
+                write!(f, "its machine shut down")
             }
             RunEnd::Preempted { preemptor } if preemptor == RESTART_PREEMPTOR => {
                 write!(f, "restarted by a user")

@@ -129,9 +129,15 @@ impl Selection<'_> {
         is_wanted: impl Fn(&JobRecord) -> bool,
     ) -> Result<(), JobError> {
         for (key, entry) in records {
-            let (Some(Key::Job(name)), Some(record)) =
-                (keys::parse(&key), decode::<JobRecord>(&entry.value))
-            else {
+            let Some(Key::Job(name)) = keys::parse(&key) else { continue };
+            let Some(record) = decode::<JobRecord>(&entry.value) else {
+                // Its owner is a guess, so the caller learns only that it cannot be read.
+                let mut owners = name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);
+                if matches!(self.visibility, Visibility::All)
+                    || owners.any(|owner| self.visibility.includes(owner))
+                {
+                    self.entries.insert(key, Entry { value: Bytes::new(), ..entry });
+                }
                 continue;
             };
             if self.jobs.len() < max
@@ -189,6 +195,7 @@ impl Selection<'_> {
         let mounted: BTreeSet<&str> = self.jobs.values().flat_map(mounts).collect();
         let is_selected = |service: &String| self.jobs.contains_key(service);
         let visibility = self.visibility;
+        let sees_all = matches!(visibility, Visibility::All);
         let wants_volume = |name: &str, owner: &str| {
             let is_wanted = match scope {
                 Scope::Volumes => true,
@@ -217,12 +224,10 @@ impl Selection<'_> {
                 Some(Key::Application(name)) => visibility.includes(&name),
                 Some(Key::Licences(_) | Key::Queue(_)) => true,
                 Some(Key::Volume(name, _)) => decode::<VolumeRecord>(&entry.value)
-                    .is_some_and(|volume| wants_volume(&name, volume.application_name())),
+                    .map_or(sees_all, |volume| wants_volume(&name, volume.application_name())),
                 Some(Key::PendingLoad(name, _)) => decode::<PendingLoad>(&entry.value)
-                    .is_some_and(|load| wants_volume(&name, &load.application)),
-                Some(Key::VolumeHold(name, _)) => {
-                    matches!(visibility, Visibility::All) || mounted.contains(&*name)
-                }
+                    .map_or(sees_all, |load| wants_volume(&name, &load.application)),
+                Some(Key::VolumeHold(name, _)) => sees_all || mounted.contains(&*name),
                 Some(Key::Load(_)) => {
                     let mut load: BalancerLoad = decode(&entry.value).unwrap_or_default();
                     load.in_flight.retain(|service, _| is_selected(service));
@@ -430,5 +435,14 @@ mod tests {
         for scope in [Scope::All, Scope::Capacity, Scope::Node("n".into())] {
             assert!(matches!(select(&entries, scope, shop), Err(JobError::Denied(_))));
         }
+    }
+
+    #[test]
+    fn unreadable_job_is_selected_for_those_who_may_own_it() {
+        let (mut entries, is_shop) = (keyspace(1), |application: &str| application == "shop");
+        entries.values_mut().for_each(|entry| entry.value = "{".into());
+        let all = |sees| select(&entries, Scope::Prefix(String::new()), sees).unwrap();
+        assert_eq!(all(Visibility::All), ["job/blog-0000", "job/shop-web", "offer/n"]);
+        assert_eq!(all(Visibility::Applications(&is_shop)), ["job/shop-web", "offer/n"]);
     }
 }

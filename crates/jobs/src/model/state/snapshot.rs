@@ -46,7 +46,7 @@ fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
 /// A placement: node, job and task number.
 pub(crate) type GrantKey = (String, String, u32);
 
-/// A snapshot of all job state. Undecodable records, such as manual edits, are skipped.
+/// A snapshot of all job state.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct JobSnapshot {
     /// The revision of the last placement; 0 if there was none.
@@ -91,6 +91,9 @@ pub struct JobSnapshot {
     pub settled_finished: usize,
     /// The keys that the scheduler leaves alone for now, because the cluster refused to write them.
     pub refused_keys: std::collections::BTreeSet<String>,
+    /// The keys of jobs, applications and volumes whose values cannot be decoded, each with the
+    /// revision of its last write. The other fields lack these records.
+    pub unreadable: BTreeMap<String, i64>,
 }
 
 /// The prefix that marks a scheduler request as a reservation. No job name starts with it.
@@ -130,7 +133,7 @@ impl JobSnapshot {
         fn decode_value<T: DeserializeOwned>(entry: Option<&Entry>) -> Option<T> {
             decode(&entry?.value)
         }
-        match key {
+        match key.clone() {
             Key::PlacementFence => self.fence_revision = entry.map_or(0, |entry| entry.modified),
             Key::Offer(node) => set(&mut self.offers, node, decode_stored(entry)),
             Key::Node(node) => set(&mut self.nodes, node, decode_stored(entry)),
@@ -155,6 +158,7 @@ impl JobSnapshot {
                 set(&mut self.pending_loads, (name, n), decode_stored(entry))
             }
         }
+        self.note_readability(key, entry);
     }
 
     /// Returns a task's record, if it was ever placed.
@@ -297,7 +301,7 @@ impl JobSnapshot {
                 .get(&**job)
                 .map(|ms| stored.record.since_ms.saturating_add(*ms)),
             // An instance with volumes cannot run anywhere else.
-            protected_tasks: if !stored.record.extras.has_volumes() {
+            protected_tasks: if !stored.record.extras.has_volumes() && !self.is_frozen(job) {
                 self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks)
             } else {
                 u32::MAX
@@ -372,6 +376,9 @@ impl JobSnapshot {
         let mut requests = Vec::new();
         for stored in self.jobs.values() {
             let Some((_, job)) = stored.record.runnable() else { continue };
+            if self.is_frozen(&job.name) {
+                continue;
+            }
             let count = services.get(&*job.name).copied().unwrap_or(job.count);
             let numbers = (0..count).filter(|number| {
                 self.is_pending(&stored.record, *number)

@@ -1,13 +1,17 @@
 //! One application's limits and failures stay its own.
 
 use super::fake_keyspace::FakeKeyspace;
+use crate::model::scheduling::decide::decide;
 use crate::model::scheduling::incremental::Scheduler;
 use crate::model::scheduling::stall::StallDetector;
 use crate::model::spec::job::SERVICES_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::volumes::placement::VOLUMES_ATTRIBUTE;
-use crate::{Application, Job, JobChange, JobConstraint, JobWrite, NodeOffer, QuotaKind};
+use crate::{
+    Application, Job, JobChange, JobConstraint, JobWrite, NodeOffer, QuotaKind, VolumeMount,
+    VolumeRecord,
+};
 
 fn cluster() -> FakeKeyspace {
     let mut keys = FakeKeyspace::default();
@@ -135,4 +139,95 @@ fn concurrent_jobs_cannot_share_the_rest_of_a_quota() {
     let writes = ["shop-a", "shop-b"].map(|name| prepare(&keys, submit(job(name, 1))).unwrap());
     assert_eq!(writes.map(|write| keys.write(&write.conditions, write.changes)), [true, false]);
     assert!(apply(&mut keys, submit(job("shop-b", 1))).unwrap_err().contains("jobs quota"));
+}
+
+fn settle(keys: &mut FakeKeyspace) {
+    for now_ms in 1..4 {
+        for txn in decide(&keys.snapshot(), now_ms) {
+            keys.write(&txn.conditions, txn.changes);
+        }
+    }
+}
+
+/// Returns the jobs that have a task which is not asked to stop.
+fn placed_jobs(keys: &FakeKeyspace) -> Vec<String> {
+    let grants = keys.snapshot().grants.into_iter();
+    grants.filter(|(_, grant)| grant.record.stop_reason.is_none()).map(|(key, _)| key.1).collect()
+}
+
+fn assert_unreadable(keys: &FakeKeyspace, change: JobChange) {
+    let error = prepare(keys, change).unwrap_err();
+    assert!(error.contains("cannot be read"), "{error}");
+}
+
+#[test]
+fn unreadable_job_keeps_its_tasks_and_stops_no_other() {
+    for key in [keys::job("shop-web"), keys::task("shop-web", 0)] {
+        let mut keys = cluster();
+        apply(&mut keys, submit(job("shop-web", 1))).unwrap();
+        settle(&mut keys);
+        assert_eq!(keys.snapshot().discard_unreadable(&key), None);
+        keys.put(key.clone(), "{".into(), 0);
+        apply(&mut keys, submit(job("blog-web", 1))).unwrap();
+        settle(&mut keys);
+        assert_eq!(placed_jobs(&keys), ["blog-web", "shop-web"], "{key}");
+        assert_unreadable(&keys, submit(job("shop-web", 1)));
+
+        let write = keys.snapshot().discard_unreadable(&key).unwrap();
+        assert!(keys.write(&write.conditions, write.changes));
+        settle(&mut keys);
+        assert_eq!(placed_jobs(&keys), Vec::from_iter(keys.snapshot().jobs.into_keys()));
+    }
+}
+
+#[test]
+fn unreadable_record_frees_no_quota() {
+    for key in [keys::application("shop"), keys::job("shop-old")] {
+        let mut keys = cluster();
+        set_quota(&mut keys, QuotaKind::Jobs, 1);
+        keys.put(key, "{".into(), 0);
+        assert_unreadable(&keys, submit(job("shop-web", 1)));
+        apply(&mut keys, submit(job("blog-web", 1))).unwrap();
+    }
+}
+
+#[test]
+fn volume_of_an_unreadable_job_is_not_removed() {
+    let (mut keys, volume) = (cluster(), String::from("shop-data"));
+    let record =
+        VolumeRecord { node: "n1".into(), application: "shop".into(), ..VolumeRecord::default() };
+    keys.put(keys::volume(&volume, 0), encode(&record), 0);
+    keys.put(keys::job("shop-db"), "{".into(), 0);
+    let created = keys.snapshot().volumes[&(volume.clone(), 0)].created;
+    assert_unreadable(
+        &keys,
+        JobChange::RemoveVolume { volume, instance: 0, created, forget: false },
+    );
+}
+
+#[test]
+fn unreadable_volume_is_not_replaced_by_an_empty_one() {
+    let (mut keys, key) = (cluster(), keys::volume("shop-data", 0));
+    let volumes = vec![VolumeMount::new("shop-data", "data")];
+    let db = Job { is_service: true, volumes, ..job("shop-db", 1) };
+    keys.put(keys::job("shop-db"), encode(&crate::JobRecord::from_submission(&db, None, 0)), 0);
+    keys.put(key.clone(), "{".into(), 0);
+    apply(&mut keys, submit(job("blog-web", 1))).unwrap();
+    settle(&mut keys);
+    assert_eq!(placed_jobs(&keys), ["blog-web"]);
+    assert_eq!(keys.entries[key.as_bytes()].value, "{");
+}
+
+#[test]
+fn only_a_stopped_application_is_forgotten() {
+    let mut keys = cluster();
+    for name in ["blog-web", "shop-web"] {
+        apply(&mut keys, submit(job(name, 1))).unwrap();
+        assert!(keys.snapshot().forget_jobs(&name[..4]).unwrap_err().contains("has not ended"));
+        apply(&mut keys, JobChange::Stop { name: name.into() }).unwrap();
+    }
+    for (_, write) in keys.snapshot().forget_jobs("shop").unwrap() {
+        assert!(keys.write(&write.conditions, write.changes));
+    }
+    assert_eq!(Vec::from_iter(keys.snapshot().jobs.into_keys()), ["blog-web"]);
 }

@@ -1,7 +1,8 @@
 //! Chooses how a backup saves each volume: by its owner's dump command, or else as files.
 
+use crate::model::state::keys::{Key, parse};
 use crate::{
-    DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, VolumeId, VolumeKey,
+    DEFAULT_APPLICATION, DUMP_VARIABLE, Database, Job, JobSnapshot, Script, VolumeId, VolumeKey,
     VolumeRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +41,23 @@ pub enum DumpAction {
     Fail(String),
 }
 
+/// A dump that accompanies the files of a service's volumes.
+#[derive(Clone, PartialEq, Debug)]
+pub struct AutomaticDump {
+    pub job: Job,
+    pub database: Database,
+    /// Whether the spec shows that the database runs.
+    pub is_recognised: bool,
+    /// Whether the spec shows that the database's volumes have no other data.
+    pub is_dedicated: bool,
+    /// A script that shows both, if it succeeds.
+    pub probe: Option<Script>,
+    /// Whether a restore should take it instead of the files, provided that they are dedicated.
+    pub is_preferred: bool,
+}
+
 impl Job {
-    fn excludes_from_backups(&self, volume: &str) -> bool {
+    pub(crate) fn excludes_from_backups(&self, volume: &str) -> bool {
         let listed = self.env.get(EXCLUDE_VARIABLE).map_or("", String::as_str);
         let mut listed = listed.split(',').map(|entry| entry.trim().trim_end_matches('/'));
         let mounts = self.volumes.iter().filter(|mount| mount.name == volume);
@@ -56,6 +72,11 @@ impl JobSnapshot {
     /// copied as files.
     pub fn dump_action(&self, service: &str, instance: u32) -> Option<DumpAction> {
         let job = &self.jobs.get(service)?.record.job;
+        if let Err(reason) =
+            job.volume_keys(instance).try_for_each(|key| self.check_volume_readable(&key))
+        {
+            return Some(DumpAction::Fail(reason));
+        }
         let is_unloaded = |key| {
             self.pending_loads.contains_key(&key) && !is_planted("volume: a failed load is dumped")
         };
@@ -65,15 +86,28 @@ impl JobSnapshot {
         Some(DumpAction::Run(job.command_in(DUMP_VARIABLE)?.to_owned()))
     }
 
-    /// Lists the automatic dumps that accompany the files of these volumes: each with its service,
-    /// and whether a restore should take it instead of the files.
-    pub fn automatic_dumps(&self, copied: &[VolumeId]) -> Vec<(&Job, Database, bool)> {
+    /// Lists the automatic dumps that accompany the files of these volumes.
+    pub fn automatic_dumps(&self, copied: &[VolumeId]) -> Vec<AutomaticDump> {
         let keys: BTreeSet<VolumeKey> = copied.iter().map(VolumeId::key).collect();
         let mut dumps = Vec::new();
         for job in self.jobs_with(&keys) {
             let own: BTreeSet<VolumeKey> = job.volume_keys(0).collect();
-            if let Some(database) = job.automatic_dump().filter(|_| own.is_subset(&keys)) {
-                dumps.push((job, database, own == keys && database.prefers_dump(job)));
+            let known = job.automatic_dump();
+            let database = known.unwrap_or(Database::Redis);
+            let probe = job.redis_probe().filter(|_| database == Database::Redis);
+            let mut data =
+                job.own_volumes().filter(|mount| database.keeps_data_in(job, &mount.path));
+            if (known.is_some() || probe.is_some())
+                && data.all(|mount| keys.contains(&mount.key(0)))
+            {
+                dumps.push(AutomaticDump {
+                    job: job.clone(),
+                    database,
+                    is_recognised: known.is_some(),
+                    is_dedicated: database.has_image(job),
+                    probe,
+                    is_preferred: keys.is_subset(&own) && database.prefers_dump(job),
+                });
             }
         }
         dumps
@@ -83,6 +117,14 @@ impl JobSnapshot {
     fn obstacle_to_copy(&self, key: &VolumeKey) -> Option<DumpAction> {
         let (is_unused, skip) =
             (self.volume_users(key).is_empty(), |reason| Some(DumpAction::Skip(reason)));
+        let record = self.volumes.get(key).map(|stored| &stored.record);
+        // A job that cannot be read may use the volume, and may have a dump command.
+        let users = record
+            .filter(|_| is_unused)
+            .map_or(Ok(()), |r| self.check_jobs_readable(r.application_name()));
+        if let Err(reason) = self.check_volume_readable(key).and(users) {
+            return Some(DumpAction::Fail(reason));
+        }
         // A stopped job has no say over a volume that is in use.
         let jobs = self.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
         let mut specs = jobs.clone().map(|stored| &stored.record.job);
@@ -96,7 +138,6 @@ impl JobSnapshot {
         {
             return skip(format!("no service uses it, and {} had a dump command", job.name));
         }
-        let record = self.volumes.get(key).map(|stored| &stored.record);
         let Some(VolumeRecord { node, initialized, .. }) =
             record.filter(|_| !self.pending_loads.contains_key(key))
         else {
@@ -139,7 +180,12 @@ impl JobSnapshot {
     /// Lists all volumes for a backup. Retention keeps the last copy of each.
     pub fn dump_targets(&self) -> Vec<DumpTarget> {
         let existing = self.volumes.iter().filter(|(_, volume)| !volume.record.removing);
-        let mut keys: BTreeSet<&VolumeKey> = self.pending_loads.keys().collect();
+        let unreadable =
+            Vec::from_iter(self.unreadable.keys().filter_map(|key| match parse(key.as_bytes())? {
+                Key::Volume(name, number) | Key::PendingLoad(name, number) => Some((name, number)),
+                _ => None,
+            }));
+        let mut keys: BTreeSet<&VolumeKey> = self.pending_loads.keys().chain(&unreadable).collect();
         keys.extend(existing.map(|(key, _)| key));
         keys.retain(|key| self.pending_loads.get(*key).is_none_or(|mark| !mark.record.is_trial));
         let mut instances: BTreeMap<(&str, u32), BTreeSet<VolumeKey>> = BTreeMap::new();
@@ -174,9 +220,11 @@ impl JobSnapshot {
             instance: orphan.instance,
             volumes: [(orphan.name.clone(), orphan.created_ms)].into(),
             action: DumpAction::Skip(format!(
-                "it is an orphan on {node}: `synod volume remove {} --orphan {}` deletes it",
-                crate::volume_label(&orphan.key()),
-                orphan.created_ms
+                "it is an orphan on {node}: {} deletes it",
+                synod_advice::volume_remove_orphan(
+                    crate::volume_label(&orphan.key()),
+                    orphan.created_ms
+                )
             )),
         }));
         targets.extend(self.host_path_targets());

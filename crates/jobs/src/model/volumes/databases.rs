@@ -1,4 +1,4 @@
-//! Automatic dumps for the official images of databases.
+//! Automatic dumps of databases, which are recognised by their program, data directory or image.
 //!
 //! **Invariants**
 //! - An automatic dump is saved beside the copy of the volume's files, never in its place.
@@ -6,14 +6,18 @@
 //! - No password is in a script, because commands are logged. Those in a service's command go to the
 //!   script's stdin.
 
-use crate::{DUMP_VARIABLE, ImageReference, Job};
+use crate::{DUMP_VARIABLE, ImageReference, Job, VolumeMount};
 use std::path::Path;
 
 /// The variable in a job's environment that turns automatic dumps off, with the value `off`.
 pub const AUTOMATIC_DUMP_VARIABLE: &str = "SYNOD_BACKUP_AUTO_DUMP";
-const DOCKER_HUB: [&str; 3] = ["docker.io", "index.docker.io", "registry-1.docker.io"];
+/// The prefixes of the variables that the scripts read.
+const SETTING_PREFIXES: [&str; 7] =
+    ["PG", "POSTGRES_", "MYSQL_", "MARIADB_", "MONGO_", "REDIS_", "VALKEY_"];
+/// The variables from which images add options to a server's command.
+const OPTION_VARIABLES: [&str; 3] = ["REDIS_ARGS", "REDIS_EXTRA_FLAGS", "VALKEY_EXTRA_FLAGS"];
 
-/// A database that Synod can dump without a command. MariaDB counts as MySQL.
+/// A database that Synod can dump without a command. MariaDB counts as MySQL, and Valkey and KeyDB as Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Database {
     Postgresql,
@@ -30,6 +34,9 @@ pub struct Script {
 }
 
 impl Database {
+    const ALL: [Database; 4] =
+        [Database::Postgresql, Database::Mysql, Database::Redis, Database::Mongodb];
+
     /// Returns the name that backups store.
     pub fn name(self) -> &'static str {
         match self {
@@ -41,33 +48,64 @@ impl Database {
     }
 
     pub fn from_name(name: &str) -> Option<Database> {
-        use Database::*;
-        [Postgresql, Mysql, Redis, Mongodb].into_iter().find(|database| database.name() == name)
+        Database::ALL.into_iter().find(|database| database.name() == name)
     }
 
-    fn of_image(image: &str) -> Option<Database> {
-        let ImageReference { registry, name, .. } = image.parse().ok()?;
-        if registry.is_some_and(|host| !DOCKER_HUB.contains(&host.as_str())) {
-            return None;
-        }
-        match name.strip_prefix("library/").unwrap_or(&name) {
-            "postgres" => Some(Database::Postgresql),
-            "mysql" | "mariadb" => Some(Database::Mysql),
-            "redis" => Some(Database::Redis),
-            "mongo" => Some(Database::Mongodb),
-            _ => None,
-        }
-    }
-
-    fn keeps_data_in(self, job: &Job, path: &str) -> bool {
-        let usual: &[&str] = match (self, job.env.get("PGDATA")) {
-            (Database::Postgresql, Some(data)) if Path::new(data).starts_with(path) => return true,
-            (Database::Postgresql, _) => &["/var/lib/postgresql", "/var/lib/postgresql/data"],
-            (Database::Mysql, _) => &["/var/lib/mysql"],
-            (Database::Redis, _) => &["/data"],
-            (Database::Mongodb, _) => &["/data/db", "/data/configdb"],
+    /// Returns whether the job's image is named after this database, and so runs nothing else.
+    pub(crate) fn has_image(self, job: &Job) -> bool {
+        let names: &[&str] = match self {
+            Database::Postgresql => &["postgres", "pgvector", "postgis", "timescaledb"],
+            Database::Mysql => &["mysql", "mariadb"],
+            Database::Redis => &["redis", "valkey", "keydb", "redis-stack-server"],
+            Database::Mongodb => &["mongo", "mongodb"],
         };
-        usual.contains(&path.trim_end_matches('/'))
+        names.contains(&job.image_base_name().as_str())
+    }
+
+    fn is_in_command(self, job: &Job) -> bool {
+        job.shell_words().iter().any(|word| self.programs().contains(&base_name(unquoted(word))))
+    }
+
+    fn programs(self) -> &'static [&'static str] {
+        match self {
+            Database::Postgresql => &["postgres"],
+            Database::Mysql => &["mysqld", "mariadbd"],
+            Database::Redis => &["redis-server", "valkey-server", "keydb-server"],
+            Database::Mongodb => &["mongod"],
+        }
+    }
+
+    /// Returns whether a job runs this database, provided that it mounts the data directory.
+    fn runs_in(self, job: &Job) -> bool {
+        let is_evident = match self {
+            // No other program uses their directories.
+            Database::Postgresql | Database::Mysql => true,
+            Database::Mongodb => job.volumes.iter().any(|mount| mount.path == "/data/configdb"),
+            Database::Redis => false,
+        };
+        is_evident || self.has_image(job) || self.is_in_command(job)
+    }
+
+    /// Returns whether the volume at `path` has data that a dump stands for.
+    pub fn keeps_data_in(self, job: &Job, path: &str) -> bool {
+        let (words, path) = (job.shell_words(), path.trim_end_matches('/'));
+        let (usual, flag): (&[&str], _) = match self {
+            Database::Postgresql => {
+                let mut dirs =
+                    ["PGDATA", "POSTGRES_INITDB_WALDIR"].iter().filter_map(|v| job.env.get(*v));
+                let below = path.strip_prefix("/var/lib/postgresql");
+                return below.is_some_and(|rest| {
+                    ["", "/data"].contains(&rest) || rest.ends_with("/docker")
+                }) || dirs.any(|dir| Path::new(dir).starts_with(path));
+            }
+            Database::Mysql => (&["/var/lib/mysql"], "--datadir"),
+            Database::Redis => (&["/data", "/bitnami/redis/data", "/bitnami/valkey/data"], "--dir"),
+            Database::Mongodb => (&["/data/db", "/data/configdb"], "--dbpath"),
+        };
+        let chosen =
+            option(&words, flag).filter(|_| self.has_image(job) || self.is_in_command(job));
+        usual.contains(&path)
+            || chosen.is_some_and(|dir| Path::new(unquoted(dir)) == Path::new(path))
     }
 
     /// Returns the script that writes a dump to stdout.
@@ -94,11 +132,16 @@ impl Database {
         };
         let lines = include_str!("databases/common.sh").lines().chain(text.lines());
         let code = lines.map(str::trim_start).filter(|line| !line.starts_with('#'));
+        let exports = exports(&words, options.iter().flatten().copied().collect());
         let one_line =
             |word: Option<&str>| word.filter(|w| !w.contains('\n')).unwrap_or("").to_owned();
         Script {
             command: Vec::from_iter(code.chain([function])).join("\n"),
-            input: options.into_iter().map(|word| one_line(word) + "\n").collect(),
+            input: [Some(exports.as_str())]
+                .into_iter()
+                .chain(options)
+                .map(|word| one_line(word) + "\n")
+                .collect(),
         }
     }
 
@@ -106,12 +149,35 @@ impl Database {
     /// file, the files of Redis may be an hour older than its data.
     pub(crate) fn prefers_dump(self, job: &Job) -> bool {
         let words = job.shell_words();
-        let appends = option(&words, "--appendonly").is_some_and(|value| value.contains("yes"));
         // The server would not start on an empty volume.
         let needs_files = words.iter().any(|word| word.contains("/data/"))
             || config_file(&words).is_some_and(|file| !file.contains('/'));
-        self == Database::Redis && !appends && !needs_files
+        self == Database::Redis && !appends(&words) && !needs_files
     }
+}
+
+fn appends(words: &[String]) -> bool {
+    option(words, "--appendonly").is_some_and(|value| value.contains("yes"))
+}
+
+/// Repeats those assignments of a script that a dump's settings, or the text `needed`, depend on.
+fn exports(words: &[String], mut needed: String) -> String {
+    let mut commands = Vec::new();
+    for (name, value) in words.iter().rev().filter_map(|word| word.split_once('=')) {
+        let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        let is_needed = SETTING_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || ["$", "${"].iter().any(|sign| needed.contains(&format!("{sign}{name}")));
+        if is_name && is_needed {
+            needed += value;
+            commands.insert(0, format!("{name}={value}; export {name}"));
+        }
+    }
+    commands.join("; ")
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Returns the value of the last option with this name.
@@ -164,37 +230,112 @@ impl Job {
         let entrypoint =
             self.isolation.iter().flat_map(|i| i.container.entrypoint.iter().flatten());
         let (mut words, mut is_script) = (Vec::new(), false);
+        let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
         for argument in entrypoint.chain(&self.command) {
-            let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
             match argument.split_once([' ', '=']).filter(|_| argument.starts_with("--")) {
                 _ if is_script => words.extend(split_script(argument)),
                 Some((name, value)) => words.extend([quoted(name), quoted(value)]),
                 None => words.push(quoted(argument)),
             }
-            is_script = ["-c", "-ec"].contains(&argument.as_str());
+            let flags =
+                argument.strip_prefix('-').filter(|flags| flags.chars().all(char::is_alphabetic));
+            let is_shell = |word: &String| {
+                ["sh", "ash", "dash", "bash", "zsh"].contains(&base_name(unquoted(word)))
+            };
+            is_script =
+                flags.is_some_and(|flags| flags.contains('c')) && words.iter().any(is_shell);
         }
+        let added = OPTION_VARIABLES.iter().filter_map(|name| self.env.get(*name));
+        words.extend(added.flat_map(|options| options.split_whitespace()).map(quoted));
         words
+    }
+
+    /// Returns whether the job starts a database's server, and not one of its clients.
+    pub fn starts_database(&self) -> bool {
+        let words = self.shell_words();
+        let program =
+            words.first().map(|word| unquoted(word)).filter(|word| !word.starts_with('-'));
+        Database::ALL.into_iter().any(|database| match program {
+            Some(program) => database.programs().contains(&base_name(program)),
+            None => database.has_image(self),
+        })
+    }
+
+    fn image_base_name(&self) -> String {
+        let image = self.image.as_ref().and_then(|image| image.name.parse::<ImageReference>().ok());
+        image.map_or(String::new(), |image| base_name(&image.name).to_owned())
+    }
+
+    /// Returns the database that keeps its data in a volume, as far as the spec tells.
+    pub(crate) fn database_in(&self, mount: &VolumeMount) -> Option<Database> {
+        let mut all = Database::ALL.into_iter().filter(|_| self.image.is_some());
+        all.find(|database| database.keeps_data_in(self, &mount.path) && database.runs_in(self))
+    }
+
+    /// Returns whether a volume may have only the last snapshot of data that is in memory.
+    pub fn keeps_in_memory(&self, mount: &VolumeMount) -> bool {
+        self.database_in(mount) == Some(Database::Redis) && !appends(&self.shell_words())
+            || self.image_base_name() == "dragonfly"
+    }
+
+    fn has_mysql_setting(&self, name: &str) -> bool {
+        let variables =
+            ["MYSQL", "MARIADB"].map(|of| [format!("{of}_{name}"), format!("{of}_{name}_FILE")]);
+        variables.iter().flatten().any(|variable| self.command_in(variable).is_some())
+    }
+
+    pub(crate) fn has_random_root_password(&self) -> bool {
+        self.has_mysql_setting("RANDOM_ROOT_PASSWORD")
+    }
+
+    /// Returns why this job's database gets no automatic dump, if it gets none.
+    pub(crate) fn obstacle_to_dump(&self, database: Database) -> Option<&'static str> {
+        let setting = self.command_in(AUTOMATIC_DUMP_VARIABLE);
+        // On the machine's network, another server could have the port.
+        let is_reachable = matches!(database, Database::Postgresql | Database::Mysql)
+            || self.isolation.is_some() && !self.has_host_network();
+        let lacks_login = database == Database::Mysql
+            && self.has_random_root_password()
+            && !["USER", "PASSWORD", "DATABASE"].iter().all(|name| self.has_mysql_setting(name));
+        let is_shared =
+            |mount: &VolumeMount| mount.shared && database.keeps_data_in(self, &mount.path);
+        let obstacles = [
+            (self.command_in(DUMP_VARIABLE).is_some(), "its service has a dump command"),
+            (
+                setting.is_some_and(|value| !["on", "true", "yes", "1"].contains(&value)),
+                "that is turned off",
+            ),
+            (self.count != 1, "its service does not have exactly one instance"),
+            (self.volumes.iter().any(is_shared), "several services write to it"),
+            (!is_reachable, "its service has no network of its own"),
+            (lacks_login, "root's password is random, and no user has a database"),
+        ];
+        obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
 
     /// Returns the database that a backup dumps without being asked to.
     pub fn automatic_dump(&self) -> Option<Database> {
-        let database = Database::of_image(&self.image.as_ref()?.name)?;
-        // On the machine's network, another server could have the port.
-        let is_reachable = matches!(database, Database::Postgresql | Database::Mysql)
-            || self.isolation.is_some() && !self.has_host_network();
-        let setting = self.command_in(AUTOMATIC_DUMP_VARIABLE);
-        let is_off = setting.is_some_and(|value| !["on", "true", "yes", "1"].contains(&value));
-        // A dump stands for all volumes of an instance.
-        let covers_all = self.own_volumes().all(|mount| database.keeps_data_in(self, &mount.path));
-        let is_wanted = self.count == 1 && !is_off && self.command_in(DUMP_VARIABLE).is_none();
-        (is_wanted && is_reachable && self.owns_volumes() && covers_all).then_some(database)
+        let database = self.own_volumes().find_map(|mount| self.database_in(mount))?;
+        self.obstacle_to_dump(database).is_none().then_some(database)
+    }
+
+    /// Returns a script that succeeds if Redis runs, and its volume has nothing but snapshots. Any
+    /// image may do that, and its files alone would then lack the last writes.
+    pub(crate) fn redis_probe(&self) -> Option<Script> {
+        let redis = Database::Redis;
+        let mounts = self.own_volumes().filter(|mount| redis.keeps_data_in(self, &mount.path));
+        let [mount] = Vec::from_iter(mounts)[..] else { return None };
+        (self.obstacle_to_dump(redis).is_none() && !redis.has_image(self)).then(|| Script {
+            command: include_str!("databases/redis_probe.sh").into(),
+            input: format!("{}\n", mount.path),
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Isolation, PinnedImage, VolumeMount};
+    use crate::{Isolation, PinnedImage, VolumeProtection};
 
     fn service(image: &str, path: &str, command: &[&str]) -> Job {
         Job {
@@ -207,14 +348,17 @@ mod tests {
     }
 
     #[test]
-    fn only_one_instance_of_an_official_image_is_dumped() {
+    fn one_instance_of_a_database_is_dumped_whatever_its_image() {
         let found = |image, path| service(image, path, &[]).automatic_dump().map(Database::name);
         assert_eq!(found("postgres:18-alpine", "/var/lib/postgresql"), Some("postgresql"));
         assert_eq!(found("docker.io/library/mariadb", "/var/lib/mysql/"), Some("mysql"));
         assert_eq!(found("mongo:8", "/data/db"), Some("mongodb"));
-        for image in ["bitnami/redis", "example.com/redis:7", "redis-exporter"] {
-            assert_eq!(found(image, "/data"), None, "{image}");
-        }
+        assert_eq!(found("shop/db", "/var/lib/postgresql/data"), Some("postgresql"));
+        assert_eq!(found("example.com/valkey/valkey:8", "/data"), Some("redis"));
+        assert_eq!((found("redis-exporter", "/data"), found("app", "/data/db")), (None, None));
+        let script = ["bash", "-euc", "exec /bin/valkey-server --dir /v"];
+        assert_eq!(service("app", "/v", &script).automatic_dump(), Some(Database::Redis));
+        assert_eq!(service("app", "/v", &["geth", "--datadir=/v"]).automatic_dump(), None);
         assert_eq!(found("postgres:17", "/backups"), None);
         let redis = service("redis:7", "/data", &[]);
         let with = |name: &str| Job { env: [(name.into(), "off".into())].into(), ..redis.clone() };
@@ -235,10 +379,27 @@ mod tests {
             assert!(!script.command.contains("s3"));
             script.input
         };
-        assert_eq!(input(&["--requirepass", "s3'$x", "--port 7"]), "'7'\n's3'\\''$x'\n\n");
+        assert_eq!(input(&["--requirepass", "s3'$x", "--port 7"]), "\n'7'\n's3'\\''$x'\n\n");
         let script =
             "exec redis-server /etc/r.conf \\\n --requirepass \"$(cat \"/run/s3 x\")\">log";
-        assert_eq!(input(&["sh", "-c", script]), "\n\"$(cat \"/run/s3 x\")\"\n/etc/r.conf\n");
+        assert_eq!(input(&["sh", "-c", script]), "\n\n\"$(cat \"/run/s3 x\")\"\n/etc/r.conf\n");
+        let script = "f=/s3; x=$(migrate); p=$(cat $f); redis-server --requirepass $p";
+        assert_eq!(
+            input(&["sh", "-lc", script]),
+            "f=/s3; export f; p=$(cat $f); export p\n\n$p\n\n"
+        );
+    }
+
+    #[test]
+    fn plan_names_what_a_backup_lacks() {
+        let describe = |job: Job| format!("{:?}", VolumeProtection::list(&[&job]));
+        let valkey = |argv: &[&str]| describe(service("valkey/valkey", "/data", argv));
+        assert!(valkey(&[]).contains("a crash loses"));
+        assert!(valkey(&["/data/v.conf"]).contains("a crash or a restore loses"));
+        assert!(!valkey(&["--appendonly", "yes"]).contains("memory"));
+        let env = [("MYSQL_RANDOM_ROOT_PASSWORD".into(), "1".into())].into();
+        let random = describe(Job { env, ..service("mysql", "/var/lib/mysql", &[]) });
+        assert!(random.contains("no dump, because root's password is random"), "{random}");
     }
 
     #[test]

@@ -152,7 +152,7 @@ impl JobWrite {
 
 impl JobSnapshot {
     /// Returns the record of an instance that runs under its current grant, and the grant's token.
-    fn running_instance(&self, job: &str, instance: u32) -> Option<(&TaskRecord, i64)> {
+    pub(crate) fn running_instance(&self, job: &str, instance: u32) -> Option<(&TaskRecord, i64)> {
         let task = self.task(job, instance)?;
         let TaskState::Running { node, token, .. } = &task.state else { return None };
         let grant = self.grants.get(&(node.clone(), job.to_owned(), instance))?;
@@ -209,6 +209,9 @@ impl JobSnapshot {
         }
         let (mut lost, mut with_data, mut needs_load) = (Vec::new(), Vec::new(), false);
         for key in job.volume_keys(*instance) {
+            if let Err(reason) = self.check_volume_readable(&key) {
+                return LoadStep::Refuse(reason);
+            }
             let (condition, label) = (self.volume_condition(service, &key), keys::label(&key));
             needs_load |= !condition.has_data();
             if let Some(other) = self.volume_user(&key).filter(|user| user != service) {
@@ -220,8 +223,9 @@ impl JobSnapshot {
                 {
                     return LoadStep::Refuse(format!(
                         "volume {label} was being loaded during the backup, and may have newer data \
-                         now: `synod volume cancel-load {label}` keeps it as it is, and `--service \
-                         {service} --replace` overwrites it"
+                         now: {} keeps it as it is, and `--service \
+                         {service} --replace` overwrites it",
+                        synod_advice::volume_cancel_load(&label)
                     ));
                 }
                 VolumeCondition::Removing => {
@@ -229,7 +233,8 @@ impl JobSnapshot {
                 }
                 VolumeCondition::Stranded(node) if !replace => {
                     return LoadStep::Refuse(format!(
-                        "the data of volume {label} is on {node}: `synod volume adopt {node}` reattaches it"
+                        "the data of volume {label} is on {node}: {} reattaches it",
+                        synod_advice::volume_adopt_all(&node)
                     ));
                 }
                 VolumeCondition::NodeDown(node) if !abandon.contains(&key) => {

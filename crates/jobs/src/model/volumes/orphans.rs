@@ -61,7 +61,22 @@ impl JobSnapshot {
         let reported = self.offers.iter().flat_map(|(node, offer)| {
             offer.record.orphaned_volumes.iter().map(move |id| (node.as_str(), id))
         });
-        reported.filter(|(node, id)| !self.is_assigned(node, id))
+        reported.filter(|(node, id)| {
+            !self.is_assigned(node, id) && self.check_volume_readable(&id.key()).is_ok()
+        })
+    }
+
+    /// Fails if a volume's record, its hold or its mark cannot be read.
+    pub(crate) fn check_volume_readable(&self, (name, number): &VolumeKey) -> Result<(), String> {
+        let keys = [
+            keys::volume(name, *number),
+            keys::volume_hold(name, *number),
+            keys::pending_load(name, *number),
+        ];
+        match keys.iter().find(|key| self.unreadable.contains_key(*key)) {
+            Some(key) => Err(format!("the record {key:?} cannot be read; see `synod explain`")),
+            None => Ok(()),
+        }
     }
 
     /// Describes the orphans that have the name of one of a job's volumes that does not exist, or
@@ -70,12 +85,15 @@ impl JobSnapshot {
         let describe = |(node, orphan): (&str, &VolumeId)| {
             let key = orphan.key();
             let condition = self.volume_condition(&job.name, &key);
-            let is_wanted = job.mounts(&key.0) && key.1 < job.count && !condition.has_data();
+            let has_peer = job.is_replicated_database()
+                && job.replica_keys().any(|key| self.volume_condition(&job.name, &key).has_data());
+            let is_wanted =
+                job.mounts(&key.0) && key.1 < job.count && !condition.has_data() && !has_peer;
             (is_wanted && !matches!(condition, VolumeCondition::Stranded(_))).then(|| {
                 let (label, created_ms) = (keys::label(&key), orphan.created_ms);
                 format!(
-                    "{node} has other data of a volume {label}; to use that data, run `synod volume \
-                     adopt {node} {label} --created {created_ms} --replace`"
+                    "{node} has other data of a volume {label}; to use that data, run {}",
+                    synod_advice::volume_adopt_replacing(node, &label, created_ms)
                 )
             })
         };
@@ -86,11 +104,12 @@ impl JobSnapshot {
     /// Returns the creation time of that data.
     pub fn check_orphan_removal(&self, node: &str, orphan: &VolumeId) -> Result<u64, String> {
         let (key, label) = (orphan.key(), keys::label(&orphan.key()));
+        self.check_volume_readable(&key)?;
         let Some(current) = self.volumes.get(&key).map(|stored| &stored.record) else {
             return Err(format!(
-                "the orphan is the only data of {label}. To delete it, run `synod volume adopt {node} \
-                 {label} --created {}`, and then `synod volume remove {label}`",
-                orphan.created_ms
+                "the orphan is the only data of {label}. To delete it, run {}, and then {}",
+                synod_advice::volume_adopt(node, &label, orphan.created_ms),
+                synod_advice::volume_remove(&label)
             ));
         };
         let condition = self.volume_condition(self.volume_user(&key).unwrap_or_default(), &key);
@@ -128,6 +147,17 @@ impl JobSnapshot {
         }
         if current.is_some_and(|current| current.removing) {
             return Err(format!("volume {} is being removed", keys::label(&key)));
+        }
+        // An orphan on another node is left over from a move or an outage, and can rejoin as a standby.
+        if let Some(job) = self.database_with(&key.0).filter(|_| user.is_some())
+            && current.is_some_and(|current| current.node == node)
+        {
+            return Err(format!(
+                "volume {} is a replica of {}, whose primary would overwrite the orphan. With \
+                 --as-primary, all replicas go back to the orphan's data",
+                keys::label(&key),
+                job.name
+            ));
         }
         let mut jobs = self.jobs.values().map(|stored| &stored.record.job);
         let owner = jobs.find(|job| job.volumes.iter().any(|mount| mount.name == key.0));
@@ -167,6 +197,27 @@ mod tests {
 
     fn stored<T>(record: T) -> Stored<T> {
         Stored { record, created: 1, modified: 1, session: 0 }
+    }
+
+    #[test]
+    fn unreadable_record_fails_the_backup_and_makes_no_orphan() {
+        let id = VolumeId { name: "db".into(), instance: 0, created_ms: 1 };
+        for key in [keys::volume("db", 0), keys::pending_load("db", 0), keys::job("db")] {
+            let mut view = JobSnapshot::default();
+            let offer = NodeOffer { orphaned_volumes: vec![id.clone()], ..NodeOffer::default() };
+            view.offers.insert("a".into(), stored(offer));
+            if key != keys::volume("db", 0) {
+                let record = VolumeRecord { node: "a".into(), created_ms: 1, ..Default::default() };
+                view.volumes.insert(id.key(), stored(record));
+            }
+            view.unreadable.insert(key.clone(), 1);
+            let actions = Vec::from_iter(view.dump_targets().into_iter().map(|one| one.action));
+            assert!(
+                matches!(&actions[..], [crate::DumpAction::Fail(why)] if why.contains(&key)),
+                "{actions:?}"
+            );
+            assert_eq!(view.orphaned_volumes().count(), 0);
+        }
     }
 
     #[test]

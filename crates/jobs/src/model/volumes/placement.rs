@@ -68,6 +68,9 @@ pub struct VolumeRecord {
     /// The backup whose dump was last loaded into it, if any.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub loaded_from: String,
+    /// Whether it is the seed of a replicated database that has not been seen to run with its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unconfirmed: bool,
 }
 
 impl VolumeRecord {
@@ -197,7 +200,8 @@ impl JobSnapshot {
         match places.find(|(_, other_node)| *other_node != node) {
             Some((other, other_node)) => Err(format!(
                 "volume {first} is on {node} and volume {other} is on {other_node}, but they must be on \
-                 one machine: `synod volume move {other} {node}` brings them together"
+                 one machine: {} brings them together",
+                synod_advice::volume_move(other, node)
             )),
             None => Ok(()),
         }
@@ -397,10 +401,12 @@ impl JobSnapshot {
                 "volume {label} is on {node:?}, which is up: --forget is only for a lost node or a lost directory"
             )),
             (false, false, _) => Err(format!(
-                "volume {label} is on {node:?}, which is down. Start that node, or abandon the data with `synod volume remove {label} --forget`"
+                "volume {label} is on {node:?}, which is down. Start that node, or abandon the data with {}",
+                synod_advice::volume_forget(&label)
             )),
             (_, _, Some(job)) => Err(format!(
-                "volume {label} is in use by service {job:?}; `synod job stop {job}` stops it"
+                "volume {label} is in use by service {job:?}; {} stops it",
+                synod_advice::job_stop(job)
             )),
             (_, _, None) => Ok(()),
         }

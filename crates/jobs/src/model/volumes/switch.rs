@@ -18,8 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
 use synod_jobs_placement::{RunningTask, explain, plan};
 
-/// Maximum volumes in one switch. Each needs three changes, and a server accepts 128.
+/// Maximum volumes in one switch. A server accepts 128 changes.
 const VOLUMES_MAX: usize = 40;
+const CHANGES_PER_VOLUME: usize = 3;
 /// Maximum nodes for which an error says why they cannot take a volume.
 const REASONS_MAX: usize = 3;
 
@@ -30,9 +31,13 @@ pub struct VolumeSwitch {
     /// The creation time of the new directories.
     pub created_ms: u64,
     /// The volumes, each with the creation time that it had when the switch was planned.
-    replaced: BTreeMap<VolumeKey, Option<u64>>,
-    /// Their new records.
-    records: BTreeMap<VolumeKey, VolumeRecord>,
+    pub(super) replaced: BTreeMap<VolumeKey, Option<u64>>,
+    /// The new records of those that get a copy.
+    pub(super) records: BTreeMap<VolumeKey, VolumeRecord>,
+    /// The new records of those that start empty where they are. The rest are placed anew.
+    pub(super) emptied: BTreeMap<VolumeKey, VolumeRecord>,
+    /// What else the transaction writes.
+    pub(super) other_changes: Vec<Change>,
 }
 
 /// The next thing to do for a [`VolumeSwitch`].
@@ -50,6 +55,21 @@ pub enum SwitchStep {
 }
 
 impl VolumeSwitch {
+    pub(super) fn check_size(&self) -> Result<(), String> {
+        let room =
+            VOLUMES_MAX.saturating_sub(self.other_changes.len().div_ceil(CHANGES_PER_VOLUME));
+        match self.replaced.len() <= room {
+            true => Ok(()),
+            false => Err(format!("at most {room} volumes can be tied to each other")),
+        }
+    }
+
+    /// Returns whether a session other than this one holds one of the volumes.
+    pub fn is_contended(&self, view: &JobSnapshot, session: i64) -> bool {
+        let mut holds = self.replaced.keys().filter_map(|key| view.volume_holds.get(key));
+        holds.any(|hold| hold.session != session)
+    }
+
     /// Returns the new directories.
     pub fn copies(&self) -> Vec<VolumeId> {
         self.records.iter().map(|(key, record)| VolumeId::new(key, record)).collect()
@@ -125,9 +145,6 @@ impl JobSnapshot {
             ));
         };
         self.require_sharing_support("copies of volumes")?;
-        if records.len() > VOLUMES_MAX {
-            return Err(format!("at most {VOLUMES_MAX} volumes can be tied to each other"));
-        }
         let current = |key: &VolumeKey| self.volumes.get(key).map(|stored| &stored.record);
         let replaced: BTreeMap<_, _> =
             records.keys().map(|key| (key.clone(), current(key).map(|r| r.created_ms))).collect();
@@ -136,6 +153,8 @@ impl JobSnapshot {
         let times = replaced.values().flatten().copied().chain(orphans);
         let created_ms = times.map(|ms| ms + 1).fold(now_ms, u64::max);
         for (key, record) in &mut records {
+            self.check_volume_readable(key)?;
+            self.check_jobs_readable(record.application_name())?;
             if current(key).is_some_and(|current| current.removing) {
                 return Err(format!("volume {} is being removed", keys::label(key)));
             }
@@ -155,7 +174,15 @@ impl JobSnapshot {
                 ..record.clone()
             };
         }
-        let switch = VolumeSwitch { node: node.to_owned(), created_ms, replaced, records };
+        let switch = VolumeSwitch {
+            node: node.to_owned(),
+            created_ms,
+            replaced,
+            records,
+            emptied: BTreeMap::new(),
+            other_changes: Vec::new(),
+        };
+        switch.check_size()?;
         self.check_fit(&switch, jobs, now_ms).map(|()| switch)
     }
 
@@ -291,18 +318,19 @@ impl JobSnapshot {
         has_held: bool,
         now_ms: u64,
     ) -> SwitchStep {
+        if switch.copies().iter().any(|copy| self.is_assigned(&switch.node, copy)) {
+            return SwitchStep::Done;
+        }
         let mut write = JobWrite::default();
-        for (key, record) in &switch.records {
+        for (key, replaced) in &switch.replaced {
+            if let Err(reason) = self.check_volume_readable(key) {
+                return SwitchStep::Refuse(reason);
+            }
             let (label, stored, hold) =
                 (keys::label(key), self.volumes.get(key), self.volume_holds.get(key));
-            if stored.is_some_and(|stored| {
-                stored.record.created_ms == switch.created_ms && stored.record.node == switch.node
-            }) {
-                return SwitchStep::Done;
-            }
             // A service that has started meanwhile may have written to a new volume.
             if stored.filter(|stored| !stored.record.removing).map(|s| s.record.created_ms)
-                != switch.replaced[key]
+                != *replaced
             {
                 return SwitchStep::Refuse(format!("volume {label} was changed meanwhile"));
             }
@@ -323,7 +351,10 @@ impl JobSnapshot {
                     ));
                 }
                 Some(true) => vec![
-                    Change::Put(record_key, encode(record), 0),
+                    match switch.records.get(key).or(switch.emptied.get(key)) {
+                        Some(record) => Change::Put(record_key, encode(record), 0),
+                        None => Change::Delete(record_key),
+                    },
                     Change::Delete(hold_key),
                     Change::Delete(keys::pending_load(&key.0, key.1)),
                 ],
@@ -331,7 +362,7 @@ impl JobSnapshot {
         }
         // Placements from an older view then fail. Later ones see the holds, or the new records.
         write.changes.push(Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0));
-        let mut volumes = switch.records.keys();
+        let mut volumes = switch.replaced.keys();
         if !self.offers.contains_key(&switch.node) {
             SwitchStep::Refuse(format!("node {} has gone down", switch.node))
         } else if volumes.clone().any(|key| !self.volume_holds.contains_key(key)) {
@@ -339,6 +370,7 @@ impl JobSnapshot {
         } else if volumes.any(|key| self.grants_with(key).next().is_some()) {
             SwitchStep::Wait
         } else {
+            write.changes.extend(switch.other_changes.iter().cloned());
             SwitchStep::Commit(Box::new(write))
         }
     }

@@ -141,7 +141,7 @@ fn interrupted_load_commits_nothing() {
     drop(recover);
     std::fs::remove_file(switch(&target, "db.hold")).unwrap();
     wait_until("the end of the command", || !Path::new(&format!("/proc/{pid}")).exists());
-    assert_eq!((rows(&at, "db").as_str(), has_clients(&at, "db")), ("newer", false));
+    assert_eq!((rows(&at, "db").as_str(), has_clients(&at, "db")), ("", false));
 
     assert_eq!(target.recover(&at, "--volumes"), [[1, 0, 0]]);
     assert_eq!(exec(&at, "db", "cksum <data/rows"), saved);
@@ -272,7 +272,7 @@ fn renamed_worker_gets_its_volume_back() {
     machine.power_off();
     machine.name = "west";
     machine.power_on();
-    wait_for_text("the advice", "`synod volume adopt west`", || {
+    wait_for_text("the advice", "`synod volume adopt west", || {
         try_synod(&at, "job status db", &[]).unwrap_or_else(|error| error)
     });
     succeeds(&at, "volume adopt west", &[]);

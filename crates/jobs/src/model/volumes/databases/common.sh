@@ -9,3 +9,6 @@ await() {
     for _ in $(seq 3000); do "$@" </dev/null && return; sleep 0.2; done
     fail "gave up waiting for: $*"
 }
+# The variables that the service's own script sets.
+IFS= read -r assignments
+eval "$assignments"

@@ -10,11 +10,20 @@ END
 # The server that runs the image's init scripts listens only on the loopback address.
 is_ready() { grep -Eqs ": 0+:$(printf %04X "$port") " /proc/net/tcp /proc/net/tcp6; }
 dump() { tool mongodump; }
+# A new volume has what the init scripts, or the files of a mounted directory, have put there.
+drop_all() {
+    command -v mongosh >/dev/null || return 0
+    LOGIN=$user PASSWORD=$(setting MONGO_INITDB_ROOT_PASSWORD) mongosh --quiet --host 127.0.0.1 --port "$port" admin --eval '
+        if (process.env.LOGIN) db.auth(process.env.LOGIN, process.env.PASSWORD);
+        for (const name of db.getMongo().getDBNames())
+        if (!["admin", "config", "local"].includes(name)) db.getSiblingDB(name).dropDatabase();'
+}
 load() {
     file=$(mktemp 2>/dev/null || mktemp -p /data/db)
     trap 'rm -f "$file"' EXIT
     cat >"$file"
     await is_ready
+    drop_all
     # Replacing the users ends the login, so they come after the indexes.
     tool mongorestore --drop --stopOnError --nsExclude 'admin.*' <"$file"
     tool mongorestore --drop --stopOnError --nsInclude 'admin.*' <"$file"

@@ -1,20 +1,28 @@
 unset MYSQL_HOST MARIADB_HOST
-export MYSQL_PWD="$(setting MARIADB_ROOT_PASSWORD "$(setting MYSQL_ROOT_PASSWORD)")"
+either() { setting "MARIADB_$1" "$(setting "MYSQL_$1")"; }
+user=root MYSQL_PWD=$(either ROOT_PASSWORD)
+[ -z "$(either RANDOM_ROOT_PASSWORD)" ] || user=$(either USER) MYSQL_PWD=$(either PASSWORD)
+export MYSQL_PWD
 client=$(command -v mariadb || echo mysql)
-sql() { "$client" --protocol=socket -uroot --max-allowed-packet=1G -N "$@"; }
+sql() { "$client" --protocol=socket -u"$user" --max-allowed-packet=1G -N "$@"; }
 # The server that runs the image's init scripts listens on no address.
 is_ready() { [ "$(sql -e 'SELECT @@skip_networking')" = 0 ]; }
 dump() {
-    set -- --protocol=socket -uroot --max-allowed-packet=1G --all-databases --single-transaction \
-        --routines --events --hex-blob --flush-privileges
+    set -- --all-databases --flush-privileges
+    [ "$user" = root ] || set -- --no-tablespaces --databases "$(either DATABASE)"
+    set -- --protocol=socket -u"$user" --max-allowed-packet=1G --single-transaction --routines --events --hex-blob "$@"
     if command -v mariadb-dump >/dev/null; then mariadb-dump "$@"; else mysqldump "$@" --set-gtid-purged=OFF; fi
 }
 load() {
     await is_ready
     check="$(sql -e 'SELECT @@datadir')/.my-healthcheck.cnf"
+    # A new volume has what the init scripts, or the files of a mounted directory, have put there.
+    drops=$(sql -r -e "SELECT CONCAT('DROP DATABASE \`', REPLACE(schema_name, '\`', '\`\`'), '\`;') FROM information_schema.schemata
+        WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema') AND schema_name NOT LIKE '#mysql50#%'")
+    sql -e "SET foreign_key_checks = 0; $drops"
     sql
     # MariaDB's image has given its health check a new password, and the dump has the old one.
-    [ -r "$check" ] || return 0
+    [ "$user" = root ] && [ -r "$check" ] || return 0
     for host in 127.0.0.1 ::1 localhost; do
         echo "ALTER USER IF EXISTS healthcheck@'$host' IDENTIFIED BY '$(sed -n 's/^password=//p' "$check")';"
     done | sql

@@ -1,4 +1,4 @@
-//! Reads the tar archives that Go's `archive/tar` reads, since that decides what a valid layer is.
+//! Reads the tar archives that Go's `archive/tar` reads, which decides what an image's layer may be.
 //!
 //! The `tar` crate splits PAX records at newlines, which file capabilities may contain, and does not
 //! know PAX's sparse files.
@@ -12,16 +12,16 @@ use std::path::PathBuf;
 use tar::EntryType;
 
 /// The longest file name or link target, in bytes: Linux's `PATH_MAX`.
-pub(crate) const PATH_MAX: usize = 4_096;
+pub const PATH_MAX: usize = 4_096;
 /// The maximum size of one entry's metadata: long names, extended attributes and the sparse map.
 const HEADERS_MAX: u64 = 1 << 20;
 const BLOCK: u64 = 512;
-const XATTR_PREFIX: &str = "SCHILY.xattr.";
+pub(crate) const XATTR_PREFIX: &str = "SCHILY.xattr.";
 
 type Block = [u8; BLOCK as usize];
 
 /// A file's metadata.
-pub(crate) struct Entry {
+pub struct Entry {
     /// Every kind of file with contents is `Regular`.
     pub kind: EntryType,
     pub path: PathBuf,
@@ -35,12 +35,14 @@ pub(crate) struct Entry {
     /// The major and minor number of a device.
     pub device: (u32, u32),
     pub xattrs: Vec<(String, Vec<u8>)>,
+    /// Whether an ACL is stored only as text, with the names of another machine's users.
+    pub has_text_acl: bool,
     /// Whether the contents can be larger than their part of the archive.
     pub is_sparse: bool,
 }
 
 /// A stream of entries. Reading from it yields the current entry's contents, with holes as zeros.
-pub(crate) struct TarReader<R> {
+pub struct TarReader<R> {
     source: R,
     /// The bytes of the archive that the current entry has left, and the padding after them.
     unread: u64,
@@ -53,7 +55,7 @@ pub(crate) struct TarReader<R> {
     size: u64,
 }
 
-pub(crate) fn invalid(reason: impl Into<String>) -> io::Error {
+pub fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason.into())
 }
 
@@ -135,6 +137,13 @@ impl Extensions {
         whole.map_or_else(|| number(or), decimal)
     }
 
+    fn has_text_acl(&self, kind: &str) -> bool {
+        // An access list without a mask only repeats the mode.
+        let is_extended = |text: &[u8]| kind == "default" || text.windows(5).any(|w| w == b"mask:");
+        self.get(&format!("SCHILY.acl.{kind}")).is_some_and(is_extended)
+            && self.get(&format!("{XATTR_PREFIX}system.posix_acl_{kind}")).is_none()
+    }
+
     fn entry(&self, header: &Block) -> io::Result<Entry> {
         let mut name = until_nul(&header[..100]).to_vec();
         let prefix = until_nul(&header[345..500]);
@@ -166,6 +175,7 @@ impl Extensions {
             mtime: self.number("mtime", &header[136..148]).unwrap_or(0),
             device: (device_part(&header[329..337])?, device_part(&header[337..345])?),
             xattrs: self.records.iter().filter_map(xattr).collect(),
+            has_text_acl: ["access", "default"].into_iter().any(|kind| self.has_text_acl(kind)),
             is_sparse: false,
         })
     }
@@ -200,6 +210,15 @@ impl<R: Read> TarReader<R> {
                 }
             }
         }
+    }
+
+    /// Skips as many multiples of `unit` as the hole at the current position has, and returns the
+    /// new position. A small archive can describe exabytes of holes.
+    pub(crate) fn skip_hole(&mut self, unit: u64) -> u64 {
+        let next = self.extents.iter().find(|extent| extent.end > self.position);
+        let hole = next.map_or(self.size, |extent| extent.start).saturating_sub(self.position);
+        self.position += hole - hole % unit;
+        self.position
     }
 
     fn next_header(&mut self) -> io::Result<Option<Block>> {

@@ -1,0 +1,85 @@
+//! The commands that messages advise with arguments.
+//!
+//! A `job` is a full name, such as `shop-web`. A `service` is looked up in the reader's directory, unless
+//! it has the form `APPLICATION/SERVICE`.
+
+use crate::Command;
+use std::fmt::Display;
+
+macro_rules! commands {
+    ($($name:ident($($argument:ident),*) = $template:literal;)*) => {
+        $(
+            #[doc = concat!("Returns `synod ", $template, "`.")]
+            pub fn $name($($argument: impl Display),*) -> Command {
+                Command::fill($template, &[$((stringify!($argument), $argument.to_string())),*])
+            }
+        )*
+
+        /// Returns every command, with the `value` for each argument's name.
+        pub fn examples(value: fn(&str) -> &'static str) -> Vec<Command> {
+            vec![$($name($(value(stringify!($argument))),*)),*]
+        }
+    };
+}
+
+commands! {
+    alarm_disarm() = "alarm disarm";
+    alarm_list() = "alarm list";
+    application_forget(application) = "application forget {application}";
+    application_set(application) = "application set {application}";
+    application_show(application) = "application show {application}";
+    cell_change_quota(cell, bytes) = "cell change {cell} --quota-bytes {bytes}";
+    compact(revision) = "compact {revision}";
+    console(page) = "console {page}";
+    credential_revoke(id) = "credential revoke {id}";
+    del(key) = "del {key}";
+    deploy(file) = "deploy {file}";
+    deploy_profile(service) = "deploy --profile PROFILE --service {service}";
+    deploy_service(service) = "deploy --service {service}";
+    errors(service, id) = "errors {service} --id {id}";
+    explain_job(job) = "explain job {job}";
+    explain_service_at(service, time) = "explain service {service} --at {time}";
+    file_set_secret(file) = "file set {file} --secret";
+    file_set(file) = "file set {file} VALUE --parents";
+    job_drain_moving_volumes(node) = "job drain {node} --move-volumes";
+    job_drain_off(node) = "job drain {node} --off";
+    job_exec(job) = "job exec {job}";
+    job_forget_node(name) = "job forget-node {name}";
+    job_logs(job) = "job logs {job}";
+    job_logs_follow(job) = "job logs {job} --follow";
+    job_restart(job) = "job restart {job}";
+    job_revoke_node(node) = "job revoke-node {node}";
+    job_status(job) = "job status {job}";
+    job_stop(job) = "job stop {job}";
+    job_trigger(job) = "job trigger {job}";
+    logout(context) = "logout {context}";
+    logout_forget(context) = "logout --forget {context}";
+    logs(service) = "logs {service}";
+    machine_add(destination) = "machine add {destination}";
+    machine_replace(name) = "machine replace {name} USER@HOST";
+    mapreduce_replay(output, task) = "mapreduce replay {output} {task}";
+    member_lead(name) = "member lead {name}";
+    member_remove(name) = "member remove {name}";
+    notify_remove(name) = "notify remove {name}";
+    restart(service) = "restart {service}";
+    role_grant_network(application, network) = "role grant-application ROLE {application} --network {network}";
+    rollback(service) = "rollback {service}";
+    rules_check(file) = "rules check {file}";
+    run(service) = "run {service}";
+    secret_set(name) = "secret set {name}";
+    service_list(name) = "service list {name}";
+    service_register(name) = "service register {name}";
+    silence_alert(name) = "silence add --alert {name} --for 2h";
+    start(service) = "start {service}";
+    stop(service) = "stop {service}";
+    volume_adopt_all(node) = "volume adopt {node}";
+    volume_adopt(node, volume, created) = "volume adopt {node} {volume} --created {created}";
+    volume_adopt_replacing(node, volume, created) = "volume adopt {node} {volume} --created {created} --replace";
+    volume_cancel_load(volume) = "volume cancel-load {volume}";
+    volume_forget(volume) = "volume remove {volume} --forget";
+    volume_move(volume, node) = "volume move {volume} {node}";
+    volume_recover(node) = "volume recover {node}";
+    volume_remove(volume) = "volume remove {volume}";
+    volume_remove_orphan(volume, created) = "volume remove {volume} --orphan {created}";
+    volume_restore(volume) = "volume restore {volume}";
+}

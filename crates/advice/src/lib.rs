@@ -1,0 +1,14 @@
+//! Builds the commands that messages advise, so that they are safe to paste.
+//!
+//! Whoever writes a message names the [`Command`] and its arguments. Whoever prints it adds the
+//! [`Scope`], because a server does not know how its reader has selected the cluster.
+//!
+//! **Must not know**: the environment, the current directory, or the parser of the command line.
+
+mod catalog;
+mod command;
+mod scope;
+
+pub use catalog::*;
+pub use command::{Command, quote, quote_path, service};
+pub use scope::{Scope, selects_cluster};

@@ -1,0 +1,130 @@
+//! Makes the commands in a message reach the cluster and the application that it is about.
+
+/// The commands that set up a cluster, its processes or a login, and so select no cluster.
+const UNSCOPED: &str =
+    "context demo etcd help init join login logout proxy server takeover up worker";
+/// The commands that take their application from the current directory.
+const OF_APPLICATION: &str =
+    "cp errors exec logs port-forward ps releases restart rollback run scale secret start stop";
+/// The options that show that `deploy` is about a Compose file.
+const OF_COMPOSE: &str = "--down --dry-run --print-config --profile --pull --service";
+/// The words after which the rest of a command line can be another program's.
+const BEFORE_PROGRAM: &str = "-- --command exec run";
+
+/// What a bare command lacks to act on the same things as this process. All words are already
+/// [quoted](crate::quote).
+#[derive(Clone, Default, Debug)]
+pub struct Scope {
+    /// The assignments that select the cluster, such as `SYNOD_CONTEXT=staging`.
+    pub variables: Vec<String>,
+    /// The flags that select the cluster.
+    pub cluster: Vec<String>,
+    /// The commands that take those flags, such as `job stop`.
+    pub cluster_commands: Vec<String>,
+    /// The flags that select the application.
+    pub application: Vec<String>,
+    /// The arguments that select the files and profiles of `deploy`.
+    pub compose: Vec<String>,
+}
+
+fn is_in(list: &str, word: &str) -> bool {
+    list.split(' ').any(|known| known == word)
+}
+
+/// Returns whether a top-level command is a client of the cluster that the user has selected.
+pub fn selects_cluster(command: &str) -> bool {
+    !is_in(UNSCOPED, command)
+}
+
+impl Scope {
+    /// Adds the scope to each command that `message` has between backticks or in `export $(…)`.
+    pub fn apply(&self, message: &str) -> String {
+        self.apply_between(&self.apply_between(message, "`", '`'), "export $(", ')')
+    }
+
+    fn apply_between(&self, mut rest: &str, open: &str, close: char) -> String {
+        let (mut scoped, start) = (String::new(), format!("{open}synod "));
+        while let Some((before, after)) = rest.split_once(&start)
+            && let Some((line, after)) = after.split_once(close)
+        {
+            scoped += &format!("{before}{open}{}{close}", self.complete(line));
+            rest = after;
+        }
+        scoped + rest
+    }
+
+    /// Returns the whole command for the arguments in `line`.
+    fn complete(&self, line: &str) -> String {
+        let words: Vec<&str> = line.split(' ').collect();
+        if !selects_cluster(words[0]) || line.contains('\n') {
+            return format!("synod {line}");
+        }
+        let commands = self.cluster_commands.iter().map(|name| Vec::from_iter(name.split(' ')));
+        let depth = commands.filter(|name| words.starts_with(name)).map(|name| name.len()).max();
+        let mut flags: Vec<&String> = Vec::new();
+        if words[0] == "deploy" && words.get(1).is_none_or(|word| is_in(OF_COMPOSE, word)) {
+            flags.extend(self.compose.iter().chain(&self.application));
+        } else if is_in(OF_APPLICATION, words[0]) && !names_application(&words) {
+            flags.extend(&self.application);
+        }
+        flags.extend(self.cluster.iter().filter(|_| depth.is_some()));
+        let has_program = words.iter().any(|word| is_in(BEFORE_PROGRAM, word));
+        let position = match has_program && words[0] != "secret" {
+            true => depth.unwrap_or(1),
+            false => words.len(),
+        };
+        let mut all: Vec<&str> = self.variables.iter().map(String::as_str).collect();
+        all.push("synod");
+        all.extend(&words[..position]);
+        all.extend(flags.into_iter().map(String::as_str));
+        all.extend(&words[position..]);
+        all.join(" ")
+    }
+}
+
+/// Returns whether a command has `-p`, or an argument such as `shop/web`. `web/0` is an instance.
+fn names_application(words: &[&str]) -> bool {
+    let parts = words.get(1).and_then(|word| word.split_once('/'));
+    words.contains(&"-p") || parts.is_some_and(|(_, rest)| rest.parse::<u32>().is_err())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_command_gets_the_flags_that_it_takes() {
+        let commands = ["deploy", "exec", "job", "job run", "secret set", "stop", "worker"];
+        let scope = Scope {
+            cluster: vec!["--endpoints b:1".into()],
+            cluster_commands: commands.map(String::from).into(),
+            application: vec!["-p staging".into()],
+            compose: vec!["other.yaml".into()],
+            ..Scope::default()
+        };
+        for (bare, scoped) in [
+            ("secret set KEY", "secret set KEY -p staging --endpoints b:1"),
+            ("stop shop/web", "stop shop/web --endpoints b:1"),
+            ("exec web/0 env", "exec -p staging --endpoints b:1 web/0 env"),
+            ("deploy", "deploy other.yaml -p staging --endpoints b:1"),
+            ("deploy NAME --upload", "deploy NAME --upload --endpoints b:1"),
+            ("job run --command X", "job run --endpoints b:1 --command X"),
+            ("job stop 'a  b'", "job stop 'a  b' --endpoints b:1"),
+            ("backup key FILE", "backup key FILE"),
+            ("worker --join TOKEN", "worker --join TOKEN"),
+        ] {
+            let message = format!("run `synod {bare}` now");
+            assert_eq!(scope.apply(&message), format!("run `synod {scoped}` now"));
+            assert_eq!(Scope::default().apply(&message), message);
+        }
+    }
+
+    #[test]
+    fn variables_precede_every_command_and_other_text_stays() {
+        let scope = Scope { variables: vec!["A=b".into()], ..Scope::default() };
+        assert_eq!(
+            scope.apply("`x` `synod ps`, `synod up`, export $(synod object key), `synod cut"),
+            "`x` `A=b synod ps`, `synod up`, export $(A=b synod object key), `synod cut"
+        );
+    }
+}

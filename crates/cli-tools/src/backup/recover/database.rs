@@ -1,0 +1,165 @@
+//! Restores a replicated database as a whole, from the copy of one replica.
+
+use super::dumps::Plan;
+use super::files::restored_record;
+use crate::CliResult;
+use crate::backup::load::Loader;
+use crate::backup::saved::application_keys;
+use crate::backup::volumes::RemoteCommand;
+use crate::backup::{describe_copy, progress_printer, replicas};
+use synod_backup::{Manifest, VolumeCopy};
+use synod_cli::job::volume_transfer::Reseeder;
+use synod_jobs::exec::VolumeOperation;
+use synod_jobs::{
+    Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch, volume_label,
+};
+use synod_supervisor::note;
+
+/// The restore of one database.
+pub(super) struct DatabaseRestore<'a> {
+    job: Job,
+    copy: VolumeCopy<'a>,
+    work: Work,
+    pub result: Option<CliResult>,
+}
+
+enum Work {
+    Switch(VolumeSwitch),
+    /// An interrupted restore has already switched to these directories.
+    Confirm(Vec<VolumeId>),
+}
+
+/// Returns the directories that an interrupted restore of this copy has put in place.
+fn unconfirmed(plan: &Plan<'_>, job: &Job, copy: &VolumeCopy<'_>) -> Vec<VolumeId> {
+    let directory = |key: VolumeKey| {
+        let record = &plan.view.volumes.get(&key)?.record;
+        (record.is_unconfirmed && record.loaded_from == copy.backup.id)
+            .then(|| VolumeId::new(&key, record))
+    };
+    job.volume_keys(copy.volumes.instance).filter_map(directory).collect()
+}
+
+/// Fails unless a database that has data needs nothing from the backup.
+fn check_kept(plan: &Plan<'_>, job: &Job, backup: &Manifest) -> CliResult {
+    let replace = "With --replace, all its replicas switch to the backup's data, and what they have becomes orphans";
+    if plan.recovery.only.is_some() {
+        return Err(format!("it has data. {replace}"));
+    }
+    let mut records = job.replica_keys().filter_map(|key| plan.view.volumes.get(&key));
+    if records.all(|v| v.record.data_id() > backup.created_ms() && v.record.loaded_from.is_empty())
+    {
+        return Err(format!("it was created empty after the backup. {replace}"));
+    }
+    match job.replica_keys().find(|key| plan.view.volume_condition(&job.name, key).needs_load()) {
+        Some(key) => Err(format!(
+            "only some of its replicas have data. After {}, that replica copies the primary. {replace}",
+            synod_advice::volume_forget(volume_label(&key))
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Plans the restore of a database.
+pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> CliResult {
+    let (recovery, name) = (plan.recovery, &job.name);
+    let conditions =
+        Vec::from_iter(job.replica_keys().map(|key| plan.view.volume_condition(name, &key)));
+    let has_data = conditions.iter().any(VolumeCondition::has_data);
+    let saved = || recovery.history.backups().iter().flat_map(Manifest::dumps);
+    let Some(volume) = job.own_volumes().find(|mount| saved().any(|(v, _)| v.has(&mount.name)))
+    else {
+        if has_data && !recovery.replace {
+            note(&format!("warning: the backups have no copy of database {name}"));
+            return Ok(());
+        }
+        return Err("the backups have no copy of it".into());
+    };
+    let (copy, why) =
+        replicas::choose(recovery.repository, recovery.history, &volume.name, recovery.replica)?;
+    plan.check_copy(job, &copy)?;
+    let (seed, source) = (copy.volumes.instance, describe_copy(recovery.history, &copy));
+    let work = if has_data && !recovery.replace {
+        let directories = unconfirmed(plan, job, &copy);
+        if directories.is_empty() {
+            check_kept(plan, job, copy.backup)?;
+            plan.lines.push(format!("database {name}: keep its data"));
+            plan.counts.existing += 1;
+            return Ok(());
+        }
+        plan.lines.push(format!("database {name}: finish the interrupted restore of {source}"));
+        Work::Confirm(directories)
+    } else {
+        for condition in conditions.iter().filter(|_| !recovery.replace) {
+            if let VolumeCondition::Stranded(node) = condition {
+                let adopt = synod_advice::volume_adopt_all(node);
+                return Err(format!("it has data on {node}: {adopt} reattaches it"));
+            }
+        }
+        if !copy.volumes.is_files {
+            return Err(format!(
+                "only its primary can load the output of a dump command: get {}/{seed} with `synod backup dump`, \
+                 and pass it to the restore command with `synod exec`",
+                volume.name
+            ));
+        }
+        let keys = job.volume_keys(seed).filter(|key| copy.volumes.has(&key.0));
+        let records = keys.map(|key| (key.clone(), restored_record(plan, job, &key, &copy)));
+        let saved_keys =
+            application_keys(recovery.repository, copy.backup, job.application_name())?;
+        let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed };
+        let planned = reseeder.plan(&plan.view, SeedSource::Copies(records.collect()), saved_keys);
+        let switch = recovery.runtime.block_on(planned)?;
+        let displaces = has_data || conditions.iter().any(VolumeCondition::needs_load);
+        let effect = if displaces { "; the data of all replicas becomes orphans" } else { "" };
+        plan.is_destructive |= displaces;
+        plan.lines
+            .push(format!("database {name}: restore {source}, from replica {seed}, {why}{effect}"));
+        plan.warn_of_shrinkage(&copy);
+        Work::Switch(switch)
+    };
+    plan.databases.push(DatabaseRestore { job: job.clone(), copy, work, result: None });
+    Ok(())
+}
+
+impl<'a> DatabaseRestore<'a> {
+    pub fn source_of(&self, key: &VolumeKey) -> Option<&'a Manifest> {
+        self.job.replica_keys().any(|own| own == *key).then_some(self.copy.backup)
+    }
+
+    /// Succeeds once the database runs with the copy's data.
+    pub fn run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> CliResult {
+        let (recovery, job, seed) = (plan.recovery, &self.job, self.copy.volumes.instance);
+        let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed };
+        let switch = match &self.work {
+            Work::Confirm(directories) => {
+                return recovery.runtime.block_on(reseeder.finish(directories));
+            }
+            Work::Switch(switch) => switch,
+        };
+        note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
+        let request = (VolumeOperation::Receive, switch.copies());
+        RemoteCommand::start_transfer(recovery.connect, &loader.view()?, &switch.node, request)?
+            .load(recovery.repository, self.copy.dump, &progress_printer())?;
+        let view = loader.view()?;
+        let has_data = |key| view.volume_condition(&job.name, &key).has_data();
+        if !recovery.replace && job.replica_keys().any(has_data) {
+            return Err("a replica has got data meanwhile, so nothing was switched".into());
+        }
+        recovery.runtime.block_on(reseeder.run(switch))
+    }
+
+    /// Counts the result. In a dry run, counts what the restore would do.
+    pub fn count(self, plan: &mut Plan<'_>) {
+        let (VolumeCopy { backup, volumes, dump }, name) = (self.copy, &self.job.name);
+        let error = self.result.clone().and_then(Result::err);
+        plan.counts.details.push(serde_json::json!({
+            "service": name, "instance": volumes.instance, "kind": "files", "names": volumes.names,
+            "replicas": self.job.count, "backup": backup.id, "created": backup.created,
+            "dump_bytes": dump.bytes, "loaded": self.result == Some(Ok(())), "error": error,
+        }));
+        match error {
+            None => plan.counts.recovered += 1,
+            Some(reason) => plan.fail(&format!("database {name}"), &reason),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Makes advised commands name the application and the files that a bare command would not pick.
+
+use super::ComposeArgs;
+use super::discover::{default_file, find_file, has_compose_file};
+use super::load::{load_in, override_file};
+use crate::job::variables::environment;
+use std::path::{Path, PathBuf};
+use synod_advice::{quote, quote_path};
+use synod_compose::Variables;
+use synod_jobs::{DEFAULT_APPLICATION, Job};
+use synod_supervisor::scope;
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
+}
+
+/// Returns the file that a bare command reads, if no variable has a say in that.
+fn implied_file() -> Option<PathBuf> {
+    default_file().filter(|_| !is_set("COMPOSE_FILE"))
+}
+
+/// Returns whether a bare command picks this application. The variables may have been set for this
+/// command alone, so it must do so both with and without them.
+fn is_implied(application: &str) -> bool {
+    let Some(file) = implied_file() else { return false };
+    let overrides = Vec::from_iter(override_file(&file));
+    let args = ComposeArgs { overrides, ..ComposeArgs::default() };
+    [Variables::new(), environment()].iter().all(|variables| {
+        load_in(&file, &args, variables).is_ok_and(|(project, _)| project.name == application)
+    })
+}
+
+/// Returns the arguments with which `synod deploy` reads the same project again.
+fn deploy_arguments(file: &Path, args: &ComposeArgs) -> Vec<String> {
+    let mut words = Vec::new();
+    if implied_file().as_deref() != Some(file) {
+        let is_yaml = file.extension().is_some_and(|ending| ending == "yaml" || ending == "yml");
+        words.extend((!is_yaml).then(|| "--file".to_owned()));
+        words.push(quote_path(file));
+    }
+    if args.no_override && args.overrides.is_empty() && override_file(file).is_some() {
+        words.push("--no-override".into());
+    }
+    words.extend(args.overrides.iter().map(|path| format!("--override {}", quote_path(path))));
+    words.extend(args.env_files.iter().map(|path| format!("--env-file {}", quote_path(path))));
+    words.extend(args.profiles.iter().map(|name| format!("--profile {}", quote(name, "NAME"))));
+    words
+}
+
+/// Sets the application and the files of all later advice.
+pub(super) fn enter(application: &str, file: Option<&Path>, args: &ComposeArgs) {
+    let flag = (!is_implied(application)).then(|| format!("-p {}", quote(application, "NAME")));
+    let compose = file.map(|file| deploy_arguments(file, args)).unwrap_or_default();
+    scope::update(|scope| (scope.application, scope.compose) = (Vec::from_iter(flag), compose));
+}
+
+/// Like [`enter`], with the options of an everyday command.
+pub(in crate::job) fn enter_application(name: &str, file: Option<&Path>, env_files: &[PathBuf]) {
+    let mut args = ComposeArgs { env_files: env_files.to_vec(), ..ComposeArgs::default() };
+    let file = file.map(Path::to_owned).or_else(|| find_file(&mut args));
+    enter(name, file.as_deref(), &args);
+}
+
+/// Returns the word by which an advised everyday command finds this job, and no namesake.
+pub(in crate::job) fn target_of(job: &Job) -> String {
+    let is_inside =
+        has_compose_file() || is_set("COMPOSE_PROJECT_NAME") || scope::has_application();
+    match job.application_name() {
+        DEFAULT_APPLICATION if !is_inside => job.name.clone(),
+        application => synod_advice::service(application, &job.name),
+    }
+}

@@ -1,0 +1,72 @@
+//! Says how each volume's data is protected, for the plan of a deployment.
+
+use crate::{DUMP_VARIABLE, Database, Job, RESTORE_VARIABLE, VolumeMount};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// What a backup saves of a volume.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub struct VolumeProtection {
+    pub volume: String,
+    /// A phrase such as "backups copy its files".
+    pub backup: String,
+    /// How data may be lost nevertheless.
+    pub warnings: Vec<String>,
+}
+
+impl VolumeProtection {
+    /// Describes the volumes of an application's jobs, by name.
+    pub fn list(jobs: &[&Job]) -> Vec<VolumeProtection> {
+        let mut mounts: Vec<(&Job, &VolumeMount)> = jobs
+            .iter()
+            .flat_map(|job| job.volumes.iter().map(move |mount| (*job, mount)))
+            .collect();
+        // The last mount of a volume decides.
+        mounts.sort_by_key(|(job, mount)| (!mount.shared, job.database_in(mount).is_some()));
+        let by_name: BTreeMap<_, _> = mounts.into_iter().map(|one| (&one.1.name, one)).collect();
+        let describe = |(job, mount): (&Job, &VolumeMount)| {
+            let is_excluded = jobs.iter().any(|job| job.excludes_from_backups(&mount.name));
+            let (backup, warnings) = job.protection_of(mount, is_excluded);
+            VolumeProtection { volume: mount.name.clone(), backup, warnings }
+        };
+        by_name.into_values().map(describe).collect()
+    }
+}
+
+impl Job {
+    fn protection_of(&self, mount: &VolumeMount, is_excluded: bool) -> (String, Vec<String>) {
+        let (name, mut warnings) = (&self.name, Vec::new());
+        let database = self.database_in(mount).map(|found| (found, self.obstacle_to_dump(found)));
+        let has_command = !mount.shared && self.command_in(DUMP_VARIABLE).is_some();
+        let backup = match database {
+            _ if has_command => {
+                if self.is_replicated_database() {
+                    warnings.push(format!("a restore cannot load that dump into replicas: remove {DUMP_VARIABLE}"));
+                } else if self.command_in(RESTORE_VARIABLE).is_none() {
+                    warnings.push(format!("a restore cannot load that dump without {RESTORE_VARIABLE}"));
+                }
+                format!("backups run the dump command of {name}")
+            }
+            _ if is_excluded => return ("excluded from backups".into(), warnings),
+            _ if self.is_replicated_database() => {
+                format!("{} replicas; backups copy their files, and a restore takes the primary's", self.count)
+            }
+            Some((Database::Mysql, None)) if self.has_random_root_password() => {
+                "backups copy its files, and dump only its user's database, because root's password is random".into()
+            }
+            Some((found, None)) => format!("backups copy its files, and take a {} dump", found.name()),
+            Some((_, Some(obstacle))) => format!("backups copy its files, and take no dump, because {obstacle}"),
+            None => "backups copy its files".into(),
+        };
+        if self.keeps_in_memory(mount) {
+            let restores_dump = has_command
+                || self.volume_group.is_empty()
+                    && self.automatic_dump().is_some_and(|found| found.prefers_dump(self));
+            let events = if restores_dump { "a crash" } else { "a crash or a restore" };
+            warnings.push(format!(
+                "{name} keeps its data in memory: without an append-only file, {events} loses the writes since its last snapshot"
+            ));
+        }
+        (backup, warnings)
+    }
+}

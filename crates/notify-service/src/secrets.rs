@@ -1,0 +1,117 @@
+//! Collects the secrets that applications give to their programs, and masks them in findings.
+
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs::JobSnapshot;
+use synod_kv_coordination::file::{FILES, FilePath, Node};
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_services::{Error, Keyspace, Result};
+use synod_notify::{Finding, Receiver, Secrets, mask};
+
+/// The most files, and bytes, that are listed at each depth of an application's directory.
+const LISTED_MAX: (usize, usize) = (1_000, 4 << 20);
+
+/// Lists the files below an application's directory in this node's replica.
+pub(crate) fn list_files(keyspace: &Keyspace, application: &str) -> Result<Vec<String>> {
+    let (published, mut paths) = (keyspace.handle().published(), Vec::new());
+    for depth in 2.. {
+        let level = format!("{FILES}node/{depth:02}/");
+        let range = prefix_range(format!("{level}{application}/").as_bytes());
+        let found = published.page(&range, LISTED_MAX.0, LISTED_MAX.1)?;
+        if found.is_empty() {
+            break;
+        }
+        paths.extend(
+            found.iter().map(|kv| String::from_utf8_lossy(&kv.key[level.len()..]).into_owned()),
+        );
+    }
+    Ok(paths)
+}
+
+/// Reads a file from this node's replica. One that does not exist is empty.
+pub(crate) fn read_file(keyspace: &Keyspace, path: &str) -> Result<Bytes> {
+    let Ok(path) = path.parse::<FilePath>() else { return Ok(Bytes::new()) };
+    let found = keyspace.handle().published().page(&single_key(path.key()), 1, usize::MAX)?;
+    let Some(kv) = found.first() else { return Ok(Bytes::new()) };
+    let node = Node::decode(kv).map_err(|e| Error::Corrupt(e.to_string()))?;
+    keyspace.sealer().open(&kv.key, &node.contents)
+}
+
+#[derive(Default)]
+pub(crate) struct KnownSecrets {
+    by_application: BTreeMap<String, Secrets>,
+    /// The applications that have a secret which this node cannot read.
+    incomplete: BTreeSet<String>,
+}
+
+impl KnownSecrets {
+    /// Reads the secrets of every stored version of the jobs. A version that was rolled back is not
+    /// stored, and may have used any file that `list` finds for its application.
+    pub fn collect(
+        jobs: &JobSnapshot,
+        list: impl Fn(&str) -> Result<Vec<String>>,
+        read: impl Fn(&str) -> Result<Bytes>,
+    ) -> KnownSecrets {
+        let (mut known, mut files) = (KnownSecrets::default(), BTreeSet::<(&str, String)>::new());
+        for job in jobs.jobs.values().flat_map(|stored| stored.record.specs()) {
+            let application = job.application_name();
+            let secrets = known.by_application.entry(application.to_owned()).or_default();
+            job.env.iter().for_each(|(name, value)| secrets.add_variable(name, value));
+            job.command.iter().for_each(|word| secrets.add_passwords_in(word));
+            let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
+            files.extend(
+                job.env_from.values().chain(mounted).map(|path| (application, path.clone())),
+            );
+        }
+        let failed = jobs.jobs.values().filter(|stored| stored.record.rollout.failed.is_some());
+        for application in
+            BTreeSet::from_iter(failed.map(|stored| stored.record.job.application_name()))
+        {
+            if let Ok(paths) = list(application) {
+                files.extend(paths.into_iter().map(|path| (application, path)));
+            } else {
+                known.incomplete.insert(application.to_owned());
+            }
+        }
+        for (application, path) in files {
+            if let Ok(contents) = read(&path) {
+                let secrets = known.by_application.entry(application.to_owned()).or_default();
+                secrets.add(&String::from_utf8_lossy(&contents));
+            } else {
+                known.incomplete.insert(application.to_owned());
+            }
+        }
+        for (name, stored) in &jobs.jobs {
+            if let Some(secrets) =
+                known.by_application.get_mut(stored.record.job.application_name())
+            {
+                secrets.exempt(name);
+            }
+        }
+        known
+    }
+
+    /// Masks a finding for a receiver.
+    pub fn mask(&self, finding: &mut Finding, receiver: &Receiver) {
+        if self.incomplete.contains(&finding.application) {
+            finding.output.clear();
+            finding.details = vec![
+                "The details are left out, because the secrets to mask cannot be read.".into(),
+            ];
+        }
+        let own = Vec::from_iter(self.by_application.get(&finding.application));
+        // An incident may quote several applications. But a team must not be able to test guesses at
+        // its neighbours' secrets.
+        let quoted = match receiver.application {
+            Some(_) => own.clone(),
+            None => self.by_application.values().collect(),
+        };
+        for text in [&mut finding.title, &mut finding.output, &mut finding.remedy] {
+            *text = mask(text, &own);
+        }
+        for text in &mut finding.details {
+            *text = mask(text, &quoted);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Reads standard input and the user's files, up to a limit.
+
+use std::fs::File;
+use std::io::{self, BufRead, Read};
+use std::path::Path;
+
+/// The limit for a line with a credential, a token, a URL or an answer, bytes.
+pub const LINE_BYTES_MAX: usize = 64 << 10;
+/// The limit for a document that has no limit of its own, such as a rule file, bytes.
+pub const DOCUMENT_BYTES_MAX: usize = 16 << 20;
+
+fn within(bytes: Vec<u8>, limit: usize) -> io::Result<Vec<u8>> {
+    if bytes.len() <= limit {
+        return Ok(bytes);
+    }
+    let (count, unit) = if limit < 1 << 20 { (limit >> 10, "KiB") } else { (limit >> 20, "MiB") };
+    let reason = format!("the input is larger than the limit of {count} {unit}");
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, reason))
+}
+
+/// Reads all of `source`, and fails as soon as it exceeds `limit` bytes.
+pub fn read(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(limit as u64 + 1).read_to_end(&mut bytes)?;
+    within(bytes, limit)
+}
+
+/// Reads a file of at most [`DOCUMENT_BYTES_MAX`].
+pub fn read_document(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
+    read(File::open(path)?, DOCUMENT_BYTES_MAX)
+}
+
+/// Reads a line of at most [`LINE_BYTES_MAX`] from standard input, with its line end.
+pub fn read_line() -> io::Result<String> {
+    let mut bytes = Vec::new();
+    io::stdin().lock().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
+    String::from_utf8(within(bytes, LINE_BYTES_MAX)?)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the input is not valid UTF-8"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reading_stops_one_byte_past_the_limit() {
+        assert_eq!(read(io::repeat(0).take(1024), 1024).unwrap().len(), 1024);
+        let mut source = io::repeat(0).take(2000);
+        assert!(read(&mut source, 1024).unwrap_err().to_string().ends_with("limit of 1 KiB"));
+        assert_eq!(source.limit(), 2000 - 1025);
+    }
+}
