@@ -37,6 +37,7 @@ jobs:
           - cluster-3
           - cluster-4
           - diagnosis
+          - year
           - manual
           - manual-long
           - packages
@@ -64,7 +65,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade test builds the previous release from the history.
+          # The upgrade tests build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -113,17 +113,9 @@ pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
         peers::fetch(&root)?;
         peers::docker(&root)?;
     }
-    let upgrades = tests.iter().any(|test| {
-        ["applications::", "storage_workers::", "upgrade::"]
-            .iter()
-            .any(|module| test.name.starts_with(module))
-    });
+    let releases = previous_release::for_tests(&root, tests)?;
     let mut env = runner.env.to_vec();
-    let previous;
-    if upgrades && std::env::var_os("SYNOD_OLDER").is_none() {
-        previous = previous_release::binary(&root)?.display().to_string();
-        env.push(("SYNOD_OLDER", &previous));
-    }
+    env.extend(releases.iter().map(|(variable, binary)| (*variable, binary.as_str())));
     Runner { env: &env, ..runner }.run(tests)
 }
 
@@ -147,7 +139,7 @@ pub fn run_debian(runner: Runner, filters: &[&str]) -> Result<(), String> {
 
 /// Builds the binary that the cluster tests run, and returns a copy without symbols, which would
 /// double the time for packaging and installing it.
-fn debug_binary(root: &Path) -> Result<PathBuf, String> {
+pub fn debug_binary(root: &Path) -> Result<PathBuf, String> {
     let built =
         tests_of("cluster", &[])?.first().ok_or("there is no cluster test")?.binary("synod");
     let stripped = package::output_dir(root)?.join("synod-debug");

@@ -16,6 +16,7 @@ mod runner;
 mod scripts;
 mod test_selection;
 mod tidy;
+mod year;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -32,6 +33,7 @@ cargo xtask <command>
                    passed tests) and `--strict` (a skipped test fails)
   test --all [PARTS]  everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours.
                    docs/internals/testing.md lists the parts
+  year --seed N    operate real applications on three machines through random events; `--help` has more
   verify           the gate: format, linters, clippy, and `test`
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
@@ -60,6 +62,7 @@ fn main() -> ExitCode {
         ["test", "--packages", rest @ ..] => levels::packages(rest),
         ["test", "-p", name] => test_selection::run(&root(), name),
         ["test", rest @ ..] => levels::quick(rest),
+        ["year", rest @ ..] => year::run(rest),
         ["verify", rest @ ..] => verify(rest),
         ["tidy"] => tidy::run(&root()),
         ["scripts"] => scripts::check(&root()),

@@ -12,7 +12,7 @@ use std::time::Instant;
 type Part = (&'static str, fn() -> Result<(), String>);
 
 /// `.github/workflows/nightly.yml` has a job for each name.
-const PARTS: [Part; 18] = [
+const PARTS: [Part; 19] = [
     // Streams 10 GiB through the HTTP server.
     ("quick", || run_quick(strict(&[("SYNOD_STREAM_MIB", "10240")]), &[])),
     ("cluster-1", || cluster_shard(0)),
@@ -20,6 +20,7 @@ const PARTS: [Part; 18] = [
     ("cluster-3", || cluster_shard(2)),
     ("cluster-4", || cluster_shard(3)),
     ("diagnosis", || run_cluster(strict(&[ALL_FAULTS]), &cluster_tests(&[DIAGNOSIS])?)),
+    ("year", || crate::year::run(&["--seed", "1"])),
     ("manual", || manual(&[("TEST_PAGES", "-README -install -internals/")])),
     ("manual-long", || manual(&[("TEST_PAGES", "README install internals/"), ("TEST_LONG", "1")])),
     ("packages", || run_packages(strict(&[]), &[])),

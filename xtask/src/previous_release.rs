@@ -1,14 +1,41 @@
-//! Builds the previous release from the git history, for the upgrade test.
+//! Builds earlier releases from the git history, for the upgrade tests.
 
+use crate::runner::Test;
 use crate::{peers, run};
 use std::path::{Path, PathBuf};
 
-/// The commit that users upgrade from. Move it forward after each release.
-const COMMIT: &str = "ce5ef93";
+struct Release {
+    commit: &'static str,
+    /// The variable in which tests find its binary.
+    variable: &'static str,
+    /// Words in the names of the tests that need it.
+    tests: &'static [&'static str],
+}
+
+/// The releases that users upgrade from. Add each new one.
+const RELEASES: [Release; 3] = [
+    Release {
+        commit: "ce5ef93",
+        variable: "SYNOD_OLDER",
+        tests: &["from_0_1", "node_without_the_job_api", "last_member_of_an_upgrade"],
+    },
+    Release { commit: "d573db51", variable: "SYNOD_0_2", tests: &["from_0_2"] },
+    Release { commit: "048b08df", variable: "SYNOD_0_3", tests: &["from_0_3"] },
+];
+
+/// Returns the variables that these tests need and that are not set, with the binaries' paths.
+pub fn for_tests(root: &Path, tests: &[Test]) -> Result<Vec<(&'static str, String)>, String> {
+    RELEASES
+        .iter()
+        .filter(|release| std::env::var_os(release.variable).is_none())
+        .filter(|release| tests.iter().any(|test| test.matches(release.tests)))
+        .map(|release| Ok((release.variable, binary(root, release.commit)?.display().to_string())))
+        .collect()
+}
 
 /// Returns the release's binary, which is built once and kept in `target/peers`.
-pub fn binary(root: &Path) -> Result<PathBuf, String> {
-    let binary = peers::dir(root).join(format!("synod-{COMMIT}"));
+fn binary(root: &Path, commit: &str) -> Result<PathBuf, String> {
+    let binary = peers::dir(root).join(format!("synod-{commit}"));
     if binary.exists() {
         return Ok(binary);
     }
@@ -16,8 +43,8 @@ pub fn binary(root: &Path) -> Result<PathBuf, String> {
     let io_error = |error: std::io::Error| format!("{}: {error}", source.display());
     std::fs::create_dir_all(&source).map_err(io_error)?;
     let archive = source.join("source.tar").display().to_string();
-    run(root, "git", &["archive", "--output", &archive, COMMIT])
-        .map_err(|error| format!("{error}: the checkout needs commit {COMMIT} in its history"))?;
+    run(root, "git", &["archive", "--output", &archive, commit])
+        .map_err(|error| format!("{error}: the checkout needs commit {commit} in its history"))?;
     run(&source, "tar", &["--extract", "--touch", "--file", &archive])?;
     run(&source, "cargo", &["build", "--locked", "--package", "synod", "--target-dir", "target"])?;
     std::fs::rename(source.join("target/debug/synod"), &binary).map_err(io_error)?;

@@ -1,6 +1,8 @@
 //! Checks beyond the compiler: crate layering, banned calls in pure crates,
 //! `ARCHITECTURE.md`, log statements, links and size limits.
 
+mod advice;
+
 use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,6 +11,7 @@ use std::process::Command;
 /// Each crate's layer, and the crates in the same layer that it may depend on.
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
+    ("synod-advice", 0, &[]),
     ("synod-consensus", 1, &[]),
     ("synod-kv-state", 1, &[]),
     ("synod-kv-coordination", 1, &["synod-kv-state"]),
@@ -95,6 +98,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 /// Crates that use no clock, entropy, socket, file or thread.
 pub const PURE: &[&str] = &[
     "base",
+    "advice",
     "consensus",
     "kv-state",
     "kv-coordination",
@@ -158,6 +162,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         check_banned(&name, &text, &mut findings);
         check_jobs_imports(&name, &text, &jobs_lib, &mut findings);
+        advice::check(&name, &text, &mut findings);
         check_sizes(&name, &text, &mut findings);
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }

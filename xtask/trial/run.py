@@ -19,8 +19,8 @@ import faults2  # noqa: E402
 import shop  # noqa: E402
 from load import Load  # noqa: E402
 
-import harness  # noqa: E402
-import judge  # noqa: E402
+from scenarios.harness import base as harness  # noqa: E402
+from scenarios.harness import judge  # noqa: E402
 
 POLL_SECONDS = 15
 ROUNDS = {1: faults.FAULTS, 2: faults2.FAULTS}

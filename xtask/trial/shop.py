@@ -15,10 +15,10 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 TESTS = HERE.parents[1] / "crates/synod/tests"
 REFERENCE = TESTS / "reference"
-sys.path += [str(TESTS / "cluster/compose"), str(REFERENCE)]
+sys.path += [str(TESTS), str(REFERENCE)]
 
-import harness  # noqa: E402
-import judge  # noqa: E402
+from scenarios.harness import base as harness  # noqa: E402
+from scenarios.harness import judge  # noqa: E402
 import provider  # noqa: E402
 
 NODE, HOST = "198.18.0.1", "shop.example.com"

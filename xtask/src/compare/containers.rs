@@ -7,31 +7,32 @@ use std::process::Command;
 
 /// `cargo xtask compare docker`.
 pub fn docker(root: &Path) -> Result<(), String> {
-    run(root, "docker", "throughput.py")
+    run(root, "docker", "benchmarks.throughput")
 }
 
 /// `cargo xtask compare containers`.
 pub fn containers(root: &Path) -> Result<(), String> {
-    run(root, "containers", "latency.py")
+    run(root, "containers", "benchmarks.latency")
 }
 
 /// `cargo xtask compare footprint`.
 pub fn footprint(root: &Path) -> Result<(), String> {
-    run(root, "footprint", "footprint.py")
+    run(root, "footprint", "benchmarks.footprint")
 }
 
 /// `cargo xtask compare redeploy`.
 pub fn redeploy(root: &Path) -> Result<(), String> {
-    run(root, "redeploy", "redeploy.py")
+    run(root, "redeploy", "benchmarks.redeploy")
 }
 
-/// Runs a script of the Compose tests that prints a table, and publishes the table.
+/// Runs a module of `crates/synod/tests/scenarios` that prints a table, and publishes the table.
 fn run(root: &Path, benchmark: &str, script: &str) -> Result<(), String> {
     peers::docker(root)?;
     peers::balancers(root)?;
-    let path = Path::new("crates/synod/tests/cluster/compose").join(script);
     let mut command = Command::new("python3");
-    command.arg("-B").args([path, build(root)?, peers::dir(root)]).current_dir(root);
+    command.env("PYTHONPATH", "crates/synod/tests");
+    command.args(["-B", "-m", &format!("scenarios.{script}")]);
+    command.args([build(root)?, peers::dir(root)]).current_dir(root);
     let output = command.output().map_err(|e| format!("cannot run python3: {e}"))?;
     let table = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {

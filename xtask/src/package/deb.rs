@@ -5,11 +5,12 @@ use super::{Program, SourceRevision, gzip, read};
 use std::path::Path;
 
 /// Files installed with the binary: the destination, and the source in `deploy`.
-const FILES: [(&str, &str); 7] = [
+const FILES: [(&str, &str); 8] = [
     ("./usr/lib/systemd/system/synod.service", "synod.service"),
     ("./usr/lib/systemd/system/synod-worker.service", "synod-worker.service"),
     ("./usr/lib/systemd/system/synod-container-worker.service", "synod-container-worker.service"),
     ("./usr/lib/systemd/system/synod-proxy.service", "synod-proxy.service"),
+    ("./usr/lib/systemd/system/synod-shutdown.service", "synod-shutdown.service"),
     (CONFFILES[0], "synod.toml"),
     (CONFFILES[1], "worker.env"),
     (CONFFILES[2], "proxy.env"),
@@ -92,7 +93,8 @@ fn control_file(program: &Program, bytes: usize, source: &SourceRevision) -> Str
          Description: coordination of distributed systems in one binary\n \
          Speaks etcd's v3 API, and has locks with fencing tokens, elections, services,\n \
          jobs, objects and monitoring. The package starts no server by itself.\n",
-        source.version,
+        // dpkg sorts a version with `~` before the release.
+        source.version.replace('-', "~"),
         bytes.div_ceil(1_024),
     )
 }

@@ -75,6 +75,11 @@ pub struct SourceRevision {
 }
 
 impl SourceRevision {
+    /// Returns the version as PEP 440 spells it. In a wheel's name, a hyphen would end it.
+    fn python_version(&self) -> String {
+        self.version.replace("-dev", ".dev0")
+    }
+
     /// Reads the revision from git. `SOURCE_DATE_EPOCH` overrides the time.
     fn from_git(root: &Path) -> Result<SourceRevision, String> {
         let git = |args: &[&str]| {

@@ -160,7 +160,7 @@ fn notes(changes: &str, source: &SourceRevision) -> String {
          | `{CHECKSUMS}` | `sha256sum --check --ignore-missing {CHECKSUMS}` checks your downloads |\n\n\
          Built from commit {}.\n",
         without_local_links(changes),
-        source.version,
+        source.python_version(),
         source.revision
     )
 }

@@ -19,7 +19,7 @@ fn platforms(program: &Program) -> Vec<String> {
 
 /// Returns the wheel's file name, which encodes its platforms.
 pub fn name(program: &Program, source: &SourceRevision) -> String {
-    format!("synod-{}-py3-none-{}.whl", source.version, platforms(program).join("."))
+    format!("synod-{}-py3-none-{}.whl", source.python_version(), platforms(program).join("."))
 }
 
 /// A zip archive with its `RECORD_BYTES` file list.
@@ -64,7 +64,7 @@ pub fn pack(
 ) -> Result<Vec<u8>, String> {
     let mut wheel = Wheel { zip: Zip::new(source.time), record: String::new() };
     wheel.package(python, "synod")?;
-    let dist_name = format!("synod-{}", source.version);
+    let dist_name = format!("synod-{}", source.python_version());
     wheel.file(&format!("{dist_name}.data/scripts/synod"), 0o755, &program.bytes)?;
     let dist_info_path = |name: &str| format!("{dist_name}.dist-info/{name}");
     wheel.file(&dist_info_path("copyright"), 0o644, copyright.as_bytes())?;
@@ -86,7 +86,7 @@ fn metadata(source: &SourceRevision) -> String {
          License: MIT OR Apache-2.0\n\
          Classifier: Typing :: Typed\n\
          Requires-Python: >=3.9\n",
-        source.version
+        source.python_version()
     )
 }
 

@@ -4,6 +4,7 @@ use crate::{clear_cargo_env, tidy};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
 /// CPU shares or delays, or expect the diagnosis to find nothing but the fault that they inject.
@@ -67,6 +68,21 @@ impl Test {
         self.target == "debian" || self.target == "cluster" && is_listed
     }
 
+    /// Returns the time after which the test counts as hung.
+    pub(super) fn time_limit(&self) -> Duration {
+        let minutes = match &*self.target {
+            _ if self.is_long() => 210,
+            _ if self.is_exclusive() => 120,
+            "cluster" | "packages" | "peers" => 45,
+            _ => 20,
+        };
+        Duration::from_secs(60 * minutes)
+    }
+
+    fn is_long(&self) -> bool {
+        self.target == "cluster" && LONGEST.iter().any(|prefix| self.name.starts_with(prefix))
+    }
+
     #[cfg(test)]
     pub fn example(package: &str, target: &str, name: &str) -> Test {
         let [package, target, name] = [package, target, name].map(str::to_owned);
@@ -93,8 +109,7 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
     }
-    let is_long = |test: &Test| LONGEST.iter().any(|prefix| test.name.starts_with(prefix));
-    tests.sort_by_cached_key(|test| (!is_long(test), test.to_string()));
+    tests.sort_by_cached_key(|test| (!test.is_long(), test.to_string()));
     Ok(tests)
 }
 

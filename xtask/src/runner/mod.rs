@@ -6,10 +6,12 @@
 
 mod admission;
 mod discover;
+mod family;
 mod outcome;
 
 pub use discover::{ALL_TARGETS, Test, check_schedule, discover};
 
+use family::ProcessFamily;
 use outcome::Outcome;
 use std::io::{Read, Seek};
 use std::process::{Command, Stdio};
@@ -87,10 +89,9 @@ impl Runner<'_> {
 
     fn run_one<'t>(&self, test: &'t Test) -> Finished<'t> {
         let started = Instant::now();
-        let (outcome, output) = match self.execute(test) {
-            Ok((success, output)) => (Outcome::from_output(success, &output), output),
-            Err(error) => (Outcome::Failed, format!("cannot run the test: {error}\n")),
-        };
+        let (outcome, output) = time_limit(test)
+            .and_then(|limit| self.execute(test, limit).map_err(|error| error.to_string()))
+            .unwrap_or_else(|error| (Outcome::Failed, format!("cannot run the test: {error}\n")));
         let duration = started.elapsed();
         let visible_output =
             if self.show_output || outcome == Outcome::Failed { &*output } else { "" };
@@ -98,11 +99,13 @@ impl Runner<'_> {
         Finished { test, outcome, duration }
     }
 
-    /// Returns whether the test's process succeeded, and what it printed.
-    fn execute(&self, test: &Test) -> std::io::Result<(bool, String)> {
+    /// Returns the test's outcome, and what it printed. At the limit, it kills the test's processes.
+    fn execute(&self, test: &Test, limit: Duration) -> std::io::Result<(Outcome, String)> {
         // A pipe would stay open for as long as any process that the test has left behind.
         let mut log = tempfile::tempfile()?;
-        let mut child = Command::new("nice")
+        let mut command = Command::new("nice");
+        let family = ProcessFamily::of(&mut command);
+        let mut child = command
             .args(["-n", if test.is_cpu_bound() { "19" } else { "0" }])
             .arg(&test.executable)
             .args(["--exact", &test.name, "--nocapture"])
@@ -116,7 +119,13 @@ impl Runner<'_> {
         let (started, mut reminder) = (Instant::now(), REMINDER_INTERVAL);
         let status = loop {
             if let Some(status) = child.try_wait()? {
-                break status;
+                break Some(status);
+            }
+            if started.elapsed() > limit {
+                family.kill();
+                child.kill()?;
+                child.wait()?;
+                break None;
             }
             if started.elapsed() > reminder {
                 println!("running {:6.1} s  {test}", reminder.as_secs_f64());
@@ -128,10 +137,14 @@ impl Runner<'_> {
         log.rewind()?;
         log.read_to_end(&mut output)?;
         let mut output = String::from_utf8_lossy(&output).into_owned();
+        let Some(status) = status else {
+            output += &format!("the test was killed at its time limit of {limit:?}\n");
+            return Ok((Outcome::Failed, output));
+        };
         if !status.success() {
             output += &format!("the test ended with {status}\n");
         }
-        Ok((status.success(), output))
+        Ok((Outcome::from_output(status.success(), &output), output))
     }
 
     fn summarize(&self, mut finished: Vec<Finished>, elapsed: Duration) -> Result<(), String> {
@@ -158,6 +171,16 @@ impl Runner<'_> {
         println!("\n{passed} passed, {} failed, {} skipped", failed.len(), skipped.len());
         if failed.is_empty() { Ok(()) } else { Err(format!("failed:\n  {}", failed.join("\n  "))) }
     }
+}
+
+fn time_limit(test: &Test) -> Result<Duration, String> {
+    let number = |name: &str, default: f64| {
+        let Ok(text) = std::env::var(name) else { return Ok(default) };
+        let number = text.parse().ok().filter(|number| *number > 0.0);
+        number.ok_or_else(|| format!("{name} must be a positive number, not {text:?}"))
+    };
+    let scaled = test.time_limit().as_secs_f64() * number("TEST_TIME_SCALE", 1.0)?;
+    Ok(Duration::try_from_secs_f64(number("TEST_TIME_LIMIT", scaled)?).unwrap_or(Duration::MAX))
 }
 
 fn cores() -> usize {
@@ -187,6 +210,19 @@ mod tests {
         let strict = summary(true, Outcome::Skipped("needs root".into()));
         assert_eq!(strict, Err("failed:\n  synod cluster a::b: needs root".into()));
         assert!(summary(false, Outcome::Failed).is_err());
+    }
+
+    #[test]
+    fn endless_test_fails_at_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        // A file that this process has just written could be busy in another thread's child.
+        let create = "printf '#!/bin/sh\\nexec sleep infinity' >test && chmod +x test";
+        crate::run(dir.path(), "sh", &["-c", create]).unwrap();
+        let (package_dir, executable) = (dir.path().to_owned(), dir.path().join("test"));
+        let test = Test { package_dir, executable, ..Test::example("synod", "cluster", "a::b") };
+        let (outcome, output) = Runner::default().execute(&test, Duration::ZERO).unwrap();
+        assert_eq!(outcome, Outcome::Failed);
+        assert!(output.contains("killed at its time limit"), "{output}");
     }
 
     #[test]

@@ -78,7 +78,10 @@ fn client_installs_from_git_without_the_binary() {
     let program = "import importlib.metadata as m, synod, synod.aio, synod.testing; \
                    print(m.version('synod'), 'synod/py.typed' in map(str, m.files('synod')))";
     let printed = done(Command::new(env.join("bin/python")).args(["-I", "-c", program]));
-    assert_eq!(printed.trim(), format!("{} True", env!("CARGO_PKG_VERSION")));
+    assert_eq!(
+        printed.trim(),
+        format!("{} True", env!("CARGO_PKG_VERSION").replace("-dev", ".dev0"))
+    );
     assert!(!env.join("bin/synod").exists());
 }
 

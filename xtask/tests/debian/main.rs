@@ -31,6 +31,11 @@ fn containers_run_under_the_units() {
 }
 
 #[test]
+fn reboot_lets_a_container_save_its_data() {
+    play("reboot");
+}
+
+#[test]
 fn other_users_are_told_that_containers_need_root() {
     play("unprivileged");
 }

@@ -59,12 +59,12 @@ def pack(deb: Path, scenario: str, scratch: Path, images: Path) -> Path:
     return image
 
 
-def boot(system: Path, files: Path, console: Path, seconds: int) -> list[str]:
+def boot(system: Path, files: Path, console: Path, seconds: int, may_reboot: bool) -> list[str]:
     """Runs a guest until it powers off. Prints and returns the lines of its second serial port."""
     command = [
         "timeout", "--foreground", "--verbose", str(seconds),
         "qemu-system-x86_64", *accelerator(), "-smp", "1", "-m", "4096",
-        "-nodefaults", "-nic", "none", "-display", "none", "-no-reboot",
+        "-nodefaults", "-nic", "none", "-display", "none", *([] if may_reboot else ["-no-reboot"]),
         "-kernel", f"{system}/vmlinuz", "-initrd", f"{system}/initrd.img",
         "-append", "root=/dev/vda rw console=ttyS0 panic=-1 quiet mitigations=off",
         "-drive", f"file={system}/root.ext4,format=raw,if=virtio,snapshot=on",
@@ -119,7 +119,7 @@ def main() -> int:
         console = cache / f"{scenario}.console"
         with tempfile.TemporaryDirectory(dir=cache) as scratch:
             files = pack(args.deb, scenario, Path(scratch), cache.parent / "reference")
-            why = failure(boot(system, files, console, args.timeout))
+            why = failure(boot(system, files, console, args.timeout, scenario == "reboot"))
         print(f"{scenario}: FAILED: {why} (see also {console})" if why else f"{scenario}: passed")
         passed &= why is None
     return 0 if passed else 1

@@ -1,4 +1,4 @@
-//! Setting up and operating machines that run systemd, and logging in to them. The scripts are in `compose`.
+//! Setting up and operating machines that run systemd, and logging in to them.
 
 use crate::compose::scripts::run;
 use synod_testkit::require_program;
@@ -17,31 +17,36 @@ fn run_case_on_machines(script: &str, needs: &[&str], args: &[String]) {
 
 #[test]
 fn replicated_postgres_loses_no_row_when_its_machine_fails() {
-    run_on_machines("failover.py", &[]);
+    run_on_machines("data.failover", &[]);
 }
 
 #[test]
 fn killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machine() {
     require_program("openssl", "apt-get install openssl");
-    run_on_machines("setup.py", &["deb/pebble"]);
+    run_on_machines("machines.setup", &["deb/pebble"]);
+}
+
+#[test]
+fn reboots_under_traffic_lose_nothing() {
+    run_on_machines("machines.reboot", &[]);
 }
 
 #[test]
 fn capture_between_machines_shows_no_data_and_tasks_read_no_key() {
-    run_on_machines("encryption.py", &[]);
+    run_on_machines("machines.encryption", &[]);
 }
 
 #[test]
 fn init_over_ssh_finishes_although_it_is_killed_five_times() {
     require_program("ssh", "apt-get install openssh-client");
-    run_on_machines("setup_ssh.py", &["deb/openssh-server", "deb/libwrap0", "deb/sudo"]);
+    run_on_machines("machines.setup_ssh", &["deb/openssh-server", "deb/libwrap0", "deb/sudo"]);
 }
 
 fn operate(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");
     let needs = ["deb/openssh-server", "deb/libwrap0", "deb/pebble"];
-    run_case_on_machines("operations.py", &needs, &[case.to_owned()]);
+    run_case_on_machines("machines.operations", &needs, &[case.to_owned()]);
 }
 
 #[test]
@@ -61,5 +66,5 @@ fn no_request_fails_in_an_upgrade_a_replacement_or_a_removal() {
 
 #[test]
 fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
-    run("login.py", &[], &[]);
+    run("teams.login", &[], &[]);
 }

@@ -2,6 +2,7 @@
 
 use crate::common;
 use crate::common::SYNOD;
+use crate::compose::scripts;
 use crate::deploy::{SetOnDrop, WEB, load};
 
 use common::http::try_http;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
-use synod_testkit::{Process, skip, wait_until};
+use synod_testkit::{Process, require_program, skip, wait_until};
 
 const CURRENT: &str = SYNOD;
 
@@ -101,12 +102,59 @@ fn install(binary: &Path, installed: &Path) {
     std::fs::rename(staged, installed).unwrap();
 }
 
-/// Voters, worker, balancer and service all start on the previous release.
-#[test]
-fn rolling_upgrade_loses_no_writes_or_requests() {
-    let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
-        skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
+/// Returns the path of an earlier release's binary.
+fn release(variable: &str) -> String {
+    let Ok(path) = std::env::var(variable) else {
+        skip(format!("needs a release in {variable} (cargo xtask test --cluster builds it)"));
     };
+    path
+}
+
+fn run_with_containers(scenario: &str, needs: &[&str], args: &[String]) {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    scripts::run(scenario, &[&["deb/runc", "deb/busybox-static"], needs].concat(), args);
+}
+
+#[test]
+fn compose_application_keeps_serving_in_an_upgrade_from_0_2() {
+    run_with_containers("machines.upgrade", &[], &[release("SYNOD_0_2")]);
+}
+
+#[test]
+fn compose_application_keeps_serving_in_an_upgrade_from_0_3() {
+    run_with_containers("machines.upgrade", &[], &[release("SYNOD_0_3")]);
+}
+
+#[test]
+fn wordpress_and_its_backup_outlive_synod_upgrade_from_0_3() {
+    require_program("systemd-nspawn", "apt-get install systemd-container");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("zstd", "apt-get install zstd");
+    let steps = "deploy blog; backup; upgrade; rollback blog; reboot blog/db; restore blog";
+    let args = [format!("--start-with={}", release("SYNOD_0_3")), format!("--replay={steps}")];
+    run_with_containers("year", &["deb/openssh-server", "deb/libwrap0", "deb/tini"], &args);
+}
+
+#[test]
+fn rolling_upgrade_from_0_1_loses_no_writes_or_requests() {
+    rolling_upgrade("SYNOD_OLDER");
+}
+
+#[test]
+fn rolling_upgrade_from_0_2_loses_no_writes_or_requests() {
+    rolling_upgrade("SYNOD_0_2");
+}
+
+#[test]
+fn rolling_upgrade_from_0_3_loses_no_writes_or_requests() {
+    rolling_upgrade("SYNOD_0_3");
+}
+
+/// Voters, worker, balancer and service all start on the release in this variable.
+fn rolling_upgrade(variable: &str) {
+    let previous = PathBuf::from(release(variable));
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.program = Some(previous.clone());
     cluster.start_all();

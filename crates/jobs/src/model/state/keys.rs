@@ -123,7 +123,7 @@ pub fn volume(name: &str, number: u32) -> String {
     format!("{VOLUMES}{name}/{number}")
 }
 
-pub(crate) fn pending_load(name: &str, number: u32) -> String {
+pub fn pending_load(name: &str, number: u32) -> String {
     format!("{PENDING_LOADS}{name}/{number}")
 }
 

@@ -248,6 +248,7 @@ impl Site {
                 is_files: false,
                 database: None,
                 remark: None,
+                is_primary: false,
             });
         }
         let created = Manifest::format_time(self.now_ms);

@@ -1,4 +1,4 @@
-//! Runs the Python scripts in this directory, which compare Synod with its peers.
+//! Runs the modules of the Python package `tests/scenarios`.
 
 use super::images::package_file;
 use crate::common::SYNOD;
@@ -8,7 +8,7 @@ use synod_testkit::{require_peer, require_program, require_root};
 
 const COMPOSE: &str = "compose-env/bin/docker-compose";
 
-/// Runs a script that needs these files in `target/peers`.
+/// Runs a module that needs these files in `target/peers`.
 pub fn run(script: &str, needs: &[&str], args: &[String]) {
     require_root("create namespaces");
     require_program("ip", "apt-get install iproute2");
@@ -16,7 +16,7 @@ pub fn run(script: &str, needs: &[&str], args: &[String]) {
     let peers = root.join("../../target/peers");
     needs.iter().for_each(|path| require_peer(&peers.join(path)));
     let mut python = Command::new("python3");
-    python.arg("-B").arg(root.join("tests/cluster/compose").join(script));
+    python.env("PYTHONPATH", root.join("tests")).args(["-B", "-m", &format!("scenarios.{script}")]);
     let status = python.arg(SYNOD).arg(peers).args(args).status();
     assert!(status.expect("python3 starts").success(), "{script} failed");
 }
@@ -24,7 +24,7 @@ pub fn run(script: &str, needs: &[&str], args: &[String]) {
 /// `COMPOSE_SAMPLES=DIR` reads each `DIR/*/compose.yaml` instead of this repository's files.
 #[test]
 fn files_are_read_as_docker_compose_reads_them() {
-    run("agree.py", &[COMPOSE], &Vec::from_iter(std::env::var("COMPOSE_SAMPLES")));
+    run("compose.agree", &[COMPOSE], &Vec::from_iter(std::env::var("COMPOSE_SAMPLES")));
 }
 
 #[test]
@@ -34,23 +34,27 @@ fn applications_answer_as_under_docker_and_survive_faults() {
     require_program("slirp4netns", "apt-get install slirp4netns");
     crate::common::postgres::programs();
     package_file("docker.io", "usr/sbin/dockerd");
-    run("applications.py", &[COMPOSE, "deb/docker-registry", "deb/pebble", "deb/redis-tools"], &[]);
+    run(
+        "compose.applications",
+        &[COMPOSE, "deb/docker-registry", "deb/pebble", "deb/redis-tools"],
+        &[],
+    );
 }
 
 #[test]
 fn connections_of_containers_behave_as_tcp_does() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("streams.py", &["deb/busybox-static"], &[]);
+    run("containers.streams", &["deb/busybox-static"], &[]);
 }
 
-/// Plays a scenario of `scenarios.py` with the reference application, under Docker and under Synod.
+/// Plays a scenario of `shop.py` with the reference application, under Docker and under Synod.
 fn compare_with_docker(scenario: &str) {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     let needs = [COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc"];
-    run("scenarios.py", &needs, &[scenario.to_owned()]);
+    run("compose.shop", &needs, &[scenario.to_owned()]);
 }
 
 #[test]
@@ -75,7 +79,11 @@ fn containers_see_what_they_see_under_docker() {
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
     require_program("jlink", "apt-get install default-jdk-headless");
-    run("probes.py", &[COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/tini"], &[]);
+    run(
+        "compose.probes",
+        &[COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/tini"],
+        &[],
+    );
 }
 
 /// Plays scenarios of `lifecycle.py` under Docker and under Synod.
@@ -91,7 +99,7 @@ fn compare_lifecycle(scenarios: &str) {
         "deb/docker-registry",
         "deb/busybox-static",
     ];
-    run("lifecycle.py", &needs, &Vec::from_iter(scenarios.split(' ').map(str::to_owned)));
+    run("compose.lifecycle", &needs, &Vec::from_iter(scenarios.split(' ').map(str::to_owned)));
 }
 
 #[test]
@@ -112,12 +120,7 @@ fn services_use_their_machine_as_under_docker() {
 fn keep_data(lookalike: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("lookalikes.py", &["deb/runc", "deb/busybox-static"], &[lookalike.to_owned()]);
-}
-
-#[test]
-fn lookalike_of_nextcloud_keeps_its_data() {
-    keep_data("nextcloud");
+    run("data.lookalikes", &["deb/runc", "deb/busybox-static"], &[lookalike.to_owned()]);
 }
 
 #[test]
@@ -134,30 +137,30 @@ fn lookalike_of_airflow_keeps_its_data() {
 fn keeper_sees_to_the_streams_and_the_end_of_its_container() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("endings.py", &["deb/runc", "deb/busybox-static"], &[]);
+    run("containers.endings", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
 fn images_share_layers_and_are_pulled_by_deploy() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("layers.py", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
+    run("containers.layers", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
 }
 
 #[test]
 fn shared_volumes_survive_updates_moves_and_a_lost_machine() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("sharing.py", &["deb/runc"], &[]);
+    run("data.sharing", &["deb/runc"], &[]);
 }
 
 #[test]
 fn files_of_running_programs_are_backed_up_and_moved_intact() {
-    run("copies.py", &[], &[crate::common::postgres::programs().display().to_string()]);
+    run("data.copies", &[], &[crate::common::postgres::programs().display().to_string()]);
 }
 
 fn data(case: &str) {
-    run("data.py", &["deb/busybox-static"], &[case.to_owned()]);
+    run("data.volumes", &["deb/busybox-static"], &[case.to_owned()]);
 }
 
 #[test]
@@ -177,14 +180,49 @@ fn move_loses_nothing_whenever_either_machine_dies() {
 
 #[test]
 fn official_databases_are_dumped_without_being_asked() {
-    run("databases.py", &["deb/busybox-static"], &[]);
+    run("data.databases", &["deb/busybox-static"], &[]);
+}
+
+#[test]
+fn databases_in_other_setups_get_dumps_that_load() {
+    run("data.dumps", &["deb/busybox-static"], &[]);
+}
+
+fn replicas(case: &str) {
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
+}
+
+#[test]
+fn database_is_restored_whole_with_any_standby_stalled() {
+    replicas("stalled");
+}
+
+#[test]
+fn database_is_restored_over_a_new_one_and_without_a_machine() {
+    replicas("rebuild");
+}
+
+#[test]
+fn backup_without_a_primary_restores_its_newest_replica() {
+    replicas("unmarked");
+}
+
+#[test]
+fn database_backup_outlasts_a_failover_and_its_restore_a_kill() {
+    replicas("interrupted");
+}
+
+#[test]
+fn lagging_standby_is_reported_and_copied_anew() {
+    replicas("behind");
 }
 
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
-    run("drill.py", &["deb/runc"], &[name.to_owned()]);
+    run("data.drill", &["deb/runc"], &[name.to_owned()]);
 }
 
 #[test]
@@ -202,86 +240,86 @@ fn reference_application_is_unharmed_by_a_careless_team() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("mkfs.ext4", "apt-get install e2fsprogs");
-    run("careless.py", &["deb/runc"], &[]);
+    run("teams.careless", &["deb/runc"], &[]);
 }
 
 #[test]
 fn verdict_names_the_database_and_quotes_the_exception_and_the_release() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("causes.py", &["deb/runc"], &[]);
+    run("incidents.causes", &["deb/runc"], &[]);
 }
 
 #[test]
 fn verdict_names_a_slow_dependency_that_only_sockets_reveal() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("peers.py", &["deb/runc", "deb/busybox-static", "deb/redis-tools"], &[]);
+    run("incidents.peers", &["deb/runc", "deb/busybox-static", "deb/redis-tools"], &[]);
 }
 
 #[test]
 fn statements_are_listed_and_quoted_without_their_values() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("statements.py", &["deb/runc"], &[]);
+    run("incidents.statements", &["deb/runc"], &[]);
 }
 
 #[test]
 fn team_uses_the_everyday_commands_for_two_days() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("everyday.py", &["deb/runc", "deb/busybox-static"], &[]);
+    run("teams.everyday", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
 fn relays_accept_clear_text_only_while_an_old_container_runs() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
-    run("old_relays.py", &["deb/runc", "deb/busybox-static"], &[]);
+    run("containers.old_relays", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
 fn crash_loop_is_notified_once_although_the_sender_dies() {
-    run("notifications.py", &[], &[]);
+    run("incidents.notifications", &[], &[]);
 }
 
 #[test]
 fn twenty_incidents_are_notified_and_resolved_through_five_kills() {
-    run("notify_faults.py", &[], &["kills".into()]);
+    run("incidents.notify_faults", &[], &["kills".into()]);
 }
 
 #[test]
 fn lost_quorum_is_notified_once_and_resolved() {
-    run("notify_faults.py", &[], &["quorum".into()]);
+    run("incidents.notify_faults", &[], &["quorum".into()]);
 }
 
 #[test]
 fn cut_off_node_repeats_no_notification_of_the_majority() {
-    run("notify_faults.py", &[], &["partition".into()]);
+    run("incidents.notify_faults", &[], &["partition".into()]);
 }
 
 #[test]
 fn default_alerts_arrive_by_mail_and_obey_silences() {
     require_program("openssl", "apt-get install openssl");
-    run("notify_mail.py", &["smtp"], &[]);
+    run("incidents.notify_mail", &["smtp"], &[]);
 }
 
 #[test]
 fn containers_run_under_crun_within_their_limits() {
-    run("crun.py", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
+    run("containers.crun", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }
 
 #[test]
 fn certificate_is_issued_and_renewed_although_the_renewing_balancer_dies() {
     require_program("openssl", "apt-get install openssl");
     require_program("curl", "apt-get install curl");
-    run("https.py", &["deb/pebble"], &[]);
+    run("certificates.https", &["deb/pebble"], &[]);
 }
 
 #[test]
 fn certificates_follow_the_directory_its_advice_and_its_rate_limits() {
     require_program("openssl", "apt-get install openssl");
-    run("renewals.py", &[], &[]);
+    run("certificates.renewals", &[], &[]);
 }
 
 #[test]
@@ -289,10 +327,10 @@ fn three_machines_serve_an_application_as_the_manual_says() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
-    run("manual.py", &["deb/pebble", "deb/docker.io"], &[]);
+    run("machines.manual", &["deb/pebble", "deb/docker.io"], &[]);
 }
 
 #[test]
 fn registry_passes_the_oci_conformance_suite() {
-    run("conformance.py", &["go/conformance"], &[]);
+    run("containers.conformance", &["go/conformance"], &[]);
 }

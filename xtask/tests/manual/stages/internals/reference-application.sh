@@ -1,2 +1,2 @@
-## source crates/synod/tests/cluster/compose/scenarios.py: yield site.request
-## elsewhere cluster-N: scenarios.py target/debug/synod
+## source crates/synod/tests/scenarios/compose/shop.py: yield site.request
+## elsewhere cluster-N: scenarios.compose.shop target/debug/synod

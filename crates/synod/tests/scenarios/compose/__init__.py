@@ -1,0 +1,1 @@
+"""Compose files, and applications beside Docker."""

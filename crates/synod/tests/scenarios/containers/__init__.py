@@ -1,0 +1,1 @@
+"""Containers' processes, images and connections."""

@@ -1,0 +1,69 @@
+"""A cluster that was set up by hand encrypts calls too, and keeps its containers' ports open. Its
+relays accept the clear text of release 0.2 only while a container of that release runs."""
+
+import hmac
+import json
+import re
+import socket
+from pathlib import Path
+
+from scenarios.harness.base import SCALE, SYNOD, get, key_pair, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.boxes import IDLE, box, push_box, serve
+from scenarios.harness.capture import Capture
+
+PAGE = "marker-of-the-page"
+
+
+def call_as_old_relay(host: str, port: int, key: str) -> bool:
+    try:
+        with socket.create_connection((host, port), 10 * SCALE) as stream:
+            stream.sendall(key.encode() + (80).to_bytes(2, "big") + b"GET / HTTP/1.0\r\n\r\n")
+            return PAGE.encode() in stream.makefile("rb").read()
+    except ConnectionResetError:
+        return False
+
+
+def test() -> None:
+    first, second = start_cluster(2, "--jobs", is_apart=True)
+    push_box(f"{first.address}:9000", key_pair())
+    placement = {"constraints": ["node.hostname == n1"]}
+    web = box(f"echo {PAGE} >/index.html; {serve('/')}", image="box:1", pull_policy="never")
+    web["deploy"] = {"placement": placement, "update_config": {"monitor": "1s"}}
+    web["x-synod"] = {"hosts": ["shop.example"], "port": 80}
+    old = box(IDLE, image="box:1", pull_policy="never")
+    old["deploy"] = {"placement": {"constraints": ["node.hostname == n2"]}, "update_config": {"monitor": "1s"}}
+    Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web, "old": old}}))
+    synod("deploy", "compose.yaml")
+    record = json.loads(synod("get", "synod/service/shop-web/", "--prefix", "--print-value-only"))
+    assert PAGE in get(record["address"], "/")
+
+    capture = Capture()
+    start("proxy", *second.enter, SYNOD, "proxy")
+    fetch = f"wget -qO- http://web/ | grep -c {PAGE[:6]}"
+    assert synod("job", "run", "--like=shop-web", "--where=node=n2", "--command", "sh", "-c", fetch) == "1\n"
+    curl = [*second.enter, "curl", "--silent", "--fail", "http://127.0.0.1:8080/shop-web/"]
+    assert PAGE in wait_for("the balancer", lambda: run(*curl))
+    capture.stop()
+    ((port, relay_id),) = re.findall(r"synod-relay=(\d+)/(\w+)", " ".join(record["tags"]))
+    secret = get(f"{first.address}:2379", "/synod/job/relay-secret")
+    key = hmac.new(secret.encode(), relay_id.encode(), "sha256").hexdigest()[:32]
+    assert (second.address, (first.address, int(port))) in capture.servers(is_tls=True)
+    assert not capture.has(f"\r\n{PAGE}") and not capture.has(key)
+
+    def accepts() -> bool:
+        return call_as_old_relay(first.address, int(port), key)
+
+    assert not accepts()
+    # The next agent adopts the container with the settings that release 0.2 would have left.
+    (file,) = Path().glob("**/shop-old.*/*/container/isolation.json")
+    settings = json.loads(file.read_text())
+    del settings["network"]["tls_keys"]
+    file.write_text(json.dumps(settings))
+    second.crash()
+    wait_for("clear text", accepts)
+    assert not call_as_old_relay(first.address, int(port), key[::-1])
+    synod("job", "stop", "shop-old")
+    wait_for("the end of the upgrade", lambda: not accepts(), 120)
+
+
+main(test)

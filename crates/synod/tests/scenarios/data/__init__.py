@@ -1,0 +1,1 @@
+"""Volumes, backups and databases."""

@@ -1,0 +1,1 @@
+"""Namespaces, machines, images and outside services, which the scenarios share."""

@@ -1,0 +1,58 @@
+"""A BusyBox image, and Compose services that run shell scripts in it."""
+
+import gzip
+import hashlib
+import io
+import json
+import tarfile
+from typing import Any
+
+from reference.push import MEDIA_TYPE, Registry
+
+from scenarios.harness.base import packaged, run
+
+Service = dict[str, Any]
+IDLE = "trap 'exit 0' TERM; sleep 900 & wait"
+
+
+def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1") -> None:
+    """Pushes `box:1`, which has its release in the variable RELEASE."""
+    busybox = packaged("busybox-static", "bin/busybox")
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as tar:
+        tar.add(busybox, "bin/busybox")
+        for applet in sorted(set(run(busybox, "--list").split()) - {"busybox"}):
+            link = tarfile.TarInfo(f"bin/{applet}")
+            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            tar.addfile(link)
+    config = {
+        "os": "linux",
+        "architecture": run("dpkg", "--print-architecture").strip(),
+        "config": {"Env": ["PATH=/bin", f"RELEASE={release}"]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer.getvalue()).hexdigest()}"]},
+    }
+    registry, media_type = Registry(address, *login), f"{MEDIA_TYPE}.manifest.v1+json"
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": media_type,
+        "config": registry.upload("box", json.dumps(config).encode(), "config.v1+json"),
+        "layers": [registry.upload("box", gzip.compress(layer.getvalue(), mtime=0), "layer.v1.tar+gzip")],
+    }
+    registry.send("PUT", "/v2/box/manifests/1", json.dumps(manifest).encode(), media_type)
+
+
+def box(script: str, *volumes: str, **settings: object) -> Service:
+    """Returns a service without an image."""
+    return {"command": ["sh", "-c", script.replace("$", "$$")], "volumes": list(volumes)} | settings
+
+
+def serve(directory: str, port: int = 80) -> str:
+    return f"mkdir -p {directory}; httpd -p {port} -h {directory}; {IDLE}"
+
+
+def check(script: str, **settings: object) -> dict[str, object]:
+    return {"test": ["CMD-SHELL", script], "interval": "1s", "retries": 60} | settings
+
+
+def after(**conditions: str) -> dict[str, object]:
+    return {name: {"condition": f"service_{state}"} for name, state in conditions.items()}

@@ -1,0 +1,1 @@
+"""People and teams with limited rights."""

@@ -1,0 +1,140 @@
+"""Three machines from `synod init`, the laptop that operates them, and the ways to look at them."""
+
+import http.client
+import json
+import os
+import signal
+import subprocess
+import tempfile
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from reference.push import Registry
+from scenarios.harness.base import SCALE, run, wait_for
+from scenarios.harness.booted import Booted, make_share, phase
+from scenarios.harness.laptop import BUCKET, INIT, S3_URL, WEBHOOK, connect, start_bucket, start_sshd
+
+COMMAND_SECONDS = 600 * SCALE
+
+
+@dataclass(frozen=True)
+class Result:
+    command: str
+    status: int
+    output: str
+
+    def __str__(self) -> str:
+        return f"`{self.command}` exits with {self.status}: {self.output.strip()[-1500:]}"
+
+
+class Command:
+    """A command that the operator has typed, in the directory of a project or at home."""
+
+    def __init__(self, laptop: Booted, text: str, project: str = ".") -> None:
+        phase(f"  {project}$ {text}")
+        self.text, self.output = text, tempfile.TemporaryFile("w+", errors="replace")
+        self.process = subprocess.Popen(
+            laptop.command(f"cd {project} && {text}"),
+            stdin=subprocess.DEVNULL,
+            stdout=self.output,
+            stderr=self.output,
+            start_new_session=True,
+        )
+
+    def kill(self) -> None:
+        if self.process.poll() is None:
+            os.killpg(self.process.pid, signal.SIGKILL)
+
+    def wait(self) -> Result:
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(COMMAND_SECONDS)
+        hangs = self.process.poll() is None
+        self.kill()
+        with self.output, open("commands.log", "a") as log:
+            self.output.seek(0)
+            result = Result(self.text, self.process.wait(), self.output.read())
+            print(f"$ {self.text}\n{result.output}[{result.status}]", file=log)
+        assert not hangs, f"killed after {COMMAND_SECONDS:.0f} s: {result}"
+        return result
+
+
+class Cluster:
+    def __init__(self, program: Path) -> None:
+        make_share()
+        self.laptop = Booted(1, "laptop", program)
+        #: All servers that there have been.
+        self.servers: list[Booted] = []
+        #: The servers that the sites' DNS records point at.
+        self.members: list[Booted] = []
+
+    def set_up(self) -> None:
+        self.laptop.boot()
+        connect(self.laptop)
+        self.members = [self.rent() for _ in range(3)]
+        key, secret = start_bucket()
+        self.laptop.write("/root/aws", f"export AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}")
+        self.must(f". ./aws && {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
+
+    def rent(self) -> Booted:
+        """Returns a new server that has only systemd and sshd."""
+        server = Booted(len(self.servers) + 2, chr(ord("a") + len(self.servers)))
+        self.servers.append(server)
+        server.add_disk()
+        server.boot()
+        start_sshd(self.laptop, server)
+        return server
+
+    def close(self, logs: Path) -> None:
+        for machine in (self.laptop, *self.servers):
+            machine.power_off()
+        for server in self.servers:
+            journal = run("journalctl", "--directory", server.root / "var/log/journal", check=False, errors="replace")
+            (logs / f"{server.host_name}.log").write_text(journal)
+
+    def type(self, command: str, project: str = ".") -> Result:
+        return Command(self.laptop, command, project).wait()
+
+    def must(self, command: str, project: str = ".") -> Result:
+        result = self.type(command, project)
+        assert result.status == 0, result
+        return result
+
+    def query(self, arguments: str) -> list[Any]:
+        return [json.loads(line) for line in self.laptop.run(f"synod {arguments} --output json").splitlines()]
+
+    def diagnosis(self) -> Any:
+        return json.loads(self.laptop.run("synod explain --output json"))
+
+    def machine(self, target: str) -> Booted:
+        """Finds the `leader`, or the machine of `APPLICATION/SERVICE`. Unlike names, these repeat in a replay."""
+
+        def find() -> Booted | None:
+            if target == "leader":
+                summary = self.diagnosis()["summary"]
+                return next((one for one in self.members if f" {one.host_name} leads" in summary), None)
+            nodes = [instance["node"] for instance in self.query(f"ps {target}")]
+            return next((one for one in self.members if one.host_name in nodes), None)
+
+        return wait_for(f"the machine of {target}", find)
+
+    def registry(self) -> Registry:
+        [pair], member = self.query("object key"), self.members[0]
+        os.environ["SSL_CERT_FILE"] = str(member.root / "etc/synod/cluster.pem")
+        return Registry(f"https://{member.address}:9000", pair["access_key"], pair["secret_key"])
+
+    def request(self, first: int, path: str, body: bytes | None, headers: dict[str, str], seconds: float) -> tuple[int, bytes]:
+        """Asks the first machine that accepts a connection, as a browser does with DNS records."""
+        first %= len(self.members)
+        for machine in self.members[first:] + self.members[:first]:
+            with closing(http.client.HTTPConnection(machine.address, timeout=SCALE)) as connection:
+                try:
+                    connection.connect()
+                except OSError:
+                    continue
+                connection.sock.settimeout(seconds * SCALE)
+                connection.request("GET" if body is None else "POST", path, body, headers)
+                response = connection.getresponse()
+                return response.status, response.read()
+        raise ConnectionError("no machine accepts a connection")

@@ -1,0 +1,131 @@
+"""What happens to machines, their disks and their network."""
+
+import filecmp
+import shutil
+import time
+
+from scenarios.harness.base import SYNOD, run
+from scenarios.harness.booted import Booted, phase
+from scenarios.year import advice
+from scenarios.year.events.backups import last_backup
+from scenarios.year.events.registry import a_machine, event, no_target
+from scenarios.year.world import World
+
+UNITS = ("synod", "synod-container-worker", "synod-proxy")
+
+
+def choose(world: World, target: str) -> Booted:
+    machine = world.cluster.machine(target)
+    services = ", ".join(f"{application.name}/{service}" for application, service in world.services_on(machine))
+    phase(f"  {machine.host_name} runs {services or 'nothing'}")
+    return machine
+
+
+@event(no_target, 60, is_fault=False)
+def quiet_day(world: World, _: str) -> None:
+    time.sleep(50)
+
+
+@event(a_machine, 70)
+def reboot(world: World, target: str) -> None:
+    choose(world, target).reboot()
+
+
+@event(a_machine, 150)
+def power_cut(world: World, target: str) -> None:
+    machine = choose(world, target)
+    services, at = world.services_on(machine), time.time()
+    machine.cut_power()
+    for application, service in services:
+        with application.ledger.lock:
+            application.ledger.accept_power_cut(service, at)
+    world.endure()
+    machine.boot()
+
+
+@event(a_machine, 150)
+def partition(world: World, target: str) -> None:
+    """Cuts a machine off from the others. Visitors and the laptop still reach it."""
+    machine = choose(world, target)
+    others = ", ".join(one.address for one in world.cluster.members if one is not machine)
+    rules = f"ip saddr {machine.address} ip daddr {{ {others} }} drop; ip daddr {machine.address} ip saddr {{ {others} }} drop;"
+    for member in world.cluster.members:
+        run(*member.enter, "nft", f"table ip partition {{ chain cut {{ type filter hook prerouting priority -400; {rules} }}; }}")
+    world.endure()
+    for member in world.cluster.members:
+        run(*member.enter, "nft", "delete table ip partition")
+
+
+@event(a_machine, 150)
+def full_disk(world: World, target: str) -> None:
+    disk = choose(world, target).disk
+    disk.fill()
+    world.endure()
+    disk.free()
+
+
+@event(no_target, 90)
+def stopped_balancers(world: World, _: str) -> None:
+    for member in world.cluster.members:
+        member.run("systemctl stop synod-proxy")
+    world.endure()
+    for member in world.cluster.members:
+        member.run("systemctl start synod-proxy")
+
+
+def replace(world: World, old: Booted, command: str) -> None:
+    """Runs a `machine replace`. If that refuses, does what it advises, and runs it again."""
+    cluster, new = world.cluster, world.cluster.rent()
+    command = f"{command.replace('USER@HOST', f'root@{new.host_name}')} --yes"
+    result = cluster.type(command)
+    if result.status != 0:
+        assert advice.commands(result.output), result
+        advice.follow(world, advice.commands(result.output)[0])
+        cluster.must(command)
+    old.power_off()
+    cluster.members = [one for one in cluster.members if one is not old] + [new]
+    if (members := cluster.laptop.members()) != ([one.host_name for one in cluster.members], 0):
+        world.report(f"done: after the replacement of {old.host_name}, the voters and learners are {members}")
+
+
+@event(a_machine, 150)
+def replaced_machine(world: World, target: str) -> None:
+    machine = choose(world, target)
+    replace(world, machine, f"synod machine replace {machine.host_name} USER@HOST")
+
+
+@event(a_machine, 220)
+def lost_machine(world: World, target: str) -> None:
+    last_backup(world)
+    machine = choose(world, target)
+    services, volumes = world.services_on(machine), world.cluster.query("volume list")
+    machine.power_off()
+    world.endure()
+    if any(volume["node"] == machine.host_name and volume["state"] == "in-use" for volume in volumes):
+        recover = advice.wait_for_command(world, "synod volume recover")
+        if since := advice.accepted_since(recover):
+            for application, service in services:
+                application.ledger.accept_loss(service, since)
+        advice.follow(world, recover)
+    replace(world, machine, advice.wait_for_command(world, "synod machine replace"))
+
+
+@event(no_target, 90, is_fault=False, is_random=False)
+def upgrade(world: World, _: str) -> None:
+    """Goes from the binary of `--start-with` to the one under test."""
+    cluster = world.cluster
+
+    def keepers() -> list[str]:
+        return [member.run("pgrep -x job-keeper; true") for member in cluster.members]
+
+    before, installed = keepers(), cluster.laptop.root / "usr/bin/synod"
+    installed.unlink()
+    shutil.copy(SYNOD, installed)
+    cluster.must("synod upgrade --yes")
+    for member in cluster.members:
+        for unit in UNITS:
+            pid = member.run(f"systemctl show -P MainPID {unit}").strip()
+            if not filecmp.cmp(SYNOD, f"/proc/{member.init}/root/proc/{pid}/exe", shallow=False):
+                world.report(f"done: after the upgrade, {unit} on {member.host_name} runs another binary")
+    if keepers() != before:
+        world.report("done: the upgrade has restarted containers")

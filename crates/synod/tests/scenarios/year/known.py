@@ -1,0 +1,59 @@
+"""Faults of Synod that are not fixed yet. Delete an entry together with its fault."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Patterns must match a whole step, or a whole finding."""
+
+    name: str
+    #: The steps that show it.
+    trigger: str
+    #: The findings that it causes there. Each must occur.
+    symptoms: tuple[str, ...]
+
+
+def unreported(application: str) -> tuple[str, str]:
+    return f"explain: all is well, while {application} fails", f"chat: no open message, while {application} fails"
+
+
+KNOWN = (
+    Fault(
+        "a killed deployment stays half done",
+        "killed-release shop",
+        ("release: shop has right migrate, older web, older worker, and all is well",),
+    ),
+    Fault(
+        "a failed deployment leaves its other services updated",
+        "crashing-release shop",
+        ("release: shop has right web, newer worker, and all is well",),
+    ),
+    Fault(
+        "a rollback after an automatic one undoes the good release",
+        r"needless-rollback \w+",
+        (r"done: after exit code 0, \w+ has older \w+",),
+    ),
+    Fault(
+        "an older deployment overwrites a hotfix",
+        "concurrent-releases shop",
+        ("done: after exit code 0, shop has older web",),
+    ),
+    Fault("nothing notices that all balancers are down", "stopped-balancers", unreported(r"\w+")),
+    Fault("nothing notices a redirect loop", "redirecting-release blog", unreported("blog")),
+)
+
+
+def triage(step: str, findings: list[str], known: Sequence[Fault]) -> tuple[list[str], list[str]]:
+    """Returns the names of the known faults that a step has shown, and the reasons to fail."""
+    shown, failures = [], list(findings)
+    for fault in (one for one in known if re.fullmatch(one.trigger, step)):
+        matches = {symptom: [one for one in findings if re.fullmatch(symptom, one, re.DOTALL)] for symptom in fault.symptoms}
+        failures = [one for one in failures if not any(one in found for found in matches.values())]
+        if missing := [symptom for symptom, found in matches.items() if not found]:
+            failures.append(f'known.py lists "{fault.name}", but this no longer occurs: {missing[0]}')
+        else:
+            shown.append(fault.name)
+    return shown, failures

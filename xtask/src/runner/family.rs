@@ -1,0 +1,97 @@
+//! Finds and kills the processes of a test.
+//!
+//! A process group would not do: Ctrl-C would no longer reach the test, and servers start sessions
+//! of their own. So a test's processes are those that have inherited its mark, and their descendants.
+
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::UNIX_EPOCH;
+
+const MARK_ENV: &str = "TEST_PROCESS_FAMILY";
+
+pub struct ProcessFamily {
+    /// The variable, as `/proc/PID/environ` lists it.
+    mark: String,
+}
+
+impl ProcessFamily {
+    /// Marks a command that has not started yet.
+    pub fn of(command: &mut Command) -> Self {
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let id = format!("{}-{now}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        command.env(MARK_ENV, &id);
+        Self { mark: format!("{MARK_ENV}={id}") }
+    }
+
+    /// Stops all members first, so that none forks or loses its parent during the search.
+    pub fn kill(&self) {
+        let mut members = BTreeSet::new();
+        loop {
+            let is_new = |pid: &i32| {
+                !members.contains(pid)
+                    && (parent(*pid).is_some_and(|parent| members.contains(&parent))
+                        || self.has_mark(*pid))
+            };
+            let found: Vec<i32> = processes().filter(is_new).collect();
+            if found.is_empty() {
+                break;
+            }
+            found.iter().for_each(|pid| signal(*pid, Signal::STOP));
+            members.extend(found);
+        }
+        members.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+    }
+
+    fn has_mark(&self, pid: i32) -> bool {
+        std::fs::read(format!("/proc/{pid}/environ"))
+            .is_ok_and(|all| all.split(|byte| *byte == 0).any(|one| one == self.mark.as_bytes()))
+    }
+}
+
+fn processes() -> impl Iterator<Item = i32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+fn parent(pid: i32) -> Option<i32> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+}
+
+fn signal(pid: i32, signal: Signal) {
+    if let Some(pid) = Pid::from_raw(pid) {
+        // It may have exited by now.
+        let _ = kill_process(pid, signal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Write};
+    use std::process::Stdio;
+
+    #[test]
+    fn orphans_and_unmarked_children_die_and_other_families_live() {
+        let start = |script: &str| {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            (ProcessFamily::of(&mut command), command.spawn().unwrap())
+        };
+        let member = "/bin/sh -c 'echo started; read line <&3; echo survived'";
+        let (family, mut test) =
+            start(&format!("exec 3<&0; (setsid {member} &); env -i {member}; :"));
+        let (_, mut other) = start("read line");
+        let mut lines = BufReader::new(test.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert_eq!(lines.by_ref().take(2).collect::<Vec<_>>(), ["started"; 2]);
+        family.kill();
+        // Waiting closes the input, which would wake a survivor.
+        assert!(!test.wait().unwrap().success());
+        assert_eq!(lines.next(), None);
+        other.stdin.take().unwrap().write_all(b"\n").unwrap();
+        assert!(other.wait().unwrap().success());
+    }
+}

@@ -1,0 +1,1 @@
+## elsewhere year: cargo xtask year
