@@ -174,13 +174,17 @@ pub async fn run_node(
         lost_session = true;
         tracing::warn!(node = settings.name, "the job agent's session expired; opening a new one");
     };
-    // Stop the tasks that were found but never adopted.
-    if matches!(stopped, AgentStop::Shutdown | AgentStop::MachineShutdown)
-        && let Err(e) = crate::stop_unsupervised(&settings.dir).await
+    stop_unadopted(&settings.dir, stopped).await;
+    Ok(())
+}
+
+/// Stops the tasks that were found but never adopted, unless another agent follows.
+async fn stop_unadopted(dir: &Path, stop: AgentStop) {
+    if matches!(stop, AgentStop::Shutdown | AgentStop::MachineShutdown)
+        && let Err(e) = crate::stop_unsupervised(dir).await
     {
         tracing::warn!(error = %e, "cannot stop all tasks");
     }
-    Ok(())
 }
 
 /// Returns the tasks to adopt, and the names of all runs that must not be cleaned up. Retries until
