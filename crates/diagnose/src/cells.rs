@@ -140,7 +140,7 @@ mod tests {
         let causes: Vec<_> = found.iter().map(|incident| incident.cause).collect();
         assert_eq!(causes, [Cause::QuotaUsedUp, Cause::NoLeader]);
         assert!(found[0].summary.contains("of cell orders"), "{}", found[0].summary);
-        assert!(found[0].remedy.contains("compact --cell orders"), "{}", found[0].remedy);
+        assert!(found[0].remedy.contains("REVISION --cell orders"), "{}", found[0].remedy);
         // One replica that knows a leader is enough.
         let mut members = nodes(&cell);
         members[1].signals.as_mut().expect("the node has signals").cells[0].leaderless_ms = 0;

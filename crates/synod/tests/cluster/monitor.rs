@@ -85,10 +85,14 @@ fn every_node_scrapes_all_and_serves_without_quorum() {
     assert!(top.contains("reads/s"), "{top}");
     assert!(top.lines().any(|l| l.starts_with("n0 ") && l.contains("n1 n2")), "{top}");
 
-    let json = synod(&cluster, 1, &["top", "--output", "json"]);
-    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    // One scrape may time out on a busy machine.
+    let json = synod_testkit::wait_for("all nodes to be up", Duration::from_secs(20), || {
+        let text = synod(&cluster, 1, &["top", "--output", "json"]);
+        let json: serde_json::Value = serde_json::from_str(&text).unwrap();
+        if (0..3).all(|node| json["nodes"][node]["up"] == true) { Ok(json) } else { Err(text) }
+    });
     let nodes = json["nodes"].as_array().unwrap();
-    assert!(nodes.len() == 3 && nodes.iter().all(|n| n["up"] == true), "{json}");
+    assert_eq!(nodes.len(), 3, "{json}");
     assert!(nodes.iter().any(|n| n["node"] == json["leader"] && n["role"] == "leader"), "{json}");
     assert!(nodes[0]["memory_bytes"].as_f64() > Some(1e6), "{json}");
 

@@ -90,7 +90,7 @@ impl Root {
 /// BusyBox's web server, with a script at `/cgi-bin/visit`.
 pub fn web() -> Image {
     let root = Root::new();
-    root.write("www/cgi-bin/visit", include_str!("visit.sh"));
+    root.write("www/cgi-bin/visit", include_str!("../../scenarios/compose/visit.sh"));
     root.into_image(json!({ "Cmd": ["httpd", "-f", "-p", "80", "-h", "/www"] }))
 }
 
@@ -118,7 +118,7 @@ pub fn postgres() -> Image {
     {
         root.copy(&path, &path.to_string_lossy());
     }
-    root.write("entrypoint", include_str!("postgres.sh"));
+    root.write("entrypoint", include_str!("../../scenarios/compose/postgres.sh"));
     root.into_image(json!({
         "Entrypoint": ["/entrypoint"],
         "Env": [format!("PATH=/bin:{}", bin.display()), "PGDATA=/var/lib/postgresql/data"],
