@@ -74,13 +74,14 @@ def switch_over(replica: int) -> None:
 
 
 def stall(replica: int) -> None:
-    """Makes a replica a standby that receives nothing. A paused replay starts no new receiver."""
+    """Makes a replica a standby that receives nothing. Its startup process would start a new receiver."""
     settle()
     if primary() == replica:
         switch_over((replica + 2) % 3)
         settle()
-    sql("SELECT pg_wal_replay_pause()", replica)
-    wait_for("the pause", lambda: sql("SELECT pg_get_wal_replay_pause_state()", replica) == "paused")
+    # Patroni would undo `pg_wal_replay_pause`.
+    startup = sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'", replica)
+    inside(replica, "sh", "-c", f"kill -STOP {startup}")
     sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_wal_receiver", replica)
 
 
