@@ -44,13 +44,20 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),
     ("synod-jobs-placement", 1, &[]),
-    ("synod-jobs-containers", 4, &["synod-client", "synod-s3-client"]),
+    ("synod-jobs-images", 4, &["synod-client", "synod-s3-client"]),
+    ("synod-jobs-containers", 4, &["synod-client", "synod-jobs-images"]),
     ("synod-compose", 4, &["synod-jobs"]),
-    ("synod-jobs", 4, &["synod-client", "synod-jobs-containers", "synod-s3-client"]),
+    ("synod-jobs", 4, &["synod-client", "synod-jobs-images", "synod-s3-client"]),
     (
         "synod-jobs-agent",
         4,
-        &["synod-client", "synod-jobs", "synod-jobs-containers", "synod-jobs-output"],
+        &[
+            "synod-client",
+            "synod-jobs",
+            "synod-jobs-containers",
+            "synod-jobs-images",
+            "synod-jobs-output",
+        ],
     ),
     (
         "synod-api-jobs",
@@ -142,7 +149,7 @@ const JOBS_SHELL: [&str; 3] = ["client", "clock", "images"];
 
 /// Crates that the client commands must not depend on, so that a change to the agent does not
 /// recompile them.
-const NOT_FOR_CLIENTS: [&str; 2] = ["synod-jobs-agent", "synod-api-jobs"];
+const NOT_FOR_CLIENTS: [&str; 3] = ["synod-jobs-agent", "synod-jobs-containers", "synod-api-jobs"];
 
 /// Maximum line counts of a source file and a function.
 const FILE_LINES_MAX: usize = 700;

@@ -20,11 +20,13 @@ mod pending;
 mod postgres;
 mod redis;
 mod redis_commands;
+mod report;
 mod shape;
 mod table;
 
 pub use call::{Call, Outcome, Text};
 pub use lexer::Dialect;
+pub use report::StatementCalls;
 pub use shape::{SHAPE_BYTES_MAX, STATEMENT_BYTES_MAX, shape};
 pub use table::{SHAPES_MAX, StatementCounts, StatementTable};
 

@@ -15,9 +15,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_jobs::exec::{Builtin, FRAME_BYTES_MAX};
-use synod_jobs_containers::copy::{Descriptors, Destination, Packer};
 use synod_jobs_containers::read_in_image;
 use synod_oci::User;
+use synod_volume_archive::copy::{Descriptors, Destination, Packer};
 
 /// The subcommand that calls [`run`].
 pub(crate) const BUILTIN_COMMAND: [&str; 2] = ["job", "builtin"];

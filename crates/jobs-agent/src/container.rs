@@ -14,8 +14,9 @@ use std::sync::Arc;
 use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::{Job, RunEnd, StopReason};
 use synod_jobs_containers::{
-    ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec, Registry,
+    ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec,
 };
+use synod_jobs_images::Registry;
 use synod_jobs_output::WORK_DIR;
 use synod_oci::{ContainerOptions, MountSource};
 use tokio::sync::mpsc;

@@ -9,7 +9,8 @@ use synod_client::Client;
 use synod_jobs::api::{ETCD_ACCESS_PATH, EtcdAccess};
 use synod_jobs::model::state::records::decode;
 use synod_jobs::{Isolation, Job, etcd_prefix};
-use synod_jobs_containers::{ETCD_HOSTS, Registry, S3_HOST, Upstreams};
+use synod_jobs_containers::{ETCD_HOSTS, S3_HOST, Upstreams};
+use synod_jobs_images::Registry;
 
 /// How often the nodes are listed and the certificate is renewed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);

@@ -9,10 +9,11 @@ use crate::task_runner::TaskRunner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use synod_jobs::StatementCalls;
 use synod_jobs::model::state::run_outcome::RunOutcome;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{Job, RunEnd, now_ms};
-use synod_jobs_containers::{Calls, StatementCalls};
+use synod_jobs_containers::{Calls, load_statements};
 use synod_jobs_output::{LogCounter, LogCounts};
 
 /// Maximum tasks reported per node. Services come first.
@@ -203,7 +204,7 @@ impl TaskUsage {
         let load = |((job, instance), dir): (TaskName, PathBuf)| TaskStatements {
             job,
             instance,
-            statements: StatementCalls::load(&dir),
+            statements: load_statements(&dir),
         };
         bundles.into_iter().map(load).collect()
     }

@@ -3,10 +3,10 @@
 use crate::shim::LaunchSpec;
 use crate::task_runner::AgentContext;
 use std::io::{self, Read};
-use synod_jobs_containers::copy::{Descriptors, Destination};
-use synod_jobs_containers::{Registry, verify_digest};
+use synod_jobs_images::{Registry, verify_digest};
 use synod_jobs_output::WORK_DIR;
 use synod_oci::{CONTENT_BYTES_MAX, Content, Descriptor};
+use synod_volume_archive::copy::{Descriptors, Destination};
 
 pub(crate) async fn unpack(
     shared: &AgentContext,

@@ -1,6 +1,5 @@
 //! A node's cache of unpacked images.
 
-use crate::Registry;
 use crate::layer_store::{LayerStore, PARTIAL_PREFIX, create_root, remove_partial};
 use crate::rootfs::ROOT;
 use crate::unpack::{self, BYTES_MAX, Target};
@@ -12,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex as Lock, PoisonError};
 use std::time::SystemTime;
 use synod_disk::{CacheEntry, EvictableCache};
+use synod_jobs_images::Registry;
 use synod_oci::{Digest, ImageConfig};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 

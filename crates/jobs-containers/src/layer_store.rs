@@ -301,7 +301,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let store = store(dir.path());
         let links = dir.path().join("deep").join(LAYERS);
-        for number in (0..crate::registry::LAYERS_MAX).map(|number| number.to_string()) {
+        for number in (0..synod_jobs_images::LAYERS_MAX).map(|number| number.to_string()) {
             create_root(&links.join(&number)).unwrap();
             fs::write(links.join(&number).join("top"), &number).unwrap();
         }

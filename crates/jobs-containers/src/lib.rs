@@ -11,30 +11,24 @@
 //!
 //! **Must not know**: jobs, the scheduler.
 
-mod content;
-pub mod copy;
 mod health_command;
 mod host;
 mod image_cache;
 mod layer_store;
 mod mounts;
 mod network;
-mod registry;
 mod rootfs;
 mod runtime;
 mod unpack;
 mod volumes;
 
-pub use content::Archive;
 pub use image_cache::{Image, ImageCache};
 pub use network::{
-    Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, Route, S3_HOST,
-    Services, StatementCalls, Upstreams, has_balancer_connections,
+    Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, S3_HOST, Services,
+    Upstreams, has_balancer_connections, load_statements,
 };
 pub use network::{Destination, PeerNames};
-pub use registry::{PinnedImage, Registry};
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask, find_init};
-pub use synod_s3_client::{PullEvent, RegistryLogin};
-pub use unpack::{read_in_image, verify_digest};
+pub use unpack::read_in_image;
 pub use volumes::expose_dirs;

@@ -1,10 +1,10 @@
 //! The OCI runtime: runc, with crun as a fallback.
 
+use crate::Image;
 use crate::mounts;
 use crate::network::{self, NAMESPACE_LINK};
 use crate::rootfs::{ROOT, Stack};
 use crate::unpack::read_in_image;
-use crate::{Image, Registry};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use synod_jobs_images::Registry;
 use synod_oci::{ContainerOptions, Namespaces, RuntimeMount, RuntimeSpec, User};
 use tokio::process::Command;
 

@@ -96,13 +96,6 @@ impl<R: Read> Read for ClaimingReader<'_, R> {
     }
 }
 
-/// Verifies content against its digest.
-pub fn verify_digest(digest: &Digest, content: &[u8]) -> io::Result<()> {
-    let mut hasher = Context::new(&SHA256);
-    hasher.update(content);
-    compare_digest(digest, hasher)
-}
-
 fn compare_digest(expected: &Digest, hasher: Context) -> io::Result<()> {
     let found = Digest::from_sha256(hasher.finish().as_ref());
     if found == *expected {

@@ -17,6 +17,7 @@
 
 mod announcement;
 mod connection;
+mod endpoint;
 mod keys;
 mod pinned;
 
@@ -24,6 +25,7 @@ pub use announcement::{Announcement, TlsSupport};
 pub use connection::{
     Accepted, Acceptor, BalancerDialer, ContainerDialer, Request, read_reply, send_reply,
 };
+pub use endpoint::{Endpoint, Route, Services};
 pub use keys::{RelayKeys, balancer_secret, derive_key};
 
 /// The path at which nodes serve the [`balancer_secret`].

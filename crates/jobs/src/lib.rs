@@ -82,7 +82,8 @@ pub use model::volumes::status::{
     LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
 };
 pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
-pub use synod_jobs_containers::{PinnedImage, Registry, StatementCalls};
+pub use synod_call_parser::StatementCalls;
+pub use synod_jobs_images::{Archive, PinnedImage, Registry};
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
 };

@@ -11,6 +11,7 @@
 //!
 //! **Must not know**: jobs, where a stream goes, how writers are paused.
 
+pub mod copy;
 mod export;
 mod extract;
 mod format;

@@ -3,8 +3,7 @@
 use crate::CliResult;
 use std::path::Path;
 use synod_client::Client;
-use synod_jobs::{Job, Registry};
-use synod_jobs_containers::Archive;
+use synod_jobs::{Archive, Job, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_oci::{Content, Mount, MountSource};
 use synod_supervisor::note;

@@ -3,8 +3,7 @@
 use crate::client::ConnectArgs;
 use std::path::Path;
 use std::time::Duration;
-use synod_jobs::{Job, JobClient, JobSnapshot};
-use synod_jobs_containers::Registry;
+use synod_jobs::{Job, JobClient, JobSnapshot, Registry};
 use synod_supervisor::{note, printable};
 
 /// Maximum number of paths listed in a warning.

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io};
-use synod_call_parser::{Call, Outcome, Parser, Side, StatementTable};
+use synod_call_parser::{Call, Outcome, Parser, Side, StatementCalls, StatementTable};
 use synod_metrics::requests::{BOUNDS_US, CLASSES, Tally};
 use tokio::sync::Notify;
 
@@ -52,26 +52,9 @@ impl Calls {
     }
 }
 
-/// The statements of one shape from a container to a database. Later releases must be able to read
-/// it.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct StatementCalls {
-    /// The job that was called.
-    pub service: String,
-    /// The shape, which has no values.
-    pub statement: String,
-    pub calls: u64,
-    /// The sum of the latencies.
-    pub sum_us: u64,
-    /// The failed calls by error code.
-    pub errors: BTreeMap<String, u64>,
-}
-
-impl StatementCalls {
-    /// Reads the statement counts from a container's bundle.
-    pub fn load(dir: &Path) -> Vec<StatementCalls> {
-        load(&dir.join(STATEMENTS_FILE))
-    }
+/// Reads the statement counts from a container's bundle.
+pub fn load_statements(dir: &Path) -> Vec<StatementCalls> {
+    load(&dir.join(STATEMENTS_FILE))
 }
 
 fn load<T: DeserializeOwned>(file: &Path) -> Vec<T> {
@@ -333,7 +316,7 @@ mod tests {
             meter.observe(Side::Server, b"-OOM no room\r\n", 0);
         }
         log.save(dir.path(), &mut Saved::default());
-        let [row] = &StatementCalls::load(dir.path())[..] else { panic!("not one row") };
+        let [row] = &load_statements(dir.path())[..] else { panic!("not one row") };
         let count = BATCH_CALLS as u64 + 1;
         assert_eq!((&*row.statement, row.calls, row.errors["OOM"]), ("INCR", count, count));
         assert_eq!(Calls::load(dir.path())[0].tally().classes, [0, 0, 0, 0, count, 0]);

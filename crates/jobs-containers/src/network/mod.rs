@@ -26,12 +26,12 @@ mod relay;
 mod syn;
 mod udp;
 
-pub use calls::{Calls, StatementCalls};
+pub use calls::{Calls, load_statements};
 pub use encryption::{Admission, has_balancer_connections};
 pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
-pub use names::{NameTable, Services};
+pub use names::NameTable;
 pub use peers::{Destination, PeerNames};
-pub use relay::{Endpoint, Route};
+pub use synod_jobs_relay::{Endpoint, Services};
 
 use namespace::Namespace;
 use outbound::Outbound;

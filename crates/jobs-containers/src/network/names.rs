@@ -1,8 +1,8 @@
 //! The names that a container resolves, and the instances behind them.
 
-use super::{Admission, DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS};
+use super::{Admission, DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS, Services};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
@@ -18,9 +18,6 @@ const TABLE: &str = "names.json";
 const NEW_TABLE: &str = "names.json.new";
 /// The maximum number of service names in a container's table over its lifetime.
 const NAMES_MAX: usize = 4_096;
-
-/// An application's service names, each with its healthy instances.
-pub type Services = BTreeMap<String, Vec<Endpoint>>;
 
 /// The names that one container can resolve. The agent writes the table, and the relay reads it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]

@@ -14,7 +14,6 @@ use super::namespace::Namespace;
 use super::pump::{Socket, pump};
 use super::{NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
 use rustix::net::sockopt;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
@@ -22,7 +21,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use synod_jobs_relay::{Request, read_reply, send_reply};
+use synod_jobs_relay::{Endpoint, Request, Route, read_reply, send_reply};
 use synod_tls::{HANDSHAKE_BYTE, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
@@ -45,55 +44,6 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The status under which a connection that reached no instance is counted.
 const UNAVAILABLE: u16 = 503;
-
-/// The relay of a service instance.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub struct Endpoint {
-    /// The relay's `HOST:PORT`.
-    pub address: String,
-    /// The relay's secret key for a handoff, and for a connection without TLS.
-    pub key: String,
-    /// The relay's secret key for TLS. A relay of release 0.2 has none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub tls_key: Option<String>,
-    /// The instance's job, used to label request metrics.
-    #[serde(default)]
-    pub service: String,
-    /// The instance's name in the registry.
-    #[serde(default)]
-    pub instance: String,
-    #[serde(default)]
-    pub route: Route,
-}
-
-/// Why a name leads to an instance.
-#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[serde(rename_all = "snake_case")]
-pub enum Route {
-    /// It is its service's primary. Connections to it end once the name leads to another instance.
-    Primary,
-    /// The name is that of this replica. A connection does not wait for it, because an election waits
-    /// for the connection.
-    Replica,
-    /// It is one of the instances that can take the call.
-    #[default]
-    #[serde(other)]
-    Any,
-}
-
-impl Endpoint {
-    /// Opens a connection without TLS to a port of the instance's container. Port 0 reaches only the
-    /// relay.
-    pub async fn connect(&self, port: u16) -> io::Result<TcpStream> {
-        let mut stream = TcpStream::connect(self.address.as_str()).await?;
-        stream.write_all(&self.request(port)).await?;
-        read_reply(&mut stream, Some(port)).await.map(|()| stream)
-    }
-
-    fn request(&self, port: u16) -> Vec<u8> {
-        [self.key.as_bytes(), &port.to_be_bytes()[..]].concat()
-    }
-}
 
 struct ServiceConnection {
     stream: Stream,

@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use synod_compose::Build;
-use synod_jobs_containers::Registry;
+use synod_jobs::Registry;
 use synod_jobs_placement::format_bytes;
 use synod_oci::Digest;
 use synod_supervisor::note;

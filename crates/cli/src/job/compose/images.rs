@@ -7,11 +7,10 @@ use crate::job::with_timeout;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project, Service};
-use synod_jobs::{JobClient, JobSnapshot};
-use synod_jobs_containers::PullEvent;
-use synod_jobs_containers::Registry;
+use synod_jobs::{JobClient, JobSnapshot, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_oci::Digest;
+use synod_s3_client::PullEvent;
 use synod_supervisor::{note, printable};
 
 /// When to copy an image from the registry that its name refers to.

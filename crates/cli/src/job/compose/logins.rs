@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use synod_jobs_containers::RegistryLogin;
+use synod_s3_client::RegistryLogin;
 
 /// The host from which Docker Hub's images are pulled, and its other names.
 const DOCKER_HUB: [&str; 3] = ["registry-1.docker.io", "index.docker.io", "docker.io"];

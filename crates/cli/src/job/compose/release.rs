@@ -8,8 +8,7 @@ use std::io::Read;
 use std::path::Path;
 use synod_client::{Client, Error, SessionOptions};
 use synod_compose::{Project, Service, Source, Upload};
-use synod_jobs::{JobError, JobSnapshot};
-use synod_jobs_containers::{Archive, Registry};
+use synod_jobs::{Archive, JobError, JobSnapshot, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::note;
 

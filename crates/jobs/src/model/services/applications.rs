@@ -4,9 +4,9 @@
 use crate::model::spec::isolation::instance_host;
 use crate::{Isolation, Job, JobRecord, JobSnapshot, NodeOffer};
 use std::collections::BTreeMap;
-use synod_jobs_containers::{Endpoint, Route, Services};
 use synod_jobs_placement::ISOLATION_ATTRIBUTE;
 use synod_jobs_relay::{Announcement, RelayKeys, TlsSupport, derive_key};
+use synod_jobs_relay::{Endpoint, Route, Services};
 use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 
 /// The number of a service's instances that have a name of their own.

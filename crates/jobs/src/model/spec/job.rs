@@ -6,7 +6,7 @@ use crate::model::volumes::placement::{SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, Schedule, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_jobs_containers::PinnedImage;
+use synod_jobs_images::PinnedImage;
 use synod_jobs_placement::{
     Constraint, GpuRequest, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, Operator, Preferences,
     Requirements, Resources, validate_name,

@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of an image configuration, in bytes.
 const CONFIG_MAX: u64 = 8 << 20;
 /// The maximum number of layers per image. Docker builds at most about 125.
-pub(crate) const LAYERS_MAX: usize = 500;
+pub const LAYERS_MAX: usize = 500;
 /// The path at which a node serves a user's own key pair.
 const OWN_KEY_PAIR_PATH: &str = "/synod/objects/key";
 const REGION: &str = "us-east-1";
@@ -52,6 +52,16 @@ fn host_of(url: &str) -> &str {
 /// Returns whether a key under [`NODES`] belongs to the node with this name.
 fn is_key_of(key: &[u8], node: &str) -> bool {
     key.strip_prefix(NODES.as_bytes()) == Some(node.as_bytes())
+}
+
+/// Verifies content against its digest.
+pub fn verify_digest(expected: &Digest, content: &[u8]) -> io::Result<()> {
+    let found = Digest::from_sha256(ring::digest::digest(&ring::digest::SHA256, content).as_ref());
+    if found == *expected {
+        return Ok(());
+    }
+    let message = format!("digest mismatch: expected {expected}, found {found}");
+    Err(io::Error::new(ErrorKind::InvalidData, message))
 }
 
 fn check_layer_count(count: usize) -> io::Result<()> {
@@ -250,7 +260,7 @@ impl Registry {
         if content.len() as u64 > max_bytes {
             return Err(io::Error::other(format!("{digest} has more than {max_bytes} bytes")));
         }
-        crate::unpack::verify_digest(digest, &content)?;
+        verify_digest(digest, &content)?;
         Ok(content)
     }
 

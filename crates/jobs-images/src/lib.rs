@@ -1,0 +1,12 @@
+//! The client of the cluster's registry, which holds the images and the mounted files of jobs.
+//!
+//! **Why a crate**: commands and the job API use the registry, and must not depend on the container
+//! runtime.
+//!
+//! **Must not know**: jobs, how a container runs.
+
+mod content;
+mod registry;
+
+pub use content::Archive;
+pub use registry::{LAYERS_MAX, PinnedImage, Registry, verify_digest};
