@@ -15,7 +15,7 @@ use synod_jobs::{
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
     AuthAction, ErrorCode, JOBS, Principal, RequiredAccess, ResourcePolicy, check_access,
-    file::FilePath, key_of_file, prefix_range,
+    file::FilePath, key_of_file, matches_pattern, pattern_prefix, prefix_range,
 };
 use synod_kv_services::{Keyspace, audit};
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
@@ -30,14 +30,17 @@ pub(super) fn scope_to_check(change: &JobChange) -> Scope {
     }
 }
 
-/// Returns the applications that roles were granted, with repetitions.
+/// Returns each placeholder key of any role, as its application or pattern and the rest of the key.
+fn placeholders(users: &AuthStore) -> impl Iterator<Item = (&str, &str)> {
+    let grants = users.roles.values().flatten();
+    let keys = grants.filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
+    let keys = keys.filter_map(|key| key.strip_prefix(APPLICATIONS));
+    keys.map(|key| key.split_once('/').unwrap_or((key, "")))
+}
+
+/// Returns the applications that roles were granted by name, with repetitions.
 pub(crate) fn granted_applications(users: &AuthStore) -> impl Iterator<Item = &str> {
-    let keys = users
-        .roles
-        .values()
-        .flatten()
-        .filter_map(|grant| std::str::from_utf8(&grant.range.key).ok());
-    keys.filter_map(|key| key.strip_prefix(APPLICATIONS)?.split('/').next())
+    placeholders(users).map(|(name, _)| name).filter(|name| pattern_prefix(name).is_none())
 }
 
 fn deny(reason: String) -> Result<(), JobError> {
@@ -66,10 +69,23 @@ impl Permissions<'_> {
             && self.has_permission(&single_key(jobs_key(application)), permission)
     }
 
-    /// Returns whether the caller may route a host's requests to an application.
+    /// Returns whether the caller may route a host's requests to an application. A grant of
+    /// `*.DOMAIN` leaves out the hosts that other applications were granted by name.
     pub fn has_host(&self, application: &str, host: &str) -> bool {
+        let is_granted = |host: &str| {
+            self.has_permission(&single_key(host_key(application, host)), KeyPermission::Write)
+        };
+        let is_reserved = || {
+            placeholders(self.users).any(|(owner, key)| {
+                let granted = key.strip_prefix("host/").filter(|_| owner != application);
+                granted.is_some_and(|granted| granted.eq_ignore_ascii_case(host))
+            })
+        };
+        let is_name = host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+        let mut wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
         self.has_application(application, KeyPermission::Write)
-            && self.has_permission(&single_key(host_key(application, host)), KeyPermission::Write)
+            && (is_granted(host)
+                || is_name && wildcards.any(|wildcard| is_granted(&wildcard)) && !is_reserved())
     }
 
     /// Calls `work` with the applications that the caller may see. Fails if there are none.
@@ -97,12 +113,18 @@ impl Permissions<'_> {
         self.has_permission(&single_key(change.key()), KeyPermission::Write)
     }
 
-    /// Returns the application that a name is reserved for. Among the applications granted to
-    /// roles, the longest match wins, so that `shop` cannot take the names of `shop-eu`.
+    /// Returns the application that a name is reserved for. Among the grants to roles, the longest
+    /// match wins, so that `shop` cannot take the names of `shop-eu` or of `shop-pr-*`. A pattern
+    /// stands for the shortest application that the name can belong to.
     pub fn owner_of_name(&self, name: &str) -> Option<String> {
-        let matching = granted_applications(self.users)
-            .filter(|application| is_named_after(application, name));
-        matching.max_by_key(|application| application.len()).map(str::to_owned)
+        let owners = || name.match_indices(['-', '_']).map(|(end, _)| &name[..end]);
+        let matches = placeholders(self.users).filter_map(|(granted, _)| {
+            let Some(prefix) = pattern_prefix(granted) else {
+                return is_named_after(granted, name).then_some((granted.len() + 1, true, granted));
+            };
+            Some((prefix.len(), false, owners().find(|owner| matches_pattern(granted, owner))?))
+        });
+        matches.max().map(|(.., owner)| owner.to_owned())
     }
 
     fn check_name(&self, application: &str, kind: &str, name: &str) -> Result<(), JobError> {
@@ -363,4 +385,47 @@ pub(crate) fn check_run_access(
 pub(super) fn log_denied(caller: &Caller, method: &str, name: &str) {
     let (identity, address) = (&caller.identity, Some(caller.address.ip()));
     audit::log_rejected(identity, address, method, name.as_bytes(), "PermissionDenied");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_state::{RangeGrant, User};
+
+    fn users() -> AuthStore {
+        let mut users = AuthStore { enabled: true, ..AuthStore::default() };
+        for (role, application, host) in [
+            ("ci", "shop-pr-*", "*.preview.example.com"),
+            ("team", "shop", "demo.preview.example.com"),
+        ] {
+            let grant = |key| RangeGrant { range: single_key(key), read: true, write: true };
+            let grants = [jobs_key(application), host_key(application, host)].map(grant);
+            users.roles.insert(role.into(), grants.into());
+            let user = User { roles: [role.into()].into(), ..User::default() };
+            users.users.insert(role.into(), user);
+        }
+        users
+    }
+
+    #[test]
+    fn wildcard_covers_the_free_hosts_below_its_domain() {
+        let ci = Permissions { users: &users(), principal: &Principal::User("ci".into()) };
+        assert!(ci.has_host("shop-pr-1", "1.preview.example.com"));
+        assert!(ci.has_host("shop-pr-1", "api.1.preview.example.com"));
+        assert!(!ci.has_host("shop", "1.preview.example.com"));
+        for host in ["preview", "xpreview", "demo.preview", "Demo.preview", "a.org/x.preview"] {
+            assert!(!ci.has_host("shop-pr-1", &format!("{host}.example.com")), "{host}");
+        }
+        assert!(!ci.has_host("shop-pr-1", "*"));
+    }
+
+    #[test]
+    fn pattern_reserves_the_names_of_its_applications() {
+        let ci = Permissions { users: &users(), principal: &Principal::User("ci".into()) };
+        assert_eq!(ci.owner_of_name("shop-pr-1-web").as_deref(), Some("shop-pr-1"));
+        assert_eq!(ci.owner_of_name("shop-pr-checker").as_deref(), Some("shop"));
+        assert!(ci.check_name("shop-pr-fix-login", "volume", "shop-pr-fix-login_data").is_ok());
+        assert!(ci.check_name("shop", "job", "shop-pr-1-web").is_err());
+        assert!(granted_applications(ci.users).all(|name| name == "shop"));
+    }
 }

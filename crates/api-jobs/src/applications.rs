@@ -12,6 +12,7 @@ use synod_jobs::permission_keys::jobs_key;
 use synod_jobs::{
     Application, DEFAULT_APPLICATION, JobError, JobSnapshot, QuotaKind, Scope, Visibility,
 };
+use synod_kv_coordination::covering_patterns;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
@@ -102,7 +103,9 @@ fn roles_of(
 ) -> BTreeMap<String, Vec<String>> {
     let key = jobs_key(application);
     let roles = users.roles.iter().filter(|(_, grants)| {
-        grants.iter().any(|grant| grant.range.key == key && grant.write != is_read_only)
+        let by_name = grants.iter().filter(|grant| grant.range.key == key);
+        let by_pattern = covering_patterns(users, grants, application).map(|(_, grant)| grant);
+        by_name.chain(by_pattern).any(|grant| grant.write != is_read_only)
     });
     let members = |role: &String| {
         let members = users.users.iter().filter(|(_, user)| user.roles.contains(role));

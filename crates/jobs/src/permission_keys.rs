@@ -36,3 +36,16 @@ pub fn shared_image_key(application: &str, repository: &str) -> String {
 pub fn image_prefix(repository: &str) -> String {
     format!("synod/s3/{}/{repository}/", synod_s3_client::cluster::IMAGES)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_coordination::APPLICATION_ROOTS;
+
+    #[test]
+    fn patterns_know_each_prefix_of_an_application() {
+        for prefix in [application_prefix, image_prefix, crate::etcd_prefix].map(|of| of("a")) {
+            assert!(APPLICATION_ROOTS.contains(&prefix.trim_end_matches("a/")), "{prefix}");
+        }
+    }
+}

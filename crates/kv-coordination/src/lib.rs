@@ -43,6 +43,7 @@ pub use auth::authorize::{AuthAction, DenialReason, ResourcePolicy, check_access
 pub use auth::identity::{
     ClientCertificate, RECORDS_HEADER, REVOKED_PREFIX, UserDeletion, UserId, is_record,
 };
+pub use auth::patterns::{APPLICATION_ROOTS, covering_patterns, matches_pattern, pattern_prefix};
 pub use auth::permission_keys::{
     governing_range, key_of_file, keys_below_file, keys_of_lock, keys_of_service, keys_of_sessions,
 };

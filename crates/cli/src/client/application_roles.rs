@@ -15,17 +15,20 @@ use synod_jobs::permission_keys::{
 };
 use synod_jobs::{DEFAULT_APPLICATION, ImageReference, JobClient, JobError, Scope, etcd_prefix};
 use synod_jobs_placement::validate_name;
-use synod_kv_coordination::{file::FILES, prefix_range};
+use synod_kv_coordination::{file::FILES, matches_pattern, pattern_prefix, prefix_range};
 use synod_proxy::{ROUTES, route_key};
+use synod_supervisor::note;
 
 /// Arguments of `synod role grant-application`.
 #[derive(Args)]
 pub(super) struct GrantApplicationArgs {
     /// Role name; the role is added if it does not exist
     pub role: String,
-    /// Application name
+    /// Application name, or a pattern such as 'shop-pr-*'. A pattern leaves out the applications that
+    /// other roles were granted by name
     pub application: String,
-    /// Let the role route this host's requests to the application
+    /// Let the role route this host's requests to the application. '*.example.com' stands for all
+    /// hosts below that domain
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
     /// Let the role run all images in and below this shared repository, such as postgres
@@ -44,7 +47,8 @@ pub(super) struct GrantApplicationArgs {
     /// Give read-only access to the application's jobs, logs and images, but not to its secret files
     #[arg(long, conflicts_with_all = ["hosts", "networks", "unconfined", "etcd"])]
     read_only: bool,
-    /// Let the role see the stopped jobs, and their logs, that an earlier owner of the name has left
+    /// Let the role see the stopped jobs, and their logs, that an earlier owner of the name has left.
+    /// With a pattern: let the role have the matching applications that exist and have no owner
     #[arg(long)]
     inherit: bool,
 }
@@ -79,6 +83,41 @@ fn repository_of(image: &str) -> CliResult<String> {
     Ok(name)
 }
 
+fn validate_subject(application: &str) -> CliResult {
+    match pattern_prefix(application) {
+        None if application.contains('*') => Err(format!(
+            "pattern {application:?}: expected the start of a name, then `-*` or `_*`, as in 'shop-pr-*'"
+        )),
+        prefix => validate_name("application", prefix.unwrap_or(application)),
+    }
+}
+
+/// Returns a `--host` as routes spell it.
+fn host_name(host: &str) -> CliResult<String> {
+    let domain = host.strip_prefix("*.");
+    let key = route_key(domain.unwrap_or(host))?;
+    let name = &key[ROUTES.len()..];
+    if name.contains('/') {
+        return Err(format!("--host {host}: expected a host name without a path"));
+    }
+    match domain {
+        None => Ok(name.to_owned()),
+        Some(_) if name.trim_matches('.').contains('.') => Ok(format!("*.{name}")),
+        Some(_) => Err(format!("--host {host}: expected a domain after `*.`, such as example.com")),
+    }
+}
+
+/// Returns the owners of each existing application that matches a name or a pattern.
+async fn owners(c: &ConnectArgs, subject: &str) -> CliResult<Vec<(String, Vec<String>)>> {
+    let jobs = JobClient::new(synod_supervisor::access::connect(&c.endpoints).await?);
+    let wanted = pattern_prefix(subject).is_none().then_some(subject);
+    let found = tokio::time::timeout(Duration::from_secs(c.timeout), jobs.applications(wanted));
+    let found = found.await.map_err(|_| format!("no answer within {} s", c.timeout))?;
+    let mut found = found.map_err(|e| e.to_string())?;
+    found.retain(|status| wanted.is_some() || matches_pattern(subject, &status.name));
+    Ok(found.into_iter().map(|status| (status.name, status.owners.into_keys().collect())).collect())
+}
+
 /// Returns whether an application has no owner, and has jobs that are all stopped or have ended.
 async fn is_abandoned(jobs: &JobClient, application: &str) -> Result<bool, JobError> {
     let view = jobs.scoped(Scope::Application(application.into())).view().await?;
@@ -92,6 +131,31 @@ async fn is_abandoned(jobs: &JobClient, application: &str) -> Result<bool, JobEr
 }
 
 impl GrantApplicationArgs {
+    /// Refuses a pattern that would give the role an administrator's applications.
+    async fn check_matches(&self, c: &ConnectArgs) -> CliResult {
+        let mut found = owners(c, &self.application).await?;
+        found.retain(|(_, roles)| roles.is_empty());
+        if found.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "the pattern matches applications that have no owner: {}. To give them to the role, pass \
+             --inherit; otherwise choose a longer pattern, or grant them to another role by name",
+            Vec::from_iter(found.into_iter().map(|(name, _)| name)).join(", ")
+        ))
+    }
+
+    async fn report_exceptions(&self, c: &ConnectArgs) {
+        for (name, roles) in owners(c, &self.application).await.unwrap_or_default() {
+            if !roles.is_empty() && !roles.contains(&self.role) {
+                note(&format!(
+                    "the pattern leaves out {name}, which belongs to {}",
+                    roles.join(", ")
+                ));
+            }
+        }
+    }
+
     async fn check_leftovers(&self, c: &ConnectArgs) -> CliResult {
         let (name, timeout) = (&self.application, Duration::from_secs(c.timeout));
         let jobs = JobClient::new(synod_supervisor::access::connect(&c.endpoints).await?);
@@ -109,7 +173,7 @@ impl GrantApplicationArgs {
 
     fn permissions(&self) -> CliResult<Vec<Permission>> {
         let application = &self.application;
-        validate_name("application", application)?;
+        validate_subject(application)?;
         if application == DEFAULT_APPLICATION {
             return Err("cannot grant access to the default application; name another one".into());
         }
@@ -132,12 +196,7 @@ impl GrantApplicationArgs {
             permissions.push(key_permission(format!("{FILES}{application}"), kind));
         }
         for host in &self.hosts {
-            let key = route_key(host)?;
-            let name = &key[ROUTES.len()..];
-            if name.contains('/') {
-                return Err(format!("--host {host}: expected a host name without a path"));
-            }
-            permissions.push(key_permission(host_key(application, name), kind));
+            permissions.push(key_permission(host_key(application, &host_name(host)?), kind));
         }
         permissions.extend(
             self.networks.iter().map(|name| key_permission(network_key(application, name), kind)),
@@ -162,9 +221,13 @@ impl GrantApplicationArgs {
         } else {
             Vec::new()
         };
+        let is_pattern = pattern_prefix(&self.application).is_some();
         let jobs_key = jobs_key(&self.application);
         if !self.inherit && stale.iter().all(|old| old.key != jobs_key.as_bytes()) {
-            self.check_leftovers(c).await?;
+            match is_pattern {
+                true => self.check_matches(c).await?,
+                false => self.check_leftovers(c).await?,
+            }
         }
         if !exists {
             c.call(auth.role_add(pb::AuthRoleAddRequest { name: self.role.clone() })).await?;
@@ -176,6 +239,9 @@ impl GrantApplicationArgs {
             let (name, perm) = (self.role.clone(), Some(permission));
             c.call(auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm }))
                 .await?;
+        }
+        if is_pattern && !self.read_only {
+            self.report_exceptions(c).await;
         }
         Ok(())
     }
@@ -241,7 +307,19 @@ pub(super) async fn revoke(
         return Err(format!("role {role:?} has no permission on application {application:?}"));
     }
     revoke_all(c, auth, role, granted).await?;
-    synod_supervisor::note(&format!(
+    if pattern_prefix(application).is_some() {
+        note(
+            "the applications' services, schedules, routes, volumes and files remain; see `synod application list`",
+        );
+        return Ok(());
+    }
+    // A pattern may cover the application now.
+    for (_, roles) in owners(c, application).await.unwrap_or_default() {
+        if !roles.is_empty() {
+            note(&format!("{application} now belongs to {}", roles.join(", ")));
+        }
+    }
+    note(&format!(
         "the application's services, schedules, routes, volumes and files remain; see {}",
         synod_advice::application_show(application)
     ));
@@ -251,6 +329,18 @@ pub(super) async fn revoke(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pattern_needs_a_prefix_and_a_wildcard_host_a_domain() {
+        assert!(validate_subject("shop-pr-*").is_ok() && validate_subject("shop").is_ok());
+        for pattern in ["*", "-*", "def*", "shop-*-web", "a-*-*", "a/b-*"] {
+            assert!(validate_subject(pattern).is_err(), "{pattern}");
+        }
+        assert_eq!(host_name("*.Preview.example.com").unwrap(), "*.preview.example.com");
+        for host in ["*.com", "*.*", "a.*.com", "*.example.com/api", "*example.com"] {
+            assert!(host_name(host).is_err(), "{host}");
+        }
+    }
 
     #[test]
     fn tag_or_digest_does_not_grant_its_repository() {

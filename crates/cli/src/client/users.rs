@@ -168,7 +168,7 @@ enum RoleCommand {
     RevokeApplication {
         /// Role name
         role: String,
-        /// Application name
+        /// Application name, or the pattern that was granted
         application: String,
     },
     /// Revoke a role's permission on keys

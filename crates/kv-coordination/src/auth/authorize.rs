@@ -140,9 +140,11 @@ pub fn check_roles(
                 || users.is_permitted(name, &single_key(crate::JOBS), KeyPermission::Write),
             DenialReason::NoPermission,
         ),
-        AuthAction::Keys(range, permission) => {
-            (users.is_permitted(name, range, permission), DenialReason::NoPermission)
-        }
+        AuthAction::Keys(range, permission) => (
+            users.is_permitted(name, range, permission)
+                || super::patterns::is_permitted(users, name, range, permission),
+            DenialReason::NoPermission,
+        ),
         AuthAction::AnyKey(range, permission) => {
             (has_any_key(range, permission), DenialReason::NoPermission)
         }
