@@ -50,7 +50,8 @@ pub(crate) fn volume_name(application: &str, source: &str, project_dir: &str) ->
     let relative = "../".repeat(up) + &rest.to_string_lossy();
     let readable = relative.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     // The checksum tells the directory `data` from the volume `data`, and `a-b` from `a/b`.
-    shortened(format!("{application}_{readable}-{:08x}", synod_base::crc32c(relative.as_bytes())))
+    let checksum = synod_base::crc32c(relative.as_bytes());
+    shortened(format!("{application}_{readable}-{checksum:08x}"), application.len() + "-x".len())
 }
 
 /// Returns whether a volume's name ends as those from [`volume_name`] do.
@@ -161,11 +162,20 @@ pub(crate) fn mount(
     bind.kind = (input.path_kind)(&source);
     bind.volume = volume_name(service.job.application_name(), &source, input.directory);
     if bind.kind == PathKind::File && !bind.read_only {
-        // A copy that could be written would lose its changes at each restart.
-        findings.ignore(&yaml_path, format!("{path} is read-only, because it is a single file"));
+        findings.ignore(&yaml_path, writable_copy(&path));
+        service.writable_files.push(path);
+        // Only a directory becomes a volume.
         bind.read_only = true;
     }
     add(service, bind);
+}
+
+/// Returns the finding for a writable bind mount of a single file.
+pub(crate) fn writable_copy(path: &str) -> String {
+    format!(
+        "{path} is a single file, so each container gets a copy, and what it writes there is lost \
+         when it restarts; to keep that, mount the file's directory"
+    )
 }
 
 /// Adds the mount, the upload and the volume of a bind mount.
@@ -176,7 +186,8 @@ pub(crate) fn add(service: &mut Service, bind: Bind) {
         (_, false) => MountSource::Volume(VolumeSeed::Content(Content::default())),
         (_, true) => MountSource::Content(Content::default()),
     };
-    let mount = Mount { path: path.clone(), read_only: bind.read_only, source: content };
+    let read_only = bind.read_only && !service.writable_files.contains(&path);
+    let mount = Mount { path: path.clone(), read_only, source: content };
     if mount.content().is_some() {
         service.uploads.push(Upload {
             path: path.clone(),

@@ -14,6 +14,7 @@ mod bind_mounts;
 mod build;
 mod canonical;
 mod container;
+mod defaults;
 mod document;
 mod dotenv;
 mod extension;

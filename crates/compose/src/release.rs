@@ -81,6 +81,7 @@ impl Project {
         for service in &mut self.services {
             service.keep_seeds(view);
             service.keep_default_restart(view);
+            service.keep_earlier_defaults(view, &mut self.findings);
             if let Some(stored) =
                 view.jobs.get(&service.job.name).filter(|_| service.job.every_node)
             {

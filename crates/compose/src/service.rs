@@ -1,12 +1,13 @@
 //! Translates one service into a job.
 
+use crate::defaults::Reservations;
 use crate::findings::Section;
 use crate::syntax::{boolean, bytes, count, duration_ms, millicores, scalar, split_command};
 use crate::{Build, Findings, Input, Source, Upload, Variables};
 use crate::{build, container, dotenv, extension, files, host, networks, restart, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage};
+use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage, VolumeMount};
 
 /// Docker sets no memory limit by default. A job always has one, so this is effectively unlimited.
 const UNLIMITED_MEMORY: u64 = 1 << 40;
@@ -42,16 +43,19 @@ const ALTERNATIVES: [(&str, &str); 3] = [
     ("volumes_from", "mount the same named volumes in both services"),
 ];
 
-/// Where a service's image comes from if the cluster's registry lacks it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// Where a service's image comes from if the cluster's registry lacks it. Later variants are
+/// less willing to pull.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum ImageSource {
     /// The registry that its name refers to.
     #[default]
     Registry,
-    /// The service's `build` section.
-    Build,
+    /// The service's `build` section, or that registry if the image is not built.
+    BuildOrRegistry,
     /// Nowhere: `pull_policy` is `never`.
     Local,
+    /// The service's `build` section.
+    Build,
 }
 
 /// A service, and the job that runs it.
@@ -84,6 +88,12 @@ pub struct Service {
     /// The aliases that its `links` define, as (service, alias).
     pub(crate) link_aliases: Vec<(String, String)>,
     pub(crate) restart: Option<restart::Restart>,
+    /// The reservations that the file sets.
+    pub(crate) reservations: Reservations,
+    /// The paths of its writable bind mounts of single files.
+    pub(crate) writable_files: Vec<String>,
+    /// Its mounts of named tmpfs volumes, until it is known whether they are shared.
+    pub(crate) tmpfs_volumes: Vec<VolumeMount>,
 }
 
 /// An entry of `depends_on`.
@@ -193,7 +203,7 @@ pub(crate) fn translate(
     files::mount(&mut service, &mut section, context, findings);
     let mut deploy = section.section("deploy", findings);
     service.restart = restart::read(&mut section, &mut deploy, findings);
-    apply_deploy(&mut section, deploy, &mut service.job, findings);
+    service.reservations = apply_deploy(&mut section, deploy, &mut service.job, findings);
     extension::apply(&mut service, section.section("x-synod", findings), findings);
     add_dependencies(&mut service, &mut section, findings);
     if section.flag("privileged", findings) {
@@ -228,6 +238,7 @@ fn apply_image(
     if image.is_none() && service.build.is_none() {
         findings.refuse(&section.path, "`image` or `build` is required");
     }
+    let has_name = image.is_some();
     // `docker compose build` chooses the same default.
     let name = image.unwrap_or_else(|| service.job.name.to_ascii_lowercase());
     service.job.image = Some(PinnedImage { name, digest: None });
@@ -243,6 +254,8 @@ fn apply_image(
         ),
     }
     service.source = match policy.as_deref() {
+        Some("never" | "build") if service.build.is_some() => ImageSource::Build,
+        _ if service.build.is_some() && has_name => ImageSource::BuildOrRegistry,
         _ if service.build.is_some() => ImageSource::Build,
         Some("never") => ImageSource::Local,
         _ => ImageSource::Registry,
@@ -347,13 +360,13 @@ pub(crate) fn check_command(value: &Value) -> Result<Vec<String>, String> {
     }
 }
 
-/// Applies `deploy`, and its legacy equivalents.
+/// Applies `deploy`, and its legacy equivalents. Returns the reservations that they set.
 fn apply_deploy(
     service: &mut Section,
     mut deploy: Section,
     job: &mut Job,
     findings: &mut Findings,
-) {
+) -> Reservations {
     let scale = service.parse("scale", findings, count);
     let replicas = deploy.parse("replicas", findings, count);
     if scale.zip(replicas).is_some_and(|(scale, replicas)| scale != replicas) {
@@ -397,16 +410,16 @@ fn apply_deploy(
     let (limit, mut limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
     let (reserved, mut reservations) =
         memory(service, "mem_reservation", &mut resources, "reservations", findings);
-    let limit = limit.unwrap_or(UNLIMITED_MEMORY);
-    job.memory = reserved.unwrap_or(job.memory.min(limit));
-    job.memory_max = Some(limit);
+    job.memory_max = Some(limit.unwrap_or(UNLIMITED_MEMORY));
     let cores = reservations.parse("cpus", findings, millicores).filter(|cores| *cores > 0);
-    job.cores_milli = cores.unwrap_or(job.cores_milli);
+    let reserved = Reservations { memory: reserved, cores_milli: cores };
+    reserved.apply(job);
     container::apply_limits(service, &mut limits, job, findings);
     limits.finish(&[], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
     deploy.finish(&["endpoint_mode", "labels", "rollback_config"], findings);
+    reserved
 }
 
 /// Parses one of Docker Swarm's placement constraints. Returns `None` for one about `node.role`.

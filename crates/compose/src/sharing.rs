@@ -61,6 +61,7 @@ fn owner<'a>(mounts: &[(&'a Job, &VolumeMount)]) -> Option<&'a str> {
 
 /// Marks the mounts that share a volume, and ties their services together.
 pub(crate) fn resolve(services: &mut [Service], findings: &mut Findings) {
+    crate::volumes::share_tmpfs(services, findings);
     check_not_shared(services, findings);
     let mut mounts: BTreeMap<&str, Vec<(&Job, &VolumeMount)>> = BTreeMap::new();
     for job in services.iter().map(|service| &service.job) {

@@ -1,5 +1,6 @@
 //! Whole files, from their text to a plan.
 
+mod defaults;
 mod lifecycle;
 
 use crate::{
@@ -107,7 +108,7 @@ fn services_become_jobs_in_dependency_order() {
     assert_eq!(web.command, ["serve", "--title", "My shop"]);
     let env: Vec<String> = web.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(env.join(" "), "FLAG=no FROM_SHELL=yes MODE=8 OVERRIDDEN=own RATIO=1.1 VERSION=v1");
-    assert_eq!((web.cores_milli, web.memory, web.memory_max), (500, 128 << 20, Some(128 << 20)));
+    assert_eq!((web.cores_milli, web.memory, web.memory_max), (500, 32 << 20, Some(128 << 20)));
     let published = &web.isolation.as_ref().unwrap().published;
     let ports: Vec<_> = web.extras.ports.iter().map(|p| (p.number, published[&p.name])).collect();
     assert_eq!(ports, [(Some(8_080), 80), (None, 443), (Some(8_081), 80)]);
@@ -398,7 +399,7 @@ fn bind_mounts_become_content_or_volumes() {
     let content = || MountSource::Content(Content::default());
     let seeded = MountSource::Volume(VolumeSeed::Content(Content::default()));
     let empty = MountSource::Volume(VolumeSeed::Empty);
-    assert_eq!(found, [(content(), true), (seeded, false), (empty, false), (content(), true)]);
+    assert_eq!(found, [(content(), true), (seeded, false), (empty, false), (content(), false)]);
     assert_eq!(project.services[0].uploads.len(), 3);
 }
 

@@ -8,12 +8,11 @@ use crate::{Findings, Project, Service, bind_mounts, host, sharing};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use synod_jobs::{Job, JobSnapshot, VolumeMount};
+use synod_jobs::{Job, JobSnapshot, NAME_MAX, VolumeMount};
 use synod_oci::{Mount, MountSource, VolumeSeed};
 
-/// The length at which an anonymous volume's name is shortened, and how much of it is kept.
-const NAME_MAX: usize = 64;
-const NAME_KEPT: usize = NAME_MAX - 9;
+/// The length at which a generated name is shortened. Existing volumes are found by such names.
+const GENERATED_NAME_MAX: usize = 64;
 /// The finding for `order: start-first` on a service with a volume.
 pub(crate) const STOPS_FIRST: &str =
     "a service with a volume is always updated with `order: stop-first`";
@@ -28,6 +27,8 @@ pub(crate) struct Declared {
     host_path: Option<String>,
     /// Its `x-synod.size`.
     limit: Option<u64>,
+    /// Its mount options, if it is a tmpfs.
+    tmpfs: Option<Vec<String>>,
 }
 
 /// Reads the top-level `volumes`.
@@ -47,15 +48,22 @@ pub(crate) fn parse_declared(
                 .refuse(&volume.path_of("driver"), format!("only `local` is supported; {advice}"));
         }
         let options = volume.take("driver_opts").filter(|options| *options != json!({}));
-        if let Some(options) = options.filter(|_| host_path.is_none()) {
+        let options = options.filter(|_| host_path.is_none());
+        let tmpfs = options.as_ref().filter(|options| options["type"] == "tmpfs").map(|options| {
+            let own = options["o"].as_str().unwrap_or_default().split(',').map(str::trim);
+            // Unlike a service's `tmpfs`, a volume allows programs by default.
+            ["exec"].into_iter().chain(own).filter(|o| !o.is_empty()).map(str::to_owned).collect()
+        });
+        if let Some(options) = options.filter(|_| tmpfs.is_none()) {
             let is_bind = matches!(options["o"].as_str(), Some("bind" | "bind,rw" | "rw,bind"));
             host_path = options["device"]
                 .as_str()
                 .filter(|path| is_bind && path.starts_with('/'))
                 .map(clean);
             if host_path.is_none() {
-                let message =
-                    format!("only `o: bind` with an absolute `device` is supported; {advice}");
+                let message = format!(
+                    "only `type: tmpfs`, and `o: bind` with an absolute `device`, are supported; {advice}"
+                );
                 findings.refuse(&volume.path_of("driver_opts"), message);
             }
         }
@@ -72,7 +80,8 @@ pub(crate) fn parse_declared(
         }
         extension.finish(&[], findings);
         volume.finish(&["labels"], findings);
-        volumes.insert(key, Declared { name, is_external: external.is_some(), host_path, limit });
+        let is_external = external.is_some();
+        volumes.insert(key, Declared { name, is_external, host_path, limit, tmpfs });
     }
     for key in host.paths.keys().filter(|key| !key.starts_with('/') && !volumes.contains_key(*key))
     {
@@ -104,6 +113,14 @@ pub(crate) fn mount(
                 let volume = match context.volumes.get(&source) {
                     Some(Declared { host_path: Some(live), .. }) => {
                         host::mount(service, live.clone(), (target, read_only), findings);
+                        entry.finish(&["consistency"], findings);
+                        continue;
+                    }
+                    Some(Declared { name, tmpfs: Some(options), .. }) => {
+                        service.tmpfs_volumes.push(VolumeMount::new(name, &target));
+                        let options = options.iter().cloned().chain(read_only.then(|| "ro".into()));
+                        let source = MountSource::Tmpfs(options.collect());
+                        service.add_mount(Mount { path: target, read_only: false, source });
                         entry.finish(&["consistency"], findings);
                         continue;
                     }
@@ -153,15 +170,42 @@ pub(crate) fn mount(
 /// the name must be stable.
 pub(crate) fn anonymous(job_name: &str, path: &str) -> VolumeMount {
     let name = job_name.to_owned() + &path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    VolumeMount::new(shortened(name), path.to_owned())
+    VolumeMount::new(shortened(name, job_name.len()), path.to_owned())
 }
 
-/// Shortens a generated volume name to the maximum length.
-pub(crate) fn shortened(name: String) -> String {
-    if name.len() <= NAME_MAX {
+/// Shortens a generated volume name. If its job's name is long, more of it is kept, so that it still
+/// starts with its application's name.
+pub(crate) fn shortened(name: String, job_name_len: usize) -> String {
+    let max = if job_name_len > GENERATED_NAME_MAX { NAME_MAX } else { GENERATED_NAME_MAX };
+    if name.len() <= max {
         return name;
     }
-    format!("{name:.NAME_KEPT$}-{:08x}", synod_base::crc32c(name.as_bytes()))
+    format!("{name:.*}-{:08x}", max - 9, synod_base::crc32c(name.as_bytes()))
+}
+
+/// Turns each tmpfs volume that is mounted more than once into an ordinary one, because containers
+/// cannot share a tmpfs.
+pub(crate) fn share_tmpfs(services: &mut [Service], findings: &mut Findings) {
+    let all = Vec::from_iter(services.iter().flat_map(|service| service.tmpfs_volumes.clone()));
+    for service in services {
+        for volume in std::mem::take(&mut service.tmpfs_volumes) {
+            if all.iter().filter(|other| other.name == volume.name).count() == 1 {
+                continue;
+            }
+            let mounts = service.isolation().container.mounts.iter_mut();
+            for mount in mounts.filter(|mount| mount.path == volume.path) {
+                mount.read_only = matches!(&mount.source, MountSource::Tmpfs(options) if options.iter().any(|option| option == "ro"));
+                mount.source = MountSource::Volume(VolumeSeed::Image);
+            }
+            let message = format!(
+                "volume {} is shared, so it is kept on disk and in backups instead of in memory",
+                volume.name
+            );
+            findings.ignore(&format!("{}.volumes", service.path()), message);
+            service.job.volumes.push(volume);
+            service.job.stop_first = true;
+        }
+    }
 }
 
 pub(crate) fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {

@@ -93,6 +93,9 @@ impl ResourceLimits {
 const SERVER_CGROUP: &str = "synod-server";
 /// The controllers in use.
 const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
+/// The least CPU weight, in millicores. A service that reserves next to nothing must still answer
+/// beside a batch job.
+const WEIGHT_MILLI_MIN: u64 = 100;
 
 /// Returns the mount point of a v1 controller's hierarchy, or of v2 if `None`.
 fn mount_point(controller: Option<&str>) -> Option<PathBuf> {
@@ -386,7 +389,7 @@ fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
     write(dir, "memory.oom.group", 1)?;
     // Swapped memory would escape the limit. Without swap, the file does not exist.
     let _ = write(dir, "memory.swap.max", 0);
-    write(dir, "cpu.weight", (limits.cores_milli / 10).clamp(1, 10_000))?;
+    write(dir, "cpu.weight", (limits.cores_milli.max(WEIGHT_MILLI_MIN) / 10).clamp(1, 10_000))?;
     if let Some(quota) = limits.cpu_quota_us() {
         write(dir, "cpu.max", format!("{quota} {CPU_PERIOD_US}"))?;
     }
@@ -398,7 +401,11 @@ fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
     write(memory, "memory.limit_in_bytes", limits.memory_max)?;
     // Include swap, if swap accounting is on.
     let _ = write(memory, "memory.memsw.limit_in_bytes", limits.memory_max);
-    write(cpu, "cpu.shares", (limits.cores_milli * 1_024 / 1_000).clamp(2, 262_144))?;
+    write(
+        cpu,
+        "cpu.shares",
+        (limits.cores_milli.max(WEIGHT_MILLI_MIN) * 1_024 / 1_000).clamp(2, 262_144),
+    )?;
     if let Some(quota) = limits.cpu_quota_us() {
         write(cpu, "cpu.cfs_period_us", CPU_PERIOD_US)?;
         match write(cpu, "cpu.cfs_quota_us", quota) {

@@ -13,7 +13,7 @@ pub const GPUS_MAX: u32 = 64;
 /// Maximum ports, and maximum licence pools, per task.
 pub const NAMED_MAX: usize = 16;
 /// Maximum length of a job, queue, port or licence name, bytes.
-pub const NAME_MAX: usize = 64;
+pub const NAME_MAX: usize = 100;
 
 /// Checks that a name is safe to use in keys and file names.
 pub fn validate_name(subject: &str, name: &str) -> Result<(), String> {

@@ -58,6 +58,15 @@ mod tests {
     }
 
     #[test]
+    fn leak_goes_before_idle_services_that_reserve_little() {
+        let task = |used: u64| TaskMemory { reserved: 32 << 20, used: used << 20 };
+        let tasks = [12, 300, 1_400, 40].map(task);
+        assert_eq!(eviction(&tasks, 2 << 30, 0), Some(2));
+        assert_eq!(oom_adjustments(&tasks, 2 << 30), [485, 485, 1_000, 485]);
+        assert_eq!(eviction(&tasks[..1], 2 << 30, 0), None);
+    }
+
+    #[test]
     fn only_a_task_over_its_reservation_is_evicted_and_only_when_memory_is_short() {
         let tasks =
             [(900, 900), (10, 30), (10, 20)].map(|(reserved, used)| TaskMemory { reserved, used });

@@ -147,6 +147,10 @@ impl CommandCheck {
 
 /// Returns the name that resolves to one instance of a service.
 pub(crate) fn instance_host(job: &str, task: &str) -> String {
+    if job.len() > HOSTNAME_MAX {
+        // Such names may differ only at their ends, and a DNS label has at most 63 bytes.
+        return format!("{job:.44}-{:08x}-{task}", synod_base::crc32c(job.as_bytes()));
+    }
     let max_len = HOSTNAME_MAX.saturating_sub(task.len() + 1);
     format!("{job:.max_len$}-{task}")
 }
@@ -333,5 +337,8 @@ mod tests {
     fn default_hostname_fits_the_kernel_limit() {
         let hostname = shop().hostname_of(&"x".repeat(64), "12");
         assert!(hostname.len() == HOSTNAME_MAX && hostname.ends_with("x-12"), "{hostname}");
+        let [web, db] =
+            ["web", "db"].map(|name| instance_host(&format!("{:x<70}-{name}", ""), "0"));
+        assert!(web != db && web.len() < HOSTNAME_MAX, "{web}");
     }
 }

@@ -205,9 +205,9 @@ def jobs() -> None:
         check(
             ("a request to the job API", 2 * MIB, 2 * MIB + 1, "413", api),
             ("groups in a job file", 100, 101, "1 to 100", groups),
-            ("a scheduled job's name", 47, 48, "47 bytes", lambda n: schedule("s" * n)),
+            ("a scheduled job's name", 83, 84, "83 bytes", lambda n: schedule("s" * n)),
             ("a cron expression", 256, 257, "256 bytes", cron),
-            ("a name with a release command", 56, 57, "56 bytes", release),
+            ("a name with a release command", 92, 93, "92 bytes", release),
             ("hang", 24, 25, "at most 24h", lambda n: deploy(f"--restart-unhealthy={n}h")),
             ("tasks", 10_000, 10_001, "1 to 10000 tasks", lambda n: run(f"--count={n}")),
             (

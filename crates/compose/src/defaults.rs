@@ -1,0 +1,73 @@
+//! The reservations of a service that sets none, and the defaults that deployed services keep.
+
+use crate::{Findings, Service};
+use synod_jobs::{Job, JobSnapshot};
+use synod_oci::MountSource;
+
+/// Docker reserves nothing, so these are about what an idle container uses. They set no limit.
+const MEMORY: u64 = 32 << 20;
+const CORES_MILLI: u64 = 10;
+/// The defaults of release 0.3.
+const EARLIER_MEMORY: u64 = 256 << 20;
+const EARLIER_CORES_MILLI: u64 = 100;
+
+/// The reservations that a file sets for a service.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Reservations {
+    pub memory: Option<u64>,
+    pub cores_milli: Option<u64>,
+}
+
+fn within_limit(memory: u64, job: &Job) -> u64 {
+    memory.min(job.memory_max.unwrap_or(u64::MAX))
+}
+
+impl Reservations {
+    /// Sets the reservations of a job that has its memory limit.
+    pub fn apply(self, job: &mut Job) {
+        job.memory = self.memory.unwrap_or(within_limit(MEMORY, job));
+        job.cores_milli = self.cores_milli.unwrap_or(CORES_MILLI);
+    }
+}
+
+impl Service {
+    /// Spares a service that an older release has deployed an update only for a changed default.
+    pub(crate) fn keep_earlier_defaults(&mut self, view: &JobSnapshot, findings: &mut Findings) {
+        let (path, job) = (format!("{}.volumes", self.path()), &mut self.job);
+        let record = view.jobs.get(&job.name).map(|stored| &stored.record);
+        let Some(record) = record.filter(|record| !record.stopped) else { return };
+        let old = &record.job;
+        if self.reservations.memory.is_none() && old.memory == within_limit(EARLIER_MEMORY, old) {
+            job.memory = within_limit(old.memory.max(MEMORY), job);
+        }
+        if self.reservations.cores_milli.is_none() && old.cores_milli == EARLIER_CORES_MILLI {
+            job.cores_milli = EARLIER_CORES_MILLI;
+        }
+        // A service that fails may do so because it cannot write to the file.
+        let runs_well = !record.rollout.in_progress
+            && record.rollout.failed.is_none()
+            && view.failure(record, 0).is_none()
+            && view.task_counts(record)[3] == 0;
+        if !runs_well || old.command != job.command {
+            return;
+        }
+        let old_mounts = || old.isolation.iter().flat_map(|own| &own.container.mounts);
+        for mount in job.isolation.iter_mut().flat_map(|own| &mut own.container.mounts) {
+            let was_read_only = old_mounts().any(|old| {
+                old.path == mount.path
+                    && old.read_only
+                    && matches!(old.source, MountSource::Content(_))
+            });
+            if was_read_only && self.writable_files.contains(&mount.path) {
+                mount.read_only = true;
+                let copy = crate::bind_mounts::writable_copy(&mount.path);
+                findings.ignored.retain(|finding| finding.path != path || finding.message != copy);
+                let message = format!(
+                    "{} stays read-only, as it was deployed, until you stop the service and deploy it again",
+                    mount.path
+                );
+                findings.ignore(&path, message);
+            }
+        }
+    }
+}
