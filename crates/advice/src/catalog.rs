@@ -62,6 +62,8 @@ commands! {
     member_remove(name) = "member remove {name}";
     notify_remove(name) = "notify remove {name}";
     restart(service) = "restart {service}";
+    role_grant_application(application) = "role grant-application ROLE {application}";
+    role_grant_image(application, repository) = "role grant-application ROLE {application} --image {repository}";
     role_grant_network(application, network) = "role grant-application ROLE {application} --network {network}";
     rollback(service) = "rollback {service}";
     rules_check(file) = "rules check {file}";

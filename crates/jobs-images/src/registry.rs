@@ -4,6 +4,7 @@ mod copies;
 mod push;
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
 use synod_client::Client;
@@ -13,7 +14,7 @@ use synod_oci::{
 };
 use synod_s3_client::KeyPair;
 use synod_s3_client::cluster::IMAGES;
-use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
 use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
 use tokio::net::TcpStream;
 
@@ -52,6 +53,14 @@ fn host_of(url: &str) -> &str {
 /// Returns whether a key under [`NODES`] belongs to the node with this name.
 fn is_key_of(key: &[u8], node: &str) -> bool {
     key.strip_prefix(NODES.as_bytes()) == Some(node.as_bytes())
+}
+
+fn no_access(error: impl std::fmt::Display) -> String {
+    format!(
+        "cannot get credentials for the object store, which holds the images: {error}. Set \
+         AWS_ENDPOINT_URL to a node's S3 URL, and AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the \
+         values that `synod object key USER` prints"
+    )
 }
 
 /// Verifies content against its digest.
@@ -103,8 +112,8 @@ async fn first_reachable(urls: &[String]) -> Option<&String> {
 }
 
 impl Registry {
-    /// Discovers the registry from the cluster's keys, or from the AWS environment variables if the
-    /// keys are unreadable. Prefers the node `preferred_node`.
+    /// Discovers the registry from the cluster's keys. If those are unreadable, uses the AWS
+    /// environment variables if they name an endpoint, and else asks a node. Prefers the node `preferred_node`.
     pub async fn discover(client: &Client, preferred_node: &str) -> Result<Registry, String> {
         Registry::discover_with_ca(client, preferred_node, None).await
     }
@@ -119,41 +128,33 @@ impl Registry {
         let variable = |name: &str| std::env::var(name).ok();
         let has_endpoint =
             variable("AWS_ENDPOINT_URL").or(variable("AWS_ENDPOINT_URL_S3")).is_some();
-        let (mut pair, nodes) = (client.get(S3_ACCESS).await, client.list(NODES).await);
+        let (pair, nodes) = (client.get(S3_ACCESS).await, client.list(NODES).await);
         let cluster_ca = client.ca_file().map(std::path::Path::to_path_buf);
-        // A joined worker may list the storage nodes, and has a key pair of its own.
-        if pair.is_err()
-            && nodes.is_ok()
-            && !has_endpoint
-            && let Ok(own_pair) = client.fetch(OWN_KEY_PAIR_PATH).await
-        {
-            pair = Ok(Some(own_pair.into()));
+        if has_endpoint && (pair.is_err() || nodes.is_err()) {
+            let account = S3Account::from_env(variable).map_err(no_access)?;
+            let hosts = vec![host_of(&account.endpoint).to_owned()];
+            let account = S3Account { cluster_ca, ..account };
+            return Ok(Registry { s3: S3Client::open(account)?, hosts });
         }
-        let (pair, nodes) = match (pair, nodes) {
-            (Ok(pair), Ok(nodes)) => (pair, nodes),
-            (Err(e), _) | (_, Err(e)) => {
-                let account = S3Account::from_env(variable).ok().filter(|_| has_endpoint);
-                let account = account.ok_or_else(|| {
-                    format!(
-                        "cannot get credentials for the object store, which holds the images: \
-                         {e}. Set AWS_ENDPOINT_URL to a node's S3 URL, and AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to the \
-                         values that `synod object key USER` prints"
-                    )
-                })?;
-                let hosts = vec![host_of(&account.endpoint).to_owned()];
-                let account = S3Account { cluster_ca, ..account };
-                return Ok(Registry { s3: S3Client::open(account)?, hosts });
-            }
+        // A joined worker and an application's user have key pairs of their own.
+        let pair = match pair {
+            Ok(pair) => pair,
+            Err(_) => Some(client.fetch(OWN_KEY_PAIR_PATH).await.map_err(no_access)?.into()),
         };
         let credentials = pair.and_then(|pair| serde_json::from_slice::<KeyPair>(&pair).ok());
-        let mut nodes: Vec<(bool, String)> = (nodes.iter())
-            .filter_map(|(name, node)| {
-                let node: NodeRecord = serde_json::from_slice(node).ok()?;
-                Some((!is_key_of(name, preferred_node), node.url))
-            })
-            .collect();
-        nodes.sort();
-        let urls: Vec<String> = nodes.into_iter().map(|(_, url)| url).collect();
+        let urls: Vec<String> = match nodes {
+            Ok(nodes) => {
+                let nodes = nodes.iter().filter_map(|(name, node)| {
+                    let node: NodeRecord = serde_json::from_slice(node).ok()?;
+                    Some((!is_key_of(name, preferred_node), node.url))
+                });
+                BTreeSet::from_iter(nodes).into_iter().map(|(_, url)| url).collect()
+            }
+            Err(_) => {
+                let urls = client.fetch(URLS_PATH).await.map_err(no_access)?;
+                serde_json::from_slice(&urls).map_err(no_access)?
+            }
+        };
         let Some(credentials) = credentials.filter(|_| !urls.is_empty()) else {
             return Err("this cluster has no object store for images: start its nodes with \
                         --listen-s3-urls"

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// The key prefix of the node addresses: `synod/s3/node/NAME`.
 pub const NODES: &str = "synod/s3/node/";
+/// The path at which a node's client listener serves the members' S3 URLs.
+pub const URLS_PATH: &str = "/synod/objects/urls";
 /// The bucket with all images.
 pub const IMAGES: &str = "synod-images";
 /// The query parameter with which a `HEAD` asks only whether the repository itself has a blob or a

@@ -33,7 +33,31 @@ pub(super) fn copy_name(reference: &ImageReference) -> (String, String) {
     (name, by_digest.unwrap_or_else(|| reference.tag.clone()))
 }
 
+/// Returns the name of an image among an application's own repositories. `shop-web` lies outside
+/// those of `shop`, because it is the repository of the application `shop-web`.
+fn name_in(application: &str, reference: &ImageReference) -> String {
+    let (name, tag) = copy_name(reference);
+    let name = match name.strip_prefix(application) {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => name,
+        rest => {
+            let service = rest.and_then(|rest| rest.strip_prefix('-'));
+            let service = service.filter(|service| synod_oci::validate_name(service).is_ok());
+            format!("{application}/{}", service.unwrap_or(&name))
+        }
+    };
+    if tag == "latest" { name } else { format!("{name}:{tag}") }
+}
+
 impl Registry {
+    /// Returns the name under which an application's own user stores an image: `shop/web` for
+    /// `shop-web`. A name that lies in the application's repositories stays as it is.
+    pub fn name_in(&self, application: &str, text: &str) -> Result<String, String> {
+        let reference = self.parse_reference(text)?;
+        let is_own =
+            reference.registry.is_none() && reference.name.split('/').next() == Some(application);
+        Ok(if is_own { text.to_owned() } else { name_in(application, &reference) })
+    }
+
     /// Parses a reference, and drops its host if that is this registry.
     pub(super) fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
         let mut reference: ImageReference = text.parse()?;
@@ -104,6 +128,19 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn images_of_an_application_lie_below_its_name() {
+        for (text, own) in [
+            ("shop-web", "shop/web"),
+            ("shop-eu-web:2", "shop/eu-web:2"),
+            ("shopping", "shop/shopping"),
+            ("docker.io/shop/web:1", "shop/web:1"),
+            ("ghcr.io/shop/web:1", "shop/ghcr.io/shop/web:1"),
+        ] {
+            assert_eq!(name_in("shop", &text.parse().unwrap()), own);
+        }
+    }
 
     #[test]
     fn names_without_a_host_refer_to_docker_hub() {

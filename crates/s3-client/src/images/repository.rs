@@ -100,6 +100,12 @@ impl Repository {
         check_success(started).await.map(|()| path)
     }
 
+    /// Checks that the registry accepts an upload, and stores nothing.
+    pub async fn check_push(&self) -> Result<(), String> {
+        let request = self.request(Method::DELETE, &self.start_upload().await?);
+        self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await.map(drop)
+    }
+
     /// Appends a chunk to an upload. The last one comes with the blob's digest.
     async fn append(&self, path: &str, chunk: Vec<u8>, end: Option<&Digest>) -> Result<(), String> {
         let request = match end {

@@ -1,19 +1,33 @@
 //! `GET /synod/objects/key?user=NAME`: gives a user their own S3 key pair.
 //!
 //! The S3 listener authenticates callers only by key pair, so the first pair has to come from a
-//! listener that checks passwords and certificates.
+//! listener that checks passwords and certificates. `GET /synod/objects/urls` tells a user who may not
+//! read the keys where those listeners are.
 
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Response, StatusCode};
 use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
 use synod_kv_coordination::txn::single_key;
-use synod_kv_coordination::{ErrorCode, RequiredAccess, S3_SECRET};
+use synod_kv_coordination::{ErrorCode, RequiredAccess, S3_SECRET, prefix_range};
 use synod_kv_services::{Keyspace, audit};
+use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
 
 const KEY_PATH: &str = "/synod/objects/key";
 
-/// Registers the page.
+/// Registers the pages.
 pub fn route(router: &mut Router, keyspace: &Keyspace) {
+    let own = keyspace.clone();
+    router.route(
+        URLS_PATH,
+        |_| RequiredAccess::READ_OWN_JOBS,
+        move |_: Request, _: Caller| {
+            let keyspace = own.clone();
+            async move {
+                let urls = member_urls(&keyspace).await;
+                to_response(urls.map_err(|reason| (StatusCode::SERVICE_UNAVAILABLE, reason)))
+            }
+        },
+    );
     let keyspace = keyspace.clone();
     let permission = |request: &Request| {
         if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }
@@ -34,6 +48,17 @@ fn to_response(pair: Result<String, (StatusCode, String)>) -> Response<Body> {
     };
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
+}
+
+/// Returns the S3 URLs of the members as JSON. Storage workers serve no clients.
+async fn member_urls(keyspace: &Keyspace) -> Result<String, String> {
+    keyspace.barrier().await.map_err(|e| e.to_string())?;
+    let range = prefix_range(NODES.as_bytes());
+    let found = keyspace.handle().published().page(&range, usize::MAX, usize::MAX);
+    let found = found.map_err(|e| e.to_string())?;
+    let nodes = found.iter().filter_map(|node| serde_json::from_slice(&node.value).ok());
+    let members = nodes.filter(|node: &NodeRecord| node.worker.is_none());
+    Ok(serde_json::json!(Vec::from_iter(members.map(|node| node.url))).to_string())
 }
 
 /// Returns the caller's S3 key pair as JSON. If given, `requested_user` must be the caller.

@@ -100,6 +100,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),
     ("GET", "/synod/applications", "jobs"),
+    ("GET", "/synod/objects/urls", "jobs"),
     ("GET", "/synod/job/lines?job=a", "jobs"),
     ("GET", "/synod/job/errors?job=a", "jobs"),
     ("POST", "/synod/series/requests", "jobs"),

@@ -3,7 +3,7 @@
 use crate::CliResult;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use synod_compose::Build;
 use synod_jobs::Registry;
@@ -64,11 +64,27 @@ fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> Cli
     if status.success() { Ok(()) } else { Err(format!("`{engine} build` failed ({status})")) }
 }
 
-/// Builds and uploads an image for nodes of these architectures, and returns its digest.
+/// Returns whether this machine has the files to build from.
+pub(super) fn has_source(build: &Build) -> bool {
+    let context = Path::new(&build.context);
+    let has_default = || {
+        ["Dockerfile", "dockerfile", "Containerfile"].iter().any(|name| context.join(name).exists())
+    };
+    match &build.dockerfile {
+        // It is a URL.
+        _ if !context.is_absolute() => true,
+        _ if build.dockerfile_inline.is_some() => context.exists(),
+        Some(file) => Path::new(file).exists(),
+        None => has_default(),
+    }
+}
+
+/// Builds the image `name` for nodes of these architectures, uploads it as `target`, and returns its
+/// digest.
 pub(super) async fn run(
     engine: &str,
     registry: &Registry,
-    name: &str,
+    (name, target): (&str, &str),
     settings: &Build,
     architectures: &[String],
 ) -> CliResult<Digest> {
@@ -90,7 +106,7 @@ pub(super) async fn run(
         command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(run_error)?;
     let mut saved = child.stdout.take().ok_or("cannot read the container engine's output")?;
     let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
-    let pushed = registry.push_saved(name, &mut saved, &scratch.0, &progress).await;
+    let pushed = registry.push_saved(target, &mut saved, &scratch.0, &progress).await;
     // The engine waits until the archive's padding has been read.
     let _ = std::io::copy(&mut saved, &mut std::io::sink());
     let status = child.wait().map_err(run_error)?;

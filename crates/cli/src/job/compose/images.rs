@@ -1,5 +1,7 @@
 //! Finds an application's images in the cluster's registry, builds its own, and pulls the rest.
 
+mod team;
+
 use super::{ComposeArgs, build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -43,14 +45,7 @@ pub(super) async fn pin(
     policy: Option<PullPolicy>,
 ) -> CliResult<Missing> {
     if !with_timeout(connect, jobs.reads_all_images()).await? {
-        if policy == Some(PullPolicy::Always) {
-            return Err(format!("nothing was deployed: {NEEDS_RIGHT_TO_PULL}"));
-        }
-        for service in project.services.iter().filter(|one| one.pulls_always && policy.is_none()) {
-            let path = format!("services.{}.pull_policy", service.name);
-            project.findings.ignore(&path, NEEDS_RIGHT_TO_PULL);
-        }
-        return pin_through_node(connect, jobs, view, project).await;
+        return team::pin(connect, jobs, view, project, args, policy).await;
     }
     let dry_run = args.dry_run;
     let timeout = Duration::from_secs(connect.timeout);
@@ -62,17 +57,20 @@ pub(super) async fn pin(
         let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
         let always = project.services.iter().filter(is_user).any(|service| service.pulls_always);
         let may_pull = match policy {
-            None => source == ImageSource::Registry,
+            None => source <= ImageSource::BuildOrRegistry,
             Some(policy) => policy != PullPolicy::Never && source != ImageSource::Build,
         };
         let origin = registry.origin_host(&name)?.filter(|_| may_pull);
         let refreshes = policy.map_or(always, |policy| policy == PullPolicy::Always);
         let mut failure = None;
-        if let Some((engine, settings)) = builder(project, &name, args) {
+        if let Some(settings) = build_settings(project, &name).filter(|_| !args.no_build)
+            && let Ok(engine) = engine_for(&name, &settings, source).inspect_err(|why| note(why))
+        {
             if dry_run {
                 note(&format!("{name} would be built with {engine}"));
             } else {
-                let built = build::run(engine, &registry, &name, &settings, &architectures).await;
+                let built =
+                    build::run(engine, &registry, (&name, &name), &settings, &architectures).await;
                 digest = Some(
                     built.map_err(|reason| format!("nothing was deployed: {name}: {reason}"))?,
                 );
@@ -103,20 +101,23 @@ pub(super) async fn pin(
             names.push(name);
         }
     }
+    keep_team_names(&registry, project, view);
     let is_foreign = !architectures.iter().any(|arch| arch == std::env::consts::ARCH);
     let declared = declared_volumes(&registry, project, is_foreign, timeout).await?;
     synod_compose::add_image_volumes(project, &declared, view);
-    let advice = (!reasons.is_empty()).then(|| {
-        format!(
-            "images are missing:\n  {}\nto push them:\n  export $(synod object key)\n  \
-             echo $AWS_SECRET_ACCESS_KEY | docker login --username $AWS_ACCESS_KEY_ID \
-             --password-stdin {}\n  {}",
-            reasons.join("\n  "),
-            registry.address(),
-            commands.join("\n  ")
-        )
-    });
+    let advice = (!reasons.is_empty()).then(|| missing_advice(&registry, &reasons, &commands));
     Ok(Missing { names, advice })
+}
+
+fn missing_advice(registry: &Registry, reasons: &[String], commands: &[String]) -> String {
+    format!(
+        "images are missing:\n  {}\nto push them:\n  export $(synod object key)\n  \
+         echo $AWS_SECRET_ACCESS_KEY | docker login --username $AWS_ACCESS_KEY_ID \
+         --password-stdin {}\n  {}",
+        reasons.join("\n  "),
+        registry.address(),
+        commands.join("\n  ")
+    )
 }
 
 /// Returns the digest of a single service's image, which is pulled if the policy asks for that.
@@ -187,53 +188,36 @@ async fn pull(
     pulled.map_err(|error| format!("cannot pull the image: {error}"))
 }
 
-/// Like [`pin`], for a user who may read only some repositories. It pulls and builds nothing.
-async fn pin_through_node(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    view: &JobSnapshot,
-    project: &mut Project,
-) -> CliResult<Missing> {
-    let (mut declared, mut names, mut reasons) = (BTreeMap::new(), Vec::new(), Vec::new());
-    for name in sources(project).into_keys() {
-        let found = with_timeout(connect, jobs.image(&name)).await;
-        match found.and_then(|found| {
-            found.ok_or_else(|| {
-                "the node is too old to look up images: upgrade all nodes".to_owned()
-            })
-        }) {
-            Ok(found) => {
-                let images =
-                    project.services.iter_mut().filter_map(|service| service.job.image.as_mut());
-                for image in images.filter(|image| image.name == name) {
-                    image.digest.clone_from(&found.image.digest);
-                }
-                declared.insert(name, found.volumes);
-            }
-            Err(error) => {
-                reasons.push(crate::job::show::indent(&format!("{name}: {error}"), "  "));
-                names.push(name);
-            }
-        }
-    }
-    synod_compose::add_image_volumes(project, &declared, view);
-    let advice =
-        (!names.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
-    Ok(Missing { names, advice })
+fn build_settings(project: &Project, name: &str) -> Option<Build> {
+    project.services.iter().find_map(|service| {
+        service.job.image.as_ref().filter(|image| image.name == name).and(service.build.clone())
+    })
 }
 
-/// Returns the container engine and build settings for an image, or `None` if it should not be
-/// built.
-fn builder(project: &Project, name: &str, args: &ComposeArgs) -> Option<(&'static str, Build)> {
-    let settings = project.services.iter().find_map(|service| {
-        service.job.image.as_ref().filter(|image| image.name == name).and(service.build.clone())
-    });
-    let settings = settings.filter(|_| !args.no_build)?;
-    let engine = build::find_engine();
-    if engine.is_none() {
-        note(&format!("cannot build image {name}, because neither docker nor podman is installed"));
+/// Returns the container engine that can build an image, or the reason why none can.
+fn engine_for(name: &str, settings: &Build, source: ImageSource) -> CliResult<&'static str> {
+    let cannot = |reason: &str| printable(&format!("cannot build image {name}, because {reason}"));
+    // If the image cannot be pulled instead, the engine's own error is the more precise.
+    if source == ImageSource::BuildOrRegistry && !build::has_source(settings) {
+        return Err(cannot(&format!(
+            "its Dockerfile or its directory {} is missing",
+            settings.context
+        )));
     }
-    Some((engine?, settings))
+    build::find_engine().ok_or_else(|| cannot("neither docker nor podman is installed"))
+}
+
+/// Spares a service an update only because its team has stored the same image under another name.
+fn keep_team_names(registry: &Registry, project: &mut Project, view: &JobSnapshot) {
+    for Service { job, .. } in &mut project.services {
+        let stored = view.jobs.get(&job.name).and_then(|stored| stored.record.job.image.as_ref());
+        if let (Some(image), Some(stored)) = (&mut job.image, stored)
+            && image.digest == stored.digest
+            && registry.name_in(&project.name, &image.name).is_ok_and(|own| own == stored.name)
+        {
+            image.name.clone_from(&stored.name);
+        }
+    }
 }
 
 /// Returns the `VOLUME` paths of each pinned image, by image name. Images are read for this
@@ -280,9 +264,7 @@ fn sources(project: &Project) -> BTreeMap<String, ImageSource> {
     for service in project.selected() {
         let Some(image) = &service.job.image else { continue };
         let source = sources.entry(image.name.clone()).or_insert(service.source);
-        if *source == ImageSource::Registry {
-            *source = service.source;
-        }
+        *source = service.source.max(*source);
     }
     sources
 }
@@ -302,7 +284,9 @@ fn push_commands(name: &str, source: ImageSource, target: &str) -> Vec<String> {
     let [name, target] = [name, target].map(|image| synod_advice::quote(image, "IMAGE"));
     let obtain = match source {
         ImageSource::Registry => Some(format!("docker pull {name}")),
-        ImageSource::Build => Some("docker compose build".to_owned()),
+        ImageSource::Build | ImageSource::BuildOrRegistry => {
+            Some("docker compose build".to_owned())
+        }
         ImageSource::Local => None,
     };
     let push = [format!("docker tag {name} {target}"), format!("docker push {target}")];

@@ -1,0 +1,154 @@
+//! The images of a user who is limited to applications.
+//!
+//! Such a user builds into the application's own repositories, and a node looks all images up. A pull
+//! would write to a repository that all applications share, so only an administrator pulls.
+
+use super::super::{ComposeArgs, build};
+use super::{Missing, NEEDS_RIGHT_TO_PULL, PullPolicy};
+use crate::CliResult;
+use crate::client::ConnectArgs;
+use crate::job::with_timeout;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use synod_compose::{Build, ImageSource, Project};
+use synod_jobs::api::ImageResponse;
+use synod_jobs::{ImageReference, JobClient, JobSnapshot, PinnedImage, Registry};
+use synod_supervisor::{note, printable};
+
+struct Team<'a> {
+    connect: &'a ConnectArgs,
+    jobs: &'a JobClient,
+    args: &'a ComposeArgs,
+    application: String,
+    architectures: Vec<String>,
+}
+
+impl Team<'_> {
+    async fn find(&self, name: &str) -> CliResult<ImageResponse> {
+        let found = with_timeout(self.connect, self.jobs.image(name)).await?;
+        found.ok_or_else(|| "the node is too old to look up images: upgrade all nodes".to_owned())
+    }
+
+    /// Builds the image `name` and pushes it as `own`. A dry run returns the last push, if any.
+    async fn build(
+        &self,
+        registry: &Registry,
+        (name, own): (&str, &str),
+        settings: &Build,
+        source: ImageSource,
+    ) -> CliResult<Option<ImageResponse>> {
+        let engine = super::engine_for(name, settings, source).map_err(|reason| {
+            format!("{reason}; to deploy the image that was last pushed as {own}, pass --no-build")
+        })?;
+        if self.args.dry_run {
+            note(&format!("{name} would be built with {engine}, and pushed as {own}"));
+            return Ok(self.find(own).await.ok());
+        }
+        let repository = registry.repository(&own.parse::<ImageReference>()?.name)?;
+        repository.check_push().await.map_err(|reason| {
+            format!(
+                "cannot push {own}: {reason}\nif your role may not change the application, ask an administrator to run {}",
+                synod_advice::role_grant_application(&self.application)
+            )
+        })?;
+        let built = build::run(engine, registry, (name, own), settings, &self.architectures).await;
+        let digest = built.map_err(|reason| format!("{name}: {reason}"))?;
+        // Another deployment may have moved the tag already.
+        self.find(&format!("{own}@{digest}")).await.map(Some)
+    }
+
+    /// Returns the remedies for an image that lies outside the application's repositories.
+    fn remedies(&self, name: &str) -> CliResult<Option<String>> {
+        let (application, repository) = (&self.application, name.parse::<ImageReference>()?.name);
+        Ok((repository.split('/').next() != Some(application)).then(|| {
+            format!(
+                "only an administrator can pull {name}, and share it by adding to your grant: {}. Or push \
+                 it to a repository below {application}/, and use that name in the file",
+                synod_advice::role_grant_image(application, &repository)
+            )
+        }))
+    }
+}
+
+/// Returns the name in the application's repositories of each image that has a `build` section.
+fn own_names(registry: &Registry, project: &Project) -> CliResult<BTreeMap<String, String>> {
+    let (mut names, sources) = (BTreeMap::new(), super::sources(project));
+    for name in sources.keys().filter(|name| super::build_settings(project, name).is_some()) {
+        let own = registry.name_in(&project.name, name)?;
+        if own != *name && sources.contains_key(&own) || names.values().any(|other| *other == own) {
+            return Err(format!(
+                "{name} and another image would both be stored as {own}: give one of them another `image`"
+            ));
+        }
+        names.insert(name.clone(), own);
+    }
+    Ok(names)
+}
+
+/// Like [`super::pin`]. It renames each built image after the repository that holds it.
+pub(super) async fn pin(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    project: &mut Project,
+    args: &ComposeArgs,
+    policy: Option<PullPolicy>,
+) -> CliResult<Missing> {
+    let (application, architectures) = (project.name.clone(), super::architectures(view));
+    let team = Team { connect, jobs, args, application, architectures };
+    let refusal = |reason: String| format!("nothing was deployed: {reason}");
+    let (mut registry, mut renames) = (None, BTreeMap::new());
+    if project.services.iter().any(|service| service.build.is_some()) {
+        let found = super::discover(jobs, Duration::from_secs(connect.timeout)).await?;
+        renames = own_names(&found, project).map_err(refusal)?;
+        registry = Some(found);
+    }
+    let (mut pinned, mut declared) = (BTreeMap::new(), BTreeMap::new());
+    let (mut names, mut reasons) = (Vec::new(), Vec::new());
+    for (name, source) in super::sources(project) {
+        let mut own = renames.get(&name).unwrap_or(&name);
+        let settings = super::build_settings(project, &name).filter(|_| !args.no_build);
+        let found = if let Some((settings, registry)) = settings.zip(registry.as_ref()) {
+            team.build(registry, (&name, own), &settings, source).await.map_err(refusal)?
+        } else {
+            let remedies = team.remedies(own)?;
+            let mut users = project.selected().filter(|service| service.pulls_always);
+            let always = users.any(|service| service.job.image.iter().any(|one| one.name == name));
+            if remedies.is_some() && policy.map_or(always, |policy| policy == PullPolicy::Always) {
+                return Err(refusal(format!(
+                    "{name}: {NEEDS_RIGHT_TO_PULL}, or pass `--pull missing` to use the cluster's copy"
+                )));
+            }
+            let mut found = team.find(own).await;
+            // An administrator may have built and shared it.
+            if found.is_err()
+                && *own != name
+                && let Ok(shared) = team.find(&name).await
+            {
+                (found, own) = (Ok(shared), &name);
+            }
+            let describe = |error: &String| {
+                let remedies = remedies.map(|text| format!("\n{}", printable(&text)));
+                let text = format!("{name}: {error}{}", remedies.unwrap_or_default());
+                crate::job::show::indent(&text, "  ")
+            };
+            reasons.extend(found.as_ref().err().map(describe));
+            found.ok()
+        };
+        let digest = found.as_ref().and_then(|found| found.image.digest.clone());
+        match found {
+            Some(found) => drop(declared.insert(own.clone(), found.volumes)),
+            None => names.push(name.clone()),
+        }
+        pinned.insert(name.clone(), PinnedImage { name: own.clone(), digest });
+    }
+    for image in project.services.iter_mut().filter_map(|service| service.job.image.as_mut()) {
+        if let Some(found) = pinned.get(&image.name) {
+            image.clone_from(found);
+        }
+    }
+    synod_compose::add_image_volumes(project, &declared, view);
+    let advice =
+        (!reasons.is_empty()).then(|| format!("images are missing:\n{}", reasons.join("\n")));
+    Ok(Missing { names, advice })
+}
