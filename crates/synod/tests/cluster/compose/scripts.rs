@@ -265,6 +265,21 @@ fn statements_are_listed_and_quoted_without_their_values() {
 }
 
 #[test]
+fn ci_builds_and_deploys_previews_without_root() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
+    run("teams.previews", &needs, &[]);
+}
+
+#[test]
+fn files_that_docker_runs_on_a_small_machine_run() {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    run("compose.small", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
+}
+
+#[test]
 fn team_uses_the_everyday_commands_for_two_days() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
