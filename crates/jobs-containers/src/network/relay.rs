@@ -21,7 +21,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use synod_jobs_relay::{Endpoint, Request, Route, read_reply, send_reply};
+use synod_jobs_relay::{Endpoint, Request, Route, send_reply};
 use synod_tls::{HANDSHAKE_BYTE, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
