@@ -61,11 +61,15 @@ commands! {
     member_lead(name) = "member lead {name}";
     member_remove(name) = "member remove {name}";
     notify_remove(name) = "notify remove {name}";
+    release_cancel(application) = "release cancel -p {application}";
+    release_follow(application) = "release follow -p {application}";
     restart(service) = "restart {service}";
     role_grant_application(application) = "role grant-application ROLE {application}";
     role_grant_image(application, repository) = "role grant-application ROLE {application} --image {repository}";
     role_grant_network(application, network) = "role grant-application ROLE {application} --network {network}";
     rollback(service) = "rollback {service}";
+    rollback_to(application, release) = "rollback -p {application} --to {release}";
+    route_remove(route) = "route remove {route}";
     rules_check(file) = "rules check {file}";
     run(service) = "run {service}";
     secret_set(name) = "secret set {name}";
@@ -74,6 +78,7 @@ commands! {
     silence_alert(name) = "silence add --alert {name} --for 2h";
     start(service) = "start {service}";
     stop(service) = "stop {service}";
+    stop_application(application) = "stop -p {application}";
     volume_adopt_all(node) = "volume adopt {node}";
     volume_adopt(node, volume, created) = "volume adopt {node} {volume} --created {created}";
     volume_adopt_replacing(node, volume, created) = "volume adopt {node} {volume} --created {created} --replace";

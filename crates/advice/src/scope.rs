@@ -4,8 +4,7 @@
 const UNSCOPED: &str =
     "context demo etcd help init join login logout proxy server takeover up worker";
 /// The commands that take their application from the current directory.
-const OF_APPLICATION: &str =
-    "cp errors exec logs port-forward ps releases restart rollback run scale secret start stop";
+const OF_APPLICATION: &str = "cp env errors exec logs port-forward ps release releases restart rollback run scale secret start stop";
 /// The options that show that `deploy` is about a Compose file.
 const OF_COMPOSE: &str = "--down --dry-run --print-config --profile --pull --service";
 /// The words after which the rest of a command line can be another program's.

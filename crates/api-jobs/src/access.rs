@@ -59,7 +59,7 @@ impl Permissions<'_> {
         check_access(self.users, self.principal, action, ResourcePolicy::Abstains).is_ok()
     }
 
-    fn has_permission(&self, range: &KeyRange, permission: KeyPermission) -> bool {
+    pub fn has_permission(&self, range: &KeyRange, permission: KeyPermission) -> bool {
         self.allows(AuthAction::Keys(range, permission))
     }
 

@@ -18,6 +18,7 @@ pub mod output;
 mod overview;
 mod reads;
 mod relay_secret;
+mod releases;
 mod replica;
 mod routes;
 mod service;
@@ -70,6 +71,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
     keyspace.key_quotas().set_lookup(|keyspace, name| {
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Keys)?.1)
     });
+    keyspace.jobs().add(releases::Releaser(keyspace.clone()));
     logs::route(router, keyspace, &config);
     relay_secret::route(router, keyspace);
     let access = logs::output_access(&config);

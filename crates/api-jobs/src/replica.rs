@@ -43,6 +43,14 @@ impl Replica {
         Replica { revision, read: Arc::new(read) }
     }
 
+    pub fn reader(&self) -> synod_jobs::ReadRange<'_> {
+        &*self.read
+    }
+
+    pub fn get(&self, key: &[u8]) -> Result<Option<Entry>, JobError> {
+        Ok((self.read)(key.to_vec().into(), [key, &[0]].concat().into(), 0)?.into_values().next())
+    }
+
     /// Reads the keys of a scope.
     pub fn select(&self, scope: &Scope, visibility: Visibility<'_>) -> Result<Entries, JobError> {
         scope.select(&*self.read, visibility)

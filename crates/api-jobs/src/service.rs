@@ -91,7 +91,9 @@ impl JobApi {
 
     async fn handle(self, request: Request, caller: Caller) -> Response<Body> {
         let (head, body) = request.into_parts();
-        let body = match read_body(body, REQUEST_BYTES_MAX).await {
+        let is_release = head.uri.path().strip_prefix(JOB_API_PATH) == Some("release");
+        let limit = if is_release { crate::releases::REQUEST_BYTES_MAX } else { REQUEST_BYTES_MAX };
+        let body = match read_body(body, limit).await {
             Ok(body) => body,
             Err(e) => return e.into(),
         };
@@ -105,7 +107,10 @@ impl JobApi {
             Err(error) => return error_response(&error),
         };
         let method = head.uri.path().strip_prefix(JOB_API_PATH).unwrap_or_default();
-        let name = request["name"].as_str().or(request["job"]["name"].as_str());
+        let name = request["name"]
+            .as_str()
+            .or(request["job"]["name"].as_str())
+            .or(request["application"].as_str());
         let name = name.unwrap_or_default().to_owned();
         let (started, waits) = (Instant::now(), request["wait_ms"].as_u64() > Some(0));
         let batch = head.uri.query().and_then(|query| query.strip_prefix("batch=")?.parse().ok());
@@ -134,6 +139,9 @@ impl JobApi {
         if let Some(spec) = request.get_mut("job") {
             complete_spec(spec)?;
         }
+        let services = request.pointer_mut("/intent/deploy/services").and_then(Value::as_array_mut);
+        let specs = services.into_iter().flatten().filter_map(|service| service.get_mut("spec"));
+        specs.filter(|spec| !spec.is_null()).try_for_each(complete_spec)?;
         self.keyspace.barrier().await.map_err(job_error)?;
         let response = match method {
             "ping" => {
@@ -153,6 +161,8 @@ impl JobApi {
                 json!(self.change(parse(json!({ method: request }))?, batch, caller).await?)
             }
             "applications" => json!(self.applications(parse(request)?, caller).await?),
+            "release" => json!(self.release(parse(request)?, caller).await?),
+            "releases" => json!(self.releases(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),

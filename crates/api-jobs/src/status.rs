@@ -9,6 +9,7 @@ use synod_client::Entry;
 use synod_console::query_param;
 use synod_diagnose::{FailingInstance, FullVolume, JobSignals, WaitingVolume};
 use synod_http::{InProcess, Request};
+use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::{
     JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY,
@@ -93,6 +94,10 @@ pub const METRICS: &[Family] = &[
         "synod_job_queue_share",
         "On a leader: each job queue's current share of the cluster's resources, from 0 to 1.",
     ),
+    gauge(
+        "synod_release_unfinished",
+        "On a leader: number of the release that has left an application between two versions.",
+    ),
     gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
     gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
 ];
@@ -110,6 +115,7 @@ struct Scan {
     unloaded: Vec<(String, String)>,
     failed_schedules: Vec<String>,
     unreadable: Vec<String>,
+    unfinished_releases: Vec<UnfinishedRelease>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
@@ -179,6 +185,11 @@ fn failed_schedules(view: &JobSnapshot, totals: &JobTotals) -> Vec<String> {
     failed.take(SIGNALLED_MAX).map(|one| one.job.clone()).collect()
 }
 
+fn release_signal(release: &UnfinishedRelease) -> synod_diagnose::UnfinishedRelease {
+    let (summary, evidence, remedy) = (release.summary(), release.evidence(), release.remedy());
+    synod_diagnose::UnfinishedRelease { job: release.job.clone(), summary, evidence, remedy }
+}
+
 fn full_volume(usage: VolumeUsage) -> Option<FullVolume> {
     let limit = usage.limit.filter(|limit| usage.bytes >= limit / 100 * FULL_PERCENT)?;
     let [used, limit] = [usage.bytes, limit].map(format_bytes);
@@ -208,6 +219,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
         Scan {
             unloaded: unloaded(&view, &totals),
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
+            unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
             failed_schedules: failed_schedules(&view, &totals),
             totals,
             has_scheduler,
@@ -303,6 +315,7 @@ impl JobScanner {
             unloaded,
             failed_schedules,
             unreadable,
+            unfinished_releases,
         } = self.last_scan();
         let absent =
             nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));
@@ -339,6 +352,7 @@ impl JobScanner {
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
             unreadable,
+            unfinished_releases: unfinished_releases.iter().map(release_signal).collect(),
             overdue_write,
             noisy_applications,
         }
@@ -346,7 +360,8 @@ impl JobScanner {
 
     /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let Scan { totals, has_scheduler, nodes, volumes, .. } = self.last_scan();
+        let Scan { totals, has_scheduler, nodes, volumes, unfinished_releases, .. } =
+            self.last_scan();
         if nodes.is_empty() && totals.waiting == 0 {
             return;
         }
@@ -362,6 +377,9 @@ impl JobScanner {
         page.scalar("synod_job_waits_seconds", pending_s(&totals));
         page.scalar("synod_job_hopeless_tasks", totals.unschedulable_tasks);
         page.scalar("synod_job_delayed_tasks", totals.delayed);
+        let release =
+            |one: &UnfinishedRelease| (format!("application=\"{}\"", one.application), one.number);
+        page.samples("synod_release_unfinished", unfinished_releases.iter().map(release));
         for (name, amounts) in
             [("synod_job_capacity", totals.total), ("synod_job_free", totals.free)]
         {

@@ -19,7 +19,7 @@ use synod_kv_state::{AuthStore, Command, CompareTarget, Op, Outcome, TxnRequest}
 /// Retries take turns, or the changes that compete for one quota would keep defeating each other.
 static RETRIES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-fn transaction(write: &JobWrite) -> TxnRequest {
+pub(crate) fn transaction(conditions: &[Condition], changes: &[Change]) -> TxnRequest {
     let compare = |condition: &Condition| match condition.clone() {
         Condition::Created(key, revision) => txn::compare_eq(key, CompareTarget::Create(revision)),
         Condition::Modified(key, revision) => txn::mod_revision_eq(key, revision),
@@ -29,8 +29,10 @@ fn transaction(write: &JobWrite) -> TxnRequest {
         Change::Delete(key) => txn::delete(txn::single_key(key)),
         Change::DeleteAll(prefix) => txn::delete(prefix_range(prefix.as_bytes())),
     };
-    let conditions = write.conditions.iter().map(compare).collect();
-    txn::change_if(conditions, write.changes.iter().map(operation).collect())
+    txn::change_if(
+        conditions.iter().map(compare).collect(),
+        changes.iter().map(operation).collect(),
+    )
 }
 
 /// Checks a change, and the spec that it would store, for a caller who is limited to applications.
@@ -74,6 +76,27 @@ impl JobApi {
         Ok(json!(ImageResponse { image, volumes }))
     }
 
+    /// Pins a spec's image. Unless the caller may write the spec directly, checks that it may read all
+    /// that the spec names.
+    pub(super) async fn pin_for(
+        &self,
+        job: &mut Job,
+        is_direct: bool,
+        caller: &Caller,
+    ) -> Result<(), JobError> {
+        if !is_direct {
+            if let Some(PinnedImage { name, digest: None }) = &job.image {
+                Permissions { users: &self.keyspace.users(), principal: &caller.identity }
+                    .check_image(name)?;
+            }
+            self.check_digests(job, caller).await?;
+        }
+        if job.image.as_ref().is_some_and(|image| image.digest.is_none()) {
+            *job = self.pin(job.clone()).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn change(
         &self,
         mut change: JobChange,
@@ -86,15 +109,7 @@ impl JobApi {
         if let Some(job) = change.job_mut() {
             job.validate().map_err(JobError::Invalid)?;
             *job = job.clone().with_zone_rules().map_err(JobError::Invalid)?;
-            if !is_direct {
-                if let Some(PinnedImage { name, digest: None }) = &job.image {
-                    Permissions { users: &users, principal: &caller.identity }.check_image(name)?;
-                }
-                self.check_digests(job, caller).await?;
-            }
-            if job.image.as_ref().is_some_and(|image| image.digest.is_none()) {
-                *job = self.pin(job.clone()).await?;
-            }
+            self.pin_for(job, is_direct, caller).await?;
         }
         for attempt in 0..ATTEMPTS_MAX {
             let _turn = if attempt > 0 { Some(RETRIES.lock().await) } else { None };
@@ -129,8 +144,13 @@ impl JobApi {
             } else {
                 let check =
                     |permissions: Permissions<'_>| check_write(permissions, &view, &change, &write);
-                self.commit_for(caller, transaction(&write), ("JobWrite", change.name()), check)
-                    .await?
+                self.commit_for(
+                    caller,
+                    transaction(&write.conditions, &write.changes),
+                    ("JobWrite", change.name()),
+                    check,
+                )
+                .await?
             };
             if is_done {
                 return Ok(ChangeResponse { version: write.version() });
@@ -148,8 +168,12 @@ impl JobApi {
     ) -> Result<bool, JobError> {
         let context = CallerContext::new(caller.identity.clone(), Some(caller.address.ip()));
         let credentials = WriteCredentials { fence: None, writes_job_keys: true };
-        match run_as_caller(context, self.keyspace.write(Op::Txn(transaction(write)), credentials))
-            .await
+        match run_as_caller(
+            context,
+            self.keyspace
+                .write(Op::Txn(transaction(&write.conditions, &write.changes)), credentials),
+        )
+        .await
         {
             // A job whose record exceeds the limit of a user's write must still be stoppable.
             Err(Error::TooLarge) if matches!(change, JobChange::Stop { .. }) => {
@@ -159,8 +183,13 @@ impl JobApi {
                         .then_some(())
                         .ok_or(job_error(Error::Denied))
                 };
-                self.commit_for(caller, transaction(write), ("JobWrite", change.name()), check)
-                    .await
+                self.commit_for(
+                    caller,
+                    transaction(&write.conditions, &write.changes),
+                    ("JobWrite", change.name()),
+                    check,
+                )
+                .await
             }
             written => Ok(
                 matches!(written.map_err(job_error)?.0, Outcome::Txn(result) if result.succeeded),

@@ -7,7 +7,9 @@ use crate::status::ROOT;
 use crate::{BackupError, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use std::path::PathBuf;
-use synod_kv_coordination::{JOB_PENDING_LOADS, JOB_RECORDS, JOBS, keys_of_service, prefix_range};
+use synod_kv_coordination::{
+    JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, keys_of_service, prefix_range,
+};
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_kv_state::{FIRST_CELL, Space, StagedPairs};
 use synod_s3::backup::{BlobRestorer, node_prefixes, placement_prefixes, without_url};
@@ -143,9 +145,10 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let job = String::from_utf8_lossy(&record.key[JOB_RECORDS.len()..]);
         editor.revoke_leases(keys_of_service(&job))?;
     }
-    // The original may have finished these loads, on a worker that outlives it.
-    let marks = editor.pairs(prefix_range(JOB_PENDING_LOADS.as_bytes()))?.into_iter();
-    let restored = marks.filter_map(|mark| {
+    // The original may have finished these loads and releases, on a worker that outlives it.
+    let mut marks = editor.pairs(prefix_range(JOB_PENDING_LOADS.as_bytes()))?;
+    marks.extend(editor.pairs(prefix_range(JOB_TARGETS.as_bytes()))?);
+    let restored = marks.into_iter().filter_map(|mark| {
         let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&mark.value).ok()?;
         fields.insert("is_restored".into(), true.into());
         Some((mark.key.into(), serde_json::to_vec(&fields).ok()?))

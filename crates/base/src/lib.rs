@@ -11,6 +11,7 @@
 mod checksum;
 pub mod codec;
 mod dates;
+pub mod feature_level;
 mod id;
 mod planted_bugs;
 mod rng;

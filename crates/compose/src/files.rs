@@ -6,6 +6,7 @@ use crate::service::Context;
 use crate::syntax::{boolean, count, file_mode, scalar};
 use crate::{Findings, PathKind, Service, Source, Upload};
 use std::collections::BTreeMap;
+use synod_jobs::model::releases::secret_file;
 use synod_oci::{Content, FileAccess, Mount, MountSource};
 
 const KINDS: [&str; 2] = ["secrets", "configs"];
@@ -14,11 +15,6 @@ const DEFAULT_MODE: u32 = 0o444;
 
 /// The top-level declarations, by kind and name. They are checked only when a service uses them.
 pub(crate) type Declared = BTreeMap<(&'static str, String), Section>;
-
-/// Returns the cluster's file that holds a secret of an application.
-pub fn secret_file(application: &str, name: &str) -> String {
-    format!("{application}/secrets/{name}")
-}
 
 pub(crate) fn parse_declared(root: &mut Section, findings: &mut Findings) -> Declared {
     let mut declared = Declared::new();

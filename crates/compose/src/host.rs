@@ -22,6 +22,8 @@ pub(crate) struct Settings {
     /// The path on that machine of each live directory, by its local path, and of each such volume,
     /// by its key.
     pub paths: BTreeMap<String, String>,
+    /// Whether a release that fails is rolled back as a whole.
+    pub undoes_failure: bool,
 }
 
 impl Settings {
@@ -41,8 +43,18 @@ impl Settings {
             let expected = "expected a mapping, such as `./data: /srv/data`";
             value.as_object().ok_or(expected)?.iter().map(entry).collect()
         });
+        let undoes_failure =
+            section.parse("failure_action", findings, |value| match value.as_str() {
+                Some("rollback") => Ok(true),
+                Some("pause") => Ok(false),
+                _ => Err("expected `rollback` or `pause`".into()),
+            });
         section.finish(&[], findings);
-        Settings { node, paths: paths.unwrap_or_default() }
+        Settings {
+            node,
+            paths: paths.unwrap_or_default(),
+            undoes_failure: undoes_failure == Some(true),
+        }
     }
 
     /// Reports each directory in `host_paths` that no service mounts, which may be misspelt.

@@ -1,56 +1,17 @@
-//! Compares an application with what the cluster runs.
+//! Compares an application with what the cluster runs, and builds the request for its release.
 
-use crate::{Finding, Project, Service};
-use std::collections::BTreeSet;
-use synod_jobs::{Job, JobRecord, JobSnapshot, TaskState};
-
-/// The action that a deployment takes for a service.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Action {
-    /// The service is not running, and is started.
-    Start,
-    /// Its specification has changed.
-    Update,
-    /// It is unchanged but has failed, and is started again.
-    Retry,
-    /// It is left alone.
-    Unchanged,
-}
-
-impl Action {
-    /// Returns the action's name in output.
-    pub fn name(self) -> &'static str {
-        match self {
-            Action::Start => "start",
-            Action::Update => "update",
-            Action::Retry => "retry",
-            Action::Unchanged => "unchanged",
-        }
-    }
-}
-
-/// A service, and the action planned for it.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Step<'a> {
-    pub service: &'a Service,
-    pub action: Action,
-    /// The fields of the job that an update changes.
-    pub changes: Vec<String>,
-}
+use crate::{Condition, Finding, Project};
+use synod_jobs::model::releases::{Dependency, Deployment, Route, Service};
+use synod_jobs::{Job, JobSnapshot};
 
 fn belongs_to(job: &Job, application: &str) -> bool {
     job.isolation.as_ref().is_some_and(|isolation| isolation.application == application)
 }
 
-/// Returns a step for each service, in start order. Images should be resolved to digests first.
-/// Fails if one of the application's job or volume names is in use by something else, or if an
-/// active job would change between a service and a one-off job.
-pub fn plan<'a>(
-    project: &'a Project,
-    view: &JobSnapshot,
-    now_ms: u64,
-) -> Result<Vec<Step<'a>>, Vec<Finding>> {
-    let (mut steps, mut conflicts) = (Vec::<Step<'a>>::new(), Vec::new());
+/// Lists the application's job and volume names that are in use by something else, and the active jobs
+/// that would change between a service and a one-off job.
+pub fn conflicts(project: &Project, view: &JobSnapshot) -> Vec<Finding> {
+    let mut conflicts = Vec::new();
     for service in project.selected() {
         let mut conflict = |message| conflicts.push(Finding { path: service.path(), message });
         let name = &service.job.name;
@@ -88,77 +49,48 @@ pub fn plan<'a>(
         if let Err(reason) = view.check_one_node(&service.job) {
             conflict(reason);
         }
-        let (mut action, changes) = match record {
-            Some(record) => compare(&service.job, record, view, now_ms),
-            None => (Action::Start, Vec::new()),
-        };
-        let is_done = active.is_none() || view.is_finished(&service.job);
-        if action == Action::Unchanged && is_done && must_rerun(service, project, &steps, view) {
-            action = Action::Start;
-        }
-        steps.push(Step { service, action, changes });
     }
-    if conflicts.is_empty() { Ok(steps) } else { Err(conflicts) }
-}
-
-/// Returns whether the work of a service that has finished may be gone, as a migration's is when its
-/// database has a new volume. `steps` has the steps of its dependencies.
-fn must_rerun(
-    service: &Service,
-    project: &Project,
-    steps: &[Step<'_>],
-    view: &JobSnapshot,
-) -> bool {
-    let Some(TaskState::Ended { at_ms, .. }) =
-        view.task(&service.job.name, 0).map(|task| &task.state)
-    else {
-        return true;
-    };
-    let mut needed = BTreeSet::from([&service.name]);
-    // Each service comes after its dependencies.
-    for other in project.services.iter().rev() {
-        if !needed.contains(&other.name) {
-            continue;
-        }
-        needed.extend(other.dependencies.iter().map(|dependency| &dependency.service));
-        // An earlier deployment may have created the volume, and not have come this far.
-        let is_newer = |key| {
-            view.volumes
-                .get(&key)
-                .map_or(!other.is_skipped, |volume| volume.record.data_id() > *at_ms)
-        };
-        let keeps_nothing = other.job.volumes.is_empty()
-            && other.job.written_host_paths().next().is_none()
-            && !service.job.is_service;
-        let state = view.task(&other.job.name, 0).map(|task| &task.state);
-        let has_restarted = other.job.is_service
-            && matches!(state, Some(TaskState::Running { since_ms, .. }) if since_ms > at_ms);
-        let loses_state = |step: &Step<'_>| match step.action {
-            Action::Unchanged => keeps_nothing && has_restarted,
-            Action::Start => true,
-            Action::Update | Action::Retry => {
-                let deployed = view.jobs.get(&other.job.name).map(|stored| &stored.record.job);
-                keeps_nothing || deployed.is_none_or(|old| storage(old) != storage(&other.job))
-            }
-        };
-        if other.job.schedule.is_none() && other.job.mounted_keys(0).any(is_newer)
-            || steps.iter().any(|step| step.service.name == other.name && loses_state(step))
+    let mut hosts = std::collections::BTreeMap::new();
+    for (service, route) in
+        project.services.iter().flat_map(|one| one.routes.iter().map(move |route| (one, route)))
+    {
+        if let Some(other) =
+            hosts.insert(route, &service.name).filter(|other| **other != service.name)
         {
-            return true;
+            conflicts.push(Finding {
+                path: service.path(),
+                message: format!("{route} is a host of {other} too"),
+            });
         }
     }
-    false
+    conflicts
 }
 
-/// Returns the volumes and host paths that hold a job's data.
-fn storage(job: &Job) -> BTreeSet<&str> {
-    let node = job.named_node().filter(|_| job.uses_host());
-    job.volumes
-        .iter()
-        .map(|mount| mount.name.as_str())
-        .chain(job.written_host_paths())
-        .chain(node)
-        .collect()
+impl Project {
+    /// Returns the request for a release, without the values of secrets. `view` has the application.
+    pub fn deployment(&self, view: &JobSnapshot) -> Deployment {
+        let mut deployment =
+            Deployment { undoes_failure: self.undoes_failure, ..Deployment::default() };
+        for service in &self.services {
+            let dependency = |on: &crate::Dependency| {
+                let job =
+                    self.services.iter().find(|other| other.name == on.service)?.job.name.clone();
+                Some(Dependency { job, needs_health: on.condition == Condition::Healthy })
+            };
+            let (job, spec) = (
+                service.job.name.clone(),
+                Some(service.job.clone()).filter(|_| !service.is_skipped),
+            );
+            let route = Route { service: job.clone(), certificate: service.wants_certificates };
+            deployment
+                .routes
+                .extend(service.routes.iter().map(|host| (host.clone(), route.clone())));
+            let depends_on = service.dependencies.iter().filter_map(dependency).collect();
+            deployment.services.push(Service { job, spec, depends_on });
+        }
+        deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
+        deployment
+    }
 }
 
 /// Returns a volume that `job` cannot mount while `other` is active. A service that is no longer in
@@ -175,32 +107,9 @@ fn contested_volume<'a>(project: &Project, job: &Job, other: &'a Job) -> Option<
 }
 
 fn is_orphan(project: &Project, job: &Job) -> bool {
-    job.is_service
+    job.is_lasting()
         && !project.disabled_jobs.contains(&job.name)
         && project.services.iter().all(|service| service.job.name != job.name)
-}
-
-fn compare(
-    job: &Job,
-    record: &JobRecord,
-    view: &JobSnapshot,
-    now_ms: u64,
-) -> (Action, Vec<String>) {
-    if record.stopped {
-        return (Action::Start, Vec::new());
-    }
-    let changes = record.changed_fields(job);
-    let [waiting, running, _, failed] = view.task_counts(record);
-    let has_failed = if job.is_service {
-        view.failure(record, now_ms).is_some()
-    } else {
-        waiting + running == 0 && failed > 0
-    };
-    match (changes.is_empty(), has_failed) {
-        (false, _) => (Action::Update, changes),
-        (true, true) => (Action::Retry, changes),
-        (true, false) => (Action::Unchanged, changes),
-    }
 }
 
 /// Returns the application's jobs that have not ended, in the order in which to stop them.
@@ -214,18 +123,10 @@ pub fn active_jobs(project: &Project, view: &JobSnapshot) -> Vec<String> {
     names
 }
 
-/// Returns the application's active services that are no longer in the file. One-off jobs are left
+/// Returns the application's active services and schedules that are no longer in the file. One-off jobs are left
 /// to finish, because those of `synod job run --like` belong to the application too.
 pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
     let mut names = active_jobs(project, view);
     names.retain(|name| view.jobs.get(name).is_some_and(|s| is_orphan(project, &s.record.job)));
     names
-}
-
-/// Returns the application's services that are no longer in the file, and that are stopped or will be.
-pub fn removed_services(project: &Project, view: &JobSnapshot) -> Vec<String> {
-    let records = view.jobs.values().map(|stored| &stored.record);
-    let jobs = records.filter(|r| r.stopped || project.stops_orphans).map(|record| &record.job);
-    let removed = jobs.filter(|job| belongs_to(job, &project.name) && is_orphan(project, job));
-    removed.map(|job| job.name.clone()).collect()
 }

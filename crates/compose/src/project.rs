@@ -58,6 +58,10 @@ pub struct Project {
     pub secrets: BTreeMap<String, Option<Source>>,
     /// Whether the deployment first stops the services that are no longer in the file.
     pub stops_orphans: bool,
+    /// The name and text of each Compose file.
+    pub source: Vec<(String, String)>,
+    /// Whether a release that fails is rolled back as a whole.
+    pub(crate) undoes_failure: bool,
     /// The absolute path of its directory.
     pub(crate) directory: String,
     /// The node that the file names for the services that need a particular machine.
@@ -73,7 +77,8 @@ pub fn read(input: &Input<'_>) -> Project {
     let (mut findings, mut name) = (Findings::default(), String::new());
     let document = document::load(input, &mut findings, &mut name);
     let project = document.map(|document| translate(input, document, &mut findings));
-    Project { name, findings, directory: input.directory.to_owned(), ..project.unwrap_or_default() }
+    let (directory, source) = (input.directory.to_owned(), input.files.to_vec());
+    Project { name, findings, directory, source, ..project.unwrap_or_default() }
 }
 
 fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> Project {
@@ -123,7 +128,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
     }
     context.host.report_unused(&services, findings);
-    let (secrets, node) = (context.secrets, context.host.node);
+    let (secrets, host::Settings { node, undoes_failure, .. }) = (context.secrets, context.host);
     let external = context.volumes.into_values().filter(|volume| volume.is_external);
     let external_volumes = external.map(|volume| volume.name).collect();
     resolve_dependencies(&mut services, findings);
@@ -135,7 +140,16 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         findings.check(&service.path(), service.job.validate());
     }
     let services = in_start_order(services, findings);
-    Project { name, services, disabled_jobs, secrets, node, external_volumes, ..Project::default() }
+    Project {
+        name,
+        services,
+        disabled_jobs,
+        secrets,
+        node,
+        undoes_failure,
+        external_volumes,
+        ..Project::default()
+    }
 }
 
 impl Project {

@@ -94,31 +94,4 @@ impl Project {
             }
         }
     }
-
-    /// Makes all jobs that use one of the cluster's files use another.
-    pub fn replace_file(&mut self, file: &str, replacement: &str) {
-        for Service { job, .. } in &mut self.services {
-            let mounts = job.isolation.iter_mut().flat_map(|own| &mut own.container.mounts);
-            let mounted = mounts.filter_map(|mount| match &mut mount.source {
-                MountSource::File { name, .. } => Some(name),
-                _ => None,
-            });
-            for name in mounted.chain(job.env_from.values_mut()).filter(|name| *name == file) {
-                *name = replacement.to_owned();
-            }
-        }
-    }
-
-    /// Records the generation of one of the cluster's files in all jobs that mount it.
-    pub fn set_generation(&mut self, file: &str, current: i64) {
-        for service in &mut self.services {
-            for mount in &mut service.isolation().container.mounts {
-                if let MountSource::File { name, generation, .. } = &mut mount.source
-                    && name == file
-                {
-                    *generation = current;
-                }
-            }
-        }
-    }
 }

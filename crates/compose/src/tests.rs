@@ -4,9 +4,10 @@ mod defaults;
 mod lifecycle;
 
 use crate::{
-    Action, Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, orphans, plan,
+    Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, conflicts, orphans,
 };
 use std::collections::BTreeMap;
+use synod_jobs::model::releases::{self, Action, PlannedStep};
 use synod_jobs::{Job, JobRecord, JobSnapshot, Stored, VolumeMount};
 use synod_oci::{Content, MountSource, VolumeSeed};
 
@@ -116,7 +117,8 @@ fn services_become_jobs_in_dependency_order() {
 
 #[test]
 fn byte_order_marks_and_crlf_change_nothing() {
-    assert_eq!(read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n"))), read(SHOP));
+    let (saved, clean) = (read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n"))), read(SHOP));
+    assert_eq!(Project { source: clean.source.clone(), ..saved }, clean);
 }
 
 #[test]
@@ -181,6 +183,27 @@ fn malformed_files_are_refused() {
     for text in ["", "[]", "services: 7", "services: {}", "services: { a: [", "a: 1\na: 2\n"] {
         assert!(!read(text).findings.refused.is_empty(), "{text:?}");
     }
+}
+
+/// Returns the conflicts of a project, or else the steps that the cluster would take.
+fn plan(
+    project: &Project,
+    view: &JobSnapshot,
+    now_ms: u64,
+) -> Result<Vec<PlannedStep>, Vec<Finding>> {
+    let found = conflicts(project, view);
+    if !found.is_empty() {
+        return Err(found);
+    }
+    let cluster = releases::Cluster { jobs: view, read: &|_, _, _| Ok(Default::default()), now_ms };
+    let deployment =
+        releases::Deployment { anyway: true, take_over: true, ..project.deployment(view) };
+    let (application, intent) = (project.name.clone(), releases::Intent::Deploy(deployment.into()));
+    let request = releases::ReleaseRequest { application, id: 1, dry_run: true, intent };
+    Ok(releases::submit(cluster, (&request, 0), &releases::Unrestricted, &|_| Ok(None))
+        .unwrap()
+        .plan
+        .steps)
 }
 
 fn cluster(jobs: impl IntoIterator<Item = Job>) -> JobSnapshot {

@@ -60,7 +60,13 @@ const ACTIONS = {
   rollback: {
     label: "Roll back",
     question_for: (steps) => `Roll back ${steps.split(",").map((step) => step.replace(":", " to version ")).join(", and ")}?`,
-    effect: "The earlier version is rolled out as a new release, one instance at a time. Data in volumes and databases is not rolled back.",
+    effect: "The earlier version is rolled out one instance at a time. Data in volumes and databases is not rolled back.",
+    permission: OWN_JOB_PERMISSION,
+  },
+  "rollback-release": {
+    label: "Roll back",
+    question_for: (goal) => `Roll back ${goal.replace(":", " to release ")}?`,
+    effect: "Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. Data in volumes and databases is not rolled back.",
     permission: OWN_JOB_PERMISSION,
   },
   "save-panel": {
@@ -90,7 +96,8 @@ const ACTIONS = {
 
 /**
  * @param {string} action
- * @param {string} name of the node or job; for `compact`, the revision; for `rollback`, `JOB:VERSION,…`; for `save-panel`, the query
+ * @param {string} name of the node or job; for `compact`, the revision; for `rollback`, `JOB:VERSION,…`; for `rollback-release`,
+ *   `APPLICATION:RELEASE`; for `save-panel`, the query
  * @param {Params} params further arguments, and the initial values of inputs
  */
 export function button(action, name, params = {}) {

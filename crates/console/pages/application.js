@@ -82,7 +82,7 @@ function releases_section({ name, parts, releases }) {
       state === "earlier" && is_running ? button("rollback", `${job}:${version}`) : "",
     ];
   });
-  return rows.length ? section("Releases", make("div.scrolls.releases", table(["Release", "State", "Deployed", "By", "Image", "Changes", ""], rows, ""))) : "";
+  return rows.length ? section("Releases", make("div.scrolls.releases", table(["Version", "State", "Deployed", "By", "Image", "Changes", ""], rows, ""))) : "";
 }
 
 /** @param {Application} application */

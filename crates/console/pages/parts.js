@@ -16,7 +16,8 @@ import { requests_of, with_requests } from "./traffic.js";
  * @typedef {{job: string, version: number, state: string, image: string | null, changes: string[], error: string | null,
  *   user: string | null, at_ms: number | null}} Release
  * @typedef {{name: string, node: string, is_node_up: boolean, jobs: string[], bytes: number | null, limit: number | null}} Volume
- * @typedef {{name: string, parts: Part[], rollback: [string, number][], releases: Release[], volumes: Volume[], routes: [string, string][]}} Application
+ * @typedef {{name: string, parts: Part[], rollback: [string, number][], rollback_release: number | null, releases: Release[],
+ *   volumes: Volume[], routes: [string, string][]}} Application
  */
 
 const REFRESH_MS = 2000;
@@ -93,11 +94,12 @@ function recorded_state(part) {
 export const link_to_part = (application, part) => link_to(kind_of(part) === "service" ? "services" : "jobs", part.job, short_name(application, part.job));
 
 /**
- * The button that undoes the last release of one part, or else the last change of the application.
+ * The button that undoes the last version of one part, or else the last change of the application.
  * @param {Application} application
  * @param {Part} [part]
  */
-export function rollback_button({ rollback }, part) {
+export function rollback_button({ name, rollback, rollback_release }, part) {
+  if (!part && rollback_release) return button("rollback-release", `${name}:${rollback_release}`);
   const steps = !part ? rollback : part.previous_version ? [[part.job, part.previous_version]] : [];
   return steps.length ? button("rollback", steps.map((step) => step.join(":")).join(",")) : "";
 }

@@ -17,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
 use synod_http::{Caller, InProcess, Request, Router, respond};
+use synod_jobs::model::releases::Intent;
 use synod_jobs::{Drain, Job, JobClient};
 use synod_kv_coordination::{JOBS, RequiredAccess};
 use synod_kv_runtime::MemberHandle;
@@ -25,8 +26,8 @@ use synod_kv_state::KeyPermission;
 const PATH_PREFIX: &str = "/synod/action/";
 const CSRF_HEADER: &str = "synod-action";
 /// The actions on jobs and their nodes.
-const JOB_ACTIONS: [&str; 7] =
-    ["stop", "restart", "scale", "revert", "rollback", "drain", "undrain"];
+const JOB_ACTIONS: [&str; 8] =
+    ["stop", "restart", "scale", "revert", "rollback", "rollback-release", "drain", "undrain"];
 const LEAD: &str = "lead";
 const SAVE_PANEL: &str = "save-panel";
 /// How long a request waits for its action.
@@ -124,6 +125,15 @@ async fn roll_back(jobs: &JobClient, steps: &str) -> Result<(), String> {
         done += &format!("{job} was rolled back; ");
     }
     Ok(())
+}
+
+/// Returns an application to a release. `goal` is `APPLICATION:RELEASE`.
+async fn roll_back_application(jobs: &JobClient, goal: &str) -> Result<(), String> {
+    let goal = goal.rsplit_once(':').and_then(|(name, number)| Some((name, number.parse().ok()?)));
+    let (application, number) = goal.ok_or("expected name=APPLICATION:RELEASE")?;
+    let intent = Intent::Rollback { to: Some(number), keep_secrets: false };
+    let plan = jobs.release(application, intent, false).await.map_err(|e| e.to_string())?;
+    plan.map(drop).ok_or_else(|| "this node is too old to keep releases".into())
 }
 
 impl ConsoleActions {
@@ -237,6 +247,7 @@ impl ConsoleActions {
             "scale" => jobs.deploy(name, false, |job| arguments.resize(job)).await.map(drop),
             "revert" => jobs.revert(name, arguments.version).await.map(drop),
             "rollback" => return roll_back(&jobs, name).await,
+            "rollback-release" => return roll_back_application(&jobs, name).await,
             _ => jobs.drain(name, (action == "drain").then(Drain::default)).await,
         };
         result.map_err(|e| e.to_string())

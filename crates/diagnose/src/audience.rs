@@ -187,7 +187,9 @@ impl Audience {
         all.incomplete.retain(|job| self.own_jobs.contains(job));
         all.down.retain(|job| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
+        all.unfinished_releases.retain(|release| self.own_jobs.contains(&release.job));
         let jobs = JobSignals {
+            unfinished_releases: all.unfinished_releases,
             nodes: all.nodes,
             has_scheduler: all.has_scheduler,
             unschedulable: all.unschedulable,

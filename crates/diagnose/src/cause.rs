@@ -115,6 +115,8 @@ causes! {
     ServiceDown = "service down",
     /// One version of a service fails its checks.
     BadVersion = "bad version",
+    /// A release has changed only some of an application. The location is the job at which it stopped.
+    ReleaseUnfinished = "release unfinished",
     /// A health check alternates between passing and failing.
     CheckFlaps = "check flaps",
     /// The clients of a service suffer. The location is the service where it most likely began.
@@ -138,10 +140,15 @@ causes! {
 impl Cause {
     /// Returns whether the location of its incidents is a user's service.
     pub fn is_about_service(self) -> bool {
-        use Cause::{BadVersion, CheckFlaps, ClientsSuffer, InstanceFailsRequests, ServiceDown};
+        use Cause::*;
         matches!(
             self,
-            ServiceDown | BadVersion | CheckFlaps | ClientsSuffer | InstanceFailsRequests
+            ServiceDown
+                | BadVersion
+                | ReleaseUnfinished
+                | CheckFlaps
+                | ClientsSuffer
+                | InstanceFailsRequests
         )
     }
 }

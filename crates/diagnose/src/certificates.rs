@@ -80,6 +80,15 @@ impl CertificateRecord {
         CertificateRecord { retry_at: self.throttled_until.unwrap_or(now).max(now), ..self }
     }
 
+    /// Returns the record that asks for a certificate, unless the `stored` one does. If the last order
+    /// has failed, it is repeated at once.
+    pub fn requested(stored: Option<CertificateRecord>, now: i64) -> Option<CertificateRecord> {
+        match stored {
+            Some(record) if record.failures == 0 => None,
+            record => Some(record.unwrap_or_default().without_backoff(now)),
+        }
+    }
+
     /// Returns the record after the certificate's file has been deleted.
     pub fn without_certificate(self, now: i64) -> CertificateRecord {
         let CertificateRecord { failures, error, throttled_until, failed_authority, .. } = self;

@@ -27,6 +27,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
     match cause {
         Cause::ServiceDown
         | Cause::BadVersion
+        | Cause::ReleaseUnfinished
         | Cause::CheckFlaps
         | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests => (&[Service, Deployment], &[]),

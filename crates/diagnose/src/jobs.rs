@@ -2,7 +2,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
-use crate::signals::{FailingInstance, JobSignals, Node, ServiceSummary};
+use crate::signals::{FailingInstance, JobSignals, Node, ServiceSummary, UnfinishedRelease};
 use crate::volumes;
 
 /// The grace period for the scheduler to reach a pending task, s.
@@ -150,7 +150,24 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
             .collect(),
         ..volumes::unfinished_restore(name, volume)
     });
-    restores.chain(down).chain(failing).collect()
+    let releases = jobs.unfinished_releases.iter().cloned().map(unfinished_release);
+    restores.chain(down).chain(failing).chain(releases).collect()
+}
+
+fn unfinished_release(
+    UnfinishedRelease { job, summary, evidence, remedy }: UnfinishedRelease,
+) -> Incident {
+    Incident {
+        cause: Cause::ReleaseUnfinished,
+        node: job,
+        summary,
+        certainty: Certainty::Certain,
+        impact: "parts of two releases run together, which may not fit each other".into(),
+        evidence,
+        remedy,
+        since_ms: None,
+        context: Default::default(),
+    }
 }
 
 /// Returns the remedy for a job that no node can run. A node that is down may be the one that could.

@@ -62,7 +62,7 @@ pub use sealing::SealingProblem;
 pub use signals::{
     CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,
     LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
-    Signals, SnapshotTransfer, ZooKeeperSignals,
+    Signals, SnapshotTransfer, UnfinishedRelease, ZooKeeperSignals,
 };
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};

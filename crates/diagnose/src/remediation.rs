@@ -48,6 +48,7 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::ZookeeperSessionsLost
         | Cause::ServiceDown
         | Cause::BadVersion
+        | Cause::ReleaseUnfinished
         | Cause::CheckFlaps
         | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests

@@ -331,6 +331,20 @@ pub struct JobSignals {
     /// The keys of the first records that the leader cannot decode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreadable: Vec<String>,
+    /// The releases that have left their applications between two versions.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_releases: Vec<UnfinishedRelease>,
+}
+
+/// A release that has changed some jobs, and has then failed or was cancelled.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UnfinishedRelease {
+    /// The job at which it has stopped.
+    pub job: String,
+    pub summary: String,
+    pub evidence: Vec<String>,
+    pub remedy: String,
 }
 
 /// A request pattern: one client, method and key prefix.

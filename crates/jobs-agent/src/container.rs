@@ -136,19 +136,16 @@ impl Prepared {
 /// Reads the cluster's files that a container mounts, such as its secrets.
 async fn read_mounted_files(
     shared: &AgentContext,
-    options: &ContainerOptions,
+    job: &Job,
 ) -> Result<BTreeMap<String, Vec<u8>>, String> {
     let mut files = BTreeMap::new();
-    for mount in &options.mounts {
+    for mount in job.isolation.iter().flat_map(|isolation| &isolation.container.mounts) {
         let MountSource::File { name, .. } = &mount.source else { continue };
         let describe =
             |reason: &str| format!("{}: the cluster's file {name:?} {reason}", mount.path);
-        let node = shared.session.files().get(name).await;
-        let node = node.map_err(|e| describe(&format!("cannot be read: {e}")))?;
-        files.insert(
-            name.clone(),
-            node.ok_or_else(|| describe("does not exist"))?.contents.to_vec(),
-        );
+        let contents = crate::launch::read_file(shared, job, name).await;
+        let contents = contents.map_err(|e| describe(&format!("cannot be read: {e}")))?;
+        files.insert(name.clone(), contents.ok_or_else(|| describe("does not exist"))?);
     }
     Ok(files)
 }
@@ -225,7 +222,7 @@ impl Container {
             volumes,
             env,
             cgroup: containers.parent_cgroup.join(cgroup.name()),
-            files: read_mounted_files(shared, &options).await?,
+            files: read_mounted_files(shared, job).await?,
             options,
             registry,
         };

@@ -6,7 +6,7 @@ use crate::machine_settings::BUILTIN_ATTRIBUTES;
 use std::path::Path;
 use std::time::Duration;
 use synod_jobs::model::spec::features::{
-    ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, UPLOAD_ATTRIBUTE,
+    ATTACH_ATTRIBUTE, ISOLATED_ONLY_ATTRIBUTE, LEVEL_ATTRIBUTE, UPLOAD_ATTRIBUTE,
 };
 use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
 use synod_jobs::model::spec::job::SERVICES_ATTRIBUTE;
@@ -91,6 +91,7 @@ pub(crate) async fn build_offer(
     };
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
+    let level = synod_base::feature_level::CURRENT.to_string();
     let builtin = BUILTIN_ATTRIBUTES.into_iter().zip(builtin).chain([
         SERVICES_ATTRIBUTE,
         VOLUMES_ATTRIBUTE,
@@ -98,6 +99,7 @@ pub(crate) async fn build_offer(
         HOST_ATTRIBUTE,
         ATTACH_ATTRIBUTE,
         UPLOAD_ATTRIBUTE,
+        (LEVEL_ATTRIBUTE, &level),
     ]);
     let builtin = builtin.chain(overrides.task_user.as_ref().map(|_| ISOLATED_ONLY_ATTRIBUTE));
     let builtin = builtin.map(|(name, value)| (name.into(), value.into()));

@@ -10,6 +10,7 @@ use std::os::unix::fs::{chown, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 use synod_jobs::Job;
+use synod_jobs::model::releases::StoredFile;
 use synod_jobs_output::WORK_DIR;
 
 /// The directory with a lock file for each instance that uses host resources.
@@ -99,17 +100,38 @@ fn prepare_dirs(job: &Job, work: &Path, data: &[PathBuf], user: Option<&RunAs>) 
     chown_to_user(work)
 }
 
+/// Reads one of the cluster's files for a job, which may name a version of it.
+pub(crate) async fn read_file(
+    shared: &AgentContext,
+    job: &Job,
+    file: &str,
+) -> Result<Option<Vec<u8>>, synod_client::Error> {
+    let read =
+        async |path: &str| {
+            let node = shared.session.files().get(path).await?;
+            Ok::<_, synod_client::Error>(node.map(|node| StoredFile {
+                value: node.contents.clone(),
+                generation: node.generation,
+            }))
+        };
+    let version = match job.secret_version(file) {
+        Some(version) => read(&version).await?,
+        None => None,
+    };
+    Ok(read(file).await?.map(|own| own.or_newer(version).value.to_vec()))
+}
+
 /// Reads `env_from` values from cluster files, which keeps them out of the job's records.
 async fn read_env(shared: &AgentContext, job: &Job) -> Result<BTreeMap<String, String>, String> {
     let mut variables = BTreeMap::new();
     for (name, file) in &job.env_from {
         let describe = |reason: String| format!("{name}: the cluster's file {file:?} {reason}");
-        let node = shared.session.files().get(file).await;
-        let node = node.map_err(|e| describe(format!("cannot be read: {e}")))?;
-        let node = node.ok_or_else(|| {
+        let contents = read_file(shared, job, file).await;
+        let contents = contents.map_err(|e| describe(format!("cannot be read: {e}")))?;
+        let contents = contents.ok_or_else(|| {
             describe(format!("does not exist; create it with {}", synod_advice::file_set(file)))
         })?;
-        let value = String::from_utf8(node.contents.to_vec());
+        let value = String::from_utf8(contents);
         let value = value.map_err(|_| describe("is not UTF-8".into()))?;
         if value.contains('\0') {
             return Err(describe(

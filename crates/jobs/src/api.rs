@@ -1,5 +1,6 @@
 //! The messages of the job API, which the nodes serve as JSON over HTTP.
 
+use crate::model::releases::{Outcome, Release};
 use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -22,6 +23,8 @@ pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
 pub const ARCHIVE_PATH: &str = "/synod/job/archive";
 /// The words with which nodes of all releases refuse a method that they lack.
 pub const UNKNOWN_METHOD: &str = "the job API has no method";
+/// The words with which a node refuses a release that the next leader might ignore.
+pub const OLD_MEMBERS: &str = "these nodes must be upgraded first";
 /// The path at which nodes serve the secret from which relay keys are derived.
 pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
 /// Returns the [`EtcdAccess`] of a job's containers: `?job=NAME`.
@@ -193,6 +196,29 @@ pub struct ApplicationStatus {
     pub viewers: BTreeMap<String, Vec<String>>,
     /// A resource is absent if this node cannot measure it.
     pub usage: crate::Amounts,
+}
+
+/// A request for an application's releases.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReleasesRequest {
+    pub application: String,
+    /// The release to return whole. Without one, all are listed without their content.
+    #[serde(default)]
+    pub number: Option<u64>,
+    /// Whether to add its Compose files, which needs the right to change the application.
+    #[serde(default)]
+    pub with_source: bool,
+}
+
+/// A release, and how it stands.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub struct ReleaseStatus {
+    pub release: Release<Job>,
+    pub outcome: Outcome,
+    /// The name and text of each Compose file.
+    #[serde(default)]
+    pub source: Vec<(String, String)>,
 }
 
 /// The response to a change.

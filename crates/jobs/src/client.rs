@@ -6,9 +6,10 @@
 use crate::api::{
     ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
     ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest,
-    ReadResponse, UNKNOWN_METHOD,
+    ReadResponse, ReleaseStatus, ReleasesRequest, UNKNOWN_METHOD,
 };
 use crate::images::pin_image;
+use crate::model::releases::{Intent, Plan, ReleaseRequest};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::{
@@ -346,6 +347,37 @@ impl JobClient {
         let too_old =
             || JobError::Invalid("this node is too old to report applications: upgrade it".into());
         Ok(response.ok_or_else(too_old)?.applications)
+    }
+
+    /// Asks for a release, or for other work on a whole application. Returns `None` if the node is too
+    /// old.
+    pub async fn release(
+        &self,
+        application: &str,
+        intent: Intent,
+        dry_run: bool,
+    ) -> Result<Option<Plan>, JobError> {
+        let (application, id) = (application.to_owned(), self.as_one_batch().batch);
+        let request = ReleaseRequest { application, id, dry_run, intent };
+        let mut attempts = 1..=3;
+        loop {
+            // Its ID keeps a repetition from taking effect twice.
+            match self.call_once("release", &request).await {
+                Err(JobError::Cluster(Error::Unavailable(_))) if attempts.next().is_some() => {}
+                done => return done,
+            }
+        }
+    }
+
+    /// Reads an application's releases, newest first.
+    pub async fn releases(
+        &self,
+        request: &ReleasesRequest,
+    ) -> Result<Vec<ReleaseStatus>, JobError> {
+        let too_old = || {
+            JobError::Invalid("this node is too old to keep releases: run `synod upgrade`".into())
+        };
+        self.call("releases", request, None).await?.ok_or_else(too_old)
     }
 
     /// Looks up an image through a node. Returns `None` if the node is too old.

@@ -39,6 +39,7 @@ pub use model::services::custom_metric::CustomMetric;
 pub use model::services::release::ReleaseStep;
 pub use model::services::versions::{Origin, Rollout, RolloutFailure, ServiceVersion};
 pub use model::spec::application::{Amounts, Application, QuotaKind};
+pub use model::spec::features::TRIAL_VARIABLE;
 pub use model::spec::host::HOST_NETWORK;
 pub use model::spec::isolation::{
     BALANCER_PORT, CommandCheck, Isolation, NetworkMembership, PRIVATE_PORTS_ATTRIBUTE, RELAY_PORT,

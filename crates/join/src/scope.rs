@@ -32,8 +32,9 @@ pub(crate) fn job_record(keyspace: &Keyspace, name: &str) -> Option<JobRecord> {
 }
 
 fn reads_file(job: &Job, file: &KeyRange) -> bool {
-    let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
-    let mut paths = job.env_from.values().chain(mounted);
+    let mounted =
+        job.mounted_files().flat_map(|(file, _)| [Some(file.to_owned()), job.secret_version(file)]);
+    let mut paths = job.env_from.values().cloned().chain(mounted.flatten());
     paths.any(|path| path.parse::<FilePath>().is_ok_and(|path| key_of_file(&path) == *file))
 }
 

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use synod_base::NodeId;
+use synod_base::feature_level;
 use synod_consensus::{Change, Membership};
 use synod_kv_replica::WriteRequest;
 use synod_kv_state::{AuthChange, CellInfo, Command, FIRST_CELL, MemberInfo};
@@ -35,28 +36,12 @@ const CELL_START_TIMEOUT: Duration = Duration::from_secs(20);
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a user change waits for an unresponsive cell. Shorter than etcdctl's timeout.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(4);
-/// This version's feature level. A member stops if it encounters an unknown command.
-pub(crate) const FEATURE_LEVEL: u32 = LEVEL_NAMED_TICKETS;
-/// The feature level that adds commands for multiple cells.
-const LEVEL_CELLS: u32 = 3;
-/// The feature level that adds ZooKeeper znodes, including containers.
-const LEVEL_ZNODES: u32 = 5;
-/// The feature level that adds sealed secrets.
-const LEVEL_SEALING: u32 = 6;
-/// The feature level that adds znodes with a time to live.
-const LEVEL_ZNODE_TTL: u32 = 7;
-/// The feature level that adds encrypted objects.
-const LEVEL_ENCRYPTION: u32 = 8;
-/// The feature level that adds storage workers, and the placement of objects by zone.
-const LEVEL_STORAGE_WORKERS: u32 = 9;
-/// The level that added the user to the tickets of `job exec`.
-const LEVEL_NAMED_TICKETS: u32 = 10;
 
 /// The members running in this process, by cell number.
 pub(crate) struct CellRegistry {
     handles: RwLock<BTreeMap<u32, MemberHandle>>,
     data_dir: PathBuf,
-    /// The feature levels that other members reported (see [`FEATURE_LEVEL`]). Levels never decrease.
+    /// The feature levels that other members reported (see [`feature_level`]). Levels never decrease.
     levels: Mutex<BTreeMap<NodeId, u32>>,
 }
 
@@ -478,37 +463,42 @@ impl MemberHandle {
     /// Returns the members that may not support users and multiple cells, and would stop at the
     /// first such command. Positive responses are cached.
     pub async fn outdated_for_cells(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_CELLS).await
+        self.members_below_level(feature_level::CELLS).await
     }
 
     /// Returns the members that may not support ZooKeeper znodes.
     pub async fn outdated_for_znodes(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_ZNODES).await
+        self.members_below_level(feature_level::ZNODES).await
     }
 
     /// Returns the members that may not support znodes with a time to live.
     pub async fn outdated_for_znode_ttl(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_ZNODE_TTL).await
+        self.members_below_level(feature_level::ZNODE_TTL).await
     }
 
     /// Returns the members that may not support encrypted objects.
     pub async fn outdated_for_encryption(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_ENCRYPTION).await
+        self.members_below_level(feature_level::ENCRYPTION).await
     }
 
     /// Returns the members that may not support storage workers and zones.
     pub async fn outdated_for_storage_workers(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_STORAGE_WORKERS).await
+        self.members_below_level(feature_level::STORAGE_WORKERS).await
     }
 
     /// Returns the members that may not support sealed secrets.
     pub async fn outdated_for_sealing(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_SEALING).await
+        self.members_below_level(feature_level::SEALING).await
     }
 
     /// Returns the members that may reject a ticket that names its user.
     pub async fn outdated_for_named_tickets(&self) -> Vec<OutdatedMember> {
-        self.members_below_level(LEVEL_NAMED_TICKETS).await
+        self.members_below_level(feature_level::NAMED_TICKETS).await
+    }
+
+    /// Returns the members that may not carry out the releases of applications.
+    pub async fn outdated_for_releases(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(feature_level::RELEASES).await
     }
 
     async fn members_below_level(&self, needed: u32) -> Vec<OutdatedMember> {

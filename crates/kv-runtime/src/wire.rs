@@ -95,7 +95,7 @@ pub(crate) enum HandshakeResponse {
         id: u64,
         protocol: String,
         members: Vec<PeerInfo>,
-        /// See `FEATURE_LEVEL` in `cells.rs`.
+        /// See [`synod_base::feature_level`].
         #[serde(default)]
         #[serde(rename = "knows")]
         feature_level: u32,

@@ -415,7 +415,9 @@ impl Observation {
         };
         *if cause.is_about_service() { &mut finding.service } else { &mut finding.machine } =
             node.clone();
-        let stored = self.jobs.jobs.get(&node).filter(|_| cause.is_about_service());
+        // An unfinished release does not end with the state of that job.
+        let is_about_job = cause.is_about_service() && cause != Cause::ReleaseUnfinished;
+        let stored = self.jobs.jobs.get(&node).filter(|_| is_about_job);
         if let Some(record) = stored.map(|stored| &stored.record) {
             if record.stopped
                 && !(cause == Cause::ClientsSuffer && self.has_running_sibling(record))

@@ -6,8 +6,7 @@ use crate::route::RouteMatch;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Key prefix of routes; host and path follow.
-pub const ROUTES: &str = "synod/route/";
+pub use synod_kv_coordination::ROUTES;
 /// Wildcard host.
 const ANY_HOST: &str = "*";
 /// Maximum length of host and path in bytes.

@@ -97,8 +97,8 @@ fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -
 /// Unsupported commands and flags, each with a tip on what to use instead.
 const TIPS: &[(&[&str], &str)] = &[
     (
-        &["env", "printenv"],
-        "`synod exec SERVICE env` prints the variables. Change them in the Compose file, or with `synod deploy SERVICE --env NAME=VALUE`",
+        &["printenv"],
+        "`synod env SERVICE` prints the variables, and `synod env SERVICE NAME=VALUE` changes one",
     ),
     (&["build", "push"], "`synod deploy` builds and uploads the images of the Compose file"),
     (&["pull"], "`synod deploy --pull always` pulls the images again, and updates the services"),

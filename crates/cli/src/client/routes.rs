@@ -98,38 +98,18 @@ impl RouteCommand {
     }
 }
 
-/// Returns whether a route points to `service`. Fails if it points to another service, unless that is
-/// one of `removed`.
-pub(crate) async fn check_route(
-    client: &Client,
-    route: &str,
-    service: &str,
-    removed: &[String],
-) -> CliResult<bool> {
+/// Points a route to `service`. Fails if it points to another service.
+pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
     let stored = get(client, &route_key(route)?).await?;
     let stored = stored.map(|stored| serde_json::from_slice::<RouteTarget>(&stored)).transpose();
     match stored.map_err(|e| format!("{route} has a route that cannot be read: {e}"))? {
-        Some(stored) if stored.service == service => Ok(true),
-        Some(stored) if removed.contains(&stored.service) => Ok(false),
+        Some(stored) if stored.service == service => Ok(()),
         // No command is advised, because a copy of an application would take the original's visitors.
         Some(RouteTarget { service: other, .. }) => Err(format!(
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
-        None => Ok(false),
+        None => set(client, route, service, false).await,
     }
-}
-
-/// Points a route to `service`, if [`check_route`] allows that.
-pub(crate) async fn claim_route(
-    client: &Client,
-    route: &str,
-    service: &str,
-    removed: &[String],
-) -> CliResult {
-    if !check_route(client, route, service, removed).await? {
-        set(client, route, service, false).await?;
-    }
-    Ok(())
 }
 
 /// Routes a host, or a path prefix on it, to a service.

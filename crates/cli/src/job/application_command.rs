@@ -1,19 +1,21 @@
 //! `synod application`: shows and sets the quotas and privileges of applications.
 
 use super::spec_args::parse_seconds;
-use super::with_timeout;
+use super::{follow, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
 use std::time::Duration;
 use synod_jobs::api::ApplicationStatus;
+use synod_jobs::model::releases::Intent;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
 use synod_jobs_placement::format_bytes;
 use synod_oci::ContainerOptions;
-use synod_supervisor::{line, note};
+use synod_supervisor::{line, note, printable};
 
 /// Arguments of `synod application`.
 #[derive(Args)]
@@ -46,6 +48,20 @@ enum ApplicationCommand {
     Forget {
         /// Application name
         name: String,
+    },
+    /// Stop an application, and delete its jobs, routes, certificates, releases and secrets
+    Remove {
+        /// Application name
+        name: String,
+        /// Also delete its volumes. Without this, an application with volumes keeps them, and its secrets
+        #[arg(long)]
+        volumes: bool,
+        /// Show what would be deleted, without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Delete a record of an application, a job or a volume that `synod explain` reports as unreadable
     Discard {
@@ -207,6 +223,11 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 }
                 return Ok(());
             }
+            ApplicationCommand::Remove { name, volumes, dry_run, yes } => {
+                let application =
+                    follow::Application { connect: &connect, jobs: &jobs, name: &name };
+                return remove(application, Intent::Remove { volumes }, (dry_run, yes)).await;
+            }
             ApplicationCommand::Discard { key } => return discard(&connect, &jobs, &key).await,
             ApplicationCommand::Reset { name } => (existing(&name).await?.name, None),
             ApplicationCommand::Set(args) => {
@@ -232,6 +253,41 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
         find(&name).await?.iter().for_each(|status| show(&connect, status));
         Ok(())
     })
+}
+
+async fn remove(
+    application: follow::Application<'_>,
+    intent: Intent,
+    (dry_run, yes): (bool, bool),
+) -> CliResult {
+    let (plan, name) = (application.submit(intent.clone(), true).await?, application.name);
+    match application.connect.is_json() {
+        true => println!(
+            "{}",
+            json!({ "application": name, "dry_run": dry_run, "deletions": plan.deletions })
+        ),
+        false => {
+            plan.deletions.iter().for_each(|deletion| line!("{}: delete", printable(deletion)))
+        }
+    }
+    follow::print_notices(&plan);
+    if dry_run {
+        return Ok(());
+    }
+    if !yes {
+        if !std::io::stdin().is_terminal() {
+            return Err("nothing was deleted: pass --yes to confirm without a terminal".into());
+        }
+        eprint!("Remove {}? [y/N] ", printable(name));
+        let answer = synod_supervisor::input::read_line()
+            .map_err(|e| format!("cannot read the answer: {e}"))?;
+        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            return Err("nothing was deleted".into());
+        }
+    }
+    application.follow(&application.submit(intent, false).await?, false).await?;
+    note(&format!("{name} is removed"));
+    Ok(())
 }
 
 async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResult {

@@ -6,15 +6,14 @@ mod images;
 mod load;
 mod logins;
 mod options;
-mod release;
 pub(super) mod scope;
-mod start;
+mod uploads;
 mod urls;
 
 pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
-use super::logs::wait_ended;
+use super::follow::{Application, print_notices};
 use super::{ready, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -22,8 +21,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use synod_compose::{Finding, Findings, Project, Step};
-use synod_jobs::{JobClient, JobSnapshot, now_ms};
+use synod_compose::{Finding, Findings, Project};
+use synod_jobs::JobSnapshot;
+use synod_jobs::model::releases::{Action, Deployment, Intent, Plan, PlannedStep};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_supervisor::{line, note, printable};
 
@@ -36,6 +36,8 @@ pub(super) struct DeployOptions {
     pub min_healthy_ms: Option<u64>,
     /// Replaces each service's `pull_policy`.
     pub pull: Option<PullPolicy>,
+    /// Whether to return once the cluster has the release.
+    pub detach: bool,
 }
 
 /// Deploys or stops an application.
@@ -43,7 +45,7 @@ pub(super) async fn run(
     file: &Path,
     args: &ComposeArgs,
     connect: &ConnectArgs,
-    DeployOptions { allow_unplaceable, take_over, min_healthy_ms, pull }: DeployOptions,
+    DeployOptions { allow_unplaceable, take_over, min_healthy_ms, pull, detach }: DeployOptions,
 ) -> CliResult {
     let (mut project, outside_files) = load::load(file, args)?;
     project.stops_orphans = args.remove_orphans;
@@ -61,18 +63,17 @@ pub(super) async fn run(
     scope::enter(&project.name, Some(file), args);
     let jobs = ready::connect(connect).await?;
     let jobs = jobs.scoped(synod_jobs::Scope::Application(project.name.clone()));
+    let name = project.name.clone();
+    let application = Application { connect, jobs: &jobs, name: &name };
     if args.down {
-        let view = with_timeout(connect, jobs.view()).await?;
-        return down(connect, &jobs, &project, &view, args.dry_run).await;
+        return down(application, &project, args.dry_run).await;
     }
     let view = ready::view(connect, &jobs).await?;
-    let (client, jobs) = (jobs.client(), jobs.with_take_over(take_over));
     for job in project.services.iter_mut().map(|service| &mut service.job) {
         job.min_healthy_ms = job.min_healthy_ms.or(min_healthy_ms).filter(|_| job.is_service);
     }
-    let pending = release::Pending::find(connect, &client, &view, &mut project).await?;
-    let conflicts = synod_compose::plan(&project, &view, now_ms()).err();
-    project.findings.refused.extend(conflicts.unwrap_or_default());
+    let uploads = uploads::Uploads::read(&view, &mut project);
+    project.findings.refused.extend(synod_compose::conflicts(&project, &view));
     for service in project.services.iter().filter(|_| !take_over) {
         if let Err(reason) = view.check_namesakes(&service.job) {
             project.findings.refuse(&format!("services.{}", service.name), reason);
@@ -101,12 +102,22 @@ pub(super) async fn run(
     if !connect.is_json() && !unreported.is_empty() {
         note(format_section("ignored or changed", unreported).trim_start());
     }
-
-    // Finding the images may have taken a while.
-    let view = with_timeout(connect, jobs.view()).await?;
-    let steps = plan(&project, &view)?;
+    let deployment = Deployment {
+        secrets: uploads.secrets.clone(),
+        source: project.source.clone(),
+        commit: load::git_commit(file),
+        anyway: allow_unplaceable,
+        take_over,
+        ..project.deployment(&view)
+    };
+    let intent = Intent::Deploy(Box::new(deployment));
+    let plan = application.submit(intent.clone(), true).await.map_err(|reason| {
+        project.findings.ignored.retain(|_| connect.is_json());
+        project.findings.refuse(&name, reason);
+        missing.advice.iter().fold(refusal(connect, &project), |text, more| text + "\n" + more)
+    })?;
     let orphans = synod_compose::orphans(&project, &view);
-    print_plan(connect, args, &project, &steps, &orphans, &missing.names, &outside_files);
+    print_plan(connect, args, &project, &plan, &orphans, &missing.names, &outside_files);
     if let Some(advice) = missing.advice {
         if !args.dry_run {
             return Err(format!("nothing was deployed: {advice}"));
@@ -116,24 +127,46 @@ pub(super) async fn run(
     if args.dry_run {
         return Ok(());
     }
-    pending.store(connect, &client, &mut project).await?;
-    let steps = plan(&project, &view)?;
-    // Orphans go first, because a renamed service needs their ports.
-    if args.remove_orphans {
-        stop_all(connect, &jobs, &orphans).await?;
+    uploads.store(&jobs.client(), &name).await?;
+    release(application, &project, intent, detach).await
+}
+
+async fn release(
+    application: Application<'_>,
+    project: &Project,
+    intent: Intent,
+    detach: bool,
+) -> CliResult {
+    let Application { connect, jobs, name } = application;
+    let plan = application.submit(intent, false).await?;
+    let (number, follow) = (plan.release.unwrap_or(0), synod_advice::release_follow(name));
+    if detach && connect.is_json() {
+        println!("{}", json!({ "application": name, "release": number }));
+    } else if plan.steps.iter().any(|step| step.action != Action::Unchanged) || detach {
+        note(&format!(
+            "the cluster carries out release {number}, also without this command; {follow} shows it"
+        ));
     }
-    start::run(connect, &jobs, &view, &steps).await?;
-    print_ports(connect, &project, &with_timeout(connect, jobs.view()).await?);
+    if detach {
+        return Ok(());
+    }
+    application.follow(&plan, false).await?;
+    print_ports(connect, project, &with_timeout(connect, jobs.view()).await?);
     if !connect.is_json() {
-        urls::print(connect, &client, &steps).await;
+        urls::print(connect, &jobs.client(), project, &plan).await;
     }
     Ok(())
 }
 
-fn plan<'a>(project: &'a Project, view: &JobSnapshot) -> CliResult<Vec<Step<'a>>> {
-    synod_compose::plan(project, view, now_ms()).map_err(|conflicts| {
-        format!("nothing was deployed{}", format_section("refused", &conflicts))
-    })
+pub(super) fn describe_step(PlannedStep { job, action, changes }: &PlannedStep) -> String {
+    // `tcp` is off for a service with hosts, and is no word of the file.
+    let changes = changes.iter().map(|field| if field == "tcp" { "ports" } else { field });
+    let mut changes = Vec::from_iter(changes);
+    changes.dedup();
+    match changes.is_empty() {
+        true => format!("{job}: {}", action.name()),
+        false => format!("{job}: {} ({})", action.name(), changes.join(", ")),
+    }
 }
 
 /// Prints the parsed project. For secrets, prints the source file but never the value.
@@ -237,17 +270,24 @@ fn print_plan(
     connect: &ConnectArgs,
     args: &ComposeArgs,
     project: &Project,
-    steps: &[Step<'_>],
+    plan: &Plan,
     orphans: &[String],
     missing_images: &[String],
     outside_files: &BTreeSet<String>,
 ) {
+    let service_of =
+        |step: &PlannedStep| project.services.iter().find(|one| one.job.name == step.job);
+    let steps =
+        Vec::from_iter(plan.steps.iter().filter_map(|step| Some((step, service_of(step)?))));
     let jobs = Vec::from_iter(project.services.iter().map(|service| &service.job));
     let mut volumes = synod_jobs::VolumeProtection::list(&jobs);
-    let mounts = || steps.iter().flat_map(|step| &step.service.job.volumes);
+    let mounts = || project.selected().flat_map(|service| &service.job.volumes);
     volumes.retain(|one| mounts().any(|mount| mount.name == one.volume));
     if connect.is_json() {
-        let step = |Step { service, action, changes }: &Step<'_>| {
+        let step = |(PlannedStep { action, changes, .. }, service): &(
+            &PlannedStep,
+            &synod_compose::Service,
+        )| {
             json!({
                 "service": service.name,
                 "job": service.job.name,
@@ -259,15 +299,18 @@ fn print_plan(
                 "host_resources": Vec::from_iter(service.job.host_resources()),
             })
         };
-        let mut plan = findings_json(project);
-        plan["dry_run"] = json!(args.dry_run);
-        plan["services"] = steps.iter().map(step).collect();
-        plan["groups"] = json!(project.groups());
-        plan["volumes"] = json!(volumes);
-        plan["orphans"] = json!(orphans);
-        plan["missing_images"] = json!(missing_images);
-        plan["outside_files"] = json!(outside_files);
-        println!("{plan}");
+        let mut object = findings_json(project);
+        object["dry_run"] = json!(args.dry_run);
+        object["release"] = json!(plan.release);
+        object["services"] = steps.iter().map(step).collect();
+        object["groups"] = json!(project.groups());
+        object["volumes"] = json!(volumes);
+        object["orphans"] = json!(orphans);
+        object["deletions"] = json!(plan.deletions);
+        object["notices"] = json!(plan.notices);
+        object["missing_images"] = json!(missing_images);
+        object["outside_files"] = json!(outside_files);
+        println!("{object}");
         return;
     }
     for path in outside_files {
@@ -278,7 +321,7 @@ fn print_plan(
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
         line!("{}", printable(&format!("on one machine, to share {volumes}: {services}")));
     }
-    for job in steps.iter().map(|step| &step.service.job).filter(|job| job.uses_host()) {
+    for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let (used, node) =
             (Vec::from_iter(job.host_resources()), job.named_node().unwrap_or("each node"));
         let written = Vec::from_iter(job.written_host_paths()).join(", ");
@@ -293,22 +336,15 @@ fn print_plan(
         line!("volume {}: {}", one.volume, one.backup);
         one.warnings.iter().for_each(|warning| line!("  warning: {warning}"));
     }
-    for Step { service, action, changes } in steps {
-        // `tcp` is off for a service with hosts, and is no word of the file.
-        let changes = changes.iter().map(|field| if field == "tcp" { "ports" } else { field });
-        let mut changes = Vec::from_iter(changes);
-        changes.dedup();
-        match changes.is_empty() {
-            true => line!("{}: {}", service.job.name, action.name()),
-            false => line!("{}: {} ({})", service.job.name, action.name(), changes.join(", ")),
-        }
-    }
+    steps.iter().for_each(|(step, _)| line!("{}", describe_step(step)));
     for name in orphans {
         match args.remove_orphans {
             true => line!("{name}: stop"),
             false => line!("{name}: no longer in the Compose file; --remove-orphans stops it"),
         }
     }
+    plan.deletions.iter().for_each(|deletion| line!("{}: remove", printable(deletion)));
+    print_notices(plan);
 }
 
 /// Prints the node and number of each published port.
@@ -343,22 +379,10 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
     }
 }
 
-async fn stop_all(connect: &ConnectArgs, jobs: &JobClient, names: &[String]) -> CliResult {
-    for name in names {
-        with_timeout(connect, jobs.stop(name)).await?;
-        wait_ended(connect, jobs, name).await?;
-    }
-    Ok(())
-}
-
 /// Stops all jobs of the application. Their volumes stay.
-async fn down(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    project: &Project,
-    view: &JobSnapshot,
-    dry_run: bool,
-) -> CliResult {
+async fn down(application: Application<'_>, project: &Project, dry_run: bool) -> CliResult {
+    let connect = application.connect;
+    let view = &with_timeout(connect, application.jobs.view()).await?;
     let names = synod_compose::active_jobs(project, view);
     let records = names.iter().filter_map(|name| view.jobs.get(name));
     let mounts = records.flat_map(|known| &known.record.job.volumes);
@@ -379,5 +403,9 @@ async fn down(
             line!("volume {volume} is kept");
         }
     }
-    if dry_run { Ok(()) } else { stop_all(connect, jobs, &names).await }
+    match application.try_submit(Intent::Stop(None), dry_run).await? {
+        _ if dry_run => Ok(()),
+        Some(plan) => application.follow(&plan, false).await,
+        None => super::everyday::stop_at_once(connect, application.jobs, &names).await,
+    }
 }

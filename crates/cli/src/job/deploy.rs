@@ -14,9 +14,9 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use synod_jobs::model::releases::{Aftermath, Failure, Progress};
 use synod_jobs::{
-    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms,
-    qualified_name,
+    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, Stored, TaskState, now_ms, qualified_name,
 };
 use synod_supervisor::{line, note};
 
@@ -168,6 +168,7 @@ pub fn run(mut args: DeployArgs) -> CliResult {
             take_over: args.take_over,
             min_healthy_ms: args.min_healthy_time,
             pull: args.pull,
+            detach: args.detach,
         };
         return runtime.block_on(compose::run(file, &args.compose, &args.connect, options));
     }
@@ -192,8 +193,7 @@ impl DeployArgs {
         let groups = jobspec::read(Path::new(&self.name), true)?;
         let has_several = groups.len() > 1;
         if has_several {
-            let given =
-                self.given.0.iter().map(String::as_str).find(|option| *option != "--detach");
+            let given = self.given.0.first().map(String::as_str);
             if let Some(option) = given.or((!self.env.is_empty()).then_some("--env-file")) {
                 return Err(format!("{option} does not apply to a file with several groups"));
             }
@@ -262,7 +262,7 @@ impl DeployArgs {
             ));
         }
         for host in &self.hosts {
-            routes::claim_route(&client, host, &self.name, &[]).await?;
+            routes::claim_route(&client, host, &self.name).await?;
         }
         let version = with_timeout(&self.connect, jobs.deploy(&self.name, false, change)).await?;
         match self.detach {
@@ -467,102 +467,64 @@ pub(super) fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, no
 
 /// Waits until all instances run `version` and have stayed healthy, and prints their nodes. Fails
 /// if the rollout does.
-async fn wait_healthy(
+pub(super) async fn wait_healthy(
     connect: &ConnectArgs,
     jobs: &JobClient,
     name: &str,
     version: u64,
 ) -> CliResult {
-    let nodes = follow_rollout(connect, jobs, name, version, Until::Complete).await?;
-    print_deployed(connect, name, version, &nodes);
-    Ok(())
-}
-
-/// The point of a rollout to wait for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Until {
-    /// Dependent services may follow: the instances are healthy, and no rollback can come.
-    Usable,
-    /// The instances have stayed healthy.
-    Complete,
-}
-
-/// Reports the progress of a rollout, and returns the instances' nodes. Fails if the rollout does.
-pub(super) async fn follow_rollout(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    version: u64,
-    until: Until,
-) -> CliResult<Vec<String>> {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
-    let mut progress =
-        RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
+    let mut progress = RolloutProgress::new();
     loop {
         let view = views.borrow_and_update().clone();
-        let stored_job = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
-        let record = &stored_job.record;
-        let rollout = &record.rollout;
-        if record.stopped {
-            return Err(format!("job {name:?} was stopped"));
-        }
-        if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
-            if rollout.version == version {
-                return Err(format_failure(
+        match view.rollout_progress(name, version, now_ms()) {
+            Progress::Failed(failure) => return Err(format_failure(&view, name, &failure)),
+            Progress::Complete => {
+                print_deployed(
+                    connect,
                     name,
-                    failed,
-                    "no instance starts until you deploy again",
-                ));
+                    version,
+                    &instance_nodes(&view, &view.jobs[name].record),
+                );
+                return Ok(());
             }
-            let next_step =
-                format!("the previous version keeps running (version {})", rollout.version);
-            return Err(format_failure(name, failed, &next_step));
+            Progress::Pending | Progress::Usable => progress.report(&view, &view.jobs[name]),
         }
-        if rollout.version != version {
-            return Err(format!(
-                "{name} was changed concurrently: this deployment was superseded by version {}",
-                rollout.version
-            ));
-        }
-        let is_final = !rollout.in_progress
-            || until == Until::Usable && rollout.previous.is_none() && rollout.release.is_none();
-        let is_healthy = view.healthy_count(record) == view.desired_count(&record.job);
-        if is_final && is_healthy && view.primary_problem(&record.job).is_none() {
-            return Ok(instance_nodes(&view, record));
-        }
-        // If there is a previous version, the scheduler decides whether to roll back.
-        if rollout.previous.is_none()
-            && let Some(failed) = view.failure(record, now_ms())
-        {
-            let next_step = match view.final_end(record, failed.task) {
-                Some(_) => "it does not run again until you deploy or restart it".to_owned(),
-                None => {
-                    let stop = synod_advice::stop(compose::scope::target_of(&record.job));
-                    format!("the service keeps retrying until you stop it: {stop}")
-                }
-            };
-            return Err(format_failure(name, &failed, &next_step));
-        }
-        progress.report(&view, stored_job);
-        tokio::select! {
-            _ = views.changed() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
+        let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
     }
 }
 
-fn format_failure(name: &str, failure: &RolloutFailure, next_step: &str) -> String {
-    let RolloutFailure { version, stderr, .. } = failure;
-    let mut message =
-        format!("version {version} of {name} is unhealthy: {}\n", failure.describe(name));
-    if !stderr.is_empty() {
-        message += &format!("  stderr (last lines):\n{}\n", show::printable_lines(stderr, "    "));
+pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) -> String {
+    let mut lines = vec![failure.reason.clone()];
+    if !failure.stderr.is_empty() {
+        lines.push(format!(
+            "  stderr (last lines):\n{}",
+            show::printable_lines(&failure.stderr, "    ")
+        ));
     }
-    message + next_step
+    lines.extend(failure.aftermath.map(|aftermath| match aftermath {
+        Aftermath::RolledBack(version) => {
+            format!("the previous version keeps running (version {version})")
+        }
+        Aftermath::Blocked => "no instance starts until you deploy again".into(),
+        Aftermath::Ended => "it does not run again until you deploy or restart it".into(),
+        Aftermath::Exited => format!(
+            "{} prints its whole output, and `synod deploy` runs it again",
+            synod_advice::logs(name)
+        ),
+        Aftermath::Retrying => {
+            let target = view
+                .jobs
+                .get(name)
+                .map_or(name.into(), |one| compose::scope::target_of(&one.record.job));
+            format!("the service keeps retrying until you stop it: {}", synod_advice::stop(target))
+        }
+    }));
+    lines.join("\n")
 }
 
 /// Returns the nodes that run a service's instances.
-fn instance_nodes(view: &JobSnapshot, record: &JobRecord) -> Vec<String> {
+pub(super) fn instance_nodes(view: &JobSnapshot, record: &JobRecord) -> Vec<String> {
     let node = |number| match &view.task(&record.job.name, number)?.state {
         TaskState::Running { node, .. } => Some(node.clone()),
         _ => None,
@@ -571,15 +533,45 @@ fn instance_nodes(view: &JobSnapshot, record: &JobRecord) -> Vec<String> {
 }
 
 /// The rollout progress reported so far.
-struct RolloutProgress {
+pub(super) struct RolloutProgress {
     started: Instant,
     reported: BTreeSet<String>,
     healthy: usize,
 }
 
 impl RolloutProgress {
+    pub fn new() -> RolloutProgress {
+        RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 }
+    }
+
+    pub fn restart_timer(&mut self) {
+        self.started = Instant::now();
+    }
+
+    fn say(&mut self, message: String) {
+        if !self.reported.contains(&message) {
+            note(&message);
+            self.reported.insert(message);
+        }
+    }
+
+    /// Reports why a job that runs to completion has not finished.
+    pub fn report_one_off(&mut self, view: &JobSnapshot, stored: &Stored<JobRecord>) {
+        let name = &stored.record.job.name;
+        if self.started.elapsed() >= REPORT_DELAY && !view.has_ended(&stored.record) {
+            self.say(match view.explain_pending(stored) {
+                Some(reason) => {
+                    format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  "))
+                }
+                None => {
+                    format!("waiting for {name} to finish: {}", synod_advice::job_logs_follow(name))
+                }
+            });
+        }
+    }
+
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
-    fn report(&mut self, view: &JobSnapshot, stored_job: &Stored<JobRecord>) {
+    pub fn report(&mut self, view: &JobSnapshot, stored_job: &Stored<JobRecord>) {
         let (record, name) = (&stored_job.record, &stored_job.record.job.name);
         let (healthy, desired) = (view.healthy_count(record), view.desired_count(&record.job));
         if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
@@ -629,12 +621,7 @@ impl RolloutProgress {
                  may be overloaded, or running an older release"
             ));
         }
-        for messages in messages {
-            if !self.reported.contains(&messages) {
-                note(&messages);
-                self.reported.insert(messages);
-            }
-        }
+        messages.into_iter().for_each(|message| self.say(message));
     }
 }
 

@@ -1,5 +1,5 @@
 //! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `run`,
-//! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `releases`, `secret`,
+//! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `release`, `env`, `secret`,
 //! `port-forward` and `errors`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
@@ -10,12 +10,15 @@ mod errors;
 mod forward;
 mod logs;
 mod ps;
+mod release;
 mod releases;
 mod rollback;
 mod run;
 mod secret;
 mod session;
 mod target;
+
+pub(super) use changes::stop_at_once;
 
 use super::exec::ExecArgs;
 use super::exec_output::Printer;
@@ -54,7 +57,11 @@ pub enum EverydayCommand {
     Scale(changes::ScaleArgs),
     /// Undo the last change of a service or an application
     Rollback(rollback::RollbackArgs),
-    /// List who deployed what and when, and compare versions
+    /// List, compare and follow the releases of an application
+    Release(release::ReleaseArgs),
+    /// Print or change the variables of a service
+    Env(release::EnvArgs),
+    /// List the versions of services, and compare them
     Releases(releases::ReleasesArgs),
     /// Stop an application or a service, and keep its volumes
     Stop(changes::ServicesArgs),
@@ -82,6 +89,8 @@ impl EverydayCommand {
                 EverydayCommand::Restart(args) => changes::restart(args).await,
                 EverydayCommand::Scale(args) => args.run().await,
                 EverydayCommand::Rollback(args) => args.run().await,
+                EverydayCommand::Release(args) => args.run().await,
+                EverydayCommand::Env(args) => args.run().await,
                 EverydayCommand::Releases(args) => args.run().await,
                 EverydayCommand::Stop(args) => changes::stop(args).await,
                 EverydayCommand::Start(args) => changes::start(args).await,

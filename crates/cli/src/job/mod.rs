@@ -7,6 +7,7 @@ mod drain;
 mod everyday;
 pub mod exec;
 mod exec_output;
+mod follow;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;
@@ -51,8 +52,7 @@ use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeCommand, run as run_volume};
 pub use volume_move::{select as select_volume, wait_for_services};
 
-/// The variable that marks a temporary service of `synod backup verify --load`.
-pub const TRIAL_VARIABLE: &str = "SYNOD_BACKUP_TRIAL";
+pub use synod_jobs::TRIAL_VARIABLE;
 
 /// Arguments of `synod job`.
 #[derive(Args)]

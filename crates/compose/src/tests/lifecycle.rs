@@ -1,7 +1,8 @@
 //! Restarts, reruns, host resources and overlapping directories.
 
-use super::{cluster, mounts, only_refusal, paths, read, read_files, read_service};
-use crate::{Action, Project, plan};
+use super::{cluster, mounts, only_refusal, paths, plan, read, read_files, read_service};
+use crate::Project;
+use synod_jobs::model::releases::Action;
 use synod_jobs::model::spec::host::HOST_ATTRIBUTE;
 use synod_jobs::{
     Job, JobSnapshot, NodeOffer, RunEnd, Stored, TaskRecord, TaskState, VolumeRecord,
@@ -111,7 +112,7 @@ fn migration_runs_again_when_its_database_may_be_empty() {
     let reruns = |view: &JobSnapshot, from: &str, to: &str| {
         let project = read(&MIGRATED.replace(from, to));
         let steps = plan(&project, view, 0).unwrap();
-        steps.iter().any(|step| step.service.name == "migrate" && step.action == Action::Start)
+        steps.iter().any(|step| step.job == "myshop-migrate" && step.action == Action::Start)
     };
     assert!(
         !reruns(&view, "image: web", "image: web2") && !reruns(&view, "image: db", "image: db2")
@@ -139,7 +140,10 @@ fn one_service_is_deployed_with_or_without_its_dependencies() {
         let mut project = read(MIGRATED);
         project.select(&["migrate".into()], with_dependencies);
         let steps = plan(&project, &JobSnapshot::default(), 0).unwrap();
-        assert_eq!(Vec::from_iter(steps.iter().map(|step| &*step.service.name)).join(" "), wanted);
+        assert_eq!(
+            Vec::from_iter(steps.iter().map(|step| &step.job["myshop-".len()..])).join(" "),
+            wanted
+        );
         assert!(crate::orphans(&project, &deployed(&project)).is_empty());
     }
     let mut project = read(MIGRATED);

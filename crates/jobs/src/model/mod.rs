@@ -3,6 +3,7 @@
 //! The hidden modules are public only for `synod-jobs-agent`.
 
 pub(crate) mod periodic;
+pub mod releases;
 #[doc(hidden)]
 pub mod scheduling;
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use crate::discovery::instance::{HANDOVERS, LEADER_LOCKS, REPORTS, SERVICES, SILENCES};
 use crate::file::{FILES, no_files};
 use crate::lock::election::CANDIDATES;
-use crate::lock::txns::{CLAIMS, JOB_LEADER_LOCK, JOBS, SESSIONS};
+use crate::lock::txns::{CLAIMS, JOB_LEADER_LOCK, JOBS, RELEASES, SESSIONS};
 use crate::prefix_range;
 use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyRange, Op, ZNODES};
 
@@ -33,7 +33,7 @@ const ROOT: &[u8] = b"synod/";
 
 /// The reserved prefixes. Ordinary locks are not reserved, because clients name them and etcd
 /// clients write their keys directly.
-const RESERVED: [(&str, KeyOwner); 30] = [
+const RESERVED: [(&str, KeyOwner); 31] = [
     (SESSIONS, KeyOwner::Records),
     (CLAIMS, KeyOwner::Records),
     (CANDIDATES, KeyOwner::Records),
@@ -43,6 +43,7 @@ const RESERVED: [(&str, KeyOwner); 30] = [
     (REPORTS, KeyOwner::Records),
     (HANDOVERS, KeyOwner::Records),
     (JOBS, KeyOwner::Jobs),
+    (RELEASES, KeyOwner::Records),
     (FILES, KeyOwner::Files),
     (S3_BUCKETS, KeyOwner::Objects),
     ("synod/s3/blob/", KeyOwner::Objects),
@@ -342,7 +343,7 @@ mod tests {
         };
         assert_eq!(
             [guard_count(false, false), guard_count(false, true), guard_count(true, true)],
-            [0, 2, 16]
+            [0, 2, 17]
         );
     }
 

@@ -28,6 +28,13 @@ pub const JOB_RECORDS: &str = "synod/job/job/";
 /// The key prefix of the marks of the volumes whose dumps have not been loaded.
 pub const JOB_PENDING_LOADS: &str = "synod/job/unloaded/";
 
+/// The key prefix of the progress of applications' releases.
+pub const JOB_TARGETS: &str = "synod/job/target/";
+/// The key prefix of the releases themselves, which the scheduler does not read.
+pub const RELEASES: &str = "synod/release/";
+/// The key prefix of the balancers' routes, followed by `HOST/PATH`.
+pub const ROUTES: &str = "synod/route/";
+
 /// The header (gRPC metadata) of requests that write the keys of jobs.
 pub const JOBS_HEADER: &str = "synod-jobs";
 

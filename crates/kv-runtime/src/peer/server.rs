@@ -1,7 +1,7 @@
 //! The peer server, which accepts message streams and the requests of starting members.
 
 use crate::bootstrap::{MemberConfig, StartError};
-use crate::cells::{CellRegistry, FEATURE_LEVEL};
+use crate::cells::CellRegistry;
 use crate::core_loop::CoreMessage;
 use crate::handle::MemberHandle;
 use crate::peer::receive::read_stream;
@@ -236,7 +236,13 @@ fn info(handle: &MemberHandle) -> HandshakeResponse {
     }
     let protocol = handle.protocol().to_string();
     let (cluster, id) = (handle.cluster_id(), handle.id().0);
-    HandshakeResponse::Info { cluster, id, protocol, members, feature_level: FEATURE_LEVEL }
+    HandshakeResponse::Info {
+        cluster,
+        id,
+        protocol,
+        members,
+        feature_level: synod_base::feature_level::CURRENT,
+    }
 }
 
 /// Readmits a member that lost its disk, as a learner under its new ID. The leader replaces the old

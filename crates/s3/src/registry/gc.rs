@@ -1,7 +1,7 @@
 //! Mark-and-sweep garbage collection of the registry. Runs on one node at a time.
 //!
 //! **Invariants**
-//! - A manifest is kept if a tag references it or a job's keys contain its digest. Everything it
+//! - A manifest is kept if a tag references it or a job or a release has its digest. Everything it
 //!   references is also kept, as are its referrers (manifests that name it as `subject`).
 //! - Anything written or untagged within the last day is kept, since a push may be about to
 //!   reference it.
@@ -122,10 +122,12 @@ fn scan_registry(
             Ok(())
         })?;
     }
-    for_each_pair(snapshot, jobs_prefix.as_bytes(), |_, pair| {
-        scan.roots.extend(find_digests(&pair.value));
-        Ok(())
-    })?;
+    for prefix in [jobs_prefix, synod_kv_coordination::RELEASES] {
+        for_each_pair(snapshot, prefix.as_bytes(), |_, pair| {
+            scan.roots.extend(find_digests(&pair.value));
+            Ok(())
+        })?;
+    }
     Ok(scan)
 }
 

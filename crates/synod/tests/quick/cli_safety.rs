@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 const SHOP: &str = "name: shop
-services: { web: { image: web, secrets: [KEY] } }
+services: { web: { image: web, pull_policy: never, secrets: [KEY] } }
 secrets: { KEY: { external: true } }
 ";
 
@@ -23,7 +23,8 @@ fn shell(dir: &Path, line: &str) -> Result<String, String> {
 
 #[test]
 fn pasted_advice_reaches_the_same_application_and_cluster() {
-    let (cluster, dir) = (Cluster::with_settings(1, &["--jobs"]), tempfile::tempdir().unwrap());
+    let cluster = Cluster::with_settings(1, &["--jobs", "--listen-s3-urls=http://127.0.0.1:0"]);
+    let dir = tempfile::tempdir().unwrap();
     let at = format!("--endpoints {}", cluster.endpoints());
     let run = |line: &str| shell(dir.path(), &format!("{line} {at}"));
     fs::write(dir.path().join("compose.yaml"), SHOP).unwrap();
@@ -33,7 +34,7 @@ fn pasted_advice_reaches_the_same_application_and_cluster() {
         ("synod deploy -p staging", &advice),
         ("COMPOSE_PROJECT_NAME=staging synod deploy", &advice),
     ] {
-        let error = run(line).expect_err(line);
+        let error = run(&format!("{line} --anyway")).expect_err(line);
         assert!(error.contains(&format!("`{expected}`")), "{line}: {error}");
     }
     shell(dir.path(), &format!("echo trial | {advice}")).unwrap();
@@ -46,7 +47,7 @@ fn pasted_advice_reaches_the_same_application_and_cluster() {
     run("synod route set shop.example shop-web").unwrap();
     let public = "secrets: [KEY], ports: ['80'], x-synod: { hosts: [shop.example] }";
     fs::write(dir.path().join("compose.yaml"), SHOP.replace("secrets: [KEY]", public)).unwrap();
-    let error = run("synod deploy -p staging").unwrap_err();
+    let error = run("synod deploy -p staging --anyway").unwrap_err();
     assert!(error.contains("a host of its own") && !error.contains("route set"), "{error}");
 }
 

@@ -119,6 +119,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/action/scale?name=a", "jobs"),
     ("POST", "/synod/action/revert?name=a", "jobs"),
     ("POST", "/synod/action/rollback?name=a:1", "jobs"),
+    ("POST", "/synod/action/rollback-release?name=a:1", "jobs"),
     ("POST", "/synod/action/drain?name=a", "jobs"),
     ("POST", "/synod/action/undrain?name=a", "jobs"),
     ("POST", "/synod/action/lead?name=a", "root"),

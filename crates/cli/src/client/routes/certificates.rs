@@ -19,12 +19,12 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     let request_error = |e: Error| format!("cannot request a certificate ({key}): {e}");
     let (_, entries) = client.read_all(&key).await.map_err(request_error)?;
     let stored = entries.get(key.as_bytes());
-    let record: Option<CertificateRecord> =
-        stored.and_then(|entry| serde_json::from_slice(&entry.value).ok());
-    if record.as_ref().is_some_and(|record| record.failures == 0) {
+    let Some(record) = CertificateRecord::requested(
+        stored.and_then(|entry| serde_json::from_slice(&entry.value).ok()),
+        now_secs(),
+    ) else {
         return Ok(());
-    }
-    let record = record.unwrap_or_default().without_backoff(now_secs());
+    };
     if let Some(problem) = record.problem(now_secs()).filter(|_| record.retry_at > now_secs()) {
         eprintln!("note: {}: {}", &key[CERTIFICATES.len()..], printable(&problem));
     }
@@ -37,7 +37,9 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
 /// Says why a route's host has no valid certificate, if that is known to be so.
 pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
     let key = certificate_key(route).ok()?;
-    let (_, entries) = client.read_all(&key).await.ok()?;
+    let Ok((_, entries)) = client.read_all(&key).await else {
+        return Some("this user cannot see whether it has one".into());
+    };
     let record: CertificateRecord =
         serde_json::from_slice(&entries.get(key.as_bytes())?.value).ok()?;
     let pending = || "it is being ordered: `synod route certificates` shows the result".to_owned();

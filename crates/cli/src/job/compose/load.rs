@@ -45,6 +45,23 @@ fn path_kind(path: &str) -> PathKind {
     }
 }
 
+/// Returns the Git commit that a file is checked out from, with `-dirty` if tracked files have changed.
+pub(super) fn git_commit(file: &Path) -> Option<String> {
+    let directory = std::path::absolute(file).ok()?.parent()?.to_owned();
+    let git = |args: &[&str]| {
+        let mut command = std::process::Command::new("git");
+        command
+            .args(["--no-optional-locks", "-c", "core.fsmonitor=false"])
+            .args(args)
+            .current_dir(&directory);
+        let output = command.output().ok().filter(|output| output.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let commit = git(&["rev-parse", "--verify", "HEAD"])?;
+    let is_clean = git(&["status", "--porcelain", "--untracked-files=no"])?.is_empty();
+    Some(if is_clean { commit } else { commit + "-dirty" })
+}
+
 pub(super) fn override_file(file: &Path) -> Option<PathBuf> {
     file.file_stem().filter(|stem| DEFAULT_STEMS.iter().any(|default| stem == default))?;
     let candidates = ["override.yml", "override.yaml"].map(|ending| file.with_extension(ending));

@@ -63,7 +63,8 @@ impl ServiceOptions {
             ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")))
         });
         let id = argument.get_id();
-        !["name", "anyway", "take_over", "min_healthy_time", "pull"].contains(&id.as_str())
+        !["name", "anyway", "take_over", "min_healthy_time", "pull", "detach"]
+            .contains(&id.as_str())
             && SHARED.get_arguments().all(|other| other.get_id() != id)
     }
 }

@@ -4,15 +4,16 @@ use crate::client::ConnectArgs;
 use crate::client::routes::certificates;
 use std::time::Duration;
 use synod_client::Client;
-use synod_compose::{Action, Service, Step};
+use synod_compose::{Project, Service};
+use synod_jobs::model::releases::{Action, Plan};
 use synod_supervisor::{line, note, printable};
 
 /// The ports at which a container probably serves HTTP.
 const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 
 /// Prints each route's URL. If there is none, tells a new application how to get one.
-pub(super) async fn print(connect: &ConnectArgs, client: &Client, steps: &[Step<'_>]) {
-    for Service { job, routes, wants_certificates, .. } in steps.iter().map(|step| step.service) {
+pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Project, plan: &Plan) {
+    for Service { job, routes, wants_certificates, .. } in project.selected() {
         for route in routes.iter().filter(|route| !route.starts_with('*')) {
             let mut url = format!("http://{route}");
             if *wants_certificates {
@@ -28,17 +29,18 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, steps: &[Step<
             line!("{}: {}", job.name, printable(&url));
         }
     }
-    let is_new_web_server = |step: &&Step<'_>| {
-        let mut ports = step.service.job.isolation.iter().flat_map(|one| one.published.values());
-        step.action == Action::Start && ports.any(|port| HTTP_PORTS.contains(port))
+    let is_new_web_server = |service: &&Service| {
+        let mut ports = service.job.isolation.iter().flat_map(|one| one.published.values());
+        plan.steps.iter().any(|step| step.job == service.job.name && step.action == Action::Start)
+            && ports.any(|port| HTTP_PORTS.contains(port))
     };
-    if steps.iter().all(|step| step.service.routes.is_empty())
-        && let Some(step) = steps.iter().rfind(is_new_web_server)
+    if project.selected().all(|service| service.routes.is_empty())
+        && let Some(service) = project.services.iter().rfind(is_new_web_server)
     {
         note(&format!(
             "to serve {} at a host name, on every machine and with HTTPS, add `x-synod: {{ hosts: \
              [example.com], certificate: auto }}` to that service, and deploy again",
-            step.service.name
+            service.name
         ));
     }
 }

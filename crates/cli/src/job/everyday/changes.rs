@@ -4,14 +4,17 @@
 
 use super::target::{Finder, FoundJob, Intent, ProjectArgs, label, short_name};
 use crate::CliResult;
-use crate::job::deploy::{self, POLL_INTERVAL, Until, follow_rollout, print_deployed};
+use crate::client::ConnectArgs;
+use crate::job::deploy::{self, POLL_INTERVAL};
+use crate::job::follow::print_state;
 use crate::job::logs::{wait_ended, watch_views};
 use crate::job::scaling::{InstanceCount, parse_count, scaled};
 use crate::job::with_timeout;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
-use synod_jobs::{Job, JobChange, JobSnapshot, TaskState, now_ms};
+use synod_jobs::model::releases;
+use synod_jobs::{DEFAULT_APPLICATION, Job, JobChange, JobClient, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::{line, note};
 
 /// Arguments of the commands that take any number of services.
@@ -26,59 +29,78 @@ pub struct ServicesArgs {
 }
 
 /// Returns the jobs that were named, and those of the named applications that `is_implied` accepts.
-/// They are grouped into the stages of `depends_on`, as far as the Compose file is at hand.
-async fn find_stages(
+async fn find_jobs(
     finder: &Finder,
     targets: &[String],
     command: &str,
     is_implied: impl Fn(&FoundJob) -> bool,
-) -> CliResult<Vec<Vec<FoundJob>>> {
-    let mut stages = BTreeMap::<usize, BTreeMap<String, FoundJob>>::new();
+) -> CliResult<Vec<FoundJob>> {
+    let mut found = BTreeMap::new();
     for selection in finder.find_all(targets).await? {
         let selection = selection.without_instance(command)?;
-        for job in selection.jobs.iter().filter(|job| !selection.is_application || is_implied(job))
-        {
-            let stage = stage_of(finder, job).unwrap_or(usize::MAX);
-            stages.entry(stage).or_default().insert(job.name.clone(), job.clone());
+        let jobs = selection.jobs.iter().filter(|job| !selection.is_application || is_implied(job));
+        found.extend(jobs.map(|job| (job.name.clone(), job.clone())));
+    }
+    Ok(found.into_values().collect())
+}
+
+/// Has the cluster change several services of an application in the order of their dependencies.
+/// Returns the other jobs, which have no order.
+async fn change_in_order(
+    finder: &Finder,
+    jobs: Vec<FoundJob>,
+    intent: fn(Vec<String>) -> releases::Intent,
+) -> CliResult<Vec<FoundJob>> {
+    let (mut by_application, mut rest) = (BTreeMap::<String, Vec<FoundJob>>::new(), Vec::new());
+    for job in jobs {
+        match job.spec().is_lasting() && job.application() != DEFAULT_APPLICATION {
+            true => by_application.entry(job.application().to_owned()).or_default().push(job),
+            false => rest.push(job),
         }
     }
-    Ok(stages.into_values().map(|stage| stage.into_values().collect()).collect())
-}
-
-pub(super) fn stage_of(finder: &Finder, job: &FoundJob) -> Option<usize> {
-    let services = &finder.project_of(job.application())?.services;
-    services
-        .iter()
-        .find(|service| service.name == short_name(job.spec()))
-        .map(|service| service.stage)
-}
-
-/// Prints the state in which a command has left a job that has no instances to report.
-fn print_state(finder: &Finder, job: &FoundJob, state: &str) {
-    match finder.connect.is_json() {
-        true => println!("{}", json!({ "job": job.name, "state": state })),
-        false => line!("{}: {state}", job.name),
+    for (name, jobs) in by_application {
+        let (application, names) =
+            (finder.whole(&name), Vec::from_iter(jobs.iter().map(|job| job.name.clone())));
+        let plan =
+            if jobs.len() > 1 { application.try_submit(intent(names), false).await? } else { None };
+        match plan {
+            Some(plan) => application.follow(&plan, true).await?,
+            None => rest.extend(jobs),
+        }
     }
+    Ok(rest)
 }
 
 /// Waits for the rollouts of services, and prints their instances.
 pub(super) async fn wait_healthy(finder: &Finder, rollouts: &[(&FoundJob, u64)]) -> CliResult {
     for &(job, version) in rollouts {
-        let nodes =
-            follow_rollout(&finder.connect, &finder.jobs, &job.name, version, Until::Complete);
-        print_deployed(&finder.connect, &job.name, version, &nodes.await?);
+        deploy::wait_healthy(&finder.connect, &finder.jobs, &job.name, version).await?;
     }
     Ok(())
 }
 
 /// Waits until a stopped job has no tasks left.
-async fn wait_stopped(finder: &Finder, job: &FoundJob) -> CliResult {
-    wait_ended(&finder.connect, &finder.jobs, &job.name).await?;
-    let view = with_timeout(&finder.connect, finder.jobs.for_job(&job.name).view()).await?;
-    match view.jobs.get(&job.name).is_none_or(|stored| view.has_ended(&stored.record)) {
+async fn wait_stopped(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
+    wait_ended(connect, jobs, name).await?;
+    let view = with_timeout(connect, jobs.for_job(name).view()).await?;
+    match view.jobs.get(name).is_none_or(|stored| view.has_ended(&stored.record)) {
         true => Ok(()),
-        false => Err(format!("{} has not stopped yet", job.label())),
+        false => Err(format!("{name} has not stopped yet")),
     }
+}
+
+pub(in crate::job) async fn stop_at_once(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    names: &[String],
+) -> CliResult {
+    for name in names {
+        with_timeout(connect, jobs.stop(name)).await?;
+    }
+    for name in names {
+        wait_stopped(connect, jobs, name).await?;
+    }
+    Ok(())
 }
 
 /// Stops one instance, and waits until its next run is healthy.
@@ -156,77 +178,86 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
     let is_running_service = |job: &FoundJob| {
         job.spec().is_service && !job.record().stopped && !job.view.is_finished(job.spec())
     };
-    let stages = find_stages(&finder, &args.targets, "restart", is_running_service).await?;
-    if stages.is_empty() {
+    let jobs = find_jobs(&finder, &args.targets, "restart", is_running_service).await?;
+    if jobs.is_empty() {
         return Err("no service is running: `synod start` starts the stopped ones".into());
     }
-    for stage in &stages {
-        let mut rollouts = Vec::new();
-        for job in stage {
-            if job.record().stopped {
-                wait_stopped(&finder, job).await?;
-            }
-            match with_timeout(&finder.connect, finder.jobs.restart(&job.name)).await? {
-                Some(version) => rollouts.push((job, version)),
-                None => print_state(&finder, job, "submitted"),
-            }
+    let (jobs, mut rollouts) =
+        (change_in_order(&finder, jobs, releases::Intent::Restart).await?, Vec::new());
+    for job in &jobs {
+        if job.record().stopped {
+            wait_stopped(&finder.connect, &finder.jobs, &job.name).await?;
         }
-        wait_healthy(&finder, &rollouts).await?;
+        match with_timeout(&finder.connect, finder.jobs.restart(&job.name)).await? {
+            Some(version) => rollouts.push((job, version)),
+            None => print_state(&finder.connect, &job.name, "submitted"),
+        }
     }
-    Ok(())
+    wait_healthy(&finder, &rollouts).await
 }
 
 pub(super) async fn stop(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
     let is_shown = |job: &FoundJob| job.spec().is_service || !job.has_ended();
-    let stages = find_stages(&finder, &args.targets, "stop", is_shown).await?;
-    if stages.is_empty() {
+    let mut jobs = find_jobs(&finder, &args.targets, "stop", is_shown).await?;
+    if jobs.is_empty() {
         note("nothing is running");
     }
-    for stage in stages.iter().rev() {
-        for job in stage {
-            with_timeout(&finder.connect, finder.jobs.stop(&job.name)).await?;
-        }
-        for job in stage {
-            wait_stopped(&finder, job).await?;
-            print_state(&finder, job, "stopped");
+    for selection in finder.find_all(&args.targets).await?.iter().filter(|one| one.is_application) {
+        let application = finder.whole(selection.jobs[0].application());
+        if application.name != DEFAULT_APPLICATION
+            && let Some(plan) = application.try_submit(releases::Intent::Stop(None), false).await?
+        {
+            application.follow(&plan, false).await?;
+            let mut stopped =
+                Vec::from_iter(jobs.extract_if(.., |job| job.application() == application.name));
+            stopped.sort_by_key(|job| plan.steps.iter().position(|step| step.job == job.name));
+            stopped.iter().for_each(|job| print_state(&finder.connect, &job.name, "stopped"));
         }
     }
+    let rest = change_in_order(&finder, jobs, |names| releases::Intent::Stop(Some(names))).await?;
+    let names = Vec::from_iter(rest.into_iter().map(|job| job.name));
+    stop_at_once(&finder.connect, &finder.jobs, &names).await?;
+    names.iter().for_each(|name| print_state(&finder.connect, name, "stopped"));
     Ok(())
 }
 
 pub(super) async fn start(args: ServicesArgs) -> CliResult {
     let finder = args.project.open(Intent::Change).await?;
-    let is_lasting = |job: &FoundJob| job.spec().is_service || job.spec().schedule.is_some();
+    let is_lasting = |job: &FoundJob| job.spec().is_lasting();
     let view = finder.read_records().await?;
+    let is_in_file = |job: &FoundJob| {
+        let project = finder.project_of(job.application())?;
+        Some(project.services.iter().any(|service| service.job.name == job.name))
+    };
     // A service that was renamed or removed must not come back beside its successor.
     let successor =
-        |job: &FoundJob| view.successor_of(&job.name).filter(|_| stage_of(&finder, job).is_none());
+        |job: &FoundJob| view.successor_of(&job.name).filter(|_| is_in_file(job) != Some(true));
     let is_implied = |job: &FoundJob| {
-        let is_orphan = match finder.project_of(job.application()) {
-            Some(_) => stage_of(&finder, job).is_none(),
-            None => successor(job).is_some(),
-        };
+        let target = job.view.targets.get(job.application());
+        let is_dropped = target.is_some_and(|target| target.record.has_dropped(&job.name));
+        let is_orphan = is_in_file(job)
+            .map_or_else(|| is_dropped || successor(job).is_some(), |is_in| !is_in || is_dropped);
         if is_lasting(job) && is_orphan && job.record().stopped {
             let name = short_name(job.spec());
             note(&format!(
-                "{name} stays stopped, because the Compose file does not enable it, or another service has taken its place; {} starts it",
+                "{name} stays stopped, because the Compose file does not enable it, or a release or another service has taken its place; {} starts it",
                 synod_advice::start(job.target())
             ));
         }
         // A seed that has done its work runs again only if it is named.
         is_lasting(job) && !is_orphan && !job.view.is_finished(job.spec())
     };
-    let stages = find_stages(&finder, &args.targets, "start", is_implied).await?;
-    if let Some(job) = stages.iter().flatten().find(|job| !is_lasting(job)) {
+    let jobs = find_jobs(&finder, &args.targets, "start", is_implied).await?;
+    if let Some(job) = jobs.iter().find(|job| !is_lasting(job)) {
         let label = job.label();
         return Err(format!(
             "{label} runs to completion: {} runs it again",
             synod_advice::restart(job.target())
         ));
     }
-    for job in stages.iter().flatten() {
-        let is_starting = |name: &str| stages.iter().flatten().any(|other| other.name == name);
+    for job in &jobs {
+        let is_starting = |name: &str| jobs.iter().any(|other| other.name == name);
         if let Some((other, volume)) = successor(job)
             && (!other.stopped || is_starting(&other.job.name))
         {
@@ -236,19 +267,13 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
             ));
         }
     }
-    if stages.is_empty() {
+    if jobs.is_empty() {
         return Err("there is no service to start: `synod deploy` creates one".into());
     }
-    let mut rollouts = Vec::new();
-    for stage in &stages {
-        let first = rollouts.len();
-        for job in stage {
-            rollouts.extend(start_job(&finder, job).await?.map(|version| (job, version)));
-        }
-        for &(job, version) in &rollouts[first..] {
-            follow_rollout(&finder.connect, &finder.jobs, &job.name, version, Until::Usable)
-                .await?;
-        }
+    let (jobs, mut rollouts) =
+        (change_in_order(&finder, jobs, releases::Intent::Start).await?, Vec::new());
+    for job in &jobs {
+        rollouts.extend(start_job(&finder, job).await?.map(|version| (job, version)));
     }
     wait_healthy(&finder, &rollouts).await
 }
@@ -258,13 +283,13 @@ async fn start_job(finder: &Finder, job: &FoundJob) -> CliResult<Option<u64>> {
     let Finder { connect, jobs, .. } = finder;
     let is_stopped = job.record().stopped;
     if is_stopped {
-        wait_stopped(finder, job).await?;
+        wait_stopped(connect, jobs, &job.name).await?;
     }
     if !job.spec().is_service {
         if is_stopped {
             with_timeout(connect, jobs.submit(job.spec())).await?;
         }
-        print_state(finder, job, "scheduled");
+        print_state(connect, &job.name, "scheduled");
         return Ok(None);
     }
     let has_exited = !is_stopped

@@ -3,6 +3,7 @@
 use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
 use crate::CliResult;
 use crate::client::table;
+use crate::job::follow::describe_standing;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -224,7 +225,12 @@ impl PsArgs {
             return print_names(&finder).await;
         }
         let (mut shown, mut names, mut has_hidden) = (Vec::new(), BTreeSet::new(), false);
+        let mut standings = BTreeSet::new();
         for selection in finder.find_all(&self.targets).await? {
+            standings.extend(describe_standing(
+                &selection.jobs[0].view,
+                selection.jobs[0].application(),
+            ));
             for job in &selection.jobs {
                 if selection.is_application && !self.all && job.has_ended() && !has_failed(job) {
                     has_hidden = true;
@@ -259,6 +265,7 @@ impl PsArgs {
             let headings = ["NAME", "STATE", "VERSION", "NODE", "PORTS", "RESTARTS", "STATUS"];
             table::print(headings, &shown.into_iter().map(cells).collect::<Vec<_>>());
         }
+        standings.iter().filter(|_| !self.quiet && !self.services).for_each(|text| note(text));
         Ok(())
     }
 }

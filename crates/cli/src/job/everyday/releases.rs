@@ -13,7 +13,7 @@ use synod_jobs::{Job, JobRecord};
 use synod_supervisor::{line, note};
 
 /// Replaces the value of a variable, which may be a password.
-const HIDDEN: &str = "(hidden)";
+pub(super) const HIDDEN: &str = "(hidden)";
 
 /// Arguments of `synod releases`.
 #[derive(Args)]
@@ -86,9 +86,8 @@ fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
 }
 
 /// Returns each setting that differs, with its old and new value.
-fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
-    // Scaling creates no version.
-    let sides = [&old.with_size_of(new), new].map(|job| {
+pub(super) fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
+    let sides = [old, new].map(|job| {
         let mut leaves = BTreeMap::new();
         flatten(String::new(), json!(job), &mut leaves);
         leaves
@@ -138,7 +137,8 @@ impl ReleasesArgs {
             })
         };
         let ((from, old, _), (to, new, _)) = (find(numbers.first(), 1)?, find(numbers.get(1), 0)?);
-        let differences = differences(old, new, self.show_values);
+        // Scaling creates no version.
+        let differences = differences(&old.with_size_of(new), new, self.show_values);
         if differences.is_empty() {
             note(&format!("versions {from} and {to} of {label} have the same settings"));
         } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {

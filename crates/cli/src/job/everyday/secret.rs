@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use synod_base::decode_text;
 use synod_client::{Session, SessionOptions};
-use synod_compose::{read_secrets, secret_file};
+use synod_compose::read_secrets;
 use synod_jobs::Job;
+use synod_jobs::model::releases::{secret_file, version_directory};
 use synod_jobs_placement::validate_name;
 use synod_supervisor::{line, note};
 
@@ -77,7 +78,7 @@ fn read_value(path: &str) -> CliResult<Vec<u8>> {
 }
 
 fn check_name(name: &str) -> CliResult {
-    let rule = "a secret's name has up to 64 letters, digits, '.', '_' and '-'";
+    let rule = "a secret's name has up to 100 letters, digits, '.', '_' and '-'";
     validate_name("secret", name).map_err(|_| rule.to_owned())
 }
 
@@ -228,8 +229,11 @@ impl Secrets {
     }
 
     async fn names(&self) -> CliResult<Vec<String>> {
-        let (dir, files) = (secret_file(&self.application, ""), self.session.files());
-        let dir = dir.trim_end_matches('/');
+        self.children(secret_file(&self.application, "").trim_end_matches('/')).await
+    }
+
+    async fn children(&self, dir: &str) -> CliResult<Vec<String>> {
+        let files = self.session.files();
         if self.call(files.get(dir)).await?.is_none() {
             return Ok(Vec::new());
         }
@@ -265,6 +269,14 @@ impl Secrets {
                 return Err(format!(
                     "{users} could not start again without {name}: deploy without it first, or pass --force"
                 ));
+            }
+        }
+        let directory = version_directory(&self.application);
+        for version in self.children(&directory).await? {
+            if version.rsplit_once('.').is_some_and(|(name, _)| names.iter().any(|one| one == name))
+            {
+                self.call(self.session.files().delete(&format!("{directory}/{version}"), 0))
+                    .await?;
             }
         }
         for name in names {

@@ -7,6 +7,7 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::compose::discover::read_project;
 use crate::job::compose::scope::{enter_application, target_of};
+use crate::job::follow::Application;
 use crate::job::{TRIAL_VARIABLE, ready, with_timeout};
 use clap::Args;
 use std::collections::BTreeSet;
@@ -269,6 +270,10 @@ impl Finder {
     pub fn application(&self) -> CliResult<&str> {
         let missing = "name the application with -p, because this directory has no Compose file";
         Ok(self.application.as_deref().ok_or(missing)?)
+    }
+
+    pub fn whole<'a>(&'a self, application: &'a str) -> Application<'a> {
+        Application { connect: &self.connect, jobs: &self.jobs, name: application }
     }
 
     /// Returns the jobs of an application, or of all.

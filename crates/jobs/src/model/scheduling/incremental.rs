@@ -134,6 +134,7 @@ impl Scheduler {
                 self.fire([Trigger::Volume(name.clone())])
             }
             Key::PlacementFence | Key::Node(_) | Key::Licences(_) | Key::Queue(_) => {}
+            Key::Target(_) => return,
             Key::Application(_)
             | Key::ReservationRequest(_)
             | Key::Reservation(_)

@@ -45,6 +45,9 @@ pub struct Origin {
     /// A number that the versions of one command share, or 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub batch: u64,
+    /// Whether a user has returned to an earlier spec.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_revert: bool,
 }
 
 impl Origin {
@@ -112,6 +115,11 @@ impl Rollout {
     /// Returns whether the desired version is the target of a rollback, and so was healthy before.
     pub(crate) fn is_rollback(&self) -> bool {
         self.failed.as_ref().is_some_and(|failed| failed.version > self.version)
+    }
+
+    /// Returns whether the last change was a rollback, by a user or by the scheduler.
+    pub fn has_returned(&self) -> bool {
+        self.is_rollback() || self.origin.as_ref().is_some_and(|origin| origin.is_revert)
     }
 
     /// Returns the next version number. Numbers are never reused.
@@ -236,6 +244,7 @@ impl JobRecord {
         let mut record = self.with_update(&found.job.with_size_of(&self.job), false, now_ms);
         // That version's release step has run before, and an old migration may reject a newer schema.
         record.rollout.release = None;
+        record.rollout.origin.iter_mut().for_each(|origin| origin.is_revert = true);
         Ok(record)
     }
 }

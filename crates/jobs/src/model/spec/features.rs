@@ -1,7 +1,8 @@
-//! Settings that are stored as constraints, so that only nodes that know them run the job, and an
-//! older release keeps them when it rewrites the record.
+//! What the machines of a cluster can do. A new feature raises the [`feature_level`]. The earlier ones
+//! are stored as constraints, so that only nodes that know them run the job.
 
 use crate::{Job, JobConstraint, JobSnapshot};
+use synod_base::feature_level;
 use synod_oci::Content;
 
 /// The attribute by which a node advertises support for [`Job::is_attached`].
@@ -13,11 +14,24 @@ pub const ISOLATED_ONLY_ATTRIBUTE: (&str, &str) = ("synod.isolated-only", "1");
 /// The variable that describes a job's upload.
 const UPLOAD_VARIABLE: &str = "SYNOD_UPLOAD";
 
+/// The variable that marks the jobs with which a backup is tested.
+pub const TRIAL_VARIABLE: &str = "SYNOD_BACKUP_TRIAL";
+
+/// The attribute in which a node that runs jobs states its feature level.
+pub const LEVEL_ATTRIBUTE: &str = "synod.level";
+
 fn requiring((name, value): (&str, &str)) -> JobConstraint {
     JobConstraint { attribute: name.into(), equals: true, value: value.into() }
 }
 
 impl JobSnapshot {
+    /// Returns the lowest level among the nodes that run jobs.
+    pub fn feature_level(&self) -> u32 {
+        let stated = self.offers.values().map(|offer| offer.record.attributes.get(LEVEL_ATTRIBUTE));
+        let levels = stated.map(|level| level.and_then(|level| level.parse().ok()).unwrap_or(0));
+        levels.min().unwrap_or(feature_level::CURRENT)
+    }
+
     /// Returns whether there are nodes, and none of them runs a container without isolation.
     pub fn requires_isolation(&self) -> bool {
         let mut offers = self.offers.values().map(|offer| &offer.record.attributes);

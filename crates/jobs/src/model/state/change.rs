@@ -131,12 +131,20 @@ impl JobWrite {
 
     /// Names the author of the version that this write creates at `now_ms`, if it creates one.
     pub fn sign(&mut self, user: Option<String>, batch: u64, now_ms: u64) {
+        let unsigned = |origin: &&mut crate::Origin| {
+            origin.at_ms == now_ms && origin.batch == 0 && origin.user.is_none()
+        };
+        self.edit_record(|record| {
+            if let Some(origin) = record.rollout.origin.as_mut().filter(unsigned) {
+                (origin.user, origin.batch) = (user, batch);
+            }
+        });
+    }
+
+    /// Changes the job record that this write stores, if it stores one.
+    pub(crate) fn edit_record(&mut self, edit: impl FnOnce(&mut JobRecord)) {
         let Some(record) = &mut self.record else { return };
-        let unsigned = crate::Origin { at_ms: now_ms, ..Default::default() };
-        if record.rollout.origin.as_ref() != Some(&unsigned) {
-            return;
-        }
-        record.rollout.origin = Some(crate::Origin { user, batch, ..unsigned });
+        edit(record);
         let job_key = keys::job(&record.job.name);
         for change in &mut self.changes {
             if let Change::Put(key, value, _) = change
@@ -147,7 +155,7 @@ impl JobWrite {
         }
     }
 
-    fn replacing(previous: Option<&Stored<JobRecord>>, record: JobRecord) -> JobWrite {
+    pub(crate) fn replacing(previous: Option<&Stored<JobRecord>>, record: JobRecord) -> JobWrite {
         let key = keys::job(&record.job.name);
         JobWrite {
             conditions: vec![Condition::Modified(key.clone(), previous.map_or(0, |p| p.modified))],

@@ -1,5 +1,6 @@
 //! Log events that record each decision and its reason.
 
+use crate::model::releases::{Action, RunKind, RunState, StepState};
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::{ExtraAllocation, ReplacementDelay, RolloutFailure, RunEnd, SkipReason, StopReason};
 use std::fmt;
@@ -162,6 +163,16 @@ pub enum JobEvent {
         job: String,
         failed: RolloutFailure,
     },
+    /// An application's release or operation began or ended.
+    RunChanged { application: String, run: RunKind, state: RunState, error: String },
+    /// One of its steps began or ended.
+    StepChanged {
+        application: String,
+        run: RunKind,
+        job: String,
+        action: Action,
+        state: Box<StepState>,
+    },
     /// The set of machines changed for a service that runs on every node.
     NodesChanged {
         /// The service name.
@@ -272,6 +283,8 @@ impl JobEvent {
             JobEvent::ReleaseSubmitted { .. } => "release_submitted",
             JobEvent::ReleaseSucceeded { .. } => "release_succeeded",
             JobEvent::ReleaseFailed { .. } => "release_failed",
+            JobEvent::RunChanged { .. } => "application_run",
+            JobEvent::StepChanged { .. } => "application_step",
             JobEvent::NodesChanged { .. } => "service_nodes_changed",
             JobEvent::Assigned { .. } => "task_assigned",
             JobEvent::Started { .. } => "task_began",
@@ -302,11 +315,13 @@ impl JobEvent {
             | JobEvent::ReleaseSubmitted { job, .. }
             | JobEvent::ReleaseSucceeded { job, .. }
             | JobEvent::ReleaseFailed { job, .. }
+            | JobEvent::StepChanged { job, .. }
             | JobEvent::NodesChanged { job, .. }
             | JobEvent::Updated { job, .. }
             | JobEvent::RollingBack { job, .. }
             | JobEvent::ScaleUpIneffective { job, .. }
             | JobEvent::Scaled { job, .. } => (Some(job), None, None),
+            JobEvent::RunChanged { .. } => (None, None, None),
             JobEvent::Reserved { node, .. } | JobEvent::Released { node, .. } => {
                 (None, None, Some(node))
             }
@@ -358,20 +373,16 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} is placed on {node}{with}: {reason}")
             }
             JobEvent::Reserved { owner, node, extras } => {
-                let extras_text = format_extras(extras);
-                let reason = "the highest-ranked node with capacity";
-                write!(f, "{owner:?} reserved resources on {node}{extras_text}: {reason}")
+                let (with, why) = (format_extras(extras), "the highest-ranked node with capacity");
+                write!(f, "{owner:?} reserved resources on {node}{with}: {why}")
             }
             JobEvent::Released { owner, node } => {
                 let reason = "it released them, or its session ended";
                 write!(f, "{owner:?} no longer holds resources on {node}: {reason}")
             }
             JobEvent::Lost { job, task, node, rescheduled } => {
-                let next = if *rescheduled {
-                    "rescheduling it"
-                } else {
-                    "not rescheduling it, because it was lost too many times"
-                };
+                let never = "not rescheduling it, because it was lost too many times";
+                let next = if *rescheduled { "rescheduling it" } else { never };
                 write!(f, "{job}/{task} was lost when the session of {node} ended: {next}")
             }
             JobEvent::Delayed { job, task, delay, wait_ms, .. } => {
@@ -411,9 +422,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "rolling {job} back to version {to}: version {version} failed: {reason}")
             }
             JobEvent::RunSubmitted { job, run } => write!(f, "{job} is due: submitted {run}"),
-            JobEvent::RunSkipped { run, reason, .. } => {
-                write!(f, "skipped {run}: {reason}")
-            }
+            JobEvent::RunSkipped { run, reason, .. } => write!(f, "skipped {run}: {reason}"),
             JobEvent::ReleaseSubmitted { job, version } => {
                 write!(f, "version {version} of {job} waits for its release command")
             }
@@ -422,6 +431,13 @@ impl fmt::Display for JobEvent {
             }
             JobEvent::ReleaseFailed { job, failed } => {
                 write!(f, "version {} of {job} does not start: {}", failed.version, failed.reason)
+            }
+            JobEvent::RunChanged { application, run, state, error } => {
+                let text = format!("{run} of {application}: {} {error}", state.name());
+                f.write_str(text.trim_end())
+            }
+            JobEvent::StepChanged { application, run, job, action, state } => {
+                write!(f, "{run} of {application}: {job} ({}) {state}", action.name())
             }
             JobEvent::NodesChanged { job, count } => {
                 write!(f, "{job} now runs on {count} machines")

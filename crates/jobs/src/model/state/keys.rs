@@ -31,6 +31,9 @@ const VOLUME_HOLDS: &str = "synod/job/hold/";
 /// The prefix of the marks of unloaded volumes.
 pub const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
 
+/// The prefix of the applications' targets.
+pub const TARGETS: &str = synod_kv_coordination::JOB_TARGETS;
+
 /// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Key {
@@ -47,6 +50,8 @@ pub(crate) enum Key {
     /// A grant, by node, job and task number.
     Grant(String, String, u32),
     Application(String),
+    /// An application's target.
+    Target(String),
     /// A licence pool.
     Licences(String),
     /// A queue's share.
@@ -101,6 +106,10 @@ pub fn grant(node: &str, job: &str, number: u32) -> String {
 
 pub fn application(name: &str) -> String {
     format!("{APPLICATIONS}{name}")
+}
+
+pub fn target(application: &str) -> String {
+    format!("{TARGETS}{application}")
 }
 
 pub(crate) fn licences(name: &str) -> String {
@@ -167,6 +176,9 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     }
     if let Some(name) = key.strip_prefix(APPLICATIONS) {
         return Some(Key::Application(name.into()));
+    }
+    if let Some(name) = key.strip_prefix(TARGETS) {
+        return Some(Key::Target(name.into()));
     }
     if let Some(name) = key.strip_prefix(QUEUES) {
         return Some(Key::Queue(name.into()));

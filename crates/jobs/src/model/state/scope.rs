@@ -222,6 +222,7 @@ impl Selection<'_> {
                 }
                 Some(Key::Offer(_) | Key::Node(_) | Key::Drain(_)) => true,
                 Some(Key::Application(name)) => visibility.includes(&name),
+                Some(Key::Target(name)) => scope.covers(&name) && visibility.includes(&name),
                 Some(Key::Licences(_) | Key::Queue(_)) => true,
                 Some(Key::Volume(name, _)) => decode::<VolumeRecord>(&entry.value)
                     .map_or(sees_all, |volume| wants_volume(&name, volume.application_name())),
@@ -256,6 +257,15 @@ impl Selection<'_> {
 }
 
 impl Scope {
+    /// Returns whether this scope is about a whole application.
+    fn covers(&self, name: &str) -> bool {
+        match self {
+            Scope::Application(application) => application == name,
+            Scope::Page { application, .. } => application.as_ref().is_none_or(|one| one == name),
+            _ => false,
+        }
+    }
+
     /// Reads the keys of this scope that the caller may see.
     pub fn select(
         &self,

@@ -63,6 +63,8 @@ pub struct JobSnapshot {
     pub grants: BTreeMap<GrantKey, Stored<Grant>>,
     /// The records of the applications that have one.
     pub applications: BTreeMap<String, Stored<crate::Application>>,
+    /// The progress of each application's releases.
+    pub targets: BTreeMap<String, Stored<crate::model::releases::Target>>,
     /// Licence pools by name.
     pub licences: BTreeMap<String, LicencePool>,
     /// Queue shares by name. Absent queues have the default share.
@@ -142,6 +144,7 @@ impl JobSnapshot {
             Key::Grant(node, job, n) => set(&mut self.grants, (node, job, n), decode_stored(entry)),
             Key::Licences(name) => set(&mut self.licences, name, decode_value(entry)),
             Key::Application(name) => set(&mut self.applications, name, decode_stored(entry)),
+            Key::Target(name) => set(&mut self.targets, name, decode_stored(entry)),
             Key::Queue(name) => set(&mut self.queues, name, decode_value(entry)),
             Key::Drain(node) => set(&mut self.drains, node, decode_value(entry)),
             Key::Load(name) => set(&mut self.loads, name, decode_stored(entry)),

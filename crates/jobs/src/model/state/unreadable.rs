@@ -27,6 +27,7 @@ impl JobSnapshot {
             Key::Application(name) => {
                 (keys::application(&name), self.applications.contains_key(&name))
             }
+            Key::Target(name) => (keys::target(&name), self.targets.contains_key(&name)),
             Key::Volume(name, n) => (keys::volume(&name, n), self.volumes.contains_key(&(name, n))),
             Key::VolumeHold(name, n) => {
                 (keys::volume_hold(&name, n), self.volume_holds.contains_key(&(name, n)))
@@ -60,6 +61,11 @@ impl JobSnapshot {
     /// Fails if an application's record cannot be read.
     pub fn check_application_readable(&self, name: &str) -> Result<(), String> {
         self.check_records(|key| matches!(key, Key::Application(other) if other == name))
+    }
+
+    /// Fails if the progress of an application's releases cannot be read.
+    pub fn check_target_readable(&self, name: &str) -> Result<(), String> {
+        self.check_records(|key| matches!(key, Key::Target(other) if other == name))
     }
 
     /// Fails if a job that cannot be read may belong to an application. Only its name can tell.

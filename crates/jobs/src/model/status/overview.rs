@@ -17,8 +17,10 @@ const INSTANCES_MAX: u32 = 20;
 pub struct ApplicationOverview {
     pub name: String,
     pub parts: Vec<Part>,
-    /// The services that `synod rollback` would change, each with the version that it returns to.
+    /// The services of the last change, each with the version before it.
     pub rollback: Vec<(String, u64)>,
+    /// The release that undoes the last change, if a release has made that.
+    pub rollback_release: Option<u64>,
     pub releases: Vec<Release>,
     pub volumes: Vec<Volume>,
 }
@@ -211,11 +213,13 @@ impl JobSnapshot {
             batch.sort_by_key(|record| std::cmp::Reverse(record.submitted_ms));
             let listed = lasting.iter().chain(batch.iter().take(BATCH_JOBS_MAX));
             let services = lasting.iter().filter(|record| with_details && record.job.is_service);
-            let changed = last_change(&lasting, |record| record).into_iter();
+            let changed = last_change(&lasting, |record| record);
             ApplicationOverview {
                 name: name.to_owned(),
                 parts: listed.map(|record| self.part(record, with_details)).collect(),
+                rollback_release: self.release_before(name, changed.first().map(|it| **it)),
                 rollback: changed
+                    .into_iter()
                     .filter_map(|it| Some((it.job.name.clone(), it.rollout.previous_version()?)))
                     .collect(),
                 releases: services.flat_map(|record| record.releases()).collect(),

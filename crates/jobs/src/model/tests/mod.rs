@@ -7,6 +7,7 @@ pub(crate) mod incremental;
 mod lifecycle;
 mod neighbours;
 mod primary;
+mod releases;
 mod restarts;
 pub(crate) mod rollout;
 mod sharing;

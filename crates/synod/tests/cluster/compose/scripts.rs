@@ -117,6 +117,28 @@ fn services_use_their_machine_as_under_docker() {
     compare_lifecycle("live_directories loopback devices overlap");
 }
 
+fn releases(cases: &str) {
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
+    let needs = ["deb/runc", "deb/busybox-static", "deb/pebble"];
+    run("compose.releases", &needs, &Vec::from_iter(cases.split(' ').map(str::to_owned)));
+}
+
+#[test]
+fn release_outlives_its_client_and_its_leader() {
+    releases("killed interrupted_rollback hotfix undeclared_dependency");
+}
+
+#[test]
+fn failed_release_is_reported_and_undone() {
+    releases("failed secrets plan");
+}
+
+#[test]
+fn team_manages_releases_and_previews_without_root() {
+    releases("colleague preview");
+}
+
 fn keep_data(lookalike: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");

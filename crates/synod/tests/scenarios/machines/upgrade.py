@@ -77,6 +77,8 @@ def test() -> None:
         finally:
             stop.set()
         writer.result()
+    deploy(SYNOD, web="1", db="1")
+    assert [json.loads(line)["state"] for line in synod("release", "list", "-ojson").splitlines()] == ["succeeded"]
     for service in SCRIPTS:
         assert synod("exec", "-T", service, "cat", "/data/starts", input="") == "started\n"
 
@@ -86,6 +88,11 @@ def test() -> None:
     synod("rollback", "web")
     write(front, "1 secret 1")
     deploy(SYNOD, web="3", db="3")
+    write(front, "3 secret 3")
+    # The older client submits each job by itself, and a rollback undoes that too.
+    deploy(OLDER, web="4", db="3")
+    write(front, "4 secret 3")
+    synod("rollback")
     write(front, "3 secret 3")
     assert set(ACKNOWLEDGED) <= set(synod("exec", "-T", "db", "cat", "/data/notes", input="").split())
     print(f"all {len(ACKNOWLEDGED)} acknowledged writes are there")

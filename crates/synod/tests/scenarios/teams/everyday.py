@@ -168,8 +168,8 @@ def make_mistakes() -> None:
         ("logs web/5", "no instance 5"),
         ("exec shop", "takes one service"),
         ("exec migrate", "no task"),
-        ("rollback shop", "only created"),
-        ("rollback shop 1", "takes one service"),
+        ("rollback shop", "no earlier release"),
+        ("rollback shop 9", "can only return to releases 1"),
         ("run db", "could damage its volume"),
         ("run -p 8080:80 web", "port-forward"),
         ("exec --user root web", "-u sets"),
@@ -194,7 +194,6 @@ def make_mistakes() -> None:
         ("up -d", "`synod deploy`"),
         ("down", "`synod stop`"),
         ("config", "--print-config"),
-        ("env", "synod exec SERVICE env"),
         ("ssh console", "synod exec"),
         ("proxy 5432:5432", "port-forward"),
         ("deploy --build", "always builds"),
@@ -224,6 +223,8 @@ def change_things() -> None:
         assert objects("rollback web 1")[0]["version"] == 3 and release() == "1"
     refused("rollback web 9", "can only be reverted to")
     synod("rollback", "web")
+    assert release() == "1"
+    synod("rollback", "web", "2")
     assert release() == "2"
 
     interrupt("restart web", "deploying")
@@ -247,7 +248,9 @@ def stop_and_start() -> None:
     os.environ["RELEASE"] = "2"
     interrupt("start", "deploying")
     synod("start")
-    assert [one["job"] for one in objects("stop")] == ["shop-web", "shop-db", "shop-report"]
+    stopped = [one["job"] for one in objects("stop")]
+    stopped.remove("shop-report")
+    assert stopped == ["shop-web", "shop-db"]
     synod("stop", "-p", "shop", cwd="..")
     assert not objects("ps")
     refused("restart", "synod start")
@@ -369,9 +372,10 @@ def undo_a_deployment() -> None:
     assert synod("releases", "web", "--diff", "--show-values") == 'env.RELEASE: "2" -> "third"\n'
     # A restart is no deployment.
     synod("restart", "db")
-    assert sorted(one["job"] for one in objects("rollback")) == ["shop-db", "shop-web"] and release() == "2"
-    synod("rollback", "web")
-    assert [one["job"] for one in objects("rollback shop")] == ["shop-web"] and release() == "2"
+    assert {"shop-db", "shop-web"} <= {one["job"] for one in objects("rollback")} and release() == "2"
+    for again in ("web", "shop"):
+        synod("rollback", again)
+        assert release() == "2"
 
     synod("scale", "web=2")
     for instance in ("web/0", "web/1"):

@@ -114,11 +114,14 @@ def test() -> None:
     synod("cluster-file", "cluster.pem")
     ports = {"client": 2379, "peer": 2380, "s3": 9000}
     urls = [f"--listen-{api}-urls=https://{ADDRESS}:{port}" for api, port in ports.items()]
-    options = ["--name=n1", "--listen-http-urls=", "--cluster-file=cluster.pem", "--jobs"]
+    options = ["--name=n1", "--listen-http-urls=", "--cluster-file=cluster.pem"]
     STOP_AT_EXIT.append(start("n1", SYNOD, "server", *urls, *options))
     start_docker("--bridge=none", "--iptables=false")
     build_image("base", {})
-    wait_for("the node", lambda: "n1" in call(ROOT, "job", "nodes") and call(ROOT, "object", "key"))
+    wait_for("the node", lambda: call(ROOT, "object", "key"))
+    token = call(ROOT, "join-token", "create").strip()
+    STOP_AT_EXIT.append(start("w1", SYNOD, "worker", f"--join={token}", "--name=w1", "--listen=127.0.0.1:2378"))
+    wait_for("the worker", lambda: "w1" in call(ROOT, "job", "nodes"))
     team = grant("team", "shop")
     team_builds(team)
     ci_deploys_previews(team)

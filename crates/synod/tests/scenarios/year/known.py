@@ -21,26 +21,6 @@ def unreported(application: str) -> tuple[str, str]:
 
 
 KNOWN = (
-    Fault(
-        "a killed deployment stays half done",
-        "killed-release shop",
-        ("release: shop has right migrate, older web, older worker, and all is well",),
-    ),
-    Fault(
-        "a failed deployment leaves its other services updated",
-        "crashing-release shop",
-        ("release: shop has right web, newer worker, and all is well",),
-    ),
-    Fault(
-        "a rollback after an automatic one undoes the good release",
-        r"needless-rollback \w+",
-        (r"done: after exit code 0, \w+ has older \w+",),
-    ),
-    Fault(
-        "an older deployment overwrites a hotfix",
-        "concurrent-releases shop",
-        ("done: after exit code 0, shop has older web",),
-    ),
     Fault("nothing notices that all balancers are down", "stopped-balancers", unreported(r"\w+")),
     Fault("nothing notices a redirect loop", "redirecting-release blog", unreported("blog")),
 )

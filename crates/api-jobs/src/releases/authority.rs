@@ -1,0 +1,128 @@
+//! The rights of the user who submits a release. The leader later acts without any check.
+
+use crate::access::Permissions;
+use crate::replica::Replica;
+use synod_client::{Change, Condition};
+use synod_diagnose::CertificateRecord;
+use synod_jobs::model::releases::{Authority, Submission};
+use synod_jobs::model::scheduling::decide::Transaction;
+use synod_jobs::model::state::keys;
+use synod_jobs::model::state::records::{decode, encode};
+use synod_jobs::{JobChange, JobError, JobSnapshot, now_ms};
+use synod_kv_coordination::file::FilePath;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{JOBS, ROUTES, key_of_file, prefix_range};
+use synod_kv_state::KeyPermission::{self, Read, Write};
+
+pub(super) struct Submitter<'a> {
+    permissions: Permissions<'a>,
+    application: &'a str,
+}
+
+impl<'a> Submitter<'a> {
+    /// Fails unless the user may change the application, or the records of all its jobs.
+    pub fn new(
+        permissions: Permissions<'a>,
+        application: &'a str,
+    ) -> Result<Submitter<'a>, JobError> {
+        let records = prefix_range(keys::job(&format!("{application}-")).as_bytes());
+        if permissions.has_application(application, Write)
+            || permissions.has_permission(&records, Write)
+        {
+            return Ok(Submitter { permissions, application });
+        }
+        Err(JobError::Denied(format!(
+            "none of the user's roles may change the jobs of application {application:?}"
+        )))
+    }
+
+    fn check_file_access(
+        &self,
+        file: &str,
+        permission: KeyPermission,
+        verb: &str,
+    ) -> Result<(), JobError> {
+        let path: FilePath =
+            file.parse().map_err(|e| JobError::Invalid(format!("{file:?} is {e}")))?;
+        match self.permissions.has_permission(&key_of_file(&path), permission) {
+            true => Ok(()),
+            false => Err(JobError::Denied(format!(
+                "none of the user's roles may {verb} the file {file:?}"
+            ))),
+        }
+    }
+
+    pub fn check_file_read(&self, file: &str) -> Result<(), JobError> {
+        self.check_file_access(file, Read, "read")
+    }
+
+    /// Checks that the user may write a key that belongs to a route's host.
+    fn check_host(&self, route: &str, key: String) -> Result<(), JobError> {
+        let host = route.split('/').next().unwrap_or(route);
+        if self.permissions.has_host(self.application, host)
+            || self.permissions.has_permission(&single_key(key), Write)
+        {
+            return Ok(());
+        }
+        Err(JobError::Denied(format!(
+            "the host name {host:?} does not belong to the user's application; see `synod role grant-application --host`"
+        )))
+    }
+
+    /// Adds the writes that ask the balancers for a submission's certificates.
+    pub fn plan_certificates(
+        &self,
+        replica: &Replica,
+        submission: &mut Submission,
+    ) -> Result<(), JobError> {
+        let mut routes = std::collections::BTreeMap::new();
+        for route in &submission.certificates {
+            routes.insert(synod_proxy::certificate_key(route).map_err(JobError::Invalid)?, route);
+        }
+        for (key, route) in routes {
+            let stored = replica.get(key.as_bytes())?;
+            let now_s = (now_ms() / 1_000) as i64;
+            let Some(record) = CertificateRecord::requested(
+                stored.as_ref().and_then(|entry| decode(&entry.value)),
+                now_s,
+            ) else {
+                continue;
+            };
+            self.check_host(route, key.clone())?;
+            let problem = record.problem(now_s).filter(|_| record.retry_at > now_s);
+            submission.plan.notices.extend(problem.map(|problem| format!("{route}: {problem}")));
+            let conditions =
+                vec![Condition::Modified(key.clone(), stored.map_or(0, |entry| entry.modified))];
+            let changes = vec![Change::Put(key, encode(&record), 0)];
+            submission
+                .transactions
+                .insert(0, Transaction { events: Vec::new(), conditions, changes });
+        }
+        Ok(())
+    }
+}
+
+impl Authority for Submitter<'_> {
+    fn user(&self) -> Option<String> {
+        self.permissions.principal.user().map(|user| user.to_string())
+    }
+
+    fn is_confined(&self) -> bool {
+        !self.permissions.has_permission(&prefix_range(JOBS.as_bytes()), Write)
+    }
+
+    fn check_change(&self, view: &JobSnapshot, change: &JobChange) -> Result<(), JobError> {
+        match self.permissions.may_write_directly(change) {
+            true => Ok(()),
+            false => self.permissions.check_change(view, change),
+        }
+    }
+
+    fn check_route(&self, route: &str) -> Result<(), JobError> {
+        self.check_host(route, format!("{ROUTES}{route}"))
+    }
+
+    fn check_file(&self, file: &str) -> Result<(), JobError> {
+        self.check_file_access(file, Write, "write")
+    }
+}

@@ -1,0 +1,153 @@
+//! The leader's loop, which advances the applications' targets.
+
+use super::files;
+use crate::replica::Replica;
+use crate::service::job_error;
+use crate::writes::transaction;
+use futures_util::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_jobs::model::releases::{
+    Advance, Cluster, Target, Unrestricted, abandon, advance, submit,
+};
+use synod_jobs::model::scheduling::decide::Transaction;
+use synod_jobs::model::state::keys::TARGETS;
+use synod_jobs::model::state::records::decode;
+use synod_jobs::{JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
+use synod_kv_coordination::{JOBS, Principal, prefix_range};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::access::run_as;
+use synod_kv_services::{Keyspace, LeaderJob};
+use synod_kv_state::{Command, Outcome};
+use tokio::time::{Instant, sleep};
+
+/// The time between rounds while no job changes. An instance can miss a deadline without a write.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// The pause after a round is this multiple of the time that it has computed, within `PAUSE`.
+const PAUSE_FACTOR: u32 = 9;
+const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(2));
+
+pub(crate) struct Releaser(pub Keyspace);
+
+/// The tasks of one round, and the state from which they were computed.
+#[derive(Default)]
+struct Round {
+    jobs: JobSnapshot,
+    tasks: Vec<(String, Result<Advance, JobError>)>,
+    /// Whether any application has work left.
+    is_busy: bool,
+}
+
+fn compute(replica: &Replica) -> Result<Round, JobError> {
+    let range = prefix_range(TARGETS.as_bytes());
+    let targets = replica.reader()(range.key, range.end, 0)?;
+    if !targets
+        .values()
+        .any(|entry| decode::<Target>(&entry.value).is_some_and(|one| one.is_active()))
+    {
+        return Ok(Round::default());
+    }
+    let jobs = replica.view(&Scope::All, Visibility::All)?;
+    let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
+    let active = jobs.targets.iter().filter(|(_, stored)| stored.record.is_active());
+    let tasks =
+        active.filter_map(|(name, _)| Some((name.clone(), advance(cluster, name).transpose()?)));
+    let tasks = tasks.collect();
+    Ok(Round { jobs, tasks, is_busy: true })
+}
+
+impl Releaser {
+    /// Returns whether the transaction's conditions held. If not, the change starts another round.
+    async fn commit(&self, txn: Transaction) -> Result<bool, JobError> {
+        let command = Command::Txn(transaction(&txn.conditions, &txn.changes));
+        let (outcome, _) =
+            self.0.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
+        let has_held = matches!(outcome, Outcome::Txn(result) if result.succeeded);
+        txn.events.iter().filter(|_| has_held).for_each(JobEvent::log);
+        Ok(has_held)
+    }
+
+    async fn perform(
+        &self,
+        replica: &Replica,
+        jobs: &JobSnapshot,
+        application: &str,
+        task: Advance,
+    ) -> Result<(), JobError> {
+        let transactions = match task {
+            Advance::Commit(txn) => vec![txn],
+            Advance::Finish(chores, txn) => {
+                files::finish(&self.0, replica, application, &chores).await?;
+                vec![txn]
+            }
+            Advance::Undo(request) => {
+                let submission = {
+                    let cluster = Cluster { jobs, read: replica.reader(), now_ms: now_ms() };
+                    let read_file = |file: &str| files::read(&self.0, replica, file);
+                    submit(
+                        cluster,
+                        (&request, replica.revision.unsigned_abs()),
+                        &Unrestricted,
+                        &read_file,
+                    )?
+                };
+                files::write_all(&self.0, &submission.files).await?;
+                submission.transactions
+            }
+        };
+        for txn in transactions {
+            if !self.commit(txn).await? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether any application has work left, and the time that the round has computed.
+    async fn round(&self, replica: Replica) -> Result<(bool, Duration), JobError> {
+        let (started, state) = (Instant::now(), replica.clone());
+        let Round { jobs, tasks, is_busy } =
+            self.0.run_blocking(move || compute(&state)).await.map_err(job_error)??;
+        let (computed, replica, jobs) = (started.elapsed(), &replica, &jobs);
+        let perform = async |(application, task): (String, Result<Advance, JobError>)| {
+            let done = match task {
+                Ok(task) => self.perform(replica, jobs, &application, task).await,
+                Err(error) => Err(error),
+            };
+            match done {
+                Ok(()) | Err(JobError::Contended(_)) => Ok(()),
+                Err(error @ JobError::Cluster(_)) => Err(error),
+                Err(error) => match abandon(jobs, &application, &error.to_string()) {
+                    Some(txn) => self.commit(txn).await.map(drop),
+                    None => Ok(()),
+                },
+            }
+        };
+        let results = join_all(tasks.into_iter().map(perform)).await;
+        results.into_iter().collect::<Result<(), JobError>>().map(|()| (is_busy, computed))
+    }
+}
+
+impl LeaderJob for Releaser {
+    const NAME: &'static str = "releases";
+    const FIRST_CELL_ONLY: bool = true;
+
+    async fn lead(self: Arc<Self>, _: MemberHandle) {
+        loop {
+            let replica = Replica::from_keyspace(&self.0);
+            let next = replica.revision + 1;
+            let (is_busy, computed) =
+                run_as(Principal::Member, self.round(replica)).await.unwrap_or_else(|error| {
+                    tracing::warn!(%error, "cannot advance the releases; will retry");
+                    (true, PAUSE.1)
+                });
+            sleep((computed * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1)).await;
+            let (prefix, timeout) =
+                if is_busy { (JOBS, BUSY_INTERVAL) } else { (TARGETS, IDLE_INTERVAL) };
+            self.0
+                .wait_for_change_within(prefix_range(prefix.as_bytes()), next, false, timeout)
+                .await;
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! The job API's methods for releases, and the leader's loop that carries them out. The decisions are
+//! in [`synod_jobs::model::releases`].
+
+mod authority;
+mod files;
+mod leader;
+
+pub(crate) use leader::Releaser;
+
+use crate::access::Permissions;
+use crate::replica::{Replica, unavailable};
+use crate::service::{JobApi, job_error};
+use crate::writes::transaction;
+use authority::Submitter;
+use bytes::Bytes;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use synod_client::Change;
+use synod_http::Caller;
+use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs::model::releases::{
+    Archive, Cluster, Content, Deployment, Intent, Plan, Release, ReleaseRequest, Submission,
+    submit,
+};
+use synod_jobs::{JobChange, JobError, JobEvent, Scope, Visibility, now_ms};
+use synod_kv_services::access::{CallerContext, run_as_caller};
+use tokio::time::Instant;
+
+/// Maximum size of a request for a release, bytes.
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// Larger Compose files are not stored.
+const SOURCE_BYTES_MAX: usize = 512 << 10;
+/// How long a request competes with other changes of its application.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+impl JobApi {
+    /// Fails if a member that may become the leader would not carry out a release.
+    async fn check_members(&self) -> Result<(), JobError> {
+        let outdated = self.keyspace.handle().outdated_for_releases().await;
+        let old =
+            Vec::from_iter(outdated.iter().filter(|one| one.is_old).map(|one| one.member.as_str()));
+        match old.is_empty() {
+            true => Ok(()),
+            false => Err(JobError::Invalid(format!(
+                "{}: {}",
+                synod_jobs::api::OLD_MEMBERS,
+                old.join(", ")
+            ))),
+        }
+    }
+
+    /// Completes a deployment's specs and routes, and returns the Compose files to store.
+    async fn complete(
+        &self,
+        deployment: &mut Deployment,
+        dry_run: bool,
+        caller: &Caller,
+    ) -> Result<Option<Bytes>, JobError> {
+        for spec in deployment.services.iter_mut().filter_map(|service| service.spec.as_mut()) {
+            spec.validate().map_err(JobError::Invalid)?;
+            *spec = spec.clone().with_zone_rules().map_err(JobError::Invalid)?;
+            // A dry run comes before the uploads.
+            if !dry_run {
+                let permissions =
+                    Permissions { users: &self.keyspace.users(), principal: &caller.identity };
+                let is_direct =
+                    permissions.may_write_directly(&JobChange::Stop { name: spec.name.clone() });
+                self.pin_for(spec, is_direct, caller).await?;
+            }
+        }
+        let mut routes = BTreeMap::new();
+        for (route, target) in std::mem::take(&mut deployment.routes) {
+            let key = synod_proxy::route_key(&route).map_err(JobError::Invalid)?;
+            if routes.insert(key[synod_proxy::ROUTES.len()..].to_owned(), target).is_some() {
+                return Err(JobError::Invalid(format!("the route {route} is listed twice")));
+            }
+        }
+        deployment.routes = routes;
+        let source = Bytes::from(json!(deployment.source).to_string());
+        Ok((!deployment.source.is_empty() && source.len() <= SOURCE_BYTES_MAX).then_some(source))
+    }
+
+    pub(crate) async fn release(
+        &self,
+        mut request: ReleaseRequest,
+        caller: &Caller,
+    ) -> Result<Plan, JobError> {
+        let application = request.application.clone();
+        let admit =
+            |permissions: Permissions<'_>| Submitter::new(permissions, &application).map(drop);
+        admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
+        self.check_members().await?;
+        let (mut source, mut notice) = (None, None);
+        if let Intent::Deploy(deployment) = &mut request.intent {
+            source = self.complete(deployment, request.dry_run, caller).await?;
+            if source.is_none() && !std::mem::take(&mut deployment.source).is_empty() {
+                notice = Some(format!(
+                    "the Compose files are not kept, because they exceed {} KiB",
+                    SOURCE_BYTES_MAX >> 10
+                ));
+            }
+        }
+        let deadline = Instant::now() + SUBMIT_TIMEOUT;
+        for attempt in 0.. {
+            match self.plan_release(request.clone(), attempt, caller).await {
+                Ok(mut submission) => {
+                    submission.plan.notices.extend(notice.clone());
+                    submission
+                        .plan
+                        .notices
+                        .extend(files::sealing_notice(&self.keyspace, &submission.files));
+                    if request.dry_run
+                        || self.store(&submission, source.as_ref(), &application, caller).await?
+                    {
+                        return Ok(submission.plan);
+                    }
+                }
+                Err(JobError::Contended(_)) => {}
+                Err(error) => return Err(error),
+            }
+            if Instant::now() > deadline {
+                break;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+            self.keyspace.barrier().await.map_err(job_error)?;
+        }
+        Err(JobError::Contended(application))
+    }
+
+    async fn plan_release(
+        &self,
+        request: ReleaseRequest,
+        attempt: u64,
+        caller: &Caller,
+    ) -> Result<Submission, JobError> {
+        let keyspace = self.keyspace.clone();
+        let plan = self.with_state(caller, move |replica, permissions| {
+            let submitter = Submitter::new(permissions, &request.application)?;
+            let jobs = replica.view(&Scope::All, Visibility::All)?;
+            let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
+            let read_file = |file: &str| {
+                submitter.check_file_read(file)?;
+                files::read(&keyspace, replica, file)
+            };
+            let mut submission = submit(cluster, (&request, attempt), &submitter, &read_file)?;
+            submitter.plan_certificates(replica, &mut submission)?;
+            Ok(submission)
+        });
+        plan.await
+    }
+
+    /// Returns whether the submission's conditions held.
+    async fn store(
+        &self,
+        submission: &Submission,
+        source: Option<&Bytes>,
+        application: &str,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let context = CallerContext::new(caller.identity.clone(), Some(caller.address.ip()));
+        run_as_caller(context, files::write_all(&self.keyspace, &submission.files)).await?;
+        let mut transactions = submission.transactions.clone();
+        if let Some(((key, source), last)) =
+            submission.source_key.as_ref().zip(source).zip(transactions.last_mut())
+        {
+            // It can hold passwords.
+            let sealed = self.keyspace.sealer().seal(key.as_bytes(), source).map_err(job_error)?;
+            last.changes.push(Change::Put(key.clone(), sealed, 0));
+        }
+        for txn in transactions {
+            let admit =
+                |permissions: Permissions<'_>| Submitter::new(permissions, application).map(drop);
+            let write = transaction(&txn.conditions, &txn.changes);
+            if !self.commit_for(caller, write, ("Release", application), admit).await? {
+                return Ok(false);
+            }
+            txn.events.iter().for_each(JobEvent::log);
+        }
+        Ok(true)
+    }
+
+    pub(crate) async fn releases(
+        &self,
+        request: ReleasesRequest,
+        caller: &Caller,
+    ) -> Result<Vec<ReleaseStatus>, JobError> {
+        let keyspace = self.keyspace.clone();
+        let read = self.with_state(caller, move |replica, permissions| {
+            let application = request.application.as_str();
+            if request.with_source {
+                Submitter::new(permissions, application)?.check_file_read(application)?;
+            }
+            let mut statuses =
+                permissions.with_visibility(|visibility| list(replica, &request, visibility))?;
+            let archive = Archive { read: replica.reader(), application };
+            for status in statuses.iter_mut().filter(|_| request.with_source) {
+                let Some((key, stored)) =
+                    status.release.source.map(|n| archive.source(n)).transpose()?.flatten()
+                else {
+                    continue;
+                };
+                let text = keyspace.sealer().open(key.as_bytes(), &stored).map_err(job_error)?;
+                status.source = serde_json::from_slice(&text)
+                    .map_err(|e| unavailable(format!("{key}: {e}")))?;
+            }
+            Ok(statuses)
+        });
+        read.await
+    }
+}
+
+fn list(
+    replica: &Replica,
+    request: &ReleasesRequest,
+    visibility: Visibility<'_>,
+) -> Result<Vec<ReleaseStatus>, JobError> {
+    let application = request.application.as_str();
+    let view = replica.view(&Scope::Application(application.into()), visibility)?;
+    view.check_target_readable(application).map_err(JobError::Invalid)?;
+    let archive = Archive { read: replica.reader(), application };
+    let outcomes =
+        view.targets.get(application).into_iter().flat_map(|stored| stored.record.outcomes());
+    let wanted =
+        outcomes.filter(|outcome| request.number.is_none_or(|number| number == outcome.number));
+    let statuses = wanted.map(|outcome| {
+        let release = match request.number {
+            Some(number) => archive.whole_release(number)?,
+            None => {
+                let Release { number, kind, user, at_ms, commit, source, .. } =
+                    archive.release(outcome.number)?;
+                Release { number, kind, user, at_ms, commit, source, content: Content::default() }
+            }
+        };
+        Ok(ReleaseStatus { release, outcome, source: Vec::new() })
+    });
+    statuses.collect()
+}

@@ -1,0 +1,122 @@
+//! Reads the local files that a deployment sends to the cluster: mounted files and secrets.
+
+use crate::CliResult;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+use synod_client::Client;
+use synod_compose::{Project, Service, Source, Upload};
+use synod_jobs::{Archive, JobSnapshot, Registry};
+use synod_jobs_placement::format_bytes;
+use synod_supervisor::note;
+
+/// Maximum size of a secret or config in bytes. Equals the size limit of the cluster's files.
+const FILE_BYTES_MAX: u64 = 256 << 10;
+
+/// The local data of a deployment.
+#[derive(Default)]
+pub(super) struct Uploads {
+    /// The archives that the cluster lacks, by fingerprint.
+    archives: BTreeMap<String, Archive>,
+    /// See [`synod_jobs::model::releases::Deployment::secrets`].
+    pub secrets: BTreeMap<String, Option<String>>,
+}
+
+fn read_limited(source: &Source) -> CliResult<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match source {
+        Source::Text(text) => bytes.extend_from_slice(text.as_bytes()),
+        Source::File(path) => {
+            let file = std::fs::File::open(path);
+            let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+            read.map_err(|e| format!("{path}: {e}"))?;
+        }
+    }
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("a secret or config is limited to {} KiB", FILE_BYTES_MAX >> 10));
+    }
+    Ok(bytes)
+}
+
+fn pack(upload: &Upload) -> CliResult<Archive> {
+    let packed = match (&upload.source, upload.access) {
+        (Source::File(path), None) => Archive::from_path(Path::new(path)),
+        (source, Some(access)) => Archive::from_bytes(&read_limited(source)?, access),
+        (Source::Text(_), None) => {
+            return Err(
+                "a secret or config given as text needs a file owner and a file mode".into()
+            );
+        }
+    };
+    packed.map_err(|e| e.to_string())
+}
+
+impl Uploads {
+    /// Reads the local files, and completes the jobs. Anything that cannot be deployed is added to the
+    /// project's refusals.
+    pub fn read(view: &JobSnapshot, project: &mut Project) -> Uploads {
+        let mut uploads = Uploads::default();
+        project.carry_over(view);
+        for service in &mut project.services {
+            let service_path = format!("services.{}", service.name);
+            if let Err(error) = service.job.clone().with_zone_rules() {
+                project.findings.refuse(&service_path, error);
+            }
+            for upload in std::mem::take(&mut service.uploads) {
+                match pack(&upload) {
+                    Ok(archive) => uploads.add_archive(service, &upload.path, archive, view),
+                    Err(error) => {
+                        let advice = match upload.access {
+                            None => {
+                                "; to use a directory on a node instead, list it under the top-level `x-synod.host_paths`"
+                            }
+                            Some(_) => "",
+                        };
+                        project
+                            .findings
+                            .refuse(&service_path, format!("{}: {error}{advice}", upload.path))
+                    }
+                }
+            }
+        }
+        for (name, source) in &project.secrets {
+            match source.as_ref().map(read_limited).transpose() {
+                Ok(value) => drop(
+                    uploads
+                        .secrets
+                        .insert(name.clone(), value.map(|one| BASE64_STANDARD.encode(one))),
+                ),
+                Err(error) => project.findings.refuse("secrets", format!("{name}: {error}")),
+            }
+        }
+        uploads
+    }
+
+    fn add_archive(
+        &mut self,
+        service: &mut Service,
+        path: &str,
+        archive: Archive,
+        view: &JobSnapshot,
+    ) {
+        let fingerprint = archive.content.fingerprint.clone();
+        let content = self.archives.get(&fingerprint).unwrap_or(&archive).content.clone();
+        if service.set_content(path, &content, view) {
+            self.archives.entry(fingerprint).or_insert(archive);
+        }
+    }
+
+    /// Stores the archives in the cluster's registry.
+    pub async fn store(&self, client: &Client, application: &str) -> CliResult {
+        if !self.archives.is_empty() {
+            let registry = Registry::discover(client, "").await?;
+            let bytes = self.archives.values().map(|archive| archive.content.size).sum();
+            note(&format!("uploading {} of mounted files", format_bytes(bytes)));
+            for archive in self.archives.values() {
+                registry.upload_content(application, archive).await?;
+            }
+        }
+        Ok(())
+    }
+}

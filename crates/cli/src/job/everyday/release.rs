@@ -1,0 +1,284 @@
+//! `synod release` and `synod env`: an application's releases, without its checkout.
+
+use super::changes::find_running_service;
+use super::releases::{HIDDEN, differences, parse_version};
+use super::target::{Finder, Intent, ProjectArgs};
+use crate::CliResult;
+use crate::client::table;
+use crate::job::follow::{describe_kind, print_notices};
+use crate::job::log_search::format_time;
+use crate::job::{variables, with_timeout};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs::model::releases::{self, Content, Plan, RunId};
+use synod_jobs::{Job, Scope};
+use synod_supervisor::{line, note, printable};
+
+/// Arguments of `synod release`.
+#[derive(Args)]
+pub struct ReleaseArgs {
+    #[command(subcommand)]
+    command: ReleaseCommand,
+}
+
+#[derive(Subcommand)]
+enum ReleaseCommand {
+    /// List the application's releases, with their authors and results
+    List(ProjectArgs),
+    /// Print the Compose files of a release
+    Show {
+        /// Release [default: the newest]
+        #[arg(value_parser = parse_version)]
+        number: Option<u64>,
+        #[command(flatten)]
+        project: ProjectArgs,
+    },
+    /// Show the settings, routes and secrets that differ between two releases
+    Diff {
+        /// Releases [default: the one before the newest, and the newest]
+        #[arg(num_args = 0..=2, value_parser = parse_version, value_name = "NUMBER")]
+        numbers: Vec<u64>,
+        /// Also show the values of variables. Those of secrets are never shown
+        #[arg(long)]
+        show_values: bool,
+        #[command(flatten)]
+        project: ProjectArgs,
+    },
+    /// Report the progress of the newest release, and fail unless it succeeds
+    Follow(ProjectArgs),
+    /// Take no further step of the running release. Updates that have begun go on
+    Cancel(ProjectArgs),
+}
+
+async fn read(
+    finder: &Finder,
+    number: Option<u64>,
+    with_source: bool,
+) -> CliResult<Vec<ReleaseStatus>> {
+    let application = finder.application()?.to_owned();
+    let missing = match number {
+        Some(number) => format!("{application} has no release {number}; see `synod release list`"),
+        None => format!("{application} has no releases: `synod deploy` records one"),
+    };
+    let request = ReleasesRequest { application, number, with_source };
+    let statuses = with_timeout(&finder.connect, finder.jobs.releases(&request)).await?;
+    if statuses.is_empty() { Err(missing) } else { Ok(statuses) }
+}
+
+fn to_json(finder: &Finder, ReleaseStatus { release, outcome, .. }: &ReleaseStatus) -> Value {
+    json!({
+        "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
+        "kind": describe_kind(&release.kind), "user": release.user, "time": format_time(release.at_ms),
+        "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
+    })
+}
+
+async fn list(finder: &Finder) -> CliResult {
+    let rows =
+        Vec::from_iter(read(finder, None, false).await?.iter().map(|one| to_json(finder, one)));
+    if finder.connect.is_json() {
+        rows.iter().for_each(|row| println!("{row}"));
+        return Ok(());
+    }
+    let cells = |row: &Value| {
+        let [state, kind, time, user, commit, error] =
+            ["state", "kind", "time", "user", "commit", "error"]
+                .map(|name| row[name].as_str().unwrap_or("-"));
+        let (time, dirty) = (
+            time.split('.').next().unwrap_or(time),
+            commit.split_once('-').map_or("", |_| "-dirty"),
+        );
+        let commit = commit.get(..8).map_or(commit.to_owned(), |short| format!("{short}{dirty}"));
+        [&row["release"].to_string(), state, kind, &format!("{time}Z"), user, &commit, error]
+            .map(printable)
+    };
+    table::print(
+        ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "ERROR"],
+        &Vec::from_iter(rows.iter().map(cells)),
+    );
+    Ok(())
+}
+
+async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
+    let number = match number {
+        Some(number) => number,
+        None => read(finder, None, false).await?[0].release.number,
+    };
+    let status = read(finder, Some(number), true).await?.swap_remove(0);
+    if finder.connect.is_json() {
+        let mut object = to_json(finder, &status);
+        object["files"] = status
+            .source
+            .iter()
+            .map(|(name, text)| json!({ "name": name, "text": text }))
+            .collect();
+        object["content"] = json!(status.release.content);
+        println!("{object}");
+        return Ok(());
+    }
+    let from = status.release.source.filter(|_| !status.source.is_empty());
+    let from = from.ok_or_else(|| {
+        format!("release {number} has no Compose file; --output json prints its services")
+    })?;
+    if from != number {
+        note(&format!(
+            "release {number} ({}) has the files of release {from}",
+            describe_kind(&status.release.kind)
+        ));
+    }
+    for (name, text) in &status.source {
+        note(&printable(&format!("# {name}")));
+        text.lines().for_each(|text| {
+            line!("{}", Vec::from_iter(text.split('\t').map(printable)).join("\t"))
+        });
+    }
+    Ok(())
+}
+
+/// Returns each setting that differs between two releases, with its old and new value.
+fn compare(old: &Content<Job>, new: &Content<Job>, show_values: bool) -> Vec<(String, [Value; 2])> {
+    let mut found = Vec::new();
+    let names =
+        |content: &Content<Job>| Vec::from_iter(content.services.iter().map(|one| one.job.clone()));
+    for job in BTreeSet::from_iter([names(old), names(new)].concat()) {
+        match [old, new].map(|content| content.service(&job)) {
+            [Some(old), Some(new)] => {
+                let mut settings = differences(&old.spec, &new.spec, show_values);
+                let [from, to] = [old, new]
+                    .map(|one| json!(Vec::from_iter(one.depends_on.iter().map(|on| &on.job))));
+                settings.extend((from != to).then(|| ("depends_on".into(), [from, to])));
+                found.extend(
+                    settings
+                        .into_iter()
+                        .map(|(setting, values)| (format!("{job}: {setting}"), values)),
+                );
+            }
+            sides => {
+                found.push((job, sides.map(|side| side.map_or("absent", |_| "present").into())))
+            }
+        }
+    }
+    for route in BTreeSet::from_iter(old.routes.keys().chain(new.routes.keys())) {
+        let sides = [old, new].map(|content| json!(content.routes.get(route)));
+        found.extend((sides[0] != sides[1]).then(|| (format!("route {route}"), sides)));
+    }
+    found
+}
+
+async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult {
+    let kept =
+        Vec::from_iter(read(finder, None, false).await?.iter().map(|one| one.release.number));
+    let to = numbers.get(1).unwrap_or(&kept[0]);
+    let from = numbers.first().or(kept.get(1)).ok_or("there is only one release")?;
+    let (old, new) =
+        (read(finder, Some(*from), false).await?, read(finder, Some(*to), false).await?);
+    let differences = compare(&old[0].release.content, &new[0].release.content, show_values);
+    if differences.is_empty() {
+        note(&format!("releases {from} and {to} have the same settings"));
+    } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {
+        note("--show-values shows the values of variables");
+    }
+    for (setting, [old, new]) in differences {
+        match finder.connect.is_json() {
+            true => println!(
+                "{}",
+                json!({ "from": from, "to": to, "setting": setting, "old": old, "new": new })
+            ),
+            false => line!("{}", printable(&format!("{setting}: {old} -> {new}"))),
+        }
+    }
+    Ok(())
+}
+
+async fn follow(finder: &Finder) -> CliResult {
+    let application = finder.whole(finder.application()?);
+    let jobs = finder.jobs.scoped(Scope::Application(application.name.to_owned()));
+    let view = with_timeout(&finder.connect, jobs.view()).await?;
+    let run = view.targets.get(application.name).and_then(|stored| stored.record.release.as_ref());
+    let run = run.ok_or_else(|| {
+        format!("{} has no releases: `synod deploy` records one", application.name)
+    })?;
+    let plan = Plan { run: Some(RunId { id: run.id, kind: run.kind.clone() }), ..Plan::default() };
+    application.follow(&plan, false).await?;
+    note(&format!("{} of {} has succeeded", run.kind, application.name));
+    Ok(())
+}
+
+impl ReleaseArgs {
+    pub(super) async fn run(self) -> CliResult {
+        use ReleaseCommand::{Cancel, Diff, Follow, List, Show};
+        let (List(project)
+        | Show { project, .. }
+        | Diff { project, .. }
+        | Follow(project)
+        | Cancel(project)) = &self.command;
+        let finder = project.open(Intent::Change).await?;
+        match &self.command {
+            List(_) => list(&finder).await,
+            Show { number, .. } => show(&finder, *number).await,
+            Diff { numbers, show_values, .. } => diff(&finder, numbers, *show_values).await,
+            Follow(_) => follow(&finder).await,
+            Cancel(_) => {
+                let application = finder.whole(finder.application()?);
+                let plan = application.submit(releases::Intent::Cancel, false).await?;
+                match finder.connect.is_json() {
+                    true => println!(
+                        "{}",
+                        json!({ "application": application.name, "release": plan.release, "state": "cancelled" })
+                    ),
+                    false => {
+                        line!("{}: cancelled; `synod ps` shows what was changed", application.name)
+                    }
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Arguments of `synod env`.
+#[derive(Args)]
+pub struct EnvArgs {
+    /// Service (web, shop/web)
+    #[arg(value_name = "SERVICE")]
+    target: String,
+    /// Variables to set. Without these and --unset, the command prints the service's variables
+    #[arg(value_parser = variables::parse_or_inherit, value_name = "NAME=VALUE")]
+    set: Vec<(String, String)>,
+    /// Remove a variable
+    #[arg(long, value_name = "NAME")]
+    unset: Vec<String>,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+impl EnvArgs {
+    pub(super) async fn run(self) -> CliResult {
+        let finder = self.project.open(Intent::Change).await?;
+        let mut variables = BTreeMap::from_iter(self.unset.into_iter().map(|name| (name, None)));
+        variables.extend(self.set.into_iter().map(|(name, value)| (name, Some(value))));
+        if variables.is_empty() {
+            for (name, value) in &finder.find(&self.target).await?.only_job("env")?.spec().env {
+                match finder.connect.is_json() {
+                    true => println!("{}", json!({ "name": name, "value": value })),
+                    false => line!("{}", printable(&format!("{name}={value}"))),
+                }
+            }
+            return Ok(());
+        }
+        let job = find_running_service(&finder, &self.target, "env").await?;
+        if job.application() == synod_jobs::DEFAULT_APPLICATION {
+            return Err("a service without an application has no releases: use `synod deploy SERVICE --env NAME=VALUE`".into());
+        }
+        let application = finder.whole(job.application());
+        let plan = application
+            .submit(releases::Intent::SetVariables { job: job.name.clone(), variables }, false)
+            .await?;
+        print_notices(&plan);
+        application.follow(&plan, false).await?;
+        note("the next `synod deploy` applies the Compose file's variables again");
+        Ok(())
+    }
+}

@@ -1,0 +1,246 @@
+//! Submits work for a whole application, and reports what the cluster does with it.
+
+use super::deploy::{
+    POLL_INTERVAL, RolloutProgress, format_failure, instance_nodes, print_deployed,
+};
+use super::logs::watch_views;
+use super::with_timeout;
+use crate::CliResult;
+use crate::client::ConnectArgs;
+use serde_json::json;
+use std::collections::BTreeMap;
+use synod_jobs::model::releases::{
+    Action, Intent, Plan, ReleaseKind, Run, RunId, RunKind, RunState, Step, StepState, Target,
+};
+use synod_jobs::{JobClient, JobSnapshot, Scope, now_ms};
+use synod_supervisor::{line, note, printable, scoped};
+
+/// One application in the cluster.
+#[derive(Clone, Copy)]
+pub(super) struct Application<'a> {
+    pub connect: &'a ConnectArgs,
+    pub jobs: &'a JobClient,
+    pub name: &'a str,
+}
+
+pub(super) fn print_notices(plan: &Plan) {
+    plan.notices.iter().for_each(|notice| note(&printable(notice)));
+}
+
+/// Prints the state of a job that has no instances to report.
+pub(super) fn print_state(connect: &ConnectArgs, job: &str, state: &str) {
+    match connect.is_json() {
+        true => println!("{}", json!({ "job": job, "state": state })),
+        false => line!("{job}: {state}"),
+    }
+}
+
+pub(super) fn describe_kind(kind: &ReleaseKind) -> String {
+    match kind {
+        ReleaseKind::Deployment => "deployment".into(),
+        ReleaseKind::Rollback(Some(number)) => format!("rollback to {number}"),
+        ReleaseKind::Rollback(None) => "rollback".into(),
+        ReleaseKind::Variables(job) => format!("variables of {job}"),
+        ReleaseKind::Observed => "found running".into(),
+    }
+}
+
+/// Describes an application's newest release, unless it has succeeded.
+pub(super) fn describe_standing(view: &JobSnapshot, application: &str) -> Option<String> {
+    let run = view.targets.get(application)?.record.release.as_ref()?;
+    let number = run.number();
+    if let Some(release) = view.unfinished_release(application, now_ms()) {
+        let evidence = release.evidence().join("\n  ");
+        return Some(format!("{}\n  {evidence}\n{}", release.summary(), release.remedy()));
+    }
+    let follow = synod_advice::release_follow(application);
+    match run.state {
+        RunState::Succeeded => None,
+        state if state.is_active() => {
+            Some(format!("release {number} of {application} is running: {follow}"))
+        }
+        state => {
+            Some(format!("release {number} of {application}: {}; {follow} says why", state.name()))
+        }
+    }
+}
+
+impl Application<'_> {
+    /// Returns `None` if the cluster is too old for releases.
+    pub async fn try_submit(&self, intent: Intent, dry_run: bool) -> CliResult<Option<Plan>> {
+        // The client has a longer timeout of its own for a change.
+        with_timeout(self.connect, self.jobs.check_ready()).await?;
+        match self.jobs.release(self.name, intent, dry_run).await.map_err(|e| e.to_string()) {
+            Err(reason) if reason.starts_with(synod_jobs::api::OLD_MEMBERS) => {
+                note(&printable(&reason));
+                Ok(None)
+            }
+            answer => answer,
+        }
+    }
+
+    pub async fn submit(&self, intent: Intent, dry_run: bool) -> CliResult<Plan> {
+        let too_old = "the cluster is too old for this client's releases: run `synod upgrade`, or use a client of the cluster's version";
+        Ok(self.try_submit(intent, dry_run).await?.ok_or(too_old)?)
+    }
+
+    /// Reports the progress of a plan until it has succeeded. With `prints_states`, also reports the
+    /// jobs that have no instances.
+    pub async fn follow(&self, plan: &Plan, prints_states: bool) -> CliResult {
+        let Some(RunId { id, kind }) = &plan.run else { return Ok(()) };
+        let jobs = self.jobs.scoped(Scope::Application(self.name.to_owned()));
+        let mut views = watch_views(self.connect, &jobs).await?;
+        let mut reporter = Reporter { connect: self.connect, prints_states, seen: BTreeMap::new() };
+        loop {
+            let view = views.borrow_and_update().clone();
+            view.check_target_readable(self.name)?;
+            let target = view.targets.get(self.name).map(|stored| &stored.record);
+            let Some((target, run)) =
+                target.and_then(|one| Some((one, one.runs().find(|run| run.id == *id)?)))
+            else {
+                return self.replaced(target, kind);
+            };
+            run.steps.iter().for_each(|step| reporter.report(&view, step));
+            if run.state == RunState::Succeeded {
+                return Ok(());
+            }
+            let is_newest = target.release.as_ref() == Some(run);
+            let awaits_rollback = run.state == RunState::Failed && run.undoes_failure && is_newest;
+            if !run.state.is_active() && !awaits_rollback {
+                return Err(self.failure(&view, target, run).await);
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
+        }
+    }
+
+    /// Returns the result of a run that the target no longer has.
+    fn replaced(&self, target: Option<&Target>, kind: &RunKind) -> CliResult {
+        let mut outcomes = target.into_iter().flat_map(Target::outcomes);
+        match (kind, outcomes.find(|outcome| RunKind::Release(outcome.number) == *kind)) {
+            (RunKind::Removal { .. }, _) if target.is_none() => Ok(()),
+            (_, Some(outcome)) if outcome.state == RunState::Succeeded => Ok(()),
+            (_, Some(outcome)) => Err(self.ending(kind, outcome.state, &outcome.error)),
+            (_, None) => Err(format!(
+                "{kind} of {} was replaced by another change; see `synod ps`",
+                self.name
+            )),
+        }
+    }
+
+    fn ending(&self, kind: &RunKind, state: RunState, error: &str) -> String {
+        let verb = if state == RunState::Failed {
+            "has failed:".into()
+        } else {
+            format!("was {}", state.name())
+        };
+        printable(&format!("{kind} of {} {verb} {error}", self.name))
+    }
+
+    /// Describes a run that has not succeeded, after any automatic rollback has ended.
+    async fn failure(&self, view: &JobSnapshot, target: &Target, run: &Run) -> String {
+        let mut lines =
+            Vec::from_iter(run.failures().map(|(job, failure)| format_failure(view, job, failure)));
+        let left = run
+            .steps
+            .iter()
+            .filter(|step| step.state == StepState::Waiting && step.action != Action::Unchanged);
+        let left = Vec::from_iter(left.map(|step| step.job.as_str())).join(", ");
+        if !left.is_empty() && !lines.is_empty() {
+            lines.push(format!("not changed, because a dependency has failed: {left}"));
+        }
+        lines
+            .extend((!run.error.is_empty()).then(|| self.ending(&run.kind, run.state, &run.error)));
+        match target.release.as_ref().filter(|_| run.number() > 0) {
+            Some(next) if next.id == run.undo_id() => {
+                note(&format!("release {} has failed: rolling {} back", run.number(), self.name));
+                let plan = Plan {
+                    run: Some(RunId { id: next.id, kind: next.kind.clone() }),
+                    ..Plan::default()
+                };
+                lines.push(match Box::pin(self.follow(&plan, false)).await {
+                    Ok(()) => format!(
+                        "{} was rolled back, in release {}. Changes to its data are not undone",
+                        self.name,
+                        next.number()
+                    ),
+                    Err(error) => {
+                        format!("the automatic rollback has not succeeded either:\n{error}")
+                    }
+                });
+            }
+            Some(newest)
+                if newest == run && view.unfinished_release(self.name, now_ms()).is_some() =>
+            {
+                lines.extend(describe_standing(view, self.name));
+            }
+            _ => {}
+        }
+        lines.join("\n")
+    }
+}
+
+/// Prints each step's progress once.
+struct Reporter<'a> {
+    connect: &'a ConnectArgs,
+    prints_states: bool,
+    seen: BTreeMap<String, (StepState, RolloutProgress)>,
+}
+
+impl Reporter<'_> {
+    fn report(&mut self, view: &JobSnapshot, step: &Step) {
+        let (connect, name) = (self.connect, &step.job);
+        let new = || (StepState::Waiting, RolloutProgress::new());
+        let (seen, progress) = self.seen.entry(name.clone()).or_insert_with(new);
+        let before = std::mem::replace(seen, step.state.clone());
+        let Some(stored) = view.jobs.get(name) else { return };
+        if before != step.state {
+            progress.restart_timer();
+        }
+        if let StepState::Failed(_) = before
+            && before != step.state
+        {
+            note(&format!("{name} has failed before other services were ready; trying again"));
+        }
+        let state = match (&step.state, step.action) {
+            (StepState::Waiting | StepState::Submitted, _) if !stored.record.job.is_lasting() => {
+                return progress.report_one_off(view, stored);
+            }
+            (StepState::Submitted | StepState::Healthy, _)
+                if before == step.state && step.action != Action::Stop =>
+            {
+                return progress.report(view, stored);
+            }
+            _ if before == step.state || !step.state.is_ready() => return,
+            (StepState::Finished | StepState::Skipped, _) => {
+                return print_finished(connect, name, step.state == StepState::Finished);
+            }
+            (_, Action::Stop | Action::Replace) => "stopped",
+            _ if !stored.record.job.is_service => "scheduled",
+            _ if before == StepState::Healthy => return,
+            _ => {
+                return print_deployed(
+                    connect,
+                    name,
+                    step.version,
+                    &instance_nodes(view, &stored.record),
+                );
+            }
+        };
+        if self.prints_states {
+            print_state(connect, name, state);
+        }
+    }
+}
+
+fn print_finished(connect: &ConnectArgs, name: &str, has_run: bool) {
+    match (connect.is_json(), has_run) {
+        (true, _) => {
+            println!("{}", json!({ "job": name, "finished": has_run, "skipped": !has_run }))
+        }
+        (false, true) => line!("{name}: finished"),
+        (false, false) => line!(
+            "{name}: not run again; its last run succeeded, and {} repeats it",
+            scoped(&synod_advice::job_restart(name).to_string())
+        ),
+    }
+}

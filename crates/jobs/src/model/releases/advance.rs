@@ -1,0 +1,397 @@
+//! Computes the leader's next write for an application.
+
+use super::archive::{BYTES_MAX, CHANGES_MAX};
+use super::record::{Baseline, fingerprint, guarded, put_target, sized};
+use super::{
+    Action, Aftermath, Archive, Chores, Cluster, Failure, Intent, Progress, ReleaseRequest, Run,
+    RunKind, RunState, Step, StepState, Target, routes,
+};
+use crate::model::scheduling::decide::Transaction;
+use crate::{Job, JobChange, JobError, JobEvent, JobRecord, JobSnapshot, JobWrite};
+use synod_base::is_planted;
+use synod_client::Change;
+
+/// The most changes that the write of one job has.
+const CHANGES_PER_JOB: usize = 3;
+/// The number of failures that keep their stderr, so that the target stays small.
+const QUOTED_FAILURES_MAX: usize = 5;
+
+/// The leader's next task for an application.
+#[derive(Debug)]
+pub enum Advance {
+    Commit(Transaction),
+    /// Do the chores, which may be repeated, and then commit.
+    Finish(Chores, Transaction),
+    /// Submit this rollback.
+    Undo(ReleaseRequest),
+}
+
+/// Returns the next task, or `None` while the application waits for its jobs. After a
+/// [`JobError::Invalid`], call [`abandon`].
+pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance>, JobError> {
+    let Some(stored) = cluster.jobs.targets.get(application) else { return Ok(None) };
+    let archive = Archive { read: cluster.read, application };
+    let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
+    if std::mem::take(&mut target.is_restored) {
+        for run in target.release.iter_mut().chain(&mut target.operation) {
+            run.undoes_failure = false;
+            if run.state.is_active() {
+                let reason = "the cluster was restored from a backup";
+                txn.events.push(run.enter(application, RunState::Cancelled, reason));
+            }
+        }
+    } else if target.needs_sweep {
+        // A release that cannot be read may need any spec.
+        let garbage = archive.garbage(&target).unwrap_or_default();
+        target.needs_sweep = garbage.len() > CHANGES_MAX;
+        txn.changes.extend(garbage.into_iter().take(CHANGES_MAX).map(Change::Delete));
+    } else if let Some(run) = &target.release
+        && run.state == RunState::Failed
+        && run.undoes_failure
+    {
+        let intent = Intent::Rollback { to: target.last_success(), keep_secrets: false };
+        let (application, id) = (application.to_owned(), run.undo_id());
+        return Ok(Some(Advance::Undo(ReleaseRequest { application, id, dry_run: false, intent })));
+    } else if let Some(chores) = (Round { cluster, archive, txn: &mut txn }).run(&mut target)? {
+        if !chores.removes_application {
+            txn.changes.push(put_target(application, &target));
+        }
+        return Ok(Some(Advance::Finish(chores, txn)));
+    }
+    if target == stored.record && txn.changes.is_empty() {
+        return Ok(None);
+    }
+    txn.changes.push(put_target(application, &target));
+    Ok(Some(Advance::Commit(txn)))
+}
+
+/// Ends the work for an application that the leader cannot do.
+pub fn abandon(view: &JobSnapshot, application: &str, reason: &str) -> Option<Transaction> {
+    let stored = view.targets.get(application)?;
+    let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
+    target.needs_sweep = false;
+    for run in target.release.iter_mut().chain(&mut target.operation) {
+        if run.state.is_active() {
+            txn.events.push(run.enter(application, RunState::Failed, reason));
+        } else if run.state == RunState::Failed && std::mem::take(&mut run.undoes_failure) {
+            let reason = format!("the automatic rollback is not possible: {reason}");
+            txn.events.push(run.enter(application, RunState::Failed, &reason));
+        }
+    }
+    txn.changes.push(put_target(application, &target));
+    Some(txn)
+}
+
+/// The computation of one transaction.
+pub(super) struct Round<'a> {
+    pub cluster: Cluster<'a>,
+    pub archive: Archive<'a>,
+    pub txn: &'a mut Transaction,
+}
+
+impl Round<'_> {
+    fn run(&mut self, target: &mut Target) -> Result<Option<Chores>, JobError> {
+        // One run at a time may write, because two could write the same job.
+        for slot in [|t: &mut Target| t.operation.take(), |t: &mut Target| t.release.take()] {
+            let Some(mut run) = slot(target) else { continue };
+            let chores = match run.state {
+                RunState::Running => self.take_steps(&mut run, target).map(|()| None),
+                RunState::Finishing => self.finish(&mut run, target),
+                _ => Ok(None),
+            };
+            match run.kind {
+                RunKind::Release(_) => target.release = Some(run),
+                _ => target.operation = Some(run),
+            }
+            if !matches!(chores, Ok(None)) || !self.txn.changes.is_empty() {
+                return chores;
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_steps(&mut self, run: &mut Run, target: &mut Target) -> Result<(), JobError> {
+        let application = self.archive.application;
+        if let RunKind::Release(number) = run.kind {
+            let content = self.archive.release(number)?.content;
+            let mut changes = self.cluster.route_changes(application, target, &content)?;
+            changes.retain(|change| !change.is_in_use);
+            if !changes.is_empty() {
+                routes::apply(changes, &content.routes, target, self.txn);
+                return Ok(());
+            }
+        }
+        let mut is_busy = false;
+        // A renamed service needs the ports and the volumes of the one that is stopped.
+        let mut is_stopping = false;
+        for index in 0..run.steps.len() {
+            let (before, is_stop) =
+                (run.steps[index].state.clone(), run.steps[index].action == Action::Stop);
+            if before == StepState::Waiting && (is_stop || !is_stopping) {
+                is_busy |= self.begin(run, index)?;
+            } else if matches!(before, StepState::Submitted | StepState::Healthy) {
+                run.steps[index].state = self.observe(&run.steps[index]);
+            }
+            let is_quoted = before != run.steps[index].state
+                && matches!(run.steps[index].state, StepState::Failed(_))
+                && run.failures().count() <= QUOTED_FAILURES_MAX;
+            let step = &mut run.steps[index];
+            if step.state != before {
+                if let (StepState::Failed(failure), false) = (&mut step.state, is_quoted) {
+                    failure.stderr.clear();
+                }
+                if step.action == Action::Start {
+                    target.dropped.remove(&step.job);
+                }
+                self.log(&run.kind, step);
+            }
+            is_busy |= step.state == StepState::Submitted;
+            is_stopping |= is_stop && !step.state.is_ready();
+        }
+        if is_busy || self.retry_early_failures(run) {
+            return Ok(());
+        }
+        if run.failures().next().is_some() {
+            self.txn.events.push(run.enter(application, RunState::Failed, ""));
+        } else if run.steps.iter().all(|step| step.state != StepState::Healthy) {
+            self.conclude(run)?;
+        }
+        Ok(())
+    }
+
+    fn log(&mut self, run: &RunKind, step: &Step) {
+        let (application, run) = (self.archive.application.to_owned(), run.clone());
+        let (job, action, state) = (step.job.clone(), step.action, Box::new(step.state.clone()));
+        self.txn.events.push(JobEvent::StepChanged { application, run, job, action, state });
+    }
+
+    /// Begins a step if its dependencies are ready. Returns whether it is due, but has to wait.
+    fn begin(&mut self, run: &mut Run, index: usize) -> Result<bool, JobError> {
+        let view = self.cluster.jobs;
+        for (other, needs_health) in run.steps[index].after.clone() {
+            let Some(other) = run.steps.get(other).filter(|other| other.state.is_ready()) else {
+                return Ok(false);
+            };
+            let is_service = view.record(&other.job).is_some_and(|record| record.job.is_service);
+            let has_exited = matches!(other.state, StepState::Finished | StepState::Skipped);
+            if needs_health && is_service && has_exited {
+                let reason = format!(
+                    "{} needs {} to be healthy, but that has exited; use `service_completed_successfully`",
+                    run.steps[index].job, other.job
+                );
+                run.steps[index].state = StepState::Failed(reason.into());
+                return Ok(false);
+            }
+        }
+        if !self.has_room() {
+            return Ok(true);
+        }
+        let (ready, planned) = (changed_and_ready(run), self.plan_write(run, &run.steps[index]));
+        let step = &mut run.steps[index];
+        match planned {
+            Ok(mut write) => {
+                let live = view.record(&step.job);
+                step.version = write.record.as_ref().or(live).map_or(0, |one| one.rollout.version);
+                (step.state, step.ready_before) = (StepState::Submitted, Some(ready));
+                if write.changes.is_empty() {
+                    step.state = match self.observe(step) {
+                        StepState::Finished => StepState::Skipped,
+                        state => state,
+                    };
+                } else if is_planted("releases: a step is recorded after its write") {
+                    (step.state, step.action) = (StepState::Waiting, Action::Start);
+                }
+                write.sign(run.user.clone(), run.id, self.cluster.now_ms);
+                self.txn.conditions.extend(write.conditions);
+                self.txn.changes.extend(write.changes);
+            }
+            Err(JobError::Stopping(_)) => return Ok(true),
+            Err(JobError::StillActive(name))
+                if view.record(&name).is_some_and(|r| !r.job.is_lasting()) =>
+            {
+                return Ok(true);
+            }
+            Err(error @ JobError::Cluster(_)) => return Err(error),
+            Err(error) => step.state = StepState::Failed(error.to_string().into()),
+        }
+        Ok(step.state == StepState::Waiting)
+    }
+
+    /// Returns whether the transaction can take the write of another job.
+    fn has_room(&self) -> bool {
+        let size =
+            |change: &Change| if let Change::Put(_, value, _) = change { value.len() } else { 0 };
+        // A quota is checked against the stored jobs.
+        let has_quota = self.cluster.jobs.application(self.archive.application).limits_jobs();
+        self.txn.changes.is_empty()
+            || !has_quota
+                && self.txn.changes.len() + CHANGES_PER_JOB <= CHANGES_MAX
+                && self.txn.changes.iter().map(size).sum::<usize>() < BYTES_MAX / 4
+    }
+
+    /// Returns the write of a step, which is empty if the job needs none.
+    fn plan_write(&self, run: &Run, step: &Step) -> Result<JobWrite, JobError> {
+        let Cluster { jobs: view, now_ms, .. } = self.cluster;
+        let (name, live) = (&step.job, view.record(&step.job));
+        view.check_job_readable(name).map_err(JobError::Invalid)?;
+        let is_foreign =
+            live.is_some_and(|one| one.job.application_name() != self.archive.application);
+        if step.action == Action::Stop {
+            return match live.filter(|_| !is_foreign) {
+                Some(_) => view.prepare(&JobChange::Stop { name: name.clone() }, now_ms),
+                None => Ok(JobWrite::default()),
+            };
+        }
+        if is_foreign && run.is_confined {
+            return Err(JobError::Invalid(format!("job {name:?} belongs to another application")));
+        }
+        live.map_or(Ok(()), |live| check_untouched(step, live))?;
+        let spec = match (&step.spec, live.zip(step.baseline.as_ref())) {
+            (Some(hash), Some((live, found))) => {
+                sized(&self.archive.spec(hash)?, &live.job, found.size)
+            }
+            (Some(hash), None) => self.archive.spec(hash)?,
+            (None, _) => live.ok_or_else(|| JobError::NotFound(name.clone()))?.job.clone(),
+        };
+        if step.action == Action::Unchanged
+            && live.is_some_and(|r| r.changed_fields(&spec).is_empty())
+        {
+            return Ok(JobWrite::default());
+        }
+        if run.is_confined {
+            view.check_claims(&spec)
+                .and_then(|()| view.check_volume_owners(&spec))
+                .map_err(JobError::Invalid)?;
+        }
+        let is_rollback = match run.kind {
+            RunKind::Release(number) => {
+                matches!(self.archive.release(number)?.kind, super::ReleaseKind::Rollback(_))
+            }
+            _ => false,
+        };
+        view.prepare_step(step.action, spec, (is_rollback, run.takes_over), now_ms)
+    }
+
+    fn observe(&self, step: &Step) -> StepState {
+        let Cluster { jobs: view, now_ms, .. } = self.cluster;
+        let progress = match (view.record(&step.job), step.action) {
+            (None, Action::Stop) | (_, Action::Replace) => return StepState::Done,
+            (Some(record), Action::Stop) => {
+                return match record.stopped || view.has_ended(record) {
+                    false => StepState::Failed(format!("{} was started again", step.job).into()),
+                    true if view.has_ended(record) => StepState::Done,
+                    true => StepState::Submitted,
+                };
+            }
+            (Some(record), _) if record.job.schedule.is_some() => return StepState::Done,
+            (Some(record), _) if !record.job.is_service => view.completion_progress(record),
+            _ => view.rollout_progress(&step.job, step.version, now_ms),
+        };
+        let has_exited = view.record(&step.job).is_some_and(|record| view.has_completed(record));
+        match progress {
+            Progress::Failed(failure) => StepState::Failed(failure),
+            Progress::Pending => step.state.clone(),
+            _ if has_exited => StepState::Finished,
+            Progress::Usable => StepState::Healthy,
+            Progress::Complete => StepState::Done,
+        }
+    }
+
+    /// Repeats the steps of new services that have crashed before others were ready, because a program
+    /// may need a service that it does not declare. Returns whether there are any.
+    fn retry_early_failures(&mut self, run: &mut Run) -> bool {
+        let (ready, mut has_retried) = (changed_and_ready(run), false);
+        for step in &mut run.steps {
+            let is_retrying = matches!(
+                step.state,
+                StepState::Failed(Failure { aftermath: Some(Aftermath::Retrying), .. })
+            );
+            let record = self.cluster.jobs.record(&step.job);
+            if let Some(record) =
+                record.filter(|one| one.rollout.version == step.version && !one.stopped)
+                && is_retrying
+                && step.ready_before.is_some_and(|before| before < ready)
+            {
+                (step.state, step.action) = (StepState::Waiting, Action::Retry);
+                step.baseline = Some(Baseline::of(record));
+                self.log(&run.kind, step);
+                has_retried = true;
+            }
+        }
+        has_retried
+    }
+}
+
+fn changed_and_ready(run: &Run) -> usize {
+    run.steps
+        .iter()
+        .filter(|step| step.action != Action::Unchanged && step.state.is_ready())
+        .count()
+}
+
+/// Fails if someone has stopped or deployed a job since its step was planned.
+fn check_untouched(step: &Step, live: &JobRecord) -> Result<(), JobError> {
+    let (name, found) = (&step.job, step.baseline.as_ref());
+    if !live.job.is_lasting() {
+        return Ok(());
+    }
+    if live.stopped && found.is_some_and(|found| !found.is_stopped) {
+        return Err(JobError::Invalid(format!("job {name:?} was stopped")));
+    }
+    let is_changed = found.is_none_or(|found| {
+        (live.rollout.newest_version() > found.version || !live.job.is_service)
+            && fingerprint(&live.job) != found.fingerprint
+    });
+    match is_changed {
+        true => {
+            Err(JobError::Invalid(format!("{name} was changed concurrently, and stays as it is")))
+        }
+        false => Ok(()),
+    }
+}
+
+/// Returns the change with which a step gives a job this spec.
+pub(super) fn change_of(spec: Job, restart: bool, take_over: bool) -> JobChange {
+    let job = Box::new(spec);
+    match job.is_service {
+        true => JobChange::Deploy { job, anyway: true, restart, revision: None, take_over },
+        false => JobChange::Submit { job, anyway: true, take_over },
+    }
+}
+
+impl JobSnapshot {
+    /// Builds the write that gives a job a spec.
+    pub(super) fn prepare_step(
+        &self,
+        action: Action,
+        spec: Job,
+        (is_rollback, take_over): (bool, bool),
+        now_ms: u64,
+    ) -> Result<JobWrite, JobError> {
+        let stored = self.jobs.get(&spec.name);
+        if let Some(stored) = stored.filter(|one| action == Action::Replace && one.record.stopped) {
+            let record = JobRecord { job: spec.to_stored(), ..stored.record.clone() };
+            return Ok(JobWrite::replacing(Some(stored), record));
+        }
+        // Cancelling an update keeps the instances that it has not replaced yet.
+        let open = stored.map(|one| &one.record).filter(|r| r.rollout.in_progress && !r.stopped);
+        if let Some((live, previous)) = open.and_then(|r| Some((r, r.rollout.previous.as_ref()?)))
+            && is_rollback
+            && previous.job.with_size_of(&live.job) == spec.to_stored()
+        {
+            let revert = JobChange::Revert { name: spec.name, version: Some(previous.number) };
+            return self.prepare(&revert, now_ms);
+        }
+        let restart =
+            action == Action::Restart || action != Action::Retry && self.is_finished(&spec);
+        let mut write = self.prepare(&change_of(spec, restart, take_over), now_ms)?;
+        if is_rollback {
+            // That version's release command has run before, and may reject a newer schema.
+            write.edit_record(|record| {
+                record.rollout.release = None;
+                record.rollout.origin.iter_mut().for_each(|origin| origin.is_revert = true);
+            });
+        }
+        Ok(write)
+    }
+}

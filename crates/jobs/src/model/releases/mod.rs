@@ -1,0 +1,78 @@
+//! Releases of whole applications.
+//!
+//! A [`Release`] is an immutable record of what an application is to run. The application's
+//! [`Target`] says how far the cluster has come with the newest one. [`submit`] turns a request into
+//! writes, and [`advance`] computes the leader's next write.
+//!
+//! **Invariants**
+//! - Every write is conditional on the target. A step writes its job and its own progress in one
+//!   transaction, so a new leader repeats no step, and a superseded release takes none.
+//! - The submitter's rights are checked for the whole release, before anything is stored.
+//! - A release does not overwrite what someone has done to a job since it was submitted.
+//! - A secret's file keeps its value until the release that changes it has succeeded.
+//! - A rollback runs nothing that runs to completion.
+
+mod advance;
+mod archive;
+mod deployment;
+mod finish;
+mod operations;
+mod plan;
+mod progress;
+mod record;
+mod request;
+mod rollback;
+mod routes;
+mod secrets;
+mod status;
+mod submit;
+
+pub use advance::{Advance, abandon, advance};
+pub use archive::{Archive, source_key};
+pub use finish::Chores;
+pub use progress::{Aftermath, Failure, Progress};
+pub use record::{
+    Action, Content, Dependency, Outcome, Release, ReleaseKind, Route, Run, RunKind, RunState,
+    Service, Step, StepState, Target,
+};
+pub use request::{
+    Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,
+    Unrestricted,
+};
+pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
+pub use status::UnfinishedRelease;
+pub use submit::submit;
+
+use crate::{JobSnapshot, ReadRange};
+
+/// The state of the cluster at one revision.
+#[derive(Clone, Copy)]
+pub struct Cluster<'a> {
+    /// All jobs and targets.
+    pub jobs: &'a JobSnapshot,
+    /// Reads the keys of releases and routes.
+    pub read: ReadRange<'a>,
+    pub now_ms: u64,
+}
+
+impl JobSnapshot {
+    /// Returns an application's jobs, by name.
+    pub fn jobs_of<'a>(
+        &'a self,
+        application: &'a str,
+    ) -> impl Iterator<Item = &'a crate::JobRecord> {
+        let records = self.jobs.values().map(|stored| &stored.record);
+        records.filter(move |record| record.job.application_name() == application)
+    }
+
+    fn record(&self, job: &str) -> Option<&crate::JobRecord> {
+        self.jobs.get(job).map(|stored| &stored.record)
+    }
+}
+
+impl crate::Job {
+    /// Returns whether this is a service or a schedule, which lasts until someone stops it.
+    pub fn is_lasting(&self) -> bool {
+        self.is_service || self.schedule.is_some()
+    }
+}

@@ -1,0 +1,353 @@
+//! Compares a release with what the cluster runs, and makes the checks that its steps will make.
+
+use super::advance::change_of;
+use super::record::{Baseline, fingerprint, size_of, sized};
+use super::submit::{Draft, Wanted};
+use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
+use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, Stored, TaskState, Visibility};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum routes of a release.
+const ROUTES_MAX: usize = 1_000;
+/// The number of jobs without room for which the reason is sought. Each takes a scheduling round.
+const EXPLAINED_MAX: usize = 3;
+
+/// By job: the jobs that it waits for, each with whether that has to be healthy.
+pub(super) type Order<'a> = BTreeMap<&'a str, BTreeMap<&'a str, bool>>;
+
+/// Returns the dependencies among some services. They pass through those that are left out.
+pub(super) fn order<Spec>(
+    services: &[Service<Spec>],
+    is_included: impl Fn(&str) -> bool,
+) -> Order<'_> {
+    let mut order = Order::new();
+    for service in services {
+        let mut after = BTreeMap::new();
+        for dependency in &service.depends_on {
+            if is_included(&dependency.job) {
+                after.insert(dependency.job.as_str(), dependency.needs_health);
+            } else {
+                for job in order.get(&*dependency.job).into_iter().flat_map(BTreeMap::keys) {
+                    after.entry(*job).or_insert(false);
+                }
+            }
+        }
+        order.insert(&service.job, after);
+    }
+    order
+}
+
+/// The steps of a run that is being planned.
+#[derive(Default)]
+pub(super) struct Steps {
+    pub all: Vec<Step>,
+    indices: BTreeMap<String, usize>,
+}
+
+impl Steps {
+    /// Adds a step that waits for those of `after` that were added earlier.
+    pub fn push(
+        &mut self,
+        view: &JobSnapshot,
+        job: &str,
+        action: Action,
+        after: Option<&BTreeMap<&str, bool>>,
+    ) -> &mut Step {
+        let index_of =
+            |(job, needs_health): (&&str, &bool)| Some((*self.indices.get(*job)?, *needs_health));
+        let after = after.into_iter().flatten().filter_map(index_of).collect();
+        let baseline = view.record(job).map(Baseline::of);
+        let active = baseline.as_ref().filter(|found| !found.is_stopped);
+        let settled = active.map(|found| found.fingerprint.clone());
+        let (job, state, index) = (job.to_owned(), StepState::Waiting, self.all.len());
+        self.indices.insert(job.clone(), index);
+        self.all.push(Step {
+            job,
+            action,
+            state,
+            version: 0,
+            spec: None,
+            after,
+            baseline,
+            settled,
+            ready_before: None,
+        });
+        &mut self.all[index]
+    }
+
+    fn action_of(&self, job: &str) -> Option<Action> {
+        self.indices.get(job).map(|index| self.all[*index].action)
+    }
+}
+
+/// Returns the volumes and host paths that hold a job's data.
+fn storage(job: &Job) -> BTreeSet<&str> {
+    let node = job.named_node().filter(|_| job.uses_host());
+    let volumes = job.volumes.iter().map(|mount| mount.name.as_str());
+    volumes.chain(job.written_host_paths()).chain(node).collect()
+}
+
+impl JobSnapshot {
+    fn compare(&self, spec: &Job, record: &JobRecord, now_ms: u64) -> (Action, Vec<String>) {
+        if record.stopped {
+            return (Action::Start, Vec::new());
+        }
+        let changes = record.changed_fields(spec);
+        let has_failed = || match spec.is_service {
+            true => self.failure(record, now_ms).is_some(),
+            false => matches!(self.task_counts(record), [0, 0, _, failed] if failed > 0),
+        };
+        match changes.is_empty() {
+            false => (Action::Update, changes),
+            true if has_failed() => (Action::Retry, changes),
+            true => (Action::Unchanged, changes),
+        }
+    }
+
+    /// Returns whether the work of a job that has finished may be gone, as a migration's is when its
+    /// database has a new volume. `steps` has the steps of its dependencies.
+    fn must_rerun(&self, service: &Service<Job>, wanted: &Wanted, steps: &Steps) -> bool {
+        let state = |job: &str| self.task(job, 0).map(|task| &task.state);
+        let Some(TaskState::Ended { at_ms, .. }) = state(&service.job) else { return true };
+        let mut needed = BTreeSet::from([&service.job]);
+        for Service { job, spec, depends_on } in wanted.content.services.iter().rev() {
+            if !needed.contains(job) {
+                continue;
+            }
+            needed.extend(depends_on.iter().map(|dependency| &dependency.job));
+            // An earlier deployment may have created the volume, and not have come this far.
+            let is_newer = |key| match self.volumes.get(&key) {
+                Some(volume) => volume.record.data_id() > *at_ms,
+                None => wanted.covered.contains(job),
+            };
+            let keeps_nothing = spec.volumes.is_empty()
+                && spec.written_host_paths().next().is_none()
+                && !service.spec.is_service;
+            let has_restarted = spec.is_service
+                && matches!(state(job), Some(TaskState::Running { since_ms, .. }) if since_ms > at_ms);
+            let loses_state = match steps.action_of(job) {
+                None => false,
+                Some(Action::Unchanged) => keeps_nothing && has_restarted,
+                Some(Action::Start) => true,
+                Some(_) => {
+                    keeps_nothing
+                        || self.record(job).is_none_or(|old| storage(&old.job) != storage(spec))
+                }
+            };
+            if loses_state || spec.schedule.is_none() && spec.mounted_keys(0).any(is_newer) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Pretends that a job has stopped, and holds nothing.
+    fn vacate(&mut self, job: &str) {
+        self.grants.retain(|(_, name, _), _| name != job);
+        self.tasks.retain(|(name, _), _| name != job);
+        self.jobs.entry(job.to_owned()).and_modify(|stored| stored.record.stopped = true);
+    }
+
+    /// Fails if the pending tasks of one of these jobs fit nowhere.
+    fn check_room(mut self, jobs: &BTreeSet<&str>, now_ms: u64) -> Result<(), JobError> {
+        let state = self.cluster_state(now_ms);
+        let placements = synod_jobs_placement::plan(&state, usize::MAX).placements;
+        let placed: BTreeSet<usize> =
+            placements.iter().map(|placement| placement.request).collect();
+        let pending = state.pending.iter().enumerate().filter(|(index, _)| !placed.contains(index));
+        let left: BTreeSet<&str> = pending.map(|(_, request)| request.job.as_str()).collect();
+        for name in left.intersection(jobs).take(EXPLAINED_MAX) {
+            let Some(stored) = self.jobs.get(*name).cloned() else { continue };
+            self.vacate(name);
+            let trial = self.dry_run_at(&stored.record.job, now_ms);
+            if let Some(reason) = trial.pending_reason.filter(|_| trial.victims.is_empty()) {
+                let reason =
+                    self.redact(reason, Visibility::Applications(&|_: &str| false)).to_string();
+                return Err(JobError::Invalid(format!(
+                    "{name}: there is no room for it beside the other services (pass --anyway to wait for room): {}",
+                    Vec::from_iter(reason.lines().map(str::trim)).join("; ")
+                )));
+            }
+            self.jobs.insert((*name).to_owned(), stored);
+        }
+        Ok(())
+    }
+}
+
+fn about(job: &str, error: JobError) -> JobError {
+    match error {
+        JobError::Denied(reason) => JobError::Denied(format!("{job}: {reason}")),
+        JobError::Invalid(reason) => JobError::Invalid(format!("{job}: {reason}")),
+        other => other,
+    }
+}
+
+impl Draft<'_> {
+    /// Returns the steps of a release, if the submitter may take them and the cluster can.
+    pub fn plan_steps(
+        &mut self,
+        wanted: &Wanted,
+        stored: &Content<String>,
+    ) -> Result<Vec<Step>, JobError> {
+        let (view, now_ms) = (self.cluster.jobs, self.cluster.now_ms);
+        let mut steps = self.stop_steps(&wanted.stop)?;
+        let services = &wanted.content.services;
+        let among_covered = order(services, |job| wanted.covered.contains(job));
+        let among_selected = order(services, |job| wanted.selected.contains(job));
+        let is_deployment = wanted.kind == ReleaseKind::Deployment;
+        let mut specs = Vec::new();
+        for (service, stored) in services
+            .iter()
+            .zip(&stored.services)
+            .filter(|(one, _)| wanted.covered.contains(&one.job))
+        {
+            let (job, live) = (&service.job, view.record(&service.job));
+            let spec = live.map_or(service.spec.clone(), |live| {
+                sized(&service.spec, &live.job, size_of(&live.job))
+            });
+            let (mut action, mut changes) =
+                live.map_or((Action::Start, Vec::new()), |live| view.compare(&spec, live, now_ms));
+            let is_done =
+                live.is_some_and(|live| view.has_ended(live) || view.is_finished(&live.job));
+            if is_deployment
+                && action == Action::Unchanged
+                && is_done
+                && view.must_rerun(service, wanted, &steps)
+            {
+                action = Action::Start;
+            }
+            if let Some(live) = live.filter(|live| live.stopped && !self.may_start(job, wanted)) {
+                changes = live.changed_fields(&spec);
+                if changes.is_empty() {
+                    continue;
+                }
+                action = Action::Replace;
+            }
+            let order =
+                if wanted.selected.contains(job) { &among_selected } else { &among_covered };
+            steps.push(view, job, action, order.get(&**job)).spec = Some(stored.spec.clone());
+            self.submission.plan.steps.push(PlannedStep { job: job.clone(), action, changes });
+            specs.extend((action != Action::Unchanged).then_some((action, spec)));
+        }
+        self.check_steps(wanted, &specs)?;
+        Ok(steps.all)
+    }
+
+    /// Returns whether a release starts a job that is stopped. Only a deployment overrules `synod stop`.
+    fn may_start(&self, job: &str, wanted: &Wanted) -> bool {
+        let is_dropped =
+            self.latest.as_ref().is_some_and(|latest| latest.content.service(job).is_none());
+        let step = self.running().and_then(|run| run.step(job));
+        is_dropped
+            || self.target.has_dropped(job)
+            || step.is_some_and(|step| {
+                step.action == Action::Start && step.state == StepState::Waiting
+            })
+            || wanted.kind == ReleaseKind::Deployment && wanted.selected.contains(job)
+    }
+
+    /// Takes the steps on a copy of the cluster's state.
+    fn check_steps(&self, wanted: &Wanted, specs: &[(Action, Job)]) -> Result<(), JobError> {
+        let (view, now_ms) = (self.cluster.jobs, self.cluster.now_ms);
+        let (mut future, mut placed) = (view.clone(), BTreeSet::new());
+        wanted.stop.iter().for_each(|job| future.vacate(job));
+        let is_rollback = matches!(wanted.kind, ReleaseKind::Rollback(_));
+        for (action, spec) in specs {
+            let (name, live) = (spec.name.as_str(), view.record(&spec.name));
+            // The other errors reveal details of the job.
+            let change = change_of(spec.clone(), false, wanted.takes_over);
+            self.authority.check_change(view, &change).map_err(|error| about(name, error))?;
+            if live.is_some_and(|live| live.stopped || !live.job.is_lasting()) {
+                future.vacate(name);
+            }
+            let write = future.prepare_step(
+                *action,
+                spec.clone(),
+                (is_rollback, wanted.takes_over),
+                now_ms,
+            );
+            let record = write.map_err(|error| about(name, error))?.record;
+            let Some(mut record) = record.filter(|record| record.job.is_lasting()) else {
+                continue;
+            };
+            let is_resized = |live: &JobRecord| live.job.resources() != record.job.resources();
+            if live
+                .is_none_or(|live| live.stopped || is_resized(live) || live.job.count < spec.count)
+                && !spec.every_node
+            {
+                placed.insert(name);
+            }
+            if live.is_some_and(is_resized) {
+                future.vacate(name);
+            }
+            (record.rollout.in_progress, record.rollout.release, record.rollout.previous) =
+                (false, None, None);
+            let created =
+                view.jobs.get(name).map_or(view.fence_revision + 1, |stored| stored.created);
+            future
+                .jobs
+                .insert(name.to_owned(), Stored { record, created, modified: created, session: 0 });
+        }
+        match wanted.checks_room && !placed.is_empty() {
+            true => future.check_room(&placed, now_ms),
+            false => Ok(()),
+        }
+    }
+
+    /// Plans to stop jobs, each after those that depend on it.
+    pub fn stop_steps(&mut self, jobs: &[String]) -> Result<Steps, JobError> {
+        let (view, mut steps) = (self.cluster.jobs, Steps::default());
+        let services = self.latest.as_ref().map_or(&[][..], |latest| &latest.content.services);
+        let names: BTreeSet<&str> = jobs.iter().map(String::as_str).collect();
+        let mut dependents = Order::new();
+        for (job, after) in order(services, |job| names.contains(job)) {
+            for other in after.keys() {
+                dependents.entry(other).or_default().insert(job, false);
+            }
+        }
+        let mut sorted = Vec::from_iter(names);
+        sorted.sort_by_cached_key(|job| services.iter().rev().position(|one| one.job == *job));
+        for job in sorted {
+            self.live(job).ok_or_else(|| JobError::NotFound(job.to_owned()))?;
+            self.authority.check_change(view, &JobChange::Stop { name: job.to_owned() })?;
+            steps.push(view, job, Action::Stop, dependents.get(job));
+            let step =
+                PlannedStep { job: job.to_owned(), action: Action::Stop, changes: Vec::new() };
+            self.submission.plan.steps.push(step);
+        }
+        Ok(steps)
+    }
+
+    /// Checks a release's routes. Returns whether any has to change.
+    pub fn plan_routes(&mut self, content: &Content<Job>) -> Result<bool, JobError> {
+        if content.routes.len() > ROUTES_MAX {
+            return Err(JobError::Invalid(format!(
+                "an application can have at most {ROUTES_MAX} routes"
+            )));
+        }
+        let changes =
+            self.cluster.route_changes(self.archive.application, &self.target, content)?;
+        for change in &changes {
+            self.authority.check_route(&change.route)?;
+            self.submission
+                .plan
+                .deletions
+                .extend(change.to.is_none().then(|| format!("route {}", change.route)));
+        }
+        let certified = content.routes.iter().filter(|(_, route)| route.certificate);
+        self.submission.certificates = certified.map(|(route, _)| route.clone()).collect();
+        Ok(!changes.is_empty())
+    }
+}
+
+/// Returns whether two releases run the same services and schedules, at the same hosts.
+pub(super) fn runs_the_same(one: &Content<Job>, other: &Content<Job>) -> bool {
+    let lasting = |content: &Content<Job>| -> BTreeSet<_> {
+        let specs = content.services.iter().map(|service| &service.spec);
+        specs
+            .filter(|spec| spec.is_lasting())
+            .map(|spec| (fingerprint(spec), size_of(spec)))
+            .collect()
+    };
+    one.routes == other.routes && lasting(one) == lasting(other)
+}

@@ -1,0 +1,282 @@
+//! Builds the release that returns an application to an earlier one.
+
+use super::plan::runs_the_same;
+use super::record::{size_of, sized};
+use super::submit::{Draft, Wanted};
+use super::{Content, Outcome, Release, ReleaseKind, RunState};
+use crate::{Job, JobError, JobRecord, last_change};
+use std::collections::BTreeSet;
+
+impl Draft<'_> {
+    /// Returns `None` if the application has been rolled back already.
+    pub fn rollback(
+        &mut self,
+        to: Option<u64>,
+        keep_secrets: bool,
+    ) -> Result<Option<Wanted>, JobError> {
+        self.note_rotations()?;
+        let state = self.target.release.as_ref().map(|run| run.state);
+        let (release, to) = match (to, self.latest.clone()) {
+            (Some(number), _) => (self.whole_release(number)?, to),
+            (None, Some(latest)) if !self.has_drifted()? => match latest.kind {
+                // The command may be the repetition of one that was interrupted.
+                ReleaseKind::Rollback(to) if state == Some(RunState::Succeeded) => {
+                    let (application, number) = (self.archive.application, latest.number);
+                    let goal = to.map_or(String::new(), |to| format!(" to release {to}"));
+                    self.notice(format!(
+                        "{application} was rolled back{goal} already, in release {number}; to go elsewhere, pass --to with a number from `synod release list`"
+                    ));
+                    return Ok(None);
+                }
+                ReleaseKind::Rollback(Some(to)) if self.whole_release(to).is_ok() => {
+                    (self.whole_release(to)?, Some(to))
+                }
+                ReleaseKind::Rollback(to) => (latest, to),
+                _ => {
+                    let number =
+                        self.release_before(&latest, state == Some(RunState::Succeeded))?;
+                    (self.archive.whole_release(number)?, Some(number))
+                }
+            },
+            (None, _) => (self.previous_versions()?, None),
+        };
+        let Release { number, commit, source, mut content, .. } = release;
+        let covered = self.cover(&mut content, number);
+        for (name, route) in &self.target.routes {
+            if self.target.adopted_routes.contains(name)
+                && content.service(&route.service).is_some()
+            {
+                content.routes.entry(name.clone()).or_insert_with(|| route.clone());
+            }
+        }
+        self.restore_secrets((&mut content, &covered), number, keep_secrets)?;
+        let is_later = |job: &&JobRecord| {
+            let name = &job.job.name;
+            let run = self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
+            content.service(name).is_none()
+                && (self.latest.as_ref().is_some_and(|one| one.content.service(name).is_some())
+                    || run.is_some_and(|run| run.step(name).is_some()))
+        };
+        let stop =
+            self.lasting_jobs().filter(is_later).map(|record| record.job.name.clone()).collect();
+        Ok(Some(Wanted {
+            kind: ReleaseKind::Rollback(to),
+            content,
+            selected: covered.clone(),
+            covered,
+            stop,
+            commit,
+            source,
+            has_own_source: false,
+            undoes_failure: false,
+            checks_room: false,
+            takes_over: false,
+        }))
+    }
+
+    fn successes(&self) -> impl Iterator<Item = Outcome> {
+        self.target.outcomes().filter(|outcome| outcome.state == RunState::Succeeded)
+    }
+
+    /// Reads a release that has succeeded.
+    fn whole_release(&self, number: u64) -> Result<Release<Job>, JobError> {
+        if self.successes().any(|outcome| outcome.number == number) {
+            return self.archive.whole_release(number);
+        }
+        let numbers = Vec::from_iter(self.successes().map(|outcome| outcome.number.to_string()));
+        let application = self.archive.application;
+        Err(JobError::Invalid(match numbers.is_empty() {
+            true => format!("{application} has no release that has succeeded"),
+            false => format!("{application} can only return to releases {}", numbers.join(", ")),
+        }))
+    }
+
+    /// Returns the last whole release that differs from the newest one.
+    fn release_before(&self, latest: &Release<Job>, has_succeeded: bool) -> Result<u64, JobError> {
+        if has_succeeded {
+            self.refuse_second_rollback(latest.at_ms)?;
+        }
+        let mut newest = latest.number - 1;
+        for Outcome { number, .. } in self.successes() {
+            if number > newest {
+                continue;
+            }
+            let release = self.archive.whole_release(number)?;
+            if !has_succeeded || !runs_the_same(&release.content, &latest.content) {
+                return Ok(number);
+            }
+            // The releases that it has undone are no better.
+            if let ReleaseKind::Rollback(Some(to)) = release.kind {
+                newest = to;
+            }
+        }
+        let application = self.archive.application;
+        Err(JobError::Invalid(format!(
+            "{application} has no earlier release that has succeeded; see `synod release list`"
+        )))
+    }
+
+    /// Fails if the last change, since `since_ms`, was rolled back without a release.
+    fn refuse_second_rollback(&self, since_ms: u64) -> Result<(), JobError> {
+        match self
+            .lasting_jobs()
+            .find(|one| one.rollout.has_returned() && one.submitted_ms > since_ms)
+        {
+            Some(JobRecord { job, .. }) => Err(JobError::Invalid(format!(
+                "the last change of {} was rolled back already. To go elsewhere, name a release with --to, or a service and its version",
+                job.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the application before the last change that was made without a release.
+    fn previous_versions(&mut self) -> Result<Release<Job>, JobError> {
+        let (records, mut content) = (Vec::from_iter(self.lasting_jobs()), self.current_content()?);
+        let changed = last_change(&records, |record| *record);
+        let origins = changed.iter().filter_map(|record| record.rollout.origin.as_ref());
+        let Some(at_ms) = origins.map(|origin| origin.at_ms).max() else {
+            return Err(JobError::Invalid(
+                "no running service has a recorded deployment: name the service".into(),
+            ));
+        };
+        self.refuse_second_rollback(at_ms.saturating_sub(1))?;
+        let mut has_earlier = false;
+        for service in &mut content.services {
+            let Some(record) = changed.iter().find(|record| record.job.name == service.job) else {
+                continue;
+            };
+            match record.versions().get(1) {
+                Some((_, spec, _)) => {
+                    (service.spec, has_earlier) = (spec.with_size_of(&record.job), true)
+                }
+                None => self
+                    .notice(format!("{} stays as it is: it has no earlier version", service.job)),
+            }
+        }
+        if !has_earlier {
+            return Err(JobError::Invalid(
+                "the last change only created or started services; see `synod releases`".into(),
+            ));
+        }
+        // Their values were not kept.
+        content.secrets.clear();
+        Ok(Release {
+            number: 0,
+            kind: ReleaseKind::Observed,
+            user: None,
+            at_ms,
+            commit: None,
+            source: None,
+            content,
+        })
+    }
+
+    /// Returns the jobs of a release that a rollback changes, and gives them their sizes.
+    fn cover(&mut self, content: &mut Content<Job>, number: u64) -> BTreeSet<String> {
+        let completed = self.completed_in(number);
+        // Only an earlier release says for certain which services it has kept running.
+        let is_certain = self.target.earlier.iter().any(|outcome| outcome.number == number);
+        let mut covered = BTreeSet::new();
+        for service in &mut content.services {
+            let (job, live) = (&service.job, self.live(&service.job));
+            let has_run = completed.contains(job)
+                || !is_certain && live.is_some_and(|live| self.cluster.jobs.has_completed(live));
+            if service.spec.is_lasting()
+                && (!has_run || synod_base::is_planted("releases: a rollback repeats a seed"))
+            {
+                let latest = self.latest.as_ref().and_then(|latest| latest.content.service(job));
+                if let Some((live, latest)) = live
+                    .zip(latest)
+                    .filter(|(live, _)| size_of(&live.job) != size_of(&service.spec))
+                {
+                    service.spec = sized(&service.spec, &live.job, size_of(&latest.spec));
+                }
+                covered.insert(job.clone());
+            }
+        }
+        let latest = self.latest.iter().flat_map(|latest| &latest.content.services);
+        let jobs: BTreeSet<&String> = latest.chain(&content.services).map(|one| &one.job).collect();
+        let is_migration = |live: &&JobRecord| {
+            let old = content.service(&live.job.name);
+            let has_own_work = !live.job.is_lasting()
+                || !live.job.release_command.is_empty()
+                || self.cluster.jobs.has_completed(live);
+            has_own_work
+                && old.is_none_or(|old| {
+                    !live.changed_fields(&old.spec.with_size_of(&live.job)).is_empty()
+                })
+        };
+        let migrations = jobs.into_iter().filter_map(|job| self.live(job)).filter(is_migration);
+        for JobRecord { job, .. } in Vec::from_iter(migrations) {
+            let subject = if job.release_command.is_empty() {
+                job.name.clone()
+            } else {
+                job.release_job_name()
+            };
+            self.notice(format!("what {subject} has done to the data is not undone"));
+        }
+        covered
+    }
+
+    /// Records the secrets that someone has set by hand since the last release that has succeeded.
+    pub fn note_rotations(&mut self) -> Result<(), JobError> {
+        for (file, generation) in self.settled_content()?.secrets {
+            let own = match (self.versions.read)(&file) {
+                Err(JobError::Denied(_)) => continue,
+                own => own?.map(|own| own.value),
+            };
+            if own != self.versions.value_of(&file, generation)?.map(|version| version.value) {
+                self.target.rotations.insert(file, self.next_number());
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the jobs the secrets of release `number`, except those that may have been revoked.
+    fn restore_secrets(
+        &mut self,
+        (content, jobs): (&mut Content<Job>, &BTreeSet<String>),
+        number: u64,
+        keep_secrets: bool,
+    ) -> Result<(), JobError> {
+        let specs =
+            content.services.iter().filter(|one| jobs.contains(&one.job)).map(|one| &one.spec);
+        let files: BTreeSet<String> =
+            specs.flat_map(Job::mounted_files).map(|(file, _)| file.to_owned()).collect();
+        let (earlier, settled) =
+            (std::mem::take(&mut content.secrets), self.settled_content()?.secrets);
+        for file in files {
+            let Some(own) = (self.versions.read)(&file)? else {
+                let set = synod_advice::file_set_secret(&file);
+                return Err(JobError::Invalid(format!(
+                    "the secret {file} was removed; create it again with {set}"
+                )));
+            };
+            let Some(generation) = earlier.get(&file) else {
+                self.bind_external_secret((content, jobs), &file)?;
+                continue;
+            };
+            let is_rotated = self.target.rotations.get(&file).is_some_and(|since| *since > number)
+                || !settled.contains_key(&file);
+            let value = match self
+                .versions
+                .value_of(&file, *generation)?
+                .map(|version| version.value)
+            {
+                Some(old) if old == own.value => old,
+                _ if keep_secrets => own.value,
+                Some(old) if !is_rotated => {
+                    self.notice(format!("the secret {file} returns to its value of release {number}, unless you pass --keep-secrets"));
+                    old
+                }
+                _ => {
+                    self.notice(format!("the secret {file} keeps its current value, because it was set by hand after release {number}"));
+                    own.value
+                }
+            };
+            self.bind_own_secret((content, jobs), &file, value)?;
+        }
+        Ok(())
+    }
+}

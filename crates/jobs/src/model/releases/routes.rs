@@ -1,0 +1,125 @@
+//! Compares the balancers' routes with those of a release.
+
+use super::archive::{CHANGES_MAX, read_key, read_prefix};
+use super::{Cluster, Content, Route, Target};
+use crate::JobError;
+use crate::model::scheduling::decide::Transaction;
+use crate::model::state::records::{decode, encode};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_client::{Change, Condition, Entry};
+use synod_kv_coordination::ROUTES;
+
+/// The part of a stored route that releases know.
+#[derive(Serialize, Deserialize)]
+struct StoredRoute {
+    service: String,
+}
+
+fn service_of(route: &str, entry: &Entry) -> Result<String, JobError> {
+    let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
+    Ok(decode::<StoredRoute>(&entry.value).ok_or_else(unreadable)?.service)
+}
+
+fn host_of(route: &str) -> &str {
+    route.split('/').next().unwrap_or(route)
+}
+
+/// A difference between a route and a release.
+pub(super) struct RouteChange {
+    pub route: String,
+    /// The revision of the route's key, or 0.
+    revision: i64,
+    /// The service to which it will lead, or `None` to delete it.
+    pub to: Option<String>,
+    /// Whether the route serves visitors who must not notice a release that fails.
+    pub is_in_use: bool,
+}
+
+impl Cluster<'_> {
+    /// Returns the service of each route that leads to one of an application's jobs.
+    pub(super) fn routes_to(
+        &self,
+        application: &str,
+    ) -> Result<BTreeMap<String, String>, JobError> {
+        let mut routes = BTreeMap::new();
+        for (key, entry) in read_prefix(self.read, ROUTES)? {
+            let service = decode::<StoredRoute>(&entry.value).map(|route| route.service);
+            let record = service.as_ref().and_then(|service| self.jobs.record(service));
+            if let Some(record) = record.filter(|one| one.job.application_name() == application) {
+                let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+                routes.insert(route, record.job.name.clone());
+            }
+        }
+        Ok(routes)
+    }
+
+    /// Returns what the routes lack of a release. Fails if one leads to a service that keeps it.
+    pub(super) fn route_changes<Spec>(
+        &self,
+        application: &str,
+        target: &Target,
+        content: &Content<Spec>,
+    ) -> Result<Vec<RouteChange>, JobError> {
+        let mut changes = Vec::new();
+        let dropped = target.routes.keys().filter(|route| !content.routes.contains_key(*route));
+        for route in content.routes.keys().chain(dropped) {
+            let entry = read_key(self.read, &format!("{ROUTES}{route}"))?;
+            let from = entry.as_ref().map(|entry| service_of(route, entry)).transpose()?;
+            let to = content.routes.get(route).map(|wanted| wanted.service.clone());
+            let holder = from.as_ref().and_then(|service| self.jobs.record(service));
+            let is_claimed = target.routes.get(route).map(|own| &own.service) == from.as_ref();
+            let is_leaving = holder.is_some_and(|holder| {
+                holder.job.application_name() == application
+                    && content.service(&holder.job.name).is_none()
+            });
+            match (&from, &to) {
+                _ if from == to => continue,
+                (Some(_), None) if !is_claimed => continue,
+                // No command is advised, because a copy of an application would take the original's visitors.
+                (Some(other), Some(service)) if !is_claimed && !is_leaving => {
+                    return Err(JobError::Invalid(format!(
+                        "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
+                    )));
+                }
+                _ => {}
+            }
+            let is_in_use = to.is_none() || holder.is_some_and(|holder| !holder.stopped);
+            let revision = entry.map_or(0, |entry| entry.modified);
+            changes.push(RouteChange { route: route.clone(), revision, to, is_in_use });
+        }
+        Ok(changes)
+    }
+
+    /// Notes that a route of the target is gone, and whether its host's certificate can go too.
+    pub(super) fn retire(&self, target: &mut Target, route: &str) -> Result<(), JobError> {
+        let host = host_of(route);
+        target.adopted_routes.remove(route);
+        if target.routes.remove(route).is_some_and(|own| own.certificate) {
+            let key = format!("{ROUTES}{host}");
+            let has_path = !read_prefix(self.read, &format!("{key}/"))?.is_empty();
+            if !has_path && read_key(self.read, &key)?.is_none() {
+                target.retired_hosts.insert(host.to_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Adds as many changes to a transaction as it can take, and records the new routes in the target.
+pub(super) fn apply(
+    changes: Vec<RouteChange>,
+    wanted: &BTreeMap<String, Route>,
+    target: &mut Target,
+    txn: &mut Transaction,
+) {
+    for RouteChange { route, revision, to, .. } in changes.into_iter().take(CHANGES_MAX) {
+        let key = format!("{ROUTES}{route}");
+        txn.conditions.push(Condition::Modified(key.clone(), revision));
+        txn.changes.push(match to {
+            Some(service) => Change::Put(key, encode(&StoredRoute { service }), 0),
+            None => Change::Delete(key),
+        });
+        target.routes.extend(wanted.get(&route).map(|own| (route.clone(), own.clone())));
+    }
+}

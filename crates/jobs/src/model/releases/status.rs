@@ -1,0 +1,143 @@
+//! Finds the applications that a release has left between two versions.
+
+use super::record::fingerprint;
+use super::{Action, Progress, Run, RunState, Step, StepState};
+use crate::{JobRecord, JobSnapshot};
+use serde::Serialize;
+
+/// A release that has changed some jobs, and has then failed or was cancelled.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub struct UnfinishedRelease {
+    pub application: String,
+    pub number: u64,
+    pub state: RunState,
+    /// The job at which it has stopped.
+    pub job: String,
+    /// The services and schedules that differ from the last whole release.
+    pub changed: Vec<String>,
+    /// Those that lack their change.
+    pub unchanged: Vec<String>,
+    /// The jobs that have run to completion, or have tried to.
+    pub migrations: Vec<String>,
+    /// The release to which a rollback returns.
+    pub last_success: Option<u64>,
+}
+
+impl UnfinishedRelease {
+    pub fn summary(&self) -> String {
+        let UnfinishedRelease { application, number, .. } = self;
+        let verb = if self.state == RunState::Cancelled { "was cancelled" } else { "has failed" };
+        format!("Release {number} of {application} {verb}, and is partly deployed")
+    }
+
+    pub fn evidence(&self) -> Vec<String> {
+        let lists = [
+            ("changed", &self.changed),
+            ("not changed", &self.unchanged),
+            ("has run, which no rollback undoes", &self.migrations),
+        ];
+        let lists = lists.into_iter().filter(|(_, jobs)| !jobs.is_empty());
+        lists.map(|(label, jobs)| format!("{label}: {}", jobs.join(", "))).collect()
+    }
+
+    pub fn remedy(&self) -> String {
+        let application = &self.application;
+        match self.last_success {
+            Some(number) => format!(
+                "deploy a corrected release, or return to release {number} with {}",
+                synod_advice::rollback_to(application, number)
+            ),
+            None => format!(
+                "deploy a corrected release, or stop the application with {}",
+                synod_advice::stop_application(application)
+            ),
+        }
+    }
+}
+
+impl JobSnapshot {
+    /// Returns whether a job lacks what its step was to bring about, and nobody has made up for that.
+    fn is_outstanding(&self, step: &Step, now_ms: u64) -> bool {
+        if step.state.is_ready()
+            || step.state == StepState::Waiting && step.action == Action::Unchanged
+        {
+            return false;
+        }
+        let Some(record) = self.record(&step.job) else { return step.action != Action::Stop };
+        let planned = step.baseline.as_ref().map_or(0, |found| found.version + 1);
+        match step.action {
+            Action::Stop => !self.has_ended(record),
+            _ if !record.job.is_lasting() => {
+                step.state == StepState::Waiting || !self.has_completed(record)
+            }
+            _ if !record.job.is_service => step.state == StepState::Waiting,
+            _ => {
+                let version = record.rollout.version;
+                version < if step.version > 0 { step.version } else { planned }
+                    || self.rollout_progress(&step.job, version, now_ms) != Progress::Complete
+            }
+        }
+    }
+
+    /// Describes an application's newest release, if it has left the application between two versions.
+    pub fn unfinished_release(&self, application: &str, now_ms: u64) -> Option<UnfinishedRelease> {
+        let target = &self.targets.get(application)?.record;
+        let has_stopped = |run: &&Run| match run.state {
+            RunState::Failed => !run.undoes_failure,
+            state => state == RunState::Cancelled,
+        };
+        let run = target.release.as_ref().filter(has_stopped)?;
+        let mut release = UnfinishedRelease {
+            application: application.to_owned(),
+            number: run.number(),
+            state: run.state,
+            job: run.failures().next().map(|(job, _)| job.to_owned()).unwrap_or_default(),
+            changed: Vec::new(),
+            unchanged: Vec::new(),
+            migrations: Vec::new(),
+            last_success: target.last_success(),
+        };
+        // The steps do not show a failure to switch routes or secrets.
+        let mut is_outstanding = run.state == RunState::Failed && run.failures().next().is_none();
+        for (job, settled) in run.settled() {
+            let (live, step) = (self.record(job).filter(|record| !record.stopped), run.step(job));
+            let differs = live.map(|record| fingerprint(&record.job)) != *settled;
+            let lacks_change = step.is_some_and(|step| self.is_outstanding(step, now_ms));
+            let is_stop = step.is_none_or(|step| step.action == Action::Stop);
+            is_outstanding |= lacks_change;
+            match live {
+                Some(record) if differs && !record.job.is_lasting() => {
+                    release.migrations.push(job.clone())
+                }
+                _ if differs && (live.is_some() || is_stop) => release.changed.push(job.clone()),
+                _ if lacks_change => release.unchanged.push(job.clone()),
+                _ => {}
+            }
+        }
+        let first = release.unchanged.iter().chain(&release.changed).chain(&release.migrations);
+        let known = [&release.job].into_iter().chain(first).find(|job| self.record(job).is_some());
+        release.job = known?.clone();
+        let is_running = self.jobs_of(application).any(|one| one.job.is_lasting() && !one.stopped);
+        let is_mixed = !release.changed.is_empty() || !release.migrations.is_empty();
+        (is_outstanding && is_running && is_mixed).then_some(release)
+    }
+
+    /// Returns the release before an application's newest, unless that is a rollback, or the service
+    /// that was changed last has been changed in another way.
+    pub(crate) fn release_before(
+        &self,
+        application: &str,
+        last: Option<&JobRecord>,
+    ) -> Option<u64> {
+        let target = &self.targets.get(application)?.record;
+        let (run, origin) = (target.release.as_ref()?, last?.rollout.origin.as_ref()?);
+        let is_undone = origin.batch != run.id || origin.is_revert;
+        let whole = target.earlier.iter().find(|one| one.state == RunState::Succeeded);
+        whole.filter(|_| run.state != RunState::Succeeded || !is_undone).map(|one| one.number)
+    }
+
+    /// Lists the applications that a release has left between two versions.
+    pub fn unfinished_releases(&self, now_ms: u64) -> impl Iterator<Item = UnfinishedRelease> {
+        self.targets.keys().filter_map(move |name| self.unfinished_release(name, now_ms))
+    }
+}

@@ -1,0 +1,179 @@
+//! Concurrent releases, whose clients and leaders are killed or delayed after any write.
+
+use super::world::{File, SHOP, TYPO, World, Writes, file, secret};
+use crate::model::releases::{Archive, Intent, Release, RunState, version_file};
+use crate::{Job, JobError};
+use std::collections::BTreeSet;
+use synod_base::Rng;
+
+const TICKS: u64 = 60;
+
+/// A command that has not been stored yet.
+struct Client {
+    /// The Compose file of a deployment.
+    file: Option<File>,
+    intent: Intent,
+    writes: Writes,
+}
+
+fn random_file(rng: &mut Rng, version: u64) -> File {
+    File {
+        version,
+        broken: ["web", "worker", "migrate"]
+            .get(rng.below(9) as usize)
+            .copied()
+            .unwrap_or_default(),
+        password: [TYPO, "second"].get(rng.below(6) as usize).copied().unwrap_or("first").into(),
+        only: rng.one_in(5).then_some("web"),
+        undoes_failure: rng.one_in(3),
+    }
+}
+
+fn release(world: &World, number: u64) -> Release<Job> {
+    world
+        .with_cluster(|cluster| {
+            Archive { read: cluster.read, application: SHOP }.whole_release(number)
+        })
+        .unwrap()
+}
+
+fn lasting_commands(release: &Release<Job>) -> BTreeSet<String> {
+    let specs = release.content.services.iter().map(|service| &service.spec);
+    let lasting = specs.filter(|spec| spec.is_lasting() && spec.restart_limit.is_none());
+    lasting.map(|spec| spec.command[1].clone()).collect()
+}
+
+fn assert_whole(world: &World) {
+    let run = world.target().release.as_ref().unwrap();
+    let release = release(world, run.number());
+    assert_eq!(
+        (run.state, world.running()),
+        (RunState::Succeeded, lasting_commands(&release)),
+        "{run:?}"
+    );
+    assert_eq!(world.routes(), release.content.routes.keys().cloned().collect());
+    let version = version_file(&secret(), release.content.secrets[&secret()]).unwrap();
+    let value = world.read_file(&version).map(|file| file.value);
+    assert_eq!(
+        (world.password(), world.read_file(&secret()).map(|file| file.value)),
+        (value.clone(), value)
+    );
+}
+
+/// Makes a client's next write. Returns whether it has more to do.
+fn step_client(world: &mut World, client: &mut Client) -> bool {
+    if client.writes.is_empty() {
+        if let Some(file) = &client.file {
+            client.intent = Intent::Deploy(file.deployment(&world.view).into());
+        }
+        return match world.plan(client.intent.clone()) {
+            Ok((_, writes)) => {
+                client.writes = writes;
+                !client.writes.is_empty()
+            }
+            Err(error) => matches!(error, JobError::Contended(_)),
+        };
+    }
+    if !world.write_next(&mut client.writes) || !client.writes.is_empty() {
+        return true;
+    }
+    // Going back to an older file runs its migration, as under Docker.
+    let version = client.file.as_ref().filter(|file| file.only.is_none()).map(|file| file.version);
+    for (name, version) in ["migrate", "seed"].into_iter().zip([version; 2].into_iter().flatten()) {
+        let command = format!("{name} {version}");
+        if world.view.jobs[&format!("shop-{name}")].record.job.command[1] != command {
+            world.completed.remove(&command);
+        }
+    }
+    false
+}
+
+fn simulate(seed: u64) {
+    let (mut rng, mut world) = (Rng::new(seed), World::new());
+    world.deploy(&file(1));
+    world.settle();
+    let (mut clients, mut leaders, mut last) =
+        (Vec::<Client>::new(), Vec::<Writes>::new(), file(1));
+    for _ in 0..TICKS {
+        let command = match rng.below(40) {
+            0..=2 => {
+                last = random_file(&mut rng, last.version + 1);
+                Some((Some(last.clone()), Intent::Cancel))
+            }
+            3 => Some((Some(last.clone()), Intent::Cancel)),
+            4 => Some((None, Intent::Rollback { to: None, keep_secrets: false })),
+            5 if rng.one_in(2) => Some((None, Intent::Cancel)),
+            _ => None,
+        };
+        clients.extend(command.map(|(file, intent)| Client {
+            file,
+            intent,
+            writes: Writes::new(),
+        }));
+        for _ in 0..3 {
+            clients.retain_mut(|client| {
+                rng.one_in(3) || step_client(&mut world, client) && !rng.one_in(20)
+            });
+            // Each leader computes one task. Its writes may come late, twice or never.
+            leaders.extend((leaders.len() < 3).then(|| world.lead()));
+            let index = rng.below(leaders.len() as u64) as usize;
+            let again = rng.one_in(10).then(|| leaders[index].clone());
+            world.write_next(&mut leaders[index]);
+            leaders.extend(again);
+            leaders.retain(|writes| !writes.is_empty() && !rng.one_in(10));
+        }
+        world.tick(if rng.one_in(30) { "shop-web" } else { "" });
+    }
+    // The last crash may have been in the last tick.
+    let is_up = |world: &World| world.running().iter().any(|command| command.starts_with("web"));
+    let restarted_by = world.now + 61_000;
+    world.run_until(|world| is_up(world) || world.now > restarted_by);
+    world.settle();
+    let (run, good) =
+        (world.target().release.as_ref().unwrap(), world.target().last_success().unwrap());
+    if run.state == RunState::Succeeded {
+        return assert_whole(&world);
+    }
+    let is_either = [good, run.number()]
+        .iter()
+        .any(|one| lasting_commands(&release(&world, *one)) == world.running());
+    assert!(
+        is_either || world.view.unfinished_release(SHOP, world.now).is_some(),
+        "unreported: {run:#?}"
+    );
+    world.submit(Intent::Rollback { to: Some(good), keep_secrets: false });
+    world.settle();
+    assert_whole(&world);
+    assert_eq!(world.running(), lasting_commands(&release(&world, good)));
+}
+
+fn simulate_seeds(count: u64) {
+    for seed in 0..count {
+        let has_passed = std::panic::catch_unwind(|| simulate(seed)).is_ok();
+        assert!(has_passed, "seed {seed}");
+    }
+}
+
+#[test]
+fn release_ends_whole_or_reported() {
+    simulate_seeds(40);
+}
+
+#[test]
+#[ignore = "takes minutes; `cargo xtask test --all planted-services` runs it"]
+fn release_ends_whole_or_reported_with_1000_seeds() {
+    simulate_seeds(1_000);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    for bug in [
+        "releases: a write ignores the target",
+        "releases: a step is recorded after its write",
+        "releases: a secret changes at once",
+        "releases: a rollback repeats a seed",
+    ] {
+        crate::model::tests::fake_keyspace::assert_bug_found((bug, || simulate_seeds(200)));
+    }
+}

@@ -1,0 +1,351 @@
+"""releases.py SYNOD PEERS CASE...: a team's releases are killed, overtaken, mistyped and undone, on three machines."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from scenarios.harness import pebble
+from scenarios.harness.base import ROOT, SYNOD, Machine, get, key_pair, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.boxes import IDLE, Service, after, box, check, push_box, serve
+
+BALANCER = "127.0.1.1"
+AS_ROOT = "--user=root:root"
+NOTE = """mkdir -p /www/cgi-bin; touch /data/notes
+printf '#!/bin/sh\\necho $QUERY_STRING >>/data/notes; echo\\n' >/www/cgi-bin/note; chmod +x /www/cgi-bin/note
+"""
+# It ends when the test lets it, so that no case depends on timing.
+MIGRATE = 'until wget -qO- "http://db/cgi-bin/note?$V"; do sleep 1; done; while wget -qO- http://db/hold; do sleep 0.3; done'
+LOGIN = 'test "$(cat /run/secrets/password)" != typo || { echo wrong password >&2; exit 1; }; '
+CASES: dict[str, Callable[["Shop"], None]] = {}
+MACHINES: list[Machine] = []
+BALANCERS: list[subprocess.Popen[bytes]] = []
+
+
+def case(function: Callable[["Shop"], None]) -> Callable[["Shop"], None]:
+    CASES[function.__name__] = function
+    return function
+
+
+def objects(*args: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in synod(*args, "--output=json").splitlines()]
+
+
+def fails(reason: str, *args: str) -> str:
+    done = subprocess.run([SYNOD, *args], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and reason in done.stderr, done
+    return done.stderr
+
+
+def said(*args: str) -> str:
+    """Returns the output and the notes of a command that must succeed."""
+    done = subprocess.run([SYNOD, *args], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done
+    return done.stdout + done.stderr
+
+
+def paste(message: str, beginning: str) -> None:
+    """Runs the command that a message advises."""
+    advised = re.search(f"`(synod {beginning}[^`]*)`", message)
+    assert advised, message
+    run("sh", "-c", advised[1])
+
+
+class Shop:
+    """An application in the current directory: a database, a migration, a site, a worker and a schedule."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.host = name, f"{name}.example"
+
+    def save(self, services: dict[str, Service], **top: object) -> None:
+        common = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
+        project = {"name": self.name, "services": {name: common | one for name, one in services.items()}}
+        Path("compose.yaml").write_text(json.dumps(project | top, indent=1))
+
+    def write(self, version: int, broken: str = "", password: str = "right", **changes: Any) -> None:
+        migrated = after(migrate="completed_successfully")
+        site = {"hosts": changes.pop("hosts", [self.host]), "port": 80} | changes.pop("site", {})
+        services = {
+            "migrate": box(MIGRATE, depends_on=["db"]),
+            "web": box(f"{LOGIN}mkdir /www; echo $V >/www/index.html; {serve('/www')}", depends_on=migrated, secrets=["password"]),
+            "worker": box(IDLE, depends_on=migrated),
+            "report": box("echo $V") | {"x-synod": {"schedule": "0 0 1 1 *"}},
+        }
+        services["web"] |= {"x-synod": site, "healthcheck": check("wget -qO- localhost")}
+        for name, service in services.items():
+            service["environment"] = {"V": str(version)}
+            if name == broken:
+                service |= {"command": ["sh", "-c", "echo no such setting >&2; exit 1"]}
+        if "on_failure" in changes:
+            changes["x-synod"] = {"failure_action": changes.pop("on_failure")}
+        Path("password").write_text(password)
+        services["db"] = box(NOTE + serve("/www"), "data:/data", healthcheck=check("test -e /www/cgi-bin/note"))
+        self.save(services, volumes={"data": None}, secrets={"password": {"file": "password"}}, **changes)
+
+    def deploy(self, *versions: int) -> None:
+        for version in versions:
+            self.write(version)
+            synod("deploy")
+
+    def exec(self, service: str, script: str) -> str:
+        return synod("exec", "-T", service, "sh", "-c", script, input="").strip()
+
+    def migrations(self) -> list[int]:
+        return [int(line) for line in self.exec("db", "cat /data/notes").split()]
+
+    def begin(self, version: int) -> subprocess.Popen[bytes]:
+        """Returns a deployment whose migration waits for `proceed`."""
+        self.exec("db", "touch /www/hold")
+        self.write(version)
+        client = start(f"deploy-{version}", SYNOD, "deploy")
+        wait_for("the migration", lambda: version in self.migrations())
+        return client
+
+    def proceed(self) -> None:
+        self.exec("db", "rm /www/hold")
+
+    def versions(self) -> list[int]:
+        """Returns those of the site, the worker and the schedule."""
+        running = [wait_for(name, partial(self.exec, name, "echo $V")) for name in ("web", "worker")]
+        return [int(one) for one in (*running, objects("env", "report")[0]["value"])]
+
+    def states(self) -> list[str]:
+        return [one["state"] for one in reversed(objects("release", "list"))]
+
+    def serves(self, version: int, host: str = "") -> None:
+        wait_for("the site", lambda: get(f"{BALANCER}:80", "/", host or self.host) == f"{version}\n")
+
+    def is_reported(self) -> bool:
+        return f"of {self.name} has failed, and is partly deployed" in synod("explain", AS_ROOT, check=False)
+
+
+def is_routed(host: str) -> bool:
+    return host in synod("route", "list", AS_ROOT)
+
+
+@case
+def killed(shop: Shop) -> None:
+    shop.deploy(1)
+    shop.begin(2).kill()
+    assert "release 2" in said("ps") and shop.versions()[:2] == [1, 1]
+    # One of them leads.
+    os.environ["SYNOD_USER"] = "root:root"
+    with contextlib.chdir(".."):
+        for machine in MACHINES:
+            machine.crash()
+    os.environ["SYNOD_USER"] = "ci:ci"
+    wait_for("the database", lambda: [shop.exec("db", "rm -f /www/hold")])
+    synod("release", "follow", "-p", shop.name, cwd="/")
+    assert shop.versions() == [2, 2, 2] and shop.states() == ["succeeded"] * 2
+    count = len(shop.migrations())
+    synod("deploy")
+    assert len(shop.migrations()) == count and shop.states() == ["succeeded"] * 2
+
+
+@case
+def failed(shop: Shop) -> None:
+    shop.deploy(1, 2)
+    shop.write(3, broken="worker", hosts=[shop.host, f"new.{shop.host}"])
+    message = fails("no such setting", "deploy")
+    assert "which no rollback undoes" in message and "partly deployed" in said("ps"), message
+    assert shop.versions() == [3, 2, 3]
+    wait_for("the diagnosis", shop.is_reported)
+    paste(message, "rollback")
+    for _ in range(2):
+        assert shop.versions() == [2, 2, 2] and not is_routed(f"new.{shop.host}")
+        assert "rolled back to release 2 already" in said("rollback")
+    shop.serves(2)
+    wait_for("the end of the finding", lambda: not shop.is_reported())
+
+    shop.write(4, broken="worker", on_failure="rollback")
+    fails("was rolled back, in release 6", "deploy")
+    synod("rollback")
+    assert shop.versions() == [2, 2, 2] and shop.migrations() == [1, 2, 3, 4]
+    assert shop.states() == ["succeeded", "succeeded", "failed", "succeeded", "failed", "succeeded"]
+
+
+@case
+def interrupted_rollback(shop: Shop) -> None:
+    shop.deploy(1, 2)
+    client = start("rollback", SYNOD, "rollback")
+    wait_for("the rollback", lambda: len(shop.states()) == 3)
+    client.send_signal(signal.SIGKILL)
+    for _ in range(2):
+        synod("rollback")
+        assert shop.versions() == [1, 1, 1] and shop.migrations() == [1, 2]
+    synod("rollback", "--to=2")
+    assert shop.versions() == [2, 2, 2] and shop.migrations() == [1, 2]
+
+
+@case
+def hotfix(shop: Shop) -> None:
+    shop.deploy(1)
+    older = shop.begin(2)
+    shop.write(3)
+    newer = start("hotfix", SYNOD, "deploy", "--service=web", "--no-deps")
+    shop.serves(3)
+    assert older.wait() == 1 and "superseded by release 3" in Path("deploy-2.log").read_text()
+    shop.proceed()
+    assert newer.wait() == 0 and shop.versions() == [3, 2, 2] and shop.migrations() == [1, 2]
+
+    cancelled = shop.begin(4)
+    synod("release", "cancel", "-p", shop.name, cwd="/")
+    assert cancelled.wait() == 1 and "cancelled" in Path("deploy-4.log").read_text()
+    shop.proceed()
+    wait_for("the report", lambda: "was cancelled, and is partly deployed" in said("ps"))
+    assert shop.versions()[:2] == [3, 2]
+    synod("deploy")
+    assert shop.versions() == [4, 4, 4] and shop.migrations() == [1, 2, 4]
+
+
+@case
+def secrets(shop: Shop) -> None:
+    shop.deploy(1)
+    shop.write(1, password="typo")
+    fails("wrong password", "deploy")
+    shop.serves(1)
+    synod("restart", "web")
+    password = "cat /run/secrets/password"
+    assert shop.exec("web", password) == "right"
+
+    shop.write(2, password="second")
+    synod("deploy")
+    assert "returns to its value" in said("rollback") and shop.exec("web", password) == "right"
+    synod("deploy")
+    synod("secret", "set", "password=rotated")
+    assert "keeps its current value" in said("rollback", "--to=1") and shop.exec("web", password) == "rotated"
+
+
+@case
+def colleague(shop: Shop) -> None:
+    """Works without the checkout."""
+    shop.write(1, hosts=[shop.host, f"old.{shop.host}"])
+    synod("deploy")
+    shop.serves(1, f"old.{shop.host}")
+    shop.write(2)
+    assert f"route old.{shop.host}: remove" in said("deploy")
+    assert not is_routed(f"old.{shop.host}")
+    checkout, text = Path.cwd(), Path("compose.yaml").read_text()
+    os.chdir("/")
+    os.environ["COMPOSE_PROJECT_NAME"] = shop.name
+    assert synod("release", "show").strip() == text
+    differences = synod("release", "diff", "--show-values")
+    assert f'{shop.name}-web: env.V: "1" -> "2"' in differences and f"route old.{shop.host}" in differences, differences
+    synod("env", "web", "V=7")
+    shop.serves(7)
+    assert [(one["release"], one["user"]) for one in objects("release", "list")] == [(3, "ci"), (2, "ci"), (1, "ci")]
+    del os.environ["COMPOSE_PROJECT_NAME"]
+    os.chdir(checkout)
+    assert "replaces the value of V that was set by ci in release 3" in said("deploy")
+    assert shop.versions() == [2, 2, 2] and shop.migrations() == [1, 2]
+
+
+@case
+def plan(shop: Shop) -> None:
+    shop.write(1, hosts=["bank.example"])
+    for options in (["--dry-run"], []):
+        fails("bank.example", "deploy", *options)
+    # Each fits a machine, and all of them do not.
+    shop.save({f"large{number}": box(IDLE, mem_reservation="1500m") for number in range(4)})
+    for options in (["--dry-run"], []):
+        fails("no room", "deploy", *options)
+    shop.save({name: box(IDLE, ports=["8088:80"], deploy={"replicas": 2}) for name in ("one", "two")})
+    fails("8088", "deploy", "--dry-run")
+    fails("is not deployed", "ps", "--all")
+
+
+@case
+def undeclared_dependency(shop: Shop) -> None:
+    """As nginx does, the proxy exits unless its upstream is there."""
+    proxy = box(f"timeout 2 wget -qO- api/bin/sh >/dev/null || exit 1; {IDLE}", healthcheck=check("true"))
+    shop.save({"a-proxy": proxy, "slow": box(IDLE), "api": box(serve("/"), depends_on=["slow"])})
+    for command in ("deploy", "stop", "start"):
+        synod(command)
+    assert {one["state"] for one in objects("ps")} == {"healthy"}
+
+
+def has_certificate(context: ssl.SSLContext, host: str) -> bool:
+    with context.wrap_socket(socket.create_connection((BALANCER, 443), 10), server_hostname=host):
+        return True
+
+
+def ci_steps() -> list[str]:
+    """Returns the commands of the manual's workflow."""
+    workflow = (ROOT / "docs/use/releases.md").read_text().split("```yaml\n# .github")[1].split("```")[0]
+    return re.findall(r"^ *(?:- )?run: (synod .*)$", workflow, re.MULTILINE)
+
+
+@case
+def preview(shop: Shop) -> None:
+    def keys() -> set[str]:
+        listed = synod("get", "--prefix", "--keys-only", "", AS_ROOT).split()
+        return {key for key in listed if name in key and "synod-logs" not in key}
+
+    name = shop.name = "shop-pr-7"
+    host = "pr-7.preview.example"
+    context = pebble.start_pebble(3600)
+    wait_for("the DNS server", lambda: pebble.point(host, BALANCER))
+    start_balancer(*pebble.OPTIONS)
+    synod("role", "grant-application", "ci", "shop-pr-*", "--image=box", "--host=*.preview.example", AS_ROOT)
+    shop.write(1, hosts=["pr-${PR}.preview.example"], site={"certificate": "auto"})
+    author = ["-c", "user.name=ci", "-c", "user.email=ci@example.com"]
+    for command in (["init"], ["add", "compose.yaml"], [*author, "commit", "-m", "Add the shop"]):
+        run("git", *command)
+    deploy, remove = ci_steps()
+    variables = os.environ | {"PR": "7"}
+    for _ in range(2):
+        run("sh", "-c", deploy, env=variables)
+        wait_for("a certificate", lambda: has_certificate(context, host), 60)
+        [release] = objects("release", "list", "-p", name)
+        assert release["commit"] == run("git", "rev-parse", "HEAD").strip(), release
+        # Each copy begins without data.
+        assert synod("exec", "-T", "-p", name, "db", "cat", "/data/notes", input="") == "1\n"
+        run("sh", "-c", remove, env=variables)
+        wait_for("the last keys to go", lambda: not keys())
+        assert host not in synod("get", "--prefix", "--keys-only", "", AS_ROOT) and not is_routed(host)
+        assert name not in synod("application", "list", AS_ROOT) + synod("volume", "list", AS_ROOT)
+
+
+def start_balancer(*options: str) -> None:
+    for running in BALANCERS:
+        running.kill()
+        running.wait()
+    ports = {"listen": 8080, "public-listen": 80, "https-listen": 443, "pages": 8404, "dns": 8600}
+    listeners = [f"--{flag}={BALANCER}:{port}" for flag, port in ports.items()]
+    BALANCERS[:] = [start("balancer", SYNOD, "proxy", *listeners, *options, AS_ROOT)]
+
+
+def test() -> None:
+    options = ["--jobs", "--job-offer=cores=8,memory=2GiB", "--bcrypt-cost=4"]
+    MACHINES.extend(start_cluster(3, *options, is_apart=True))
+    push_box(f"{MACHINES[0].address}:9000", key_pair())
+    for name in ("root", "ci"):
+        synod("user", "add", name, input=f"{name}\n")
+    synod("role", "add", "ci")
+    synod("user", "grant-role", "ci", "ci")
+    synod("auth", "enable")
+    os.environ.update(SYNOD_MIN_HEALTHY_TIME="2s", SYNOD_USER="ci:ci", PATH=f"{SYNOD.parent}:{os.environ['PATH']}")
+    start_balancer()
+    home = Path.cwd()
+    for name in sys.argv[3:]:
+        print(name)
+        shop = Shop(name.replace("_", "-"))
+        hosts = [f"--host={pattern}{shop.host}" for pattern in ("", "*.")]
+        synod("role", "grant-application", "ci", shop.name, "--image=box", *hosts, AS_ROOT)
+        (home / name).mkdir()
+        os.chdir(home / name)
+        CASES[name](shop)
+        if name not in ("plan", "preview"):
+            synod("application", "remove", shop.name, "--volumes", "--yes")
+
+
+main(test)
