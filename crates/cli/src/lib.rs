@@ -10,5 +10,17 @@ pub mod mapreduce;
 pub mod object;
 mod quarantine;
 mod rules;
+mod terminal_mode;
+
+/// Returns the runtime of a command, which has one thread.
+fn runtime() -> CliResult<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))
+}
+
+/// Exits with the code of a program that the command has run, or returns if that is 0.
+fn exit_like(code: i32) -> CliResult {
+    if code == 0 { Ok(()) } else { synod_supervisor::terminal::exit(code) }
+}
 
 use synod_supervisor::CliResult;

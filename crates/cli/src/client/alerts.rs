@@ -1,6 +1,6 @@
 //! `synod alerts` and `synod rules`: alerts, a node's rules, and rule files.
 
-use super::query::{as_text, fetch_data};
+use super::query::{as_text, items, print_data};
 use super::{ConnectArgs, table};
 use crate::{CliResult, rules};
 use clap::{Args, Subcommand};
@@ -14,13 +14,6 @@ use synod_supervisor::{line, printable};
 const INDENT: usize = 4;
 /// Labels that have their own column.
 const COLUMN_LABELS: [&str; 2] = ["alertname", "severity"];
-
-/// Arguments of `synod alerts`.
-#[derive(Args)]
-pub struct AlertsArgs {
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
 
 /// Arguments of `synod rules`.
 #[derive(Args)]
@@ -62,24 +55,26 @@ fn format_age(time: &str) -> String {
     if seconds == 0 { "0s".into() } else { format_duration(seconds * 1_000) }
 }
 
-impl AlertsArgs {
-    pub(crate) async fn run(self) -> CliResult {
-        let data = fetch_data(&self.connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
-        if self.connect.is_json() {
-            println!("{data}");
-            return Ok(());
-        }
-        let alerts = data["alerts"].as_array().map_or(&[][..], Vec::as_slice);
-        if alerts.is_empty() {
-            line!("no alert is pending or firing");
-        }
-        for (line, advice) in sorted_rows(alerts) {
-            println!("{line}");
-            let advice = table::wrap(&advice, table::width() - INDENT, 0);
-            advice.iter().filter(|l| !l.is_empty()).for_each(|l| println!("{:INDENT$}{l}", ""));
-        }
-        Ok(())
+/// Runs `synod alerts`.
+pub(super) async fn run(connect: &ConnectArgs) -> CliResult {
+    print_data(connect, "/api/v1/alerts", &[("nodes", "all".into())], print_alerts).await
+}
+
+fn print_alerts(data: &Value) {
+    let alerts = items(&data["alerts"]);
+    if alerts.is_empty() {
+        line!("no alert is pending or firing");
     }
+    for (line, advice) in sorted_rows(alerts) {
+        println!("{line}");
+        let advice = table::wrap(&advice, table::width() - INDENT, 0);
+        advice.iter().filter(|l| !l.is_empty()).for_each(|l| println!("{:INDENT$}{l}", ""));
+    }
+}
+
+/// Returns a JSON string with single spaces between its words.
+fn one_line(text: &Value) -> String {
+    Vec::from_iter(as_text(text).split_whitespace()).join(" ")
 }
 
 /// Ranks common severity names; 0 is the most urgent.
@@ -94,13 +89,9 @@ pub(super) fn severity_rank(severity: &str) -> u8 {
 
 /// Returns each alert's row and description, sorted by severity and then firing first.
 fn sorted_rows(alerts: &[Value]) -> Vec<(String, String)> {
-    let mut alert_rows: Vec<([String; 5], String)> = alerts
-        .iter()
-        .map(|alert| {
-            let advice = as_text(&alert["annotations"]["description"]).split_whitespace();
-            (row(alert), printable(&advice.collect::<Vec<_>>().join(" ")))
-        })
-        .collect();
+    let with_advice =
+        |alert| (row(alert), printable(&one_line(&alert["annotations"]["description"])));
+    let mut alert_rows = Vec::from_iter(alerts.iter().map(with_advice));
     alert_rows.sort_by(|(a, _), (b, _)| {
         let rank = |row: &[String; 5]| (severity_rank(&row[1]), row[0] != "firing");
         rank(a).cmp(&rank(b)).then_with(|| a[2..].cmp(&b[2..]))
@@ -135,7 +126,9 @@ fn row(alert: &Value) -> [String; 5] {
 impl RulesArgs {
     pub(crate) async fn run(self) -> CliResult {
         match self.command {
-            RulesCommand::List => list(&self.connect).await,
+            RulesCommand::List => {
+                print_data(&self.connect, "/api/v1/rules", &[], print_rules).await
+            }
             RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
             RulesCommand::Test { files } => rules::test(&files),
             RulesCommand::Shipped => {
@@ -146,13 +139,8 @@ impl RulesArgs {
     }
 }
 
-async fn list(connect: &ConnectArgs) -> CliResult {
-    let data = fetch_data(connect, "/api/v1/rules", &[]).await?;
-    if connect.is_json() {
-        println!("{data}");
-        return Ok(());
-    }
-    for group in data["groups"].as_array().into_iter().flatten() {
+fn print_rules(data: &Value) {
+    for group in items(&data["groups"]) {
         let interval = group["interval"].as_f64().unwrap_or(0.0) * 1_000.0;
         let interval = format_duration(interval as i64);
         line!(
@@ -160,27 +148,19 @@ async fn list(connect: &ConnectArgs) -> CliResult {
             as_text(&group["name"]),
             as_text(&group["file"])
         );
-        let rules = group["rules"].as_array().map_or(&[][..], Vec::as_slice);
-        let rows: Vec<[String; 4]> = rules
-            .iter()
-            .map(|r| {
-                let state = match as_text(&r["type"]) {
-                    "alerting" => as_text(&r["state"]),
-                    _ => "recording",
-                };
-                let error = as_text(&r["lastError"]);
-                let detail = if error.is_empty() { as_text(&r["query"]) } else { error };
-                let text = [as_text(&r["health"]), state, as_text(&r["name"]), detail];
-                text.map(|t| t.split_whitespace().collect::<Vec<_>>().join(" "))
-            })
-            .map(|[health, rest @ ..]| {
-                let [state, name, detail] = rest;
-                [format!("  {health}"), state, name, detail]
-            })
-            .collect();
+        let row = |rule: &Value| {
+            let state = if rule["type"] == "alerting" {
+                one_line(&rule["state"])
+            } else {
+                "recording".into()
+            };
+            let detail = if as_text(&rule["lastError"]).is_empty() { "query" } else { "lastError" };
+            let [health, name, detail] = ["health", "name", detail].map(|key| one_line(&rule[key]));
+            [format!("  {health}"), state, name, detail]
+        };
+        let rows = Vec::from_iter(items(&group["rules"]).iter().map(row));
         table::lines(None, &rows).iter().for_each(|line| println!("{line}"));
     }
-    Ok(())
 }
 
 #[cfg(test)]

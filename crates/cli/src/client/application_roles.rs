@@ -4,7 +4,6 @@
 use super::ConnectArgs;
 use crate::CliResult;
 use clap::Args;
-use std::time::Duration;
 use synod_api_proto::authpb::{Permission, permission::Type};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
@@ -109,11 +108,9 @@ fn host_name(host: &str) -> CliResult<String> {
 
 /// Returns the owners of each existing application that matches a name or a pattern.
 async fn owners(c: &ConnectArgs, subject: &str) -> CliResult<Vec<(String, Vec<String>)>> {
-    let jobs = JobClient::new(synod_supervisor::access::connect(&c.endpoints).await?);
+    let jobs = JobClient::new(c.client().await?);
     let wanted = pattern_prefix(subject).is_none().then_some(subject);
-    let found = tokio::time::timeout(Duration::from_secs(c.timeout), jobs.applications(wanted));
-    let found = found.await.map_err(|_| format!("no answer within {} s", c.timeout))?;
-    let mut found = found.map_err(|e| e.to_string())?;
+    let mut found = c.in_time(jobs.applications(wanted)).await?;
     found.retain(|status| wanted.is_some() || matches_pattern(subject, &status.name));
     Ok(found.into_iter().map(|status| (status.name, status.owners.into_keys().collect())).collect())
 }
@@ -157,11 +154,8 @@ impl GrantApplicationArgs {
     }
 
     async fn check_leftovers(&self, c: &ConnectArgs) -> CliResult {
-        let (name, timeout) = (&self.application, Duration::from_secs(c.timeout));
-        let jobs = JobClient::new(synod_supervisor::access::connect(&c.endpoints).await?);
-        let found = tokio::time::timeout(timeout, is_abandoned(&jobs, name)).await;
-        let found = found.map_err(|_| format!("no answer within {} s", c.timeout))?;
-        if found.map_err(|e| e.to_string())? {
+        let (name, jobs) = (&self.application, JobClient::new(c.client().await?));
+        if c.in_time(is_abandoned(&jobs, name)).await? {
             return Err(format!(
                 "application {name} has no owner, but it has stopped jobs, whose settings and logs the role would see: \
                  delete them with {}, or pass --inherit",
@@ -282,7 +276,7 @@ async fn granted(
     Ok(granted)
 }
 
-async fn revoke_all(
+pub(super) async fn revoke_all(
     c: &ConnectArgs,
     auth: &mut AuthClient<Connection>,
     role: &str,

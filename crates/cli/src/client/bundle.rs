@@ -5,19 +5,19 @@
 
 use super::ConnectArgs;
 use super::diagnosis::{DiagnosisView, IncidentView, NodeView};
-use super::explain::fetch_diagnosis;
+use super::explain::diagnosis_at;
 use super::node_http::get;
 use crate::CliResult;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use synod_diagnose::{Cause, ReportedCause};
 use synod_supervisor::note;
-use tokio::task::JoinSet;
 
 /// Number of past diagnoses to include, one per minute.
 const PAST_DIAGNOSES: u64 = 60;
@@ -118,8 +118,8 @@ fn safe_samples(page: &str) -> Vec<&str> {
 
 /// Collects node reports and metrics and writes them to a new file.
 pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let diagnosis = fetch_diagnosis(connect, "/synod/diagnosis").await?;
+    let now = synod_jobs::now_ms();
+    let diagnosis = diagnosis_at(connect, None).await?;
     let view = DiagnosisView::parse(&diagnosis)?;
     let mut metrics = serde_json::Map::new();
     let mut unreachable_nodes = BTreeSet::new();
@@ -130,18 +130,11 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> CliResult {
         }
     }
     // Run concurrently, because each request may wait for a hung node.
-    let mut requests = JoinSet::new();
-    for minutes in 1..=PAST_DIAGNOSES {
-        let at_ms = now.saturating_sub(minutes * MINUTE_MS);
-        let connect = connect.clone();
-        requests.spawn(async move {
-            fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at_ms}")).await
-        });
-    }
+    let times = (1..=PAST_DIAGNOSES).map(|minutes| now.saturating_sub(minutes * MINUTE_MS));
     let mut history: Vec<Value> = Vec::new();
-    while let Some(snapshot) = requests.join_next().await {
+    for snapshot in join_all(times.map(|at_ms| diagnosis_at(connect, Some(at_ms)))).await {
         // There may be no record of that time.
-        if let Ok(Ok(snapshot)) = snapshot
+        if let Ok(snapshot) = snapshot
             && let Ok(view) = DiagnosisView::parse(&snapshot)
         {
             history.push(json!({"at_ms": view.at_ms, "incidents": redacted_causes(&view), "nodes": redact(&snapshot["nodes"])}));

@@ -1,6 +1,6 @@
 //! `synod cell`: lists, creates, changes and removes cells.
 
-use super::{ConnectArgs, display_inline, table, text_or_base64};
+use super::{ConnectArgs, display_inline, text_or_base64};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_api_proto::synod::v1;
@@ -102,17 +102,13 @@ fn print(c: &ConnectArgs, cells: &[v1::Cell]) {
         let size = format!("revision {}, {}{quota_suffix} bytes{alarms}", cell.revision, cell.size);
         [cell.name.clone(), cell.protocol.clone(), leader.to_owned(), size, keys]
     };
-    if !c.is_json() {
-        let rows: Vec<_> = cells.iter().map(row).collect();
-        return table::print(["CELL", "PROTOCOL", "LEADER", "SIZE", "KEYS"], &rows);
-    }
-    for cell in cells {
-        let value = serde_json::json!({
+    let json = |cell: &v1::Cell| {
+        serde_json::json!({
             "number": cell.number, "name": cell.name, "prefix": text_or_base64(&cell.prefix),
             "protocol": cell.protocol, "leader": cell.leader, "revision": cell.revision,
             "size": cell.size, "port_offset": cell.port_offset, "quota_bytes": cell.quota_bytes,
             "alarms": cell.alarms,
-        });
-        println!("{value}");
-    }
+        })
+    };
+    c.print_list(cells, json, ["CELL", "PROTOCOL", "LEADER", "SIZE", "KEYS"], row);
 }

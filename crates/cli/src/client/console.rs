@@ -197,10 +197,7 @@ impl ConsoleArgs {
         // A browser keeps the fragment across the redirect.
         let page = self.page.iter().map(|page| format!("#{}", page.trim_start_matches('#')));
         let link = format!("{}{LINK_PATH}{}{}", relay.origin, relay.code, String::from_iter(page));
-        match self.connect.is_json() {
-            true => println!("{}", serde_json::json!({ "url": link })),
-            false => println!("{link}"),
-        }
+        self.connect.print_raw(serde_json::json!({ "url": link }), &link);
         note("this link works once. The console is served until you press Ctrl-C");
         if !self.no_browser {
             open_browser(&link);

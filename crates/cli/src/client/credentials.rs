@@ -1,18 +1,17 @@
 //! `synod credential`: manages the credentials with which people and CI log in.
 
-use super::node_http::get_hedged;
-use super::{ConnectArgs, table, unreachable_message};
+use super::node_http::{self, HedgeFailure, get_hedged};
+use super::{ConnectArgs, format_timestamp};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_join::credential::{self, Credential};
 use synod_join::messages::{
     CREDENTIALS_PATH, CredentialInfo, IssuedCredential, REVOKE_CREDENTIAL_PATH,
 };
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Arguments of `synod credential`.
 #[derive(Args)]
@@ -56,62 +55,44 @@ fn parse<T: DeserializeOwned>(status: u16, text: String) -> CliResult<T> {
     }
 }
 
-/// Sends a change to one node only, so that it is never applied twice.
 async fn post<T: DeserializeOwned>(
     connect: &ConnectArgs,
     endpoint: &str,
     path: &str,
     body: Value,
 ) -> CliResult<T> {
-    let (body, timeout) = (body.to_string(), Duration::from_secs(connect.timeout));
-    let response =
-        tokio::time::timeout(timeout, access().post(endpoint, path, body.as_bytes())).await;
-    let response = response.map_err(|_| "the request timed out: see `synod credential list`")?;
-    let (status, _, text) = response.map_err(|e| format!("{endpoint}: {e}"))?;
-    parse(status, String::from_utf8_lossy(&text).into_owned())
-}
-
-fn format_expiry(info: &CredentialInfo) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(info.expires_ms))
-        .to_string()
+    let response = node_http::post(endpoint, path, body, connect.time_limit()).await?;
+    let (status, text) = response.ok_or("the request timed out: see `synod credential list`")?;
+    parse(status, text)
 }
 
 fn print_list(connect: &ConnectArgs, all: Vec<CredentialInfo>) {
-    if connect.is_json() {
-        return all.iter().for_each(|info| println!("{}", json!(info)));
-    }
-    if all.is_empty() {
+    if all.is_empty() && !connect.is_json() {
         note("there are no credentials: `synod credential create NAME` creates one");
     }
-    let row = |info: CredentialInfo| {
-        let expiry = format_expiry(&info);
-        [info.id, info.name, info.user, expiry, info.created_by]
+    let row = |CredentialInfo { id, name, user, expires_ms, created_by, .. }| {
+        [id, name, user, format_timestamp(expires_ms), created_by]
     };
-    let rows: Vec<_> = all.into_iter().map(row).collect();
-    table::print(["ID", "NAME", "USER", "EXPIRES", "CREATOR"], &rows);
+    connect.print_list(all, |info| json!(info), ["ID", "NAME", "USER", "EXPIRES", "CREATOR"], row);
 }
 
 impl CredentialArgs {
     pub(crate) async fn run(self) -> CliResult {
         let connect = &self.connect;
         let listed = get_hedged(connect, CREDENTIALS_PATH, parse::<Vec<CredentialInfo>>).await;
-        let (endpoint, all) = listed.map_err(|failed| match failed.all_responded {
-            true => failed.reasons.join("\n"),
-            false => unreachable_message(&failed.reasons),
-        })?;
+        let (endpoint, all) = listed.map_err(HedgeFailure::message)?;
         match self.command {
             CredentialCommand::List => print_list(connect, all),
             CredentialCommand::Create { name, owner, ttl } => {
                 let (request, key) = credential::request(name, owner, ttl)?;
                 let issued: IssuedCredential =
                     post(connect, &endpoint, CREDENTIALS_PATH, json!(request)).await?;
-                let (mut entry, expiry) = (json!(issued.info), format_expiry(&issued.info));
+                let (mut entry, expiry) =
+                    (json!(issued.info), format_timestamp(issued.info.expires_ms));
                 let new = Credential::new(issued, &key);
-                if connect.is_json() {
-                    entry["credential"] = new.to_text().into();
-                    println!("{entry}");
-                } else {
-                    println!("{}", new.to_text());
+                entry["credential"] = new.to_text().into();
+                connect.print_raw(entry, new.to_text());
+                if !connect.is_json() {
                     note(&format!(
                         "keep this secret: it acts as {} until {expiry}, or until {}",
                         new.user,
@@ -123,10 +104,8 @@ impl CredentialArgs {
                 // Also accept the credential itself, and keep it out of messages and the audit log.
                 let id = Credential::parse(&id).map_or(id, |whole| whole.id);
                 post::<Value>(connect, &endpoint, REVOKE_CREDENTIAL_PATH, json!(id)).await?;
-                match connect.is_json() {
-                    true => println!("{}", json!({ "id": id, "revoked": true })),
-                    false => line!("credential {id} is revoked"),
-                }
+                let text = format!("credential {id} is revoked");
+                connect.print(json!({ "id": id, "revoked": true }), text);
             }
         }
         Ok(())

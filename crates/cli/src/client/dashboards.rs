@@ -1,15 +1,12 @@
 //! `synod dashboard`: manages the Grafana dashboards that the console draws.
 
-use super::{ConnectArgs, table};
+use super::ConnectArgs;
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use synod_client::Client;
 use synod_console::{Dashboard, DashboardSummary, dashboard_store};
-use synod_supervisor::{access, line};
 
 /// Maximum file size. Whitespace in the file does not count towards the size limit of a dashboard.
 const FILE_BYTES_MAX: usize = 16 << 20;
@@ -63,43 +60,34 @@ impl DashboardArgs {
                         "cannot derive a name from the dashboard's title; pass --name".into()
                     );
                 }
-                let client = self.client().await?;
-                self.with_timeout(dashboard_store::import(&client, &name, &dashboard, *replace))
+                let client = connect.client().await?;
+                connect
+                    .in_time(dashboard_store::import(&client, &name, &dashboard, *replace))
                     .await?;
-                let summary = dashboard.summary(&name);
-                if connect.is_json() {
-                    println!("{}", json!(summary));
-                } else {
-                    line!("imported {name}; see /console#dashboards/{name}");
-                }
+                let text = format!("imported {name}; see /console#dashboards/{name}");
+                connect.print(json!(dashboard.summary(&name)), text);
             }
             DashboardCommand::List => {
-                let client = self.client().await?;
-                print_list(connect, &self.with_timeout(dashboard_store::list(&client)).await?);
+                let all = connect.in_time(dashboard_store::list(&connect.client().await?)).await?;
+                connect.print_list(
+                    all,
+                    |one| json!(one),
+                    ["NAME", "PANELS", "SOURCE", "TITLE"],
+                    row,
+                );
             }
             DashboardCommand::Export { name } => {
-                let client = self.client().await?;
+                let client = connect.client().await?;
                 println!(
                     "{:#}",
-                    self.with_timeout(dashboard_store::get(&client, name)).await?.json()
+                    connect.in_time(dashboard_store::get(&client, name)).await?.json()
                 );
             }
             DashboardCommand::Remove { name } => {
-                let client = self.client().await?;
-                self.with_timeout(dashboard_store::remove(&client, name)).await?;
+                connect.in_time(dashboard_store::remove(&connect.client().await?, name)).await?;
             }
         }
         Ok(())
-    }
-
-    async fn client(&self) -> CliResult<Client> {
-        access::connect(&self.connect.endpoints).await
-    }
-
-    async fn with_timeout<T>(&self, work: impl Future<Output = CliResult<T>>) -> CliResult<T> {
-        let seconds = self.connect.timeout;
-        let done = tokio::time::timeout(Duration::from_secs(seconds), work).await;
-        done.unwrap_or_else(|_| Err(format!("no answer within {seconds} s")))
     }
 }
 
@@ -118,22 +106,6 @@ fn read(file: &Path) -> CliResult<Dashboard> {
     Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string())
 }
 
-fn print_list(connect: &ConnectArgs, dashboards: &[DashboardSummary]) {
-    if connect.is_json() {
-        dashboards.iter().for_each(|summary| println!("{}", json!(summary)));
-        return;
-    }
-    let row = |dashboard: &DashboardSummary| {
-        let source = if dashboard.builtin { "built in" } else { "stored" };
-        [
-            dashboard.name.clone(),
-            dashboard.panels.to_string(),
-            source.to_owned(),
-            dashboard.title.clone(),
-        ]
-    };
-    table::print(
-        ["NAME", "PANELS", "SOURCE", "TITLE"],
-        &dashboards.iter().map(row).collect::<Vec<_>>(),
-    );
+fn row(DashboardSummary { name, panels, builtin, title, .. }: DashboardSummary) -> [String; 4] {
+    [name, panels.to_string(), if builtin { "built in" } else { "stored" }.into(), title]
 }

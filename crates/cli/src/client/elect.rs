@@ -1,10 +1,10 @@
 //! `synod elect`: campaigns in an election and runs a command while it is the leader.
 
 use super::ConnectArgs;
-use super::etcd_locks::{EtcdCandidacy, EtcdSession};
+use super::etcd_locks::EtcdSession;
 use super::locks::{
-    CLOSE_TIMEOUT, RETRY_DELAY, SessionFlags, is_session_safe, open, reopen_session,
-    wait_for_jeopardy,
+    CLOSE_TIMEOUT, RETRY_DELAY, SessionFlags, WaitError, close_session, held_lock, is_session_safe,
+    open, reopen_session, wait_for_jeopardy,
 };
 use super::observe;
 use crate::CliResult;
@@ -12,9 +12,9 @@ use clap::Args;
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
 use synod_health::{Check, CheckFlags, CheckResult};
 use synod_kv_coordination::HealthTracker;
-use synod_supervisor::guarded::{CommandEnd, HeldResource, run_until};
+use synod_supervisor::guarded::{CommandEnd, run_until};
+use synod_supervisor::print;
 use synod_supervisor::signals::{Signals, interrupted_message};
-use synod_supervisor::{print, terminal};
 use tokio::sync::mpsc;
 
 /// Arguments of `synod elect`.
@@ -54,7 +54,7 @@ impl ElectArgs {
 
     pub(crate) async fn run(self) -> CliResult {
         let owner = (!self.command.is_empty()).then(|| self.session.owner());
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let client = self.connect.client().await?;
         let Some(value) = self.value.clone().or(owner) else {
             return observe::follow(&self.connect, &client, &self.name, self.show).await;
         };
@@ -77,21 +77,20 @@ impl ElectArgs {
         loop {
             let outcome =
                 self.run_candidate(&client, &session, &value, &mut monitor, &mut signals).await;
-            if !matches!(outcome, Err(CandidacyError::SessionOver)) {
-                // If this fails, the session expires after its TTL.
-                let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+            if !matches!(outcome, Err(WaitError::Failed(Error::SessionOver))) {
+                close_session(session).await;
             }
             match outcome {
-                Ok(0) => return Ok(()),
-                Ok(code) => terminal::exit(code),
-                Err(CandidacyError::Other(reason)) => return Err(reason),
+                Ok(code) => return crate::exit_like(code),
+                Err(WaitError::Other(reason)) => return Err(reason),
                 // The candidate was not the leader, so it can campaign again.
-                Err(CandidacyError::SessionOver) => {
+                Err(WaitError::Failed(Error::SessionOver)) => {
                     print::note(
                         "the session ended while waiting for leadership; opening a new session",
                     );
                     session = reopen_session(&client, &self.session, &mut signals).await?;
                 }
+                Err(WaitError::Failed(e)) => return Err(e.to_string()),
             }
         }
     }
@@ -104,7 +103,7 @@ impl ElectArgs {
             );
         }
         let session = EtcdSession::open(&self.connect, self.session.ttl as i64).await?;
-        session.campaign(EtcdCandidacy { name: self.name, value }, &self.command).await
+        session.campaign(self.name, value, &self.command).await
     }
 
     /// Stays in the election until the command exits, and returns its exit code.
@@ -115,7 +114,7 @@ impl ElectArgs {
         value: &str,
         monitor: &mut HealthMonitor,
         signals: &mut Signals,
-    ) -> Result<i32, CandidacyError> {
+    ) -> Result<i32, WaitError> {
         let candidacy = Candidacy {
             priority: self.priority,
             // A candidate with health checks counts as failing until they pass.
@@ -124,7 +123,7 @@ impl ElectArgs {
             owner: self.session.owner(),
             value: value.to_owned().into(),
         };
-        let candidate = session.stand(&self.name, candidacy).await?;
+        let candidate = session.stand(&self.name, candidacy).await.map_err(WaitError::Failed)?;
         let outcome = loop {
             let leadership =
                 match campaign_until_elected(&candidate, session, monitor, signals).await {
@@ -143,7 +142,7 @@ impl ElectArgs {
                 // Leadership was revoked but the session is intact, so campaign again.
                 Ok(CommandEnd::Lost(reason)) if session.is_safe() => print::note(&reason),
                 Ok(CommandEnd::Lost(reason)) | Err(reason) => {
-                    break Err(CandidacyError::Other(reason));
+                    break Err(WaitError::Other(reason));
                 }
             }
         };
@@ -160,17 +159,7 @@ impl ElectArgs {
         monitor: &mut HealthMonitor,
         signals: &mut Signals,
     ) -> CliResult<CommandEnd> {
-        let sequencer = leadership.sequencer().to_string();
-        let holding = HeldResource {
-            environment: vec![
-                ("SYNOD_LOCK_NAME", self.name.clone()),
-                ("SYNOD_LOCK_KEY", format!("{}/{:x}", self.name, session.id())),
-                ("SYNOD_TOKEN", leadership.token().to_string()),
-                ("SYNOD_SEQUENCER", sequencer.clone()),
-                ("SYNOD_SESSION", format!("{:x}", session.id())),
-            ],
-            message: sequencer,
-        };
+        let holding = held_lock(&self.name, session, leadership.token(), leadership.sequencer());
         let leadership_lost = async {
             tokio::select! {
                 reason = wait_for_jeopardy(session, "lead") => reason,
@@ -194,22 +183,6 @@ impl ElectArgs {
     }
 }
 
-/// The reason a candidacy ended.
-enum CandidacyError {
-    /// The session ended while the candidate was not the leader.
-    SessionOver,
-    Other(String),
-}
-
-impl From<Error> for CandidacyError {
-    fn from(e: Error) -> CandidacyError {
-        match e {
-            Error::SessionOver => CandidacyError::SessionOver,
-            e => CandidacyError::Other(e.to_string()),
-        }
-    }
-}
-
 /// The state of the candidate's health checks.
 struct HealthMonitor {
     /// `None` if no checks are configured.
@@ -224,16 +197,14 @@ impl HealthMonitor {
 
     /// Waits for a health transition, and returns the new health and any failure message.
     async fn next_change(&mut self) -> (bool, String) {
-        let Some(results) = &mut self.results else { return std::future::pending().await };
-        loop {
-            let Some(result) = results.recv().await else { return std::future::pending().await };
+        while let Some(results) = &mut self.results
+            && let Some(result) = results.recv().await
+        {
             if let Some(healthy) = self.health.record_check(result.is_ok()) {
-                return (
-                    healthy,
-                    result.err().map(|failure| failure.to_string()).unwrap_or_default(),
-                );
+                return (healthy, result.err().map(|e| e.to_string()).unwrap_or_default());
             }
         }
+        std::future::pending().await
     }
 
     /// Waits until the candidate becomes unhealthy, and returns the failure message.
@@ -253,16 +224,16 @@ async fn campaign_until_elected<'a>(
     session: &Session,
     monitor: &mut HealthMonitor,
     signals: &mut Signals,
-) -> Result<Leadership<'a>, CandidacyError> {
+) -> Result<Leadership<'a>, WaitError> {
     loop {
         let outcome = tokio::select! {
             won = campaign(candidate, monitor) => won,
             () = session.over() => Err(Error::SessionOver),
-            signal = signals.termination() => return Err(CandidacyError::Other(interrupted_message(signal))),
+            signal = signals.termination() => return Err(WaitError::Other(interrupted_message(signal))),
         };
         match outcome {
             Err(Error::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
-            done => return Ok(done?),
+            done => return done.map_err(WaitError::Failed),
         }
     }
 }

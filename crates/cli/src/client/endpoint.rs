@@ -1,11 +1,10 @@
 //! `synod endpoint`: checks the health of each endpoint.
 
-use super::{ConnectArgs, endpoint, table};
+use super::{ConnectArgs, endpoint};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
-use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_supervisor::access;
 use tonic::Code;
@@ -44,26 +43,12 @@ impl EndpointArgs {
         let EndpointCommand::Health { cluster } = self.command;
         let endpoints = match cluster || !access::has_explicit_endpoints() {
             false => self.connect.endpoints.clone(),
-            true => {
-                let mut client = ClusterClient::new(self.connect.open().await?);
-                let list = client.member_list(pb::MemberListRequest::default());
-                let members = self.connect.call(list).await?.members;
-                members.into_iter().flat_map(|member| member.client_ur_ls).collect()
-            }
+            true => self.connect.member_urls().await?,
         };
-        let timeout = Duration::from_secs(self.connect.timeout);
-        let probes: Vec<_> =
-            endpoints.into_iter().map(|e| tokio::spawn(probe(e, timeout))).collect();
-        let mut results = Vec::new();
-        for result in probes {
-            results.push(result.await.map_err(|e| format!("cannot query an endpoint: {e}"))?);
-        }
-        if self.connect.is_json() {
-            results.iter().for_each(|result| println!("{}", result.json()));
-        } else {
-            let rows: Vec<_> = results.iter().map(ProbeResult::row).collect();
-            table::print(["ENDPOINT", "HEALTH", "TOOK"], &rows);
-        }
+        let probes = endpoints.into_iter().map(|address| probe(address, self.connect.time_limit()));
+        let results = futures_util::future::join_all(probes).await;
+        let headings = ["ENDPOINT", "HEALTH", "TOOK"];
+        self.connect.print_list(&results, ProbeResult::json, headings, ProbeResult::row);
         match results.iter().filter(|result| result.error.is_some()).count() {
             0 => Ok(()),
             failed => Err(format!("{failed} of {} endpoints are not serving", results.len())),
@@ -105,7 +90,7 @@ async fn probe(address: String, timeout: Duration) -> ProbeResult {
     };
     let error = match tokio::time::timeout(timeout, read).await {
         Ok(done) => done.err(),
-        Err(_) => Some(format!("no answer within {} s", timeout.as_secs())),
+        Err(_) => Some(super::no_answer(timeout)),
     };
     ProbeResult { endpoint: address, latency: started.elapsed(), error }
 }

@@ -1,7 +1,7 @@
 //! Fallback locks and elections for plain etcd servers. They rely on a lease and provide no fencing
 //! token.
 
-use super::leases::keep_alive;
+use super::leases::renew;
 use super::{ConnectArgs, display_bytes};
 use crate::CliResult;
 use std::time::Duration;
@@ -21,12 +21,6 @@ pub(crate) struct EtcdSession {
     renew_task: tokio::task::JoinHandle<String>,
 }
 
-/// An election's name and the value to proclaim.
-pub(crate) struct EtcdCandidacy {
-    pub name: String,
-    pub value: String,
-}
-
 impl EtcdSession {
     pub async fn open(c: &ConnectArgs, ttl: i64) -> CliResult<EtcdSession> {
         let channel = c.open().await?;
@@ -40,7 +34,8 @@ impl EtcdSession {
                 let sent_at = tokio::time::Instant::now();
                 let remaining_ttl =
                     Duration::from_secs(ttl as u64).saturating_sub(last_renewal.elapsed());
-                match tokio::time::timeout(remaining_ttl, keep_alive(&mut client, id)).await {
+                let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+                match tokio::time::timeout(remaining_ttl, renew(&mut client, request)).await {
                     Ok(Ok(Some(_))) => last_renewal = sent_at,
                     Ok(Ok(None)) => return format!("lease {id:x} has expired or was revoked"),
                     Ok(Err(e)) if last_renewal.elapsed() >= Duration::from_secs(ttl as u64) => {
@@ -66,9 +61,8 @@ impl EtcdSession {
     }
 
     /// Runs the command while elected.
-    pub async fn campaign(self, candidacy: EtcdCandidacy, command: &[String]) -> CliResult {
+    pub async fn campaign(self, name: String, value: String, command: &[String]) -> CliResult {
         let mut client = ElectionClient::new(self.channel.clone());
-        let EtcdCandidacy { name, value } = candidacy;
         let request = v3electionpb::CampaignRequest {
             name: name.into(),
             lease: self.id,
@@ -105,9 +99,6 @@ impl EtcdSession {
         let revoke = pb::LeaseRevokeRequest { id: self.id };
         // If this fails, the lease expires after its TTL.
         let _ = LeaseClient::new(self.channel).lease_revoke(revoke).await;
-        match exit_code? {
-            0 => Ok(()),
-            code => synod_supervisor::terminal::exit(code),
-        }
+        crate::exit_like(exit_code?)
     }
 }

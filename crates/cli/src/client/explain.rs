@@ -5,6 +5,7 @@ use super::node_http::{get_body, get_hedged, rejection_message};
 use super::{ConnectArgs, OutputFormat, explain_service};
 use crate::CliResult;
 use clap::Args;
+use futures_util::future::join_all;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +13,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
 use synod_diagnose_collector::load_timeline;
 use synod_supervisor::{printable, scoped};
-use tokio::task::JoinSet;
 
 /// Number of preceding events to show.
 const EVENTS_SHOWN: usize = 12;
@@ -92,13 +92,18 @@ fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Formats Unix milliseconds as a UTC date and time.
 pub(super) fn format_date(ms: u64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(ms);
-    humantime::format_rfc3339_seconds(time).to_string().replace('T', " ").replace('Z', "")
+    super::format_timestamp(ms).replace('T', " ").replace('Z', "")
 }
 
 /// Fetches a diagnosis with hedged requests: any live node can answer, and one may hang.
 pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> CliResult<Value> {
     fetch_with_exit_code(connect, path).await.map_err(|(_, reason)| reason)
+}
+
+/// Fetches the diagnosis of now, or of a past time in Unix milliseconds.
+pub(super) async fn diagnosis_at(connect: &ConnectArgs, at_ms: Option<u64>) -> CliResult<Value> {
+    let query = at_ms.map_or(String::new(), |ms| format!("?at={ms}"));
+    fetch_diagnosis(connect, &format!("/synod/diagnosis{query}")).await
 }
 
 /// Like `fetch_diagnosis`, but errors carry an exit code.
@@ -111,13 +116,9 @@ async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value
         };
     let failure = match get_hedged(connect, path, classify_response).await {
         Ok((_, Ok(text))) => {
-            let not_json_error = |_| {
-                (
-                    EXIT_FINDINGS,
-                    "the endpoint is not a Synod node: its response is not a diagnosis".into(),
-                )
-            };
-            let diagnosis = serde_json::from_str(&text).map_err(not_json_error)?;
+            let not_json = "the endpoint is not a Synod node: its response is not a diagnosis";
+            let diagnosis =
+                serde_json::from_str(&text).map_err(|_| (EXIT_FINDINGS, not_json.into()))?;
             return Ok(widest_diagnosis(connect, path, diagnosis).await);
         }
         Ok((_, Err(reason))) => return Err((EXIT_DENIED, reason)),
@@ -142,20 +143,15 @@ async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Va
     if !DiagnosisView::parse(&first).is_ok_and(|diagnosis| diagnosis.lacks_quorum()) {
         return first;
     }
-    let mut requests = JoinSet::new();
-    for endpoint in connect.endpoints.clone() {
-        let path = path.to_owned();
-        requests.spawn(async move { get_body(&endpoint, &path).await });
-    }
+    let responses =
+        join_all(connect.endpoints.iter().map(|endpoint| get_body(endpoint, path))).await;
+    let others =
+        responses.into_iter().flatten().filter_map(|text| serde_json::from_str(&text).ok());
     let reporting_count = |diagnosis: &Value| {
         DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes())
     };
-    let mut best = first;
-    while let Some(response) = requests.join_next().await {
-        let diagnosis = response.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
-        best = diagnosis.into_iter().chain([best]).max_by_key(reporting_count).unwrap_or_default();
-    }
-    best
+    // Of several that are as wide, this returns the last.
+    others.chain([first]).max_by_key(reporting_count).unwrap_or_default()
 }
 
 impl ExplainArgs {
@@ -204,10 +200,7 @@ impl ExplainArgs {
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
             (Some(dir), time_ms) => diagnose_records(dir, time_ms.unwrap_or(u64::MAX))?,
-            (None, Some(time_ms)) => {
-                fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={time_ms}")).await?
-            }
-            (None, None) => fetch_diagnosis(&self.connect, "/synod/diagnosis").await?,
+            (None, time_ms) => diagnosis_at(&self.connect, time_ms).await?,
         };
         match self.connect.output {
             OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),
@@ -345,10 +338,10 @@ fn format_timeline(changes: Value) -> CliResult<String> {
     Ok(if lines.is_empty() { "no changes were recorded\n".into() } else { lines })
 }
 
-/// Indents lines, and puts a label before the first.
-fn labelled(label: &str, lines: impl IntoIterator<Item = String>) -> String {
+/// Indents lines, and puts a label before the first, in a column of this width.
+pub(super) fn labelled(label: &str, width: usize, lines: impl Iterator<Item = String>) -> String {
     let labels = std::iter::once(label).chain(std::iter::repeat(""));
-    labels.zip(lines).fold(String::new(), |out, (label, line)| format!("{out}  {label:5} {line}\n"))
+    labels.zip(lines).map(|(label, line)| format!("  {label:width$} {line}\n")).collect()
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
@@ -379,19 +372,17 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         if !is_shown(format!("incidents ({})", printable(cause))) {
             continue;
         }
-        let since = match incident.since_ms {
-            Some(since) => format!(", since {} UTC", format_date(since)),
-            None => String::new(),
-        };
+        let since = incident.since_ms.map(|since| format!(", since {} UTC", format_date(since)));
+        let since = since.unwrap_or_default();
         let (summary, certainty) = (printable(&incident.summary), printable(&incident.certainty));
         out += &format!("\n{summary} ({certainty}{since})\n");
         out += &format!("  harm  {}\n", printable(&incident.impact));
         let errors = incident.errors.iter().map(|error| printable(&error.to_string()));
-        out += &labelled("error", errors);
-        out += &labelled("why", incident.evidence.iter().map(|reason| printable(reason)));
+        out += &labelled("error", 5, errors);
+        out += &labelled("why", 5, incident.evidence.iter().map(|reason| printable(reason)));
         let changes = incident.change.iter().chain(&incident.changes).filter_map(format_change);
         // A line begins with its time, so the set also sorts them.
-        out += &labelled("after", changes.collect::<BTreeSet<_>>());
+        out += &labelled("after", 5, changes.collect::<BTreeSet<_>>().into_iter());
         out += &format!("  do    {}\n", printable(&scoped(&incident.remedy)));
     }
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {

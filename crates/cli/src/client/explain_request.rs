@@ -1,10 +1,11 @@
 //! `synod explain request`: shows how the load balancer routed a request, and why.
 
+use super::ConnectArgs;
+use super::explain::labelled;
 use super::node_http::get_plain;
-use super::{ConnectArgs, OutputFormat};
+use super::query::{as_text, items};
 use crate::CliResult;
 use serde_json::Value;
-use std::time::Duration;
 use synod_supervisor::printable;
 
 /// Fetches and prints the request's trace from the admin address `proxy`.
@@ -15,12 +16,7 @@ pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Cli
         .map(|b| if is_unreserved(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
         .collect();
     let path = format!("/requests/{id}");
-    let timeout = Duration::from_secs(connect.timeout);
-    let response = match tokio::time::timeout(timeout, get_plain(proxy, &path)).await {
-        Ok(response) => response.map_err(|e| e.to_string()),
-        Err(_) => Err(format!("no answer within {} s", timeout.as_secs())),
-    };
-    let (status, text) = response.map_err(|e| {
+    let (status, text) = connect.in_time(get_plain(proxy, &path)).await.map_err(|e| {
         format!("{proxy}: {e}; pass the status address of a `synod proxy` with --proxy HOST:PORT")
     })?;
     if status != 200 {
@@ -29,16 +25,13 @@ pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Cli
     let trace: Value = serde_json::from_str(&text).map_err(|_| {
         format!("{proxy} is not the status address of a `synod proxy`; pass the correct address with --proxy")
     })?;
-    match connect.output {
-        OutputFormat::Json => println!("{trace}"),
-        OutputFormat::Text => print!("{}", format_trace(&trace)),
-    }
+    connect.print_lines(&trace, format_trace(&trace).lines().map(str::to_owned));
     Ok(())
 }
 
 /// Formats a trace as text. Hosts, paths and reasons are untrusted, so they are escaped.
 fn format_trace(trace: &Value) -> String {
-    let text = |object: &Value, name: &str| printable(object[name].as_str().unwrap_or_default());
+    let text = |object: &Value, name: &str| printable(as_text(&object[name]));
     let ms = |object: &Value, name: &str| object[name].as_f64().unwrap_or_default();
     let mut out = format!(
         "{} {}{}: status {} after {} ms, {:.1} s ago\n",
@@ -49,16 +42,11 @@ fn format_trace(trace: &Value) -> String {
         ms(trace, "took_ms"),
         ms(trace, "ago_ms") / 1e3,
     );
-    let mut row = |name: &str, rows: Vec<String>| {
-        for (i, row) in rows.into_iter().enumerate() {
-            out += &format!("  {:9}  {row}\n", if i == 0 { name } else { "" });
-        }
-    };
+    let mut row = |label: &str, lines: Vec<String>| out += &labelled(label, 10, lines.into_iter());
     let service = text(trace, "service");
     if !service.is_empty() {
         row("service", vec![format!("{service} ({})", text(trace, "route"))]);
     }
-    let items = |name: &str| trace[name].as_array().into_iter().flatten();
     let attempt = |entry: &Value| {
         let outcome = match text(entry, "failure") {
             error if error.is_empty() => format!("responded after {} ms", ms(entry, "ms")),
@@ -66,13 +54,13 @@ fn format_trace(trace: &Value) -> String {
         };
         format!("{}: {outcome}", text(entry, "instance"))
     };
-    row("sent to", items("attempts").map(attempt).collect());
+    row("sent to", items(&trace["attempts"]).iter().map(attempt).collect());
     let refused = text(trace, "refused");
     if !refused.is_empty() {
         row("refused", vec![format!("by the proxy: {refused}")]);
     }
     let state = |entry: &Value| format!("{}: {}", text(entry, "instance"), text(entry, "state"));
-    let instances: Vec<String> = items("instances").map(state).collect();
+    let instances: Vec<String> = items(&trace["instances"]).iter().map(state).collect();
     if !instances.is_empty() {
         let first = format!("current state, with balancing policy {}:", text(trace, "policy"));
         row("instances", [vec![first], instances].concat());

@@ -1,28 +1,23 @@
 //! `synod explain service`: the incidents, instances, calls and changes of one service.
 
 use super::diagnosis::{ChangeView, DiagnosisView, IncidentView};
-use super::explain::{fetch_diagnosis, format_change, format_date, format_diagnosis};
+use super::explain::{diagnosis_at, fetch_diagnosis, format_change, format_date, format_diagnosis};
+use super::query::items;
 use super::{ConnectArgs, table, top_service};
 use crate::CliResult;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::time::Duration;
 use synod_client::Change;
 use synod_diagnose::{
     Cause, INCIDENT_NOTES, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX, ReportedCause, ServiceVerdict,
 };
 use synod_diagnose_services::{StatementUsage, Statements};
-use synod_supervisor::{access, line, printable};
+use synod_supervisor::{line, printable};
 
 /// The number of latest changes shown.
 const CHANGES_SHOWN: usize = 5;
 /// The kinds of change whose object is a service.
 const SERVICE_CHANGES: [&str; 3] = ["service", "deployment", "rollback"];
-
-async fn diagnosis_at(connect: &ConnectArgs, at_ms: Option<u64>) -> CliResult<Value> {
-    let query = at_ms.map_or(String::new(), |ms| format!("?at={ms}"));
-    fetch_diagnosis(connect, &format!("/synod/diagnosis{query}")).await
-}
 
 /// Returns the verdict that names a service as the origin or as affected.
 fn verdict_for_service(diagnosis: &Value, service: &str) -> Option<ServiceVerdict> {
@@ -39,7 +34,7 @@ fn mentions(text: &Value, service: &str) -> bool {
 fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
     let verdict = verdict_for_service(diagnosis, service);
     let origin = verdict.as_ref().map_or(service, |verdict| &verdict.origin);
-    let items = |field: &str| diagnosis[field].as_array().into_iter().flatten();
+    let list = |field: &str| items(&diagnosis[field]).iter();
     let is_relevant = |incident: &&Value| {
         let IncidentView { cause, node, .. } =
             IncidentView::deserialize(*incident).unwrap_or_default();
@@ -47,10 +42,10 @@ fn filter_by_service(diagnosis: &Value, service: &str) -> Value {
         matches!(cause, Some(ReportedCause::Known(cause)) if cause.is_about_service())
             && (node == service || node == origin || mentions(&incident["harm"], service))
     };
-    let incidents: Vec<&Value> = items("incidents").filter(is_relevant).collect();
+    let incidents: Vec<&Value> = list("incidents").filter(is_relevant).collect();
     let warnings: Vec<&Value> =
-        items("warnings").filter(|w| mentions(&w["what"], service)).collect();
-    let anomalies: Vec<&Value> = items("unusual").filter(|text| mentions(text, service)).collect();
+        list("warnings").filter(|w| mentions(&w["what"], service)).collect();
+    let anomalies: Vec<&Value> = list("unusual").filter(|text| mentions(text, service)).collect();
     let cluster = diagnosis["summary"].as_str().unwrap_or_default();
     let summary = if incidents.is_empty() {
         format!("No known incident for {service}. Cluster: {cluster}")
@@ -103,7 +98,7 @@ pub(super) async fn explain(connect: &ConnectArgs, service: &str, at_ms: Option<
             && SERVICE_CHANGES.iter().any(|kind| change["kind"] == *kind)
             && change["at_ms"].as_u64() <= Some(at_ms.unwrap_or(u64::MAX))
     };
-    let changes = timeline.as_array().into_iter().flatten().filter(is_relevant);
+    let changes = items(&timeline).iter().filter(is_relevant);
     let changes: Vec<&Value> = changes.take(CHANGES_SHOWN).collect();
     // Reading the series needs a separate permission, and the rest of the report is useful without
     // them.
@@ -146,7 +141,7 @@ async fn find_verdict(
         return Ok(verdict);
     }
     let history = fetch_diagnosis(connect, "/synod/incidents").await?;
-    let mut history = history.as_array().into_iter().flatten();
+    let mut history = items(&history).iter();
     let latest = history
         .find(|entry| entry["cause"] == Cause::ClientsSuffer.as_str() && entry["node"] == service);
     let Some((incident, from)) = latest.and_then(|entry| Some((entry, entry["from_ms"].as_u64()?)))
@@ -174,7 +169,7 @@ pub(super) async fn add_note(
     let prefix = format!("{INCIDENT_NOTES}{}/", verdict.origin);
     let key = format!("{prefix}{}", verdict.since_ms);
     let value = json!(KnownIncident::new(&verdict, note)).to_string();
-    let client = access::connect(&connect.endpoints).await?;
+    let client = connect.client().await?;
     let store = async {
         let stored = client.list(&prefix).await?;
         let keys = stored.iter().map(|(key, _)| String::from_utf8_lossy(key).into_owned());
@@ -183,18 +178,11 @@ pub(super) async fn add_note(
         changes.push(Change::Put(key.clone(), value.into(), 0));
         client.write_if(Vec::new(), changes, None).await
     };
-    let stored = tokio::time::timeout(Duration::from_secs(connect.timeout), store).await;
-    let stored = stored.map_err(|_| format!("no answer within {} s", connect.timeout))?;
-    stored.map_err(|e| e.to_string())?;
-    let ServiceVerdict { origin, since_ms, .. } = verdict;
-    if connect.is_json() {
-        println!("{}", json!({"origin": origin, "since_ms": since_ms, "key": key}));
-    } else {
-        line!(
-            "saved a note on the incident at {origin} that began at {} UTC",
-            format_date(since_ms)
-        );
-    }
+    connect.in_time(store).await?;
+    let (origin, since_ms, date) =
+        (verdict.origin, verdict.since_ms, format_date(verdict.since_ms));
+    let text = format!("saved a note on the incident at {origin} that began at {date} UTC");
+    connect.print(json!({"origin": origin, "since_ms": since_ms, "key": key}), text);
     Ok(())
 }
 

@@ -1,11 +1,10 @@
 //! `synod file`: reads, writes, lists and watches small files.
 
 use super::leases::parse_id;
-use super::{ConnectArgs, display_bytes};
+use super::{ConnectArgs, display_bytes, id_json};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::io::Write;
-use std::time::Duration;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::file_client::FileClient;
 use synod_client::{Connection, Error, FileEvent, FileEventKind, Sequencer};
@@ -103,37 +102,33 @@ fn path(input: &str) -> Result<String, std::convert::Infallible> {
 
 impl FileArgs {
     pub(crate) async fn run(self) -> CliResult {
-        if let FileCommand::Watch { path, events } = &self.command {
-            return self.watch(path, *events).await;
-        }
-        let is_read = matches!(self.command, FileCommand::Get { .. } | FileCommand::List { .. });
-        let timeout = Duration::from_secs(self.connect.timeout);
-        // For reads, the timeout also covers finding a member.
-        match is_read {
-            false => self.execute().await,
-            true => tokio::time::timeout(timeout, self.execute()).await.unwrap_or_else(|_| {
-                let seconds = timeout.as_secs();
-                Err(format!("no answer within {seconds} s; does the cluster have a quorum?"))
-            }),
-        }
-    }
-
-    async fn execute(&self) -> CliResult {
-        let files = FileClient::new(self.connect.open().await?).max_decoding_message_size(8 << 20);
+        let files = async || {
+            CliResult::Ok(
+                FileClient::new(self.connect.open().await?).max_decoding_message_size(8 << 20),
+            )
+        };
         match &self.command {
-            FileCommand::Get { path, stat } => self.get(files, path, *stat).await,
-            FileCommand::Set(set) => self.set(files, set).await,
+            // For reads, the timeout also covers finding a member.
+            FileCommand::Get { path, stat } => {
+                self.connect
+                    .await_quorum(async { self.get(files().await?, path, *stat).await })
+                    .await?
+            }
+            FileCommand::List { path } => {
+                self.connect.await_quorum(async { self.list(files().await?, path).await }).await?
+            }
+            FileCommand::Set(set) => self.set(files().await?, set).await,
             FileCommand::Del { path, generation, sequencer } => {
                 let (path, sequencer) = (path.clone(), sequencer_text(sequencer));
                 let (generation, wait_ms) = (*generation, self.wait_ms());
                 let delete = v1::FileDeleteRequest { path, generation, sequencer, wait_ms };
-                let response = self.with_longer_timeout().call(send_delete(files, delete)).await?;
+                let response =
+                    self.with_longer_timeout().call(files().await?.delete(delete)).await?;
                 let revision = response.header.map_or(0, |h| h.revision);
-                self.print_result(serde_json::json!({ "revision": revision }), "deleted".into());
+                self.connect.print(serde_json::json!({ "revision": revision }), "deleted");
                 Ok(())
             }
-            FileCommand::List { path } => self.list(files, path).await,
-            FileCommand::Watch { .. } => Ok(()),
+            FileCommand::Watch { path, events } => self.watch(path, *events).await,
         }
     }
 
@@ -147,28 +142,18 @@ impl FileArgs {
         ConnectArgs { timeout: self.connect.timeout.saturating_add(3), ..self.connect.clone() }
     }
 
-    fn print_result(&self, json: serde_json::Value, text: String) {
-        if self.connect.is_json() {
-            println!("{json}");
-        } else {
-            println!("{text}");
-        }
-    }
-
     async fn get(&self, mut files: FileClient<Connection>, path: &str, stat: bool) -> CliResult {
         let get = v1::FileGetRequest { path: path.into(), cache_for: 0, lock: true };
         let node = self.connect.call(files.get(get)).await?.node;
         let Some(n) = node else { return Err(format!("file {path:?} not found")) };
-        let session = format!("{:x}", n.session);
         let expiry =
-            if n.session == 0 { "never".into() } else { format!("with session {session}") };
+            if n.session == 0 { "never".into() } else { format!("with session {:x}", n.session) };
         if self.connect.is_json() {
-            let session = if n.session == 0 { serde_json::Value::Null } else { session.into() };
             let mut metadata = serde_json::json!({
                 "path": path, "bytes": n.contents.len(), "instance": n.instance,
                 "generation": n.generation, "lock_generation": n.lock_generation,
                 "acl_generation": n.acl_generation, "writes": n.writes,
-                "checksum": format!("{:08x}", n.checksum), "session": session,
+                "checksum": format!("{:08x}", n.checksum), "session": id_json(n.session),
             });
             if !stat {
                 metadata["contents"] = display_bytes(&n.contents).into();
@@ -221,7 +206,7 @@ impl FileArgs {
         })?;
         let (generation, created) = (response.generation, response.created);
         let json = serde_json::json!({ "generation": generation, "created": created });
-        self.print_result(json, format!("generation {generation}"));
+        self.connect.print(json, format!("generation {generation}"));
         Ok(())
     }
 
@@ -233,14 +218,10 @@ impl FileArgs {
             let found = self.connect.call(files.list(list)).await?;
             after = found.children.last().map(|c| c.name.clone()).unwrap_or_default();
             for child in found.children {
-                let session = match child.session {
-                    0 => serde_json::Value::Null,
-                    session => format!("{session:x}").into(),
-                };
                 let json = serde_json::json!({
-                    "name": child.name, "instance": child.instance, "session": session,
+                    "name": child.name, "instance": child.instance, "session": id_json(child.session),
                 });
-                self.print_result(json, child.name);
+                self.connect.print_raw(json, child.name);
             }
             if !found.more {
                 return Ok(());
@@ -250,7 +231,7 @@ impl FileArgs {
 
     /// Watches a path, surviving member failures.
     async fn watch(&self, path: &str, limit: u64) -> CliResult {
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let client = self.connect.client().await?;
         let mut events = client.file_events(path);
         let mut seen = 0;
         loop {
@@ -283,33 +264,17 @@ impl FileArgs {
             "revision": revision, "event": kind, "name": e.name, "generation": e.generation,
             "sequencer": e.sequencer, "owner": e.owner,
         });
-        self.print_result(json, format!("{revision} {kind} {}", details.trim()).trim().to_owned());
+        self.connect.print_raw(json, format!("{revision} {kind} {}", details.trim()).trim());
     }
-}
-
-async fn send_delete(
-    mut files: FileClient<Connection>,
-    delete: v1::FileDeleteRequest,
-) -> Result<tonic::Response<v1::FileDeleteResponse>, tonic::Status> {
-    files.delete(delete).await
 }
 
 fn sequencer_text(sequencer: &Option<Sequencer>) -> String {
     sequencer.as_ref().map_or(String::new(), |s| s.to_string())
 }
 
-fn event_name(kind: FileEventKind) -> &'static str {
+fn event_name(kind: FileEventKind) -> String {
     match kind {
-        FileEventKind::Unspecified => "unknown",
-        FileEventKind::Begun => "begun",
-        FileEventKind::Created => "created",
-        FileEventKind::Changed => "changed",
-        FileEventKind::Deleted => "deleted",
-        FileEventKind::ChildAdded => "child-added",
-        FileEventKind::ChildChanged => "child-changed",
-        FileEventKind::ChildRemoved => "child-removed",
-        FileEventKind::LockAcquired => "lock-acquired",
-        FileEventKind::LockConflict => "lock-conflict",
-        FileEventKind::FailedOver => "failed-over",
+        FileEventKind::Unspecified => "unknown".into(),
+        kind => kind.as_str_name().to_lowercase().replace('_', "-"),
     }
 }

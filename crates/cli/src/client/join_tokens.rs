@@ -1,17 +1,16 @@
 //! `synod join-token`: manages the tokens with which machines and workers join, and revokes workers.
 
-use super::node_http::get_hedged;
-use super::{ConnectArgs, table};
+use super::node_http::{self, HedgeFailure, get_hedged};
+use super::{ConnectArgs, format_timestamp};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_jobs::now_ms;
 use synod_join::messages::{
     NewToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo, TokenRequest, TokenScope,
 };
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Arguments of `synod join-token`.
 #[derive(Args)]
@@ -63,25 +62,15 @@ fn check_response(status: u16, text: String) -> CliResult<String> {
 
 /// Returns the first endpoint that answers, and its list of tokens.
 async fn fetch_tokens(connect: &ConnectArgs) -> CliResult<(String, String)> {
-    get_hedged(connect, TOKENS_PATH, check_response)
-        .await
-        .map_err(|failed| failed.reasons.join("\n"))
+    get_hedged(connect, TOKENS_PATH, check_response).await.map_err(HedgeFailure::lines)
 }
 
-/// Sends a change to one node only, so that it is never applied twice.
 async fn post(connect: &ConnectArgs, path: &str, body: Value) -> CliResult<String> {
-    let ((endpoint, _), body) = (fetch_tokens(connect).await?, body.to_string());
-    let request = access().post(&endpoint, path, body.as_bytes());
-    let response = tokio::time::timeout(Duration::from_secs(connect.timeout), request).await;
-    let response = response
-        .map_err(|_| "the request timed out: the change may or may not have been applied")?;
-    let (status, _, text) = response.map_err(|e| format!("{endpoint}: {e}"))?;
-    check_response(status, String::from_utf8_lossy(&text).into_owned())
-}
-
-fn format_expiry(token: &TokenInfo) -> String {
-    let end = UNIX_EPOCH + Duration::from_millis(token.expires_ms);
-    humantime::format_rfc3339_seconds(end).to_string()
+    let (endpoint, _) = fetch_tokens(connect).await?;
+    let response = node_http::post(&endpoint, path, body, connect.time_limit()).await?;
+    let (status, text) =
+        response.ok_or("the request timed out: the change may or may not have been applied")?;
+    check_response(status, text)
 }
 
 impl JoinTokenArgs {
@@ -89,11 +78,8 @@ impl JoinTokenArgs {
         let connect = &self.connect;
         match self.command {
             JoinTokenCommand::Create { ttl, uses, hosts, storage, machines } => {
-                create(
-                    connect,
-                    TokenRequest { ttl_s: ttl.as_secs(), uses, hosts, storage, machines },
-                )
-                .await
+                let request = TokenRequest { ttl_s: ttl.as_secs(), uses, hosts, storage, machines };
+                create(connect, request).await
             }
             JoinTokenCommand::List => list(connect).await,
             JoinTokenCommand::Revoke { id } => {
@@ -111,12 +97,11 @@ async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
     if request.machines && new.info.scope.is_worker() {
         return Err("this node is too old for --machines: upgrade it first".into());
     }
+    connect.print(json!(new), &new.token);
     if connect.is_json() {
-        println!("{}", json!(new));
         return Ok(());
     }
-    line!("{}", new.token);
-    let (uses, end) = (new.info.uses, format_expiry(&new.info));
+    let (uses, end) = (new.info.uses, format_timestamp(new.info.expires_ms));
     let (noun, command) = match new.info.scope.is_worker() {
         true => ("worker", "synod worker --join TOKEN"),
         false => ("machine", "synod join TOKEN"),
@@ -134,36 +119,29 @@ async fn create(connect: &ConnectArgs, request: TokenRequest) -> CliResult {
 async fn list(connect: &ConnectArgs) -> CliResult {
     let (_, text) = fetch_tokens(connect).await?;
     let tokens: Vec<TokenInfo> = serde_json::from_str(&text).map_err(|e| e.to_string())?;
-    if tokens.is_empty() && !connect.is_json() {
-        println!(
-            "{}",
-            synod_supervisor::scoped(
-                "no join tokens found; create one with `synod join-token create`"
-            )
-        );
+    if tokens.is_empty() {
+        connect.print_hint("no join tokens found; create one with `synod join-token create`");
     }
-    let mut rows = Vec::new();
-    for token in tokens {
-        let state = token.problem(now_ms()).unwrap_or("valid");
-        if connect.is_json() {
-            let mut entry = json!(token);
-            entry["state"] = state.into();
-            println!("{entry}");
-            continue;
-        }
-        let (used, end) = (format!("{} of {}", token.used, token.uses), format_expiry(&token));
+    let state = |token: &TokenInfo| token.problem(now_ms()).unwrap_or("valid").to_owned();
+    let json = |token: TokenInfo| {
+        let mut entry = json!(token);
+        entry["state"] = state(&token).into();
+        entry
+    };
+    let row = |token: TokenInfo| {
+        let (used, end) =
+            (format!("{} of {}", token.used, token.uses), format_timestamp(token.expires_ms));
         let role = match token.scope {
             TokenScope::Worker if token.storage => "jobs, storage",
             TokenScope::Worker => "jobs",
             TokenScope::Machine => "machines",
             TokenScope::Member => "machines, voters",
         };
-        let hosts = token.hosts.join(",");
-        rows.push([token.id, state.into(), used, end, role.into(), token.created_by, hosts]);
-    }
-    if !connect.is_json() {
-        table::print(["id", "state", "used", "expires", "for", "creator", "hosts"], &rows);
-    }
+        let (state, hosts) = (state(&token), token.hosts.join(","));
+        [token.id, state, used, end, role.into(), token.created_by, hosts]
+    };
+    let headings = ["id", "state", "used", "expires", "for", "creator", "hosts"];
+    connect.print_list(tokens, json, headings, row);
     Ok(())
 }
 
@@ -174,10 +152,6 @@ pub(crate) async fn revoke(connect: &ConnectArgs, revocation: Revocation) -> Cli
         Revocation::Token(id) => ("token", "id", id),
         Revocation::Worker(name) => ("worker", "node", name),
     };
-    if connect.is_json() {
-        println!("{}", json!({ field: name, "revoked": true }));
-    } else {
-        line!("{kind} {name} is revoked");
-    }
+    connect.print(json!({ field: name, "revoked": true }), format!("{kind} {name} is revoked"));
     Ok(())
 }

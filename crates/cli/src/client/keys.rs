@@ -3,6 +3,7 @@
 use super::{ConnectArgs, FenceFlag, display_bytes, key_range, kv_json};
 use crate::CliResult;
 use clap::Args;
+use serde_json::json;
 use std::io::IsTerminal;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
@@ -12,9 +13,9 @@ use synod_client::Connection;
 use synod_supervisor::{note, words};
 use tokio_stream::StreamExt;
 
-/// Arguments of `synod get`.
+// Not a doc comment, which clap would take for the command's description.
 #[derive(Args)]
-pub struct GetArgs {
+struct Keys {
     /// Key, or start of a range
     key: String,
     /// End of the range (exclusive)
@@ -22,6 +23,19 @@ pub struct GetArgs {
     /// Match all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
+}
+
+impl Keys {
+    fn range(&self) -> (bytes::Bytes, bytes::Bytes) {
+        key_range(self.key.as_bytes(), self.prefix, self.end.as_deref().map(str::as_bytes))
+    }
+}
+
+/// Arguments of `synod get`.
+#[derive(Args)]
+pub struct GetArgs {
+    #[command(flatten)]
+    keys: Keys,
     /// Maximum number of keys (0 for no limit)
     #[arg(long, default_value_t = 0)]
     limit: i64,
@@ -46,10 +60,10 @@ pub struct GetArgs {
 
 impl GetArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
+        let (key, range_end) = self.keys.range();
         let request = pb::RangeRequest {
-            key: key.into(),
-            range_end: range_end.into(),
+            key,
+            range_end,
             limit: self.limit,
             revision: self.rev,
             keys_only: self.keys_only,
@@ -64,19 +78,20 @@ impl GetArgs {
             println!("{}", response.count);
             return Ok(());
         }
+        let is_range = self.keys.prefix || self.keys.end.is_some();
         for kv in &response.kvs {
             if self.connect.is_json() {
                 println!("{}", kv_json(kv));
             } else if self.keys_only {
                 println!("{}", display_bytes(&kv.key));
-            } else if (self.prefix || self.end.is_some()) && !self.print_value_only {
+            } else if is_range && !self.print_value_only {
                 println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value));
             } else {
                 println!("{}", display_bytes(&kv.value));
             }
         }
-        if response.kvs.is_empty() && !self.prefix && self.end.is_none() {
-            return Err(format!("key {:?} not found", self.key));
+        if response.kvs.is_empty() && !is_range {
+            return Err(format!("key {:?} not found", self.keys.key));
         }
         Ok(())
     }
@@ -97,24 +112,18 @@ pub struct ListArgs {
 impl ListArgs {
     pub(crate) async fn run(self) -> CliResult {
         let ranges = match &self.prefix {
-            Some(prefix) => vec![key_range(prefix, true, None)],
-            None => {
-                vec![key_range("\0", false, Some("synod/")), key_range("synod0", false, Some("\0"))]
-            }
+            Some(prefix) => vec![key_range(prefix.as_bytes(), true, None)],
+            None => vec![("\0".into(), "synod/".into()), ("synod0".into(), "\0".into())],
         };
         let mut client =
             KvClient::new(self.connect.open().await?).max_decoding_message_size(usize::MAX);
         let mut request =
             pb::RangeRequest { limit: self.limit, keys_only: true, ..Default::default() };
-        for (key, range_end) in ranges {
-            (request.key, request.range_end) = (key.into(), range_end.into());
+        for range in ranges {
+            (request.key, request.range_end) = range;
             let response = self.connect.call(client.range(request.clone())).await?;
             for kv in &response.kvs {
-                if self.connect.is_json() {
-                    println!("{}", kv_json(kv))
-                } else {
-                    println!("{}", display_bytes(&kv.key))
-                }
+                self.connect.print_raw(kv_json(kv), display_bytes(&kv.key));
             }
             if self.limit > 0 {
                 request.limit -= response.kvs.len() as i64;
@@ -156,11 +165,7 @@ impl PutArgs {
         let request = self.fence.wrap_request(&self.connect, &channel, request).await?;
         let response = self.connect.call(KvClient::new(channel).put(request)).await?;
         let revision = response.header.map_or(0, |h| h.revision);
-        if self.connect.is_json() {
-            println!("{}", serde_json::json!({ "revision": revision }));
-        } else {
-            println!("revision {revision}");
-        }
+        self.connect.print(json!({ "revision": revision }), format!("revision {revision}"));
         Ok(())
     }
 }
@@ -168,13 +173,8 @@ impl PutArgs {
 /// Arguments of `synod del`.
 #[derive(Args)]
 pub struct DelArgs {
-    /// Key, or start of a range
-    key: String,
-    /// End of the range (exclusive)
-    end: Option<String>,
-    /// Match all keys with the prefix KEY
-    #[arg(long)]
-    prefix: bool,
+    #[command(flatten)]
+    keys: Keys,
     #[command(flatten)]
     fence: FenceFlag,
     #[command(flatten)]
@@ -183,20 +183,12 @@ pub struct DelArgs {
 
 impl DelArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
-        let request = pb::DeleteRangeRequest {
-            key: key.into(),
-            range_end: range_end.into(),
-            ..Default::default()
-        };
+        let (key, range_end) = self.keys.range();
+        let request = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
         let channel = self.connect.open().await?;
         let request = self.fence.wrap_request(&self.connect, &channel, request).await?;
-        let response = self.connect.call(KvClient::new(channel).delete_range(request)).await?;
-        if self.connect.is_json() {
-            println!("{}", serde_json::json!({ "deleted": response.deleted }));
-        } else {
-            println!("{} deleted", response.deleted);
-        }
+        let count = self.connect.call(KvClient::new(channel).delete_range(request)).await?.deleted;
+        self.connect.print(json!({ "deleted": count }), format!("{count} deleted"));
         Ok(())
     }
 }
@@ -225,13 +217,8 @@ impl WatchError {
 /// Arguments of `synod watch`.
 #[derive(Args)]
 pub struct WatchArgs {
-    /// Key, or start of a range
-    key: String,
-    /// End of the range (exclusive)
-    end: Option<String>,
-    /// Match all keys with the prefix KEY
-    #[arg(long)]
-    prefix: bool,
+    #[command(flatten)]
+    keys: Keys,
     /// Start at this revision (0 to watch from now)
     #[arg(long, alias = "rev", default_value_t = 0)]
     from: i64,
@@ -266,13 +253,9 @@ impl WatchArgs {
         next_revision: &mut i64,
         event_count: &mut u64,
     ) -> Result<(), WatchError> {
-        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
-        let create = pb::WatchCreateRequest {
-            key: key.into(),
-            range_end: range_end.into(),
-            start_revision: *next_revision,
-            ..Default::default()
-        };
+        let ((key, range_end), start_revision) = (self.keys.range(), *next_revision);
+        let create =
+            pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let request = pb::WatchRequest {
             request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
         };
@@ -308,7 +291,7 @@ impl WatchArgs {
     /// Tells an interactive user why there is no output yet.
     fn print_hint(&self) {
         if std::io::stderr().is_terminal() {
-            let key = &self.key;
+            let key = &self.keys.key;
             note(&format!("waiting for changes to {key}; pass --from 1 to also see past changes"));
         }
     }
@@ -316,15 +299,8 @@ impl WatchArgs {
     fn print(&self, event: &synod_api_proto::mvccpb::Event) {
         let Some(kv) = &event.kv else { return };
         let kind = if event.r#type == 1 { "delete" } else { "put" };
-        if self.connect.is_json() {
-            println!("{}", serde_json::json!({ "event": kind, "kv": kv_json(kv) }));
-        } else {
-            println!(
-                "{} {kind} {}\t{}",
-                kv.mod_revision,
-                display_bytes(&kv.key),
-                display_bytes(&kv.value)
-            );
-        }
+        let (key, value) = (display_bytes(&kv.key), display_bytes(&kv.value));
+        let text = format!("{} {kind} {key}\t{value}", kv.mod_revision);
+        self.connect.print_raw(json!({ "event": kind, "kv": kv_json(kv) }), text);
     }
 }

@@ -3,6 +3,7 @@
 use super::{CellFlag, ConnectArgs, display_bytes};
 use crate::CliResult;
 use clap::{Args, Subcommand};
+use serde_json::json;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
@@ -81,10 +82,9 @@ impl LeaseArgs {
             LeaseCommand::KeepAlive { id, once } => {
                 let id = parse_id(&id)?;
                 loop {
-                    let keep_alive_request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-                    let keep_alive_request =
-                        cell.wrap_request(c, &channel, keep_alive_request).await?;
-                    let ttl = renew(&mut client, keep_alive_request).await?;
+                    let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+                    let ttl =
+                        renew(&mut client, cell.wrap_request(c, &channel, request).await?).await?;
                     let ttl = ttl.ok_or_else(|| {
                         format!("lease {id:x} not found: it may have expired or been revoked")
                     })?;
@@ -103,20 +103,9 @@ impl LeaseArgs {
                     return Err(format!("lease {id} not found"));
                 }
                 let keys: Vec<String> = lease.keys.iter().map(|k| display_bytes(k)).collect();
-                if c.is_json() {
-                    let (left, granted) = (lease.ttl, lease.granted_ttl);
-                    println!(
-                        "{}",
-                        serde_json::json!({ "id": id, "left_s": left, "granted_s": granted, "keys": keys })
-                    );
-                } else {
-                    println!(
-                        "{} of {} s left; keys: {}",
-                        lease.ttl,
-                        lease.granted_ttl,
-                        keys.join(" ")
-                    );
-                }
+                let (left, granted) = (lease.ttl, lease.granted_ttl);
+                let json = json!({ "id": id, "left_s": left, "granted_s": granted, "keys": keys });
+                c.print_raw(json, format!("{left} of {granted} s left; keys: {}", keys.join(" ")));
             }
             LeaseCommand::List => {
                 let request = cell.wrap_request(c, &channel, pb::LeaseLeasesRequest {}).await?;
@@ -130,25 +119,15 @@ impl LeaseArgs {
 
 fn print_lease(c: &ConnectArgs, id: i64, ttl: i64) {
     match c.is_json() {
-        true => {
-            print::out(&serde_json::json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string())
-        }
+        true => print::out(&json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string()),
         false => print::out(&format!("{id:x}  {ttl} s")),
     }
 }
 
 /// Renews a lease, and returns its TTL, or `None` if it has expired.
-pub(crate) async fn keep_alive(
+pub(super) async fn renew(
     client: &mut LeaseClient<Connection>,
-    id: i64,
-) -> CliResult<Option<i64>> {
-    let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-    renew(client, tonic::Request::new(requests)).await
-}
-
-async fn renew(
-    client: &mut LeaseClient<Connection>,
-    request: tonic::Request<tokio_stream::Once<pb::LeaseKeepAliveRequest>>,
+    request: impl tonic::IntoStreamingRequest<Message = pb::LeaseKeepAliveRequest>,
 ) -> CliResult<Option<i64>> {
     let mut responses = client.lease_keep_alive(request).await.map_err(|e| words(&e))?.into_inner();
     let response = responses.message().await.map_err(|e| words(&e))?;

@@ -4,14 +4,15 @@
 //! sequencer and no shared mode.
 
 use super::etcd_locks::EtcdSession;
-use super::{ConnectArgs, EXIT_TEMPFAIL, display_inline as show, table};
+use super::{ConnectArgs, EXIT_TEMPFAIL, display_inline as show};
 use crate::CliResult;
 use clap::{Args, Subcommand};
+use serde_json::json;
 use std::convert::Infallible;
 use std::time::Duration;
 use synod_api_proto::synod::v1;
 use synod_client::{
-    Client, Error, Lock, LockOptions, Mode, Session, SessionOptions, SessionState, Wait,
+    Client, Error, Lock, LockOptions, Mode, Sequencer, Session, SessionOptions, SessionState, Wait,
 };
 use synod_supervisor::guarded::{HeldResource, run_held};
 use synod_supervisor::signals::{Signals, interrupted_message};
@@ -59,21 +60,18 @@ impl SessionFlags {
         self.owner.clone().unwrap_or_else(default_owner)
     }
 
-    fn options(&self) -> SessionOptions {
-        SessionOptions {
+    async fn open_session(&self, client: &Client) -> Result<Session, Error> {
+        let options = SessionOptions {
             ttl: Duration::from_secs(self.ttl),
             lock_delay: Duration::from_secs(self.lock_delay),
             // Applies only to waiters. A running command is killed once the session is in doubt.
             grace: Duration::from_secs(self.grace),
             ..SessionOptions::named(&self.owner())
-        }
-    }
-
-    async fn open_session(&self, client: &Client) -> Result<Session, Error> {
+        };
         // This process may be the child of another holder, which waits for it.
         let parent_session =
             std::env::var(SESSION_ENV).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
-        client.open_session_within(self.options(), parent_session.unwrap_or(0)).await
+        client.open_session_within(options, parent_session.unwrap_or(0)).await
     }
 }
 
@@ -124,7 +122,7 @@ impl LockArgs {
             ));
             terminal::exit(EXIT_USAGE);
         }
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let client = self.connect.client().await?;
         if self.show {
             return describe(&self.connect, &client, &self.name).await;
         }
@@ -141,7 +139,7 @@ impl LockArgs {
                     return hold(session, lock, (&self.name, &self.command), &mut signals).await;
                 }
                 // Only the queue position was lost, so queue again with a new session.
-                Err(AcquireError::Failed(Error::SessionOver)) if !self.try_only => {
+                Err(WaitError::Failed(Error::SessionOver)) if !self.try_only => {
                     print::note(
                         "the session ended while waiting for the lock; opening a new session",
                     );
@@ -152,13 +150,15 @@ impl LockArgs {
                     };
                 }
                 Err(reason) => {
-                    // If this fails, the session expires after its TTL.
-                    let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
-                    if let AcquireError::Failed(Error::Held(reason)) = &reason {
-                        print::note(reason);
-                        std::process::exit(EXIT_TEMPFAIL);
-                    }
-                    return Err(reason.into_message());
+                    close_session(session).await;
+                    return Err(match reason {
+                        WaitError::Failed(Error::Held(reason)) => {
+                            print::note(&reason);
+                            std::process::exit(EXIT_TEMPFAIL)
+                        }
+                        WaitError::Failed(e) => e.to_string(),
+                        WaitError::Other(reason) => reason,
+                    });
                 }
             }
         }
@@ -170,7 +170,7 @@ impl LockArgs {
         session: &Session,
         deadline: Option<Instant>,
         signals: &mut Signals,
-    ) -> Result<Lock, AcquireError> {
+    ) -> Result<Lock, WaitError> {
         let wait = match deadline {
             _ if self.try_only => Wait::Never,
             Some(deadline) => Wait::AtMost(deadline.saturating_duration_since(Instant::now())),
@@ -179,9 +179,9 @@ impl LockArgs {
         let mode = if self.shared { Mode::Shared } else { Mode::Exclusive };
         let options = LockOptions { mode, wait, ..LockOptions::default() };
         tokio::select! {
-            lock = session.lock_with(&self.name, options) => lock.map_err(AcquireError::Failed),
+            lock = session.lock_with(&self.name, options) => lock.map_err(WaitError::Failed),
             never = warn_if_blocked(client, &self.name) => match never {},
-            signal = signals.termination() => Err(AcquireError::Interrupted(interrupted_message(signal))),
+            signal = signals.termination() => Err(WaitError::Other(interrupted_message(signal))),
         }
     }
 
@@ -197,20 +197,11 @@ impl LockArgs {
     }
 }
 
-/// The reason a lock was not acquired.
-enum AcquireError {
+/// The reason why a wait for a lock, or a candidacy, has ended.
+pub(super) enum WaitError {
     Failed(Error),
-    /// A signal interrupted the wait.
-    Interrupted(String),
-}
-
-impl AcquireError {
-    fn into_message(self) -> String {
-        match self {
-            AcquireError::Failed(e) => e.to_string(),
-            AcquireError::Interrupted(reason) => reason,
-        }
-    }
+    /// Such as a signal that interrupted the wait.
+    Other(String),
 }
 
 /// Warns if the lock is blocked by a key without a session, which will never expire.
@@ -262,8 +253,7 @@ pub(crate) async fn open(
     client: &Client,
     flags: &SessionFlags,
 ) -> CliResult<Option<Session>> {
-    let opening = flags.open_session(client);
-    match tokio::time::timeout(Duration::from_secs(connect.timeout), opening).await {
+    match tokio::time::timeout(connect.time_limit(), flags.open_session(client)).await {
         Ok(Ok(session)) => Ok(Some(session)),
         Ok(Err(Error::Refused(status))) if status.code() == Code::Unimplemented => Ok(None),
         Ok(Err(e)) => Err(e.to_string()),
@@ -274,6 +264,28 @@ pub(crate) async fn open(
     }
 }
 
+/// Closes a session. If this fails, the session expires after its TTL.
+pub(crate) async fn close_session(session: Session) {
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+}
+
+/// Describes a lock or a leadership to the command that runs under it.
+pub(super) fn held_lock(
+    name: &str,
+    session: &Session,
+    token: i64,
+    fence: &Sequencer,
+) -> HeldResource {
+    let environment = vec![
+        ("SYNOD_LOCK_NAME", name.to_owned()),
+        ("SYNOD_LOCK_KEY", format!("{name}/{:x}", session.id())),
+        ("SYNOD_TOKEN", token.to_string()),
+        ("SYNOD_SEQUENCER", fence.to_string()),
+        (SESSION_ENV, format!("{:x}", session.id())),
+    ];
+    HeldResource { environment, message: fence.to_string() }
+}
+
 /// Runs the command, then releases the lock.
 async fn hold(
     session: Session,
@@ -281,17 +293,7 @@ async fn hold(
     (name, command): (&str, &[String]),
     signals: &mut Signals,
 ) -> CliResult {
-    let key = format!("{name}/{:x}", session.id());
-    let holding = HeldResource {
-        environment: vec![
-            ("SYNOD_LOCK_NAME", name.to_owned()),
-            ("SYNOD_LOCK_KEY", key),
-            ("SYNOD_TOKEN", lock.token().to_string()),
-            ("SYNOD_SEQUENCER", lock.sequencer().to_string()),
-            (SESSION_ENV, format!("{:x}", session.id())),
-        ],
-        message: lock.sequencer().to_string(),
-    };
+    let holding = held_lock(name, &session, lock.token(), lock.sequencer());
     let lock_lost = async {
         tokio::select! {
             reason = wait_for_jeopardy(&session, "hold the lock now") => reason,
@@ -316,12 +318,7 @@ async fn hold(
             }
         }
     }
-    let code = exit_code?;
-    if code != 0 {
-        // Propagate the command's exit code.
-        terminal::exit(code);
-    }
-    Ok(())
+    crate::exit_like(exit_code?)
 }
 
 /// Waits until a command can no longer rely on its session, and returns the reason.
@@ -344,21 +341,16 @@ pub(crate) async fn with_timeout<T>(
     connect: &ConnectArgs,
     call: impl Future<Output = Result<T, Error>>,
 ) -> CliResult<T> {
-    match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
-            Err("this server does not support sessions: it is not a Synod node".into())
+    connect.await_quorum(call).await?.map_err(|error| match error {
+        Error::Refused(s) if s.code() == Code::Unimplemented => {
+            "this server does not support sessions: it is not a Synod node".into()
         }
-        Ok(Err(e)) => Err(e.to_string()),
-        Err(_) => {
-            Err(format!("no answer within {} s; does the cluster have a quorum?", connect.timeout))
-        }
-    }
+        error => error.to_string(),
+    })
 }
 
 async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResult {
     let lock_state = with_timeout(connect, client.describe(name)).await?;
-    let now = unix_ms();
     let mode = |p: &v1::LockParty| {
         if p.mode() == v1::LockMode::Shared { "shared" } else { "exclusive" }
     };
@@ -369,29 +361,14 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResu
                 "mode": mode(p), "owner": p.owner, "asked_ms": p.asked_ms, "held_ms": p.held_ms,
             })
         };
-        let format_parties =
-            |parties: &[v1::LockParty]| parties.iter().map(party).collect::<Vec<_>>();
-        let (holders, waiters, delays) = (
-            format_parties(&lock_state.holders),
-            format_parties(&lock_state.waiters),
-            format_parties(&lock_state.delays),
-        );
-        println!(
-            "{}",
-            serde_json::json!({ "holders": holders, "waiters": waiters, "delays": delays })
-        );
+        let [holders, waiters, delays] =
+            [&lock_state.holders, &lock_state.waiters, &lock_state.delays]
+                .map(|parties| Vec::from_iter(parties.iter().map(party)));
+        println!("{}", json!({ "holders": holders, "waiters": waiters, "delays": delays }));
         return Ok(());
     }
     let line = |role: &str, p: &v1::LockParty, since: u64| {
-        let owner = if p.owner.is_empty() {
-            "(an etcd client)".to_owned()
-        } else {
-            show(p.owner.as_bytes())
-        };
-        let age = match since {
-            0 => "-".into(),
-            since => format!("{} s", now.saturating_sub(since) / 1_000),
-        };
+        let (owner, age) = (format_owner(&p.owner), format_age(since));
         println!("{role:<8} {owner:<24} {:<10} {age:>8}  token {}", mode(p), p.token);
     };
     lock_state.holders.iter().for_each(|p| line("holds", p, p.held_ms));
@@ -403,10 +380,14 @@ async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> CliResu
     Ok(())
 }
 
-/// Returns the Unix time in milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |d| d.as_millis() as u64)
+pub(super) fn format_owner(owner: &str) -> String {
+    if owner.is_empty() { "(an etcd client)".into() } else { show(owner.as_bytes()) }
+}
+
+/// Formats the seconds since a time in Unix milliseconds. 0 stands for an unknown time.
+pub(super) fn format_age(since_ms: u64) -> String {
+    let seconds = synod_jobs::now_ms().saturating_sub(since_ms) / 1_000;
+    if since_ms == 0 { "-".into() } else { format!("{seconds} s") }
 }
 
 /// Arguments of `synod session`.
@@ -427,27 +408,21 @@ enum SessionCommand {
 impl SessionArgs {
     pub(crate) async fn run(self) -> CliResult {
         let SessionCommand::List = self.command;
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let client = self.connect.client().await?;
         let sessions = with_timeout(&self.connect, client.sessions()).await?;
-        let mut rows = Vec::new();
-        for s in &sessions {
-            let (id, keys) = (format!("{:x}", s.session), s.keys.iter().map(|k| show(k)));
-            let keys: Vec<String> = keys.collect();
-            if self.connect.is_json() {
-                println!(
-                    "{}",
-                    serde_json::json!({
-                        "session": id, "name": s.name, "ttl_s": s.ttl_s,
-                        "left_ms": s.left_ms, "lock_delay_s": s.lock_delay_s,
-                        "opened_ms": s.opened_ms, "keys": keys,
-                    })
-                );
-            } else {
-                let left = format!("{:.1} of {} s", s.left_ms as f64 / 1_000.0, s.ttl_s);
-                rows.push([id, s.name.clone(), left, keys.join(" ")]);
-            }
-        }
-        table::print(["SESSION", "NAME", "TIME LEFT", "KEYS"], &rows);
+        let keys = |s: &v1::SessionInfo| Vec::from_iter(s.keys.iter().map(|key| show(key)));
+        let json = |s: &v1::SessionInfo| {
+            json!({
+                "session": format!("{:x}", s.session), "name": s.name, "ttl_s": s.ttl_s,
+                "left_ms": s.left_ms, "lock_delay_s": s.lock_delay_s,
+                "opened_ms": s.opened_ms, "keys": keys(s),
+            })
+        };
+        let row = |s: &v1::SessionInfo| {
+            let left = format!("{:.1} of {} s", s.left_ms as f64 / 1_000.0, s.ttl_s);
+            [format!("{:x}", s.session), s.name.clone(), left, keys(s).join(" ")]
+        };
+        self.connect.print_list(&sessions, json, ["SESSION", "NAME", "TIME LEFT", "KEYS"], row);
         Ok(())
     }
 }

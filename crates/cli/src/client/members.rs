@@ -1,6 +1,6 @@
 //! `synod member` and `synod compact`.
 
-use super::{CellFlag, ConnectArgs, endpoint, table};
+use super::{CellFlag, ConnectArgs, endpoint};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_api_proto::etcdserverpb as pb;
@@ -119,8 +119,7 @@ impl MemberArgs {
             }
             MemberCommand::Promote { id } => {
                 let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
-                let request = pb::MemberPromoteRequest { id };
-                c.call(client.member_promote(request)).await?;
+                c.call(client.member_promote(pb::MemberPromoteRequest { id })).await?;
             }
             MemberCommand::Update { id, peer_url } => {
                 let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
@@ -132,8 +131,7 @@ impl MemberArgs {
             }
             MemberCommand::Remove { id } => {
                 let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
-                let request = pb::MemberRemoveRequest { id };
-                c.call(client.member_remove(request)).await?;
+                c.call(client.member_remove(pb::MemberRemoveRequest { id })).await?;
             }
         }
         Ok(())
@@ -179,6 +177,14 @@ async fn local_members(
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }
 
+impl ConnectArgs {
+    /// Returns the client URLs of all members.
+    pub(crate) async fn member_urls(&self) -> CliResult<Vec<String>> {
+        let members = local_members(self, &mut ClusterClient::new(self.open().await?)).await?;
+        Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
+    }
+}
+
 fn print(c: &ConnectArgs, members: &[pb::Member]) {
     let row = |m: &pb::Member| {
         let state = match (m.is_learner, !m.client_ur_ls.is_empty()) {
@@ -189,18 +195,14 @@ fn print(c: &ConnectArgs, members: &[pb::Member]) {
         let (peers, clients) = (m.peer_ur_ls.join(","), m.client_ur_ls.join(","));
         [format!("{:x}", m.id), m.name.clone(), state.to_owned(), peers, clients]
     };
-    if !c.is_json() {
-        let rows: Vec<_> = members.iter().map(row).collect();
-        return table::print(["ID", "NAME", "STATE", "PEER URLS", "CLIENT URLS"], &rows);
-    }
-    for m in members {
-        let value = serde_json::json!({
+    let json = |m: &pb::Member| {
+        serde_json::json!({
             "id": format!("{:x}", m.id), "name": m.name, "peer_urls": m.peer_ur_ls,
             "client_urls": m.client_ur_ls, "learner": m.is_learner,
             "started": !m.client_ur_ls.is_empty(),
-        });
-        println!("{value}");
-    }
+        })
+    };
+    c.print_list(members, json, ["ID", "NAME", "STATE", "PEER URLS", "CLIENT URLS"], row);
 }
 
 /// Arguments of `synod compact`.

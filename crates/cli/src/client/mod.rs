@@ -26,6 +26,7 @@ mod members;
 pub(crate) mod node_http;
 mod notify;
 mod observe;
+mod output;
 pub(crate) mod password;
 mod query;
 mod ready;
@@ -43,45 +44,23 @@ mod txn_resolve;
 mod users;
 mod zones;
 
-pub use alarms::AlarmArgs;
-pub use alerts::{AlertsArgs, RulesArgs};
-pub use cells::CellArgs;
-pub use console::ConsoleArgs;
-pub use credentials::CredentialArgs;
-pub use dashboards::DashboardArgs;
-pub use elect::ElectArgs;
-pub use endpoint::EndpointArgs;
 pub(crate) use explain::scoped_json;
-pub use explain::{DoctorArgs, ExplainArgs};
-pub use files::FileArgs;
-pub use join_tokens::JoinTokenArgs;
-pub use keys::{DelArgs, GetArgs, ListArgs, PutArgs, WatchArgs};
-pub use leases::LeaseArgs;
-pub use locks::{LockArgs, SessionArgs};
-pub use members::{CompactArgs, MemberArgs};
-pub use notify::NotifyArgs;
+pub(crate) use output::format_timestamp;
 pub use password::ask_hidden;
-pub use query::{QueryArgs, TargetsArgs};
-pub use routes::RouteArgs;
-pub use secrets::SecretsArgs;
-pub use service::ServiceArgs;
-pub use silence::SilenceArgs;
-pub use status::StatusArgs;
-pub use top::TopArgs;
-pub use txn::TxnArgs;
-pub use users::{AuthArgs, RoleArgs, UserArgs};
 
 use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
+use std::fmt::Display;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::cells_client::CellsClient;
 use synod_api_proto::synod::v1::lock_client::LockClient;
-use synod_client::{Connection, NO_GRPC, Sequencer};
+use synod_client::{Client, Connection, NO_GRPC, Sequencer};
 use synod_kv_coordination::prefix_range;
 use synod_supervisor::watchdog::WatchdogArgs;
 use synod_supervisor::{access, note, process_tree, signals, terminal, words};
@@ -102,80 +81,80 @@ const EXIT_TEMPFAIL: i32 = 75;
 #[derive(Subcommand)]
 pub enum ClientCommand {
     /// Read keys
-    Get(GetArgs),
+    Get(keys::GetArgs),
     /// List key names
-    List(ListArgs),
+    List(keys::ListArgs),
     /// Write a key
-    Put(PutArgs),
+    Put(keys::PutArgs),
     /// Delete keys
-    Del(DelArgs),
+    Del(keys::DelArgs),
     /// Run an atomic if/then/else transaction
-    Txn(TxnArgs),
+    Txn(txn::TxnArgs),
     /// Watch keys for changes
-    Watch(WatchArgs),
+    Watch(keys::WatchArgs),
     /// Manage leases, which delete their keys unless kept alive
-    Lease(LeaseArgs),
+    Lease(leases::LeaseArgs),
     /// Run a command while holding a lock
-    Lock(LockArgs),
+    Lock(locks::LockArgs),
     /// Campaign in or observe a leader election
-    Elect(ElectArgs),
+    Elect(elect::ElectArgs),
     /// List sessions and what they hold
-    Session(SessionArgs),
+    Session(locks::SessionArgs),
     /// Read, write, list and watch small files
-    File(FileArgs),
+    File(files::FileArgs),
     /// Manage service instances, their health and failover
-    Service(ServiceArgs),
+    Service(service::ServiceArgs),
     /// Manage load balancer routes, which map hosts and paths to services
-    Route(RouteArgs),
+    Route(routes::RouteArgs),
     /// Terminate a command whose lock holder has died
     #[command(hide = true)]
     Watchdog(WatchdogArgs),
     /// Manage cluster members
-    Member(MemberArgs),
+    Member(members::MemberArgs),
     /// Manage users, their roles and passwords
-    User(UserArgs),
+    User(users::UserArgs),
     /// Manage roles and their key permissions
-    Role(RoleArgs),
+    Role(users::RoleArgs),
     /// Enable, disable or check authentication
-    Auth(AuthArgs),
+    Auth(users::AuthArgs),
     /// Seal and rotate the cluster's internal secrets
-    Secrets(SecretsArgs),
+    Secrets(secrets::SecretsArgs),
     /// Create, list and revoke the tokens with which workers join
-    JoinToken(JoinTokenArgs),
+    JoinToken(join_tokens::JoinTokenArgs),
     /// Create, list and revoke the credentials of people and CI
-    Credential(CredentialArgs),
+    Credential(credentials::CredentialArgs),
     /// Open the web console in your browser, logged in
-    Console(ConsoleArgs),
+    Console(console::ConsoleArgs),
     /// Manage cells: keyspaces with their own log and leader
-    Cell(CellArgs),
+    Cell(cells::CellArgs),
     /// Show cluster health and each member's role, indexes and lag
-    Status(StatusArgs),
+    Status(status::StatusArgs),
     /// Check the health of endpoints
-    Endpoint(EndpointArgs),
+    Endpoint(endpoint::EndpointArgs),
     /// Diagnose cluster problems: location, cause and remedy
-    Explain(ExplainArgs),
+    Explain(explain::ExplainArgs),
     /// Show all incidents and warnings; exit with 1 if action is needed
-    Doctor(DoctorArgs),
+    Doctor(explain::DoctorArgs),
     /// Discard superseded versions up to a revision
-    Compact(CompactArgs),
+    Compact(members::CompactArgs),
     /// Manage alarms that make the cluster reject requests
-    Alarm(AlarmArgs),
+    Alarm(alarms::AlarmArgs),
     /// Query the nodes' time series with PromQL
-    Query(QueryArgs),
+    Query(query::QueryArgs),
     /// List a node's scrape targets and their status
-    Targets(TargetsArgs),
+    Targets(ConnectArgs),
     /// Show a live view of the cluster's nodes, or of a service's instances
-    Top(TopArgs),
+    Top(top::TopArgs),
     /// Manage the Grafana dashboards that the console draws
-    Dashboard(DashboardArgs),
+    Dashboard(dashboards::DashboardArgs),
     /// List pending and firing alerts
-    Alerts(AlertsArgs),
+    Alerts(ConnectArgs),
     /// Send incidents to a chat, a pager or a webhook
-    Notify(NotifyArgs),
+    Notify(notify::NotifyArgs),
     /// Hold back notifications for a time
-    Silence(SilenceArgs),
+    Silence(silence::SilenceArgs),
     /// List, validate and test recording and alerting rules
-    Rules(RulesArgs),
+    Rules(alerts::RulesArgs),
 }
 
 impl ClientCommand {
@@ -192,11 +171,7 @@ impl ClientCommand {
 
     /// Runs the command.
     pub fn run(self) -> CliResult {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(|e| format!("cannot start a runtime: {e}"))?;
-        let done = runtime.block_on(async {
+        let done = crate::runtime()?.block_on(async {
             tokio::spawn(process_tree::reap_if_init());
             match self {
                 ClientCommand::Get(a) => a.run().await,
@@ -229,10 +204,10 @@ impl ClientCommand {
                 ClientCommand::Compact(a) => a.run().await,
                 ClientCommand::Alarm(a) => a.run().await,
                 ClientCommand::Query(a) => a.run().await,
-                ClientCommand::Targets(a) => a.run().await,
+                ClientCommand::Targets(connect) => query::targets(&connect).await,
                 ClientCommand::Top(a) => a.run().await,
                 ClientCommand::Dashboard(a) => a.run().await,
-                ClientCommand::Alerts(a) => a.run().await,
+                ClientCommand::Alerts(connect) => alerts::run(&connect).await,
                 ClientCommand::Notify(a) => a.run().await,
                 ClientCommand::Silence(a) => a.run().await,
                 ClientCommand::Rules(a) => a.run().await,
@@ -354,7 +329,7 @@ async fn probe_endpoint(
         // The server is up but refused the status call, perhaps because of permissions.
         Ok(Err(e)) if std::error::Error::source(&e).is_none() => Ok((channel, true)),
         Ok(Err(e)) => Err(format!("{address}: {}", words(&e))),
-        Err(_) => Err(format!("{address}: no answer within {} s", timeout.as_secs())),
+        Err(_) => Err(format!("{address}: {}", no_answer(timeout))),
     }
 }
 
@@ -365,6 +340,14 @@ pub fn unreachable_message(failed: &[String]) -> String {
     let informative = failed.iter().find(|reason| !reason.contains(&refused)).or(failed.last());
     let reason = informative.map_or("no endpoint was given", |reason| reason);
     format!("no endpoint answers ({reason})")
+}
+
+pub(crate) fn no_answer(timeout: Duration) -> String {
+    format!("no answer within {} s", timeout.as_secs())
+}
+
+fn no_quorum(timeout: Duration) -> String {
+    no_answer(timeout) + "; does the cluster have a quorum?"
 }
 
 impl ConnectArgs {
@@ -378,13 +361,8 @@ impl ConnectArgs {
         loop {
             let next = remaining.next();
             if let Some(address) = next {
-                let (timeout, endpoint) = (Duration::from_secs(self.timeout), endpoint(address)?);
-                attempts.spawn(probe_endpoint(
-                    address.clone(),
-                    endpoint,
-                    timeout,
-                    is_only_endpoint,
-                ));
+                let (timeout, channel) = (self.time_limit(), endpoint(address)?);
+                attempts.spawn(probe_endpoint(address.clone(), channel, timeout, is_only_endpoint));
             }
             tokio::select! {
                 done = attempts.join_next() => match done {
@@ -405,18 +383,36 @@ impl ConnectArgs {
         self.output == OutputFormat::Json
     }
 
+    /// Returns `--timeout`.
+    pub(crate) fn time_limit(&self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+
+    pub(crate) async fn client(&self) -> CliResult<Client> {
+        access::connect(&self.endpoints).await
+    }
+
+    /// Applies the timeout to some work and converts its error to a message.
+    pub(crate) async fn in_time<T>(
+        &self,
+        work: impl Future<Output = Result<T, impl Display>>,
+    ) -> CliResult<T> {
+        let done = tokio::time::timeout(self.time_limit(), work).await;
+        done.map_err(|_| no_answer(self.time_limit()))?.map_err(|e| e.to_string())
+    }
+
+    /// Applies the timeout to work that needs a quorum.
+    pub(crate) async fn await_quorum<T>(&self, work: impl Future<Output = T>) -> CliResult<T> {
+        let limit = self.time_limit();
+        tokio::time::timeout(limit, work).await.map_err(|_| no_quorum(limit))
+    }
+
     /// Applies the timeout to a call and converts its error to a message.
     pub async fn call<T>(
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> CliResult<T> {
-        match tokio::time::timeout(Duration::from_secs(self.timeout), call).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(words(&status)),
-            Err(_) => {
-                Err(format!("no answer within {} s; does the cluster have a quorum?", self.timeout))
-            }
-        }
+        self.await_quorum(call).await?.map(tonic::Response::into_inner).map_err(|e| words(&e))
     }
 }
 
@@ -521,13 +517,19 @@ pub fn display_inline(bytes: &[u8]) -> String {
 }
 
 /// Returns the key and range end for a single key, a prefix or an explicit range.
-pub(crate) fn key_range(key: &str, prefix: bool, end: Option<&str>) -> (Vec<u8>, Vec<u8>) {
-    match (prefix, end) {
-        (true, _) if key.is_empty() => (vec![0], vec![0]),
-        (true, _) => (key.into(), prefix_range(key.as_bytes()).end.to_vec()),
-        (false, Some(end)) => (key.into(), end.into()),
-        (false, None) => (key.into(), Vec::new()),
-    }
+pub(crate) fn key_range(key: &[u8], prefix: bool, end: Option<&[u8]>) -> (Bytes, Bytes) {
+    let (key, end): (&[u8], &[u8]) = match prefix {
+        // A zero byte means the lowest key as a start, and unbounded as an end.
+        true if key.is_empty() => (&[0], &[0]),
+        true => (key, &prefix_range(key).end),
+        false => (key, end.unwrap_or_default()),
+    };
+    (Bytes::copy_from_slice(key), Bytes::copy_from_slice(end))
+}
+
+/// Converts the ID of a lease or a session to JSON. 0 stands for none.
+fn id_json(id: i64) -> serde_json::Value {
+    (id != 0).then(|| format!("{id:x}")).into()
 }
 
 /// Converts a key or value to JSON. Invalid UTF-8 becomes `{"base64": …}`.
@@ -545,6 +547,6 @@ pub(crate) fn kv_json(kv: &synod_api_proto::mvccpb::KeyValue) -> serde_json::Val
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
         "version": kv.version,
-        "lease": if kv.lease == 0 { serde_json::Value::Null } else { format!("{:x}", kv.lease).into() },
+        "lease": id_json(kv.lease),
     })
 }

@@ -1,13 +1,13 @@
-//! HTTP/1.1 GET requests to nodes.
+//! HTTP/1.1 requests to nodes.
 
-use super::ConnectArgs;
+use super::{ConnectArgs, HEDGE_AFTER};
+use crate::CliResult;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use std::time::Duration;
-use synod_client::{Access, Page as HttpResponse};
+use synod_client::Access;
 use synod_supervisor::access::access;
 use tokio::task::JoinSet;
-
-/// Delay before also trying the next node (a hedged request).
-const HEDGE_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns the body of a 200 response, with a two-second timeout.
 pub(super) async fn get_body(url: &str, path: &str) -> Option<String> {
@@ -24,6 +24,18 @@ pub(crate) struct HedgeFailure {
     pub all_responded: bool,
 }
 
+impl HedgeFailure {
+    /// Returns one line for each endpoint.
+    pub fn lines(self) -> String {
+        self.reasons.join("\n")
+    }
+
+    /// Like `lines`, but gives only the most telling reason if an endpoint is unreachable.
+    pub fn message(self) -> String {
+        if self.all_responded { self.lines() } else { super::unreachable_message(&self.reasons) }
+    }
+}
+
 /// Sends staggered requests to all nodes, since one may hang. Returns the endpoint and result of
 /// the first response that `accept` accepts, or one error per endpoint.
 pub(crate) async fn get_hedged<T>(
@@ -32,15 +44,15 @@ pub(crate) async fn get_hedged<T>(
     accept: impl Fn(u16, String) -> Result<T, String>,
 ) -> Result<(String, T), HedgeFailure> {
     let (mut requests, mut reasons, mut all_responded) = (JoinSet::new(), Vec::new(), true);
-    let timeout = Duration::from_secs(connect.timeout);
+    let timeout = connect.time_limit();
     for (endpoint, i) in connect.endpoints.iter().cloned().zip(0..) {
         let path = path.to_owned();
         requests.spawn(async move {
-            tokio::time::sleep(HEDGE_DELAY * i).await;
-            let remaining = timeout.saturating_sub(HEDGE_DELAY * i);
+            tokio::time::sleep(HEDGE_AFTER * i).await;
+            let remaining = timeout.saturating_sub(HEDGE_AFTER * i);
             let response = match tokio::time::timeout(remaining, get(&endpoint, &path)).await {
                 Ok(response) => response.map_err(|e| e.to_string()),
-                Err(_) => Err(format!("no answer within {} s", timeout.as_secs())),
+                Err(_) => Err(super::no_answer(timeout)),
             };
             (endpoint, response)
         });
@@ -54,6 +66,32 @@ pub(crate) async fn get_hedged<T>(
         }
     }
     Err(HedgeFailure { all_responded: all_responded && !reasons.is_empty(), reasons })
+}
+
+/// Returns the JSON of the first node that serves it.
+pub(crate) async fn get_json<T: DeserializeOwned>(
+    connect: &ConnectArgs,
+    path: &str,
+) -> CliResult<T> {
+    let accept = |status: u16, text: String| match status {
+        200 => serde_json::from_str(&text).map_err(|e| e.to_string()),
+        _ => Err(text.trim_end().to_owned()),
+    };
+    Ok(get_hedged(connect, path, accept).await.map_err(HedgeFailure::lines)?.1)
+}
+
+/// Sends a change to one node only, so that it is never applied twice. Returns the response's status
+/// and text, or `None` after the timeout.
+pub(super) async fn post(
+    url: &str,
+    path: &str,
+    body: Value,
+    timeout: Duration,
+) -> CliResult<Option<(u16, String)>> {
+    let body = body.to_string();
+    let response = tokio::time::timeout(timeout, access().post(url, path, body.as_bytes())).await;
+    let response = response.ok().transpose().map_err(|e| format!("{url}: {e}"))?;
+    Ok(response.map(|(status, _, text)| (status, String::from_utf8_lossy(&text).into_owned())))
 }
 
 /// Explains an authorization or rate-limit status. `permission_key` is the key the user must be able to
@@ -71,13 +109,8 @@ pub(crate) fn rejection_message(status: u16, body: &str, permission_key: &str) -
 
 /// Returns the response's status and text.
 pub(super) async fn get(url: &str, path: &str) -> std::io::Result<(u16, String)> {
-    let (status, _, body) = get_bytes(url, path).await?;
+    let (status, _, body) = access().get(url, path).await?;
     String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
-}
-
-/// Returns the response's status, headers and body.
-pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<HttpResponse> {
-    access().get(url, path).await
 }
 
 /// Like `get`, but sends no credentials. Use it for servers that are not cluster nodes.

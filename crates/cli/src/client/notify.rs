@@ -1,7 +1,7 @@
 //! `synod notify`: manages the chats, pagers, mailboxes and webhooks that are told about incidents.
 
-use super::node_http::get_hedged;
-use super::{ConnectArgs, table};
+use super::ConnectArgs;
+use super::node_http::{self, HedgeFailure, get_hedged};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -12,8 +12,7 @@ use synod_notify::api::{
     ADD_PATH, AddRequest, AddResponse, RECEIVERS_PATH, REMOVE_PATH, ReceiverInfo, SEND_TIMEOUT_S,
     TEST_PATH,
 };
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Arguments of `synod notify`.
 #[derive(Args)]
@@ -102,22 +101,16 @@ impl<'a> Node<'a> {
         path: &str,
         check: CheckFn,
     ) -> CliResult<(Node<'a>, String)> {
-        let listed = get_hedged(connect, path, check).await;
-        let (endpoint, list) = listed.map_err(|failed| match failed.all_responded {
-            true => failed.reasons.join("\n"),
-            false => super::unreachable_message(&failed.reasons),
-        })?;
+        let (endpoint, list) =
+            get_hedged(connect, path, check).await.map_err(HedgeFailure::message)?;
         Ok((Node { connect, endpoint, check }, list))
     }
 
     pub(super) async fn post(&self, path: &str, body: Value) -> CliResult<String> {
-        let Node { connect, endpoint, check } = self;
-        let (body, timeout) = (body.to_string(), connect.timeout.saturating_add(SEND_TIMEOUT_S));
-        let request = access().post(endpoint, path, body.as_bytes());
-        let response = tokio::time::timeout(Duration::from_secs(timeout), request).await;
-        let response = response.map_err(|_| "the request timed out: `list` shows its effect")?;
-        let (status, _, text) = response.map_err(|e| format!("{endpoint}: {e}"))?;
-        check(status, String::from_utf8_lossy(&text).into_owned())
+        let timeout = Duration::from_secs(self.connect.timeout.saturating_add(SEND_TIMEOUT_S));
+        let response = node_http::post(&self.endpoint, path, body, timeout).await?;
+        let (status, text) = response.ok_or("the request timed out: `list` shows its effect")?;
+        (self.check)(status, text)
     }
 }
 
@@ -130,10 +123,7 @@ fn read_url() -> CliResult<String> {
 }
 
 fn print_list(connect: &ConnectArgs, receivers: Vec<ReceiverInfo>) {
-    if connect.is_json() {
-        return receivers.iter().for_each(|receiver| println!("{}", json!(receiver)));
-    }
-    if receivers.is_empty() {
+    if receivers.is_empty() && !connect.is_json() {
         note("there are no receivers: `synod notify add NAME URL` adds one");
     }
     let row = |ReceiverInfo { name, format, host, application, firing, error, .. }| {
@@ -146,8 +136,8 @@ fn print_list(connect: &ConnectArgs, receivers: Vec<ReceiverInfo>) {
             error.map_or("ok".into(), |error| format!("failing: {error}")),
         ]
     };
-    let rows: Vec<_> = receivers.into_iter().map(row).collect();
-    table::print(["NAME", "FORMAT", "HOST", "APPLICATION", "FIRING", "DELIVERY"], &rows);
+    let headings = ["NAME", "FORMAT", "HOST", "APPLICATION", "FIRING", "DELIVERY"];
+    connect.print_list(receivers, |receiver| json!(receiver), headings, row);
 }
 
 impl NotifyArgs {
@@ -184,10 +174,7 @@ impl NotifyArgs {
                 (response, format!("{name}: removed"))
             }
         };
-        match connect.is_json() {
-            true => println!("{response}"),
-            false => line!("{summary}"),
-        }
+        connect.print(response, summary);
         Ok(())
     }
 }

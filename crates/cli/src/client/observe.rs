@@ -1,9 +1,8 @@
 //! Observes an election's leader and candidates.
 
-use super::locks::unix_ms;
+use super::locks::{RETRY_DELAY, format_age, format_owner};
 use super::{ConnectArgs, display_bytes, display_inline};
 use crate::CliResult;
-use std::time::Duration;
 use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::synod::v1;
 use synod_api_proto::v3electionpb;
@@ -11,9 +10,6 @@ use synod_api_proto::v3electionpb::election_client::ElectionClient;
 use synod_client::{Client, Error};
 use synod_supervisor::words;
 use tonic::Code;
-
-/// Delay before resuming the observation on another member.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints each leader change, surviving member failures. With `once`, prints the leader and all
 /// candidates, and returns.
@@ -26,13 +22,12 @@ pub(crate) async fn follow(
     let mut observer = client.observe(name);
     let (mut last_leader, mut reached) = (None, false);
     loop {
-        let timeout = Duration::from_secs(connect.timeout);
-        let next = observer.next();
+        let (timeout, next) = (connect.time_limit(), observer.next());
         let observation = match reached {
             true => next.await,
-            false => tokio::time::timeout(timeout, next).await.unwrap_or_else(|_| {
-                Err(Error::Unavailable(format!("no answer within {} s", connect.timeout)))
-            }),
+            false => tokio::time::timeout(timeout, next)
+                .await
+                .unwrap_or_else(|_| Err(Error::Unavailable(super::no_answer(timeout)))),
         };
         match observation {
             Ok(observation) if once => return print_all(connect, &observation),
@@ -66,15 +61,6 @@ fn print_all(connect: &ConnectArgs, observation: &v1::ElectionObserveResponse) -
         println!("{}", json(observation));
         return Ok(());
     }
-    let now = unix_ms();
-    let format_age = |since: u64| match since {
-        0 => "-".into(),
-        since => format!("{} s", now.saturating_sub(since) / 1_000),
-    };
-    let format_owner = |owner: &str| match owner {
-        "" => "(an etcd client)".to_owned(),
-        owner => display_inline(owner.as_bytes()),
-    };
     match &observation.leader {
         Some(l) => println!(
             "leads    {:<24} {:>10} token {}  {}",
@@ -135,9 +121,6 @@ async fn follow_on_etcd(connect: &ConnectArgs, name: &str, once: bool) -> CliRes
 }
 
 fn print_etcd_leader(connect: &ConnectArgs, kv: &KeyValue) {
-    if connect.is_json() {
-        println!("{}", super::kv_json(kv));
-    } else {
-        println!("{}\t{}", display_inline(&kv.key), display_inline(&kv.value));
-    }
+    let text = format!("{}\t{}", display_inline(&kv.key), display_inline(&kv.value));
+    connect.print_raw(super::kv_json(kv), text);
 }

@@ -1,7 +1,8 @@
 //! Reads a new password without exposing it on screen or in the process list.
 
 use crate::CliResult;
-use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+use crate::terminal_mode::ModeGuard;
+use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use std::io::{Read, stdin};
 
 /// Input limit, far more than any password hash uses.
@@ -39,18 +40,16 @@ pub fn ask_hidden(question: &str) -> CliResult<String> {
 }
 
 fn without_echo(ask: impl FnOnce(u8) -> CliResult<String>) -> Option<CliResult<String>> {
-    let original = tcgetattr(stdin()).ok()?;
-    let mut hidden = original.clone();
-    // Make Ctrl-C end the line. Killing the process would leave echo disabled.
-    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-    hidden.special_codes[SpecialCodeIndex::VEOL] = original.special_codes[SpecialCodeIndex::VINTR];
-    let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
-    if let Err(e) = set(&hidden) {
-        return Some(Err(format!("cannot disable terminal echo: {e}")));
-    }
-    let input = ask(original.special_codes[SpecialCodeIndex::VINTR]);
-    let _ = set(&original);
-    Some(input)
+    let interrupt = tcgetattr(stdin()).ok()?.special_codes[SpecialCodeIndex::VINTR];
+    let hidden = ModeGuard::change(|mode| {
+        // Make Ctrl-C end the line. Killing the process would leave echo disabled.
+        mode.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
+        mode.special_codes[SpecialCodeIndex::VEOL] = interrupt;
+    });
+    Some(match hidden {
+        Ok(_guard) => ask(interrupt),
+        Err(e) => Err(format!("cannot disable terminal echo: {e}")),
+    })
 }
 
 fn prompt(question: &str, interrupt: u8) -> CliResult<String> {

@@ -33,13 +33,6 @@ pub struct QueryArgs {
     connect: ConnectArgs,
 }
 
-/// Arguments of `synod targets`.
-#[derive(Args)]
-pub struct TargetsArgs {
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
-
 /// Parses a PromQL duration into seconds.
 fn parse_seconds(text: &str) -> Result<f64, String> {
     let ms = synod_promql::parse_duration(text).filter(|ms| *ms > 0);
@@ -47,30 +40,31 @@ fn parse_seconds(text: &str) -> Result<f64, String> {
         .ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1h30m"))
 }
 
-/// Returns `data` from the first endpoint that responds, and prints any warnings.
-pub(super) async fn fetch_data(
+/// Prints `data` from the first endpoint that responds, and any warnings.
+pub(super) async fn print_data(
     connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
-) -> CliResult<Value> {
+    print_text: impl FnOnce(&Value),
+) -> CliResult {
     let (data, warnings) = fetch_with_warnings(connect, path, params).await?;
-    for warning in warnings {
-        synod_supervisor::note(&warning);
+    warnings.iter().for_each(|warning| synod_supervisor::note(warning));
+    if connect.is_json() {
+        println!("{data}")
+    } else {
+        print_text(&data)
     }
-    Ok(data)
+    Ok(())
 }
 
-/// Like `fetch_data`, but returns the warnings.
+/// Returns `data` from the first endpoint that responds, and the warnings.
 pub(super) async fn fetch_with_warnings(
     connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
 ) -> CliResult<(Value, Vec<String>)> {
-    let mut form = form_urlencoded::Serializer::new(String::new());
-    for (name, value) in params {
-        form.append_pair(name, value);
-    }
-    let path = format!("{path}?{}", form.finish());
+    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(params).finish();
+    let path = format!("{path}?{query}");
     let accept = |status, text: String| match status {
         // This node has no series yet.
         503 => Err(text.trim_end().to_owned()),
@@ -85,8 +79,7 @@ pub(super) async fn fetch_with_warnings(
     let response: Value = serde_json::from_str(&body).map_err(|_| {
         format!("{endpoint} does not store metrics (is `monitor` set to false?): {body}")
     })?;
-    let warnings = response["warnings"].as_array().into_iter().flatten();
-    let warnings = warnings.map(|w| as_text(w).to_owned()).collect();
+    let warnings = items(&response["warnings"]).iter().map(|w| as_text(w).to_owned()).collect();
     match response["error"].as_str() {
         Some(error) => Err(error.to_owned()),
         None => Ok((response["data"].clone(), warnings)),
@@ -111,24 +104,23 @@ impl QueryArgs {
                 "/api/v1/query"
             }
         };
-        let data = fetch_data(&self.connect, path, &params).await?;
-        if self.connect.is_json() {
-            println!("{data}");
-            return Ok(());
-        }
-        let results = data["result"].as_array().map_or(&[][..], Vec::as_slice);
-        match data["resultType"].as_str() {
-            Some("scalar" | "string") => line!("{}", as_text(&data["result"][1])),
-            _ if results.is_empty() => line!("nothing matches"),
-            Some("matrix") => results.iter().for_each(|series| print_range(series, &steps)),
-            _ => print_table(results),
-        }
-        Ok(())
+        let print = |data: &Value| match (as_text(&data["resultType"]), items(&data["result"])) {
+            ("scalar" | "string", _) => line!("{}", as_text(&data["result"][1])),
+            (_, []) => line!("nothing matches"),
+            ("matrix", results) => results.iter().for_each(|series| print_range(series, &steps)),
+            (_, results) => print_table(results),
+        };
+        print_data(&self.connect, path, &params, print).await
     }
 }
 
 pub(super) fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+/// Returns the items of a JSON array, or none for another value.
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Formats a series' labels in PromQL notation.
@@ -154,7 +146,7 @@ fn print_table(results: &[Value]) {
 fn histogram_text(histogram: &Value) -> String {
     let (count, sum) = (as_text(&histogram["count"]), as_text(&histogram["sum"]));
     let mut text = format!("{{count:{count}, sum:{sum}");
-    for bucket in histogram["buckets"].as_array().into_iter().flatten() {
+    for bucket in items(&histogram["buckets"]) {
         // The boundary rule says which bounds are inclusive.
         let (open, close) = match bucket[0].as_u64() {
             Some(0) => ('(', ']'),
@@ -194,7 +186,7 @@ impl Steps {
 
 fn print_range(series: &Value, steps: &Steps) {
     let aligned_values = |name: &str, value: fn(&Value) -> &Value| {
-        let points = series[name].as_array().into_iter().flatten();
+        let points = items(&series[name]).iter();
         let samples =
             points.filter_map(|v| Some((v[0].as_f64()?, as_text(value(&v[1])).parse().ok()?)));
         steps.align(samples)
@@ -241,33 +233,27 @@ pub(super) fn sparkline(values: &[f64], min: f64, max: f64) -> String {
     values.iter().map(bar).collect()
 }
 
-impl TargetsArgs {
-    pub(crate) async fn run(self) -> CliResult {
-        let data = fetch_data(&self.connect, "/api/v1/targets", &[]).await?;
-        if self.connect.is_json() {
-            println!("{data}");
-            return Ok(());
-        }
-        let row = |t: &Value| {
-            let duration_ms = t["lastScrapeDuration"].as_f64().unwrap_or(0.0) * 1_000.0;
-            let (labels, error) = (&t["labels"], as_text(&t["lastError"]));
-            let colon = if error.is_empty() { "" } else { ": " };
-            let scrape_summary =
-                format!("every {}, took {duration_ms:.1} ms", as_text(&t["scrapeInterval"]));
-            let text = |value: &Value| as_text(value).to_owned();
-            [
-                text(&t["health"]),
-                text(&labels["instance"]),
-                text(&labels["job"]),
-                text(&t["discoveredLabels"][NODE]),
-                format!("{scrape_summary}{colon}{error}"),
-            ]
-        };
-        let targets = data["activeTargets"].as_array().into_iter().flatten();
-        let rows: Vec<_> = targets.map(row).collect();
-        table::print(["HEALTH", "INSTANCE", "JOB", "NODE", "SCRAPES"], &rows);
-        Ok(())
-    }
+/// Runs `synod targets`.
+pub(super) async fn targets(connect: &ConnectArgs) -> CliResult {
+    let row = |t: &Value| {
+        let duration_ms = t["lastScrapeDuration"].as_f64().unwrap_or(0.0) * 1_000.0;
+        let (labels, error) = (&t["labels"], as_text(&t["lastError"]));
+        let colon = if error.is_empty() { "" } else { ": " };
+        let scrape_summary =
+            format!("every {}, took {duration_ms:.1} ms", as_text(&t["scrapeInterval"]));
+        let text = |value: &Value| as_text(value).to_owned();
+        [
+            text(&t["health"]),
+            text(&labels["instance"]),
+            text(&labels["job"]),
+            text(&t["discoveredLabels"][NODE]),
+            format!("{scrape_summary}{colon}{error}"),
+        ]
+    };
+    let headings = ["HEALTH", "INSTANCE", "JOB", "NODE", "SCRAPES"];
+    let print =
+        |data: &Value| table::print(headings, items(&data["activeTargets"]).iter().map(row));
+    print_data(connect, "/api/v1/targets", &[], print).await
 }
 
 #[cfg(test)]

@@ -2,20 +2,15 @@
 
 use super::{ConnectArgs, node_http, unreachable_message};
 use crate::CliResult;
-use std::time::Duration;
 
 /// Probes only the first reachable endpoint, so a ready node cannot mask an unready one.
 pub(super) async fn check(connect: &ConnectArgs) -> CliResult {
-    let timeout = Duration::from_secs(connect.timeout);
     let mut errors = Vec::new();
     for address in &connect.endpoints {
-        match tokio::time::timeout(timeout, node_http::get(address, "/readyz")).await {
-            Ok(Ok((200, _))) if connect.is_json() => {
-                println!("{}", serde_json::json!({ "endpoint": address, "ready": true }));
-                return Ok(());
-            }
+        match tokio::time::timeout(connect.time_limit(), node_http::get(address, "/readyz")).await {
             Ok(Ok((200, _))) => {
-                println!("{address} is ready");
+                let json = serde_json::json!({ "endpoint": address, "ready": true });
+                connect.print_raw(json, format!("{address} is ready"));
                 return Ok(());
             }
             Ok(Ok((_, checks))) => {

@@ -2,16 +2,15 @@
 
 pub(crate) mod certificates;
 
-use super::{ConnectArgs, table};
+use super::ConnectArgs;
 use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::time::Duration;
 use synod_client::{Client, Error};
 use synod_jobs::JobClient;
 use synod_proxy::{ROUTES, RouteTarget, certificate_key, route_key};
-use synod_supervisor::{access, note};
+use synod_supervisor::note;
 
 /// Arguments of `synod route`.
 #[derive(Args)]
@@ -54,10 +53,8 @@ enum RouteCommand {
 
 impl RouteArgs {
     pub(crate) async fn run(self) -> CliResult {
-        let client = access::connect(&self.connect.endpoints).await?;
-        let timeout = Duration::from_secs(self.connect.timeout);
-        let result = tokio::time::timeout(timeout, self.command.run(&client, &self.connect)).await;
-        result.unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())))
+        let client = self.connect.client().await?;
+        self.connect.in_time(self.command.run(&client, &self.connect)).await
     }
 }
 
@@ -175,26 +172,20 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         let host_path = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         (host_path, serde_json::from_slice::<RouteTarget>(value).ok())
     };
-    let targets: Vec<(String, Option<RouteTarget>)> = routes.iter().map(parse_route).collect();
-    if connect.is_json() {
-        for (route, goal) in &targets {
-            let (service, strip) =
-                goal.as_ref().map_or((None, false), |g| (Some(&g.service), g.strip));
-            println!("{}", json!({"route": route, "service": service, "strip": strip}));
-        }
-        return;
-    }
-    let row = |(route, goal): &(String, Option<RouteTarget>)| {
+    let json = |(route, goal): (String, Option<RouteTarget>)| {
+        let (service, strip) = goal.map(|goal| (goal.service, goal.strip)).unzip();
+        json!({"route": route, "service": service, "strip": strip.unwrap_or(false)})
+    };
+    let row = |(route, goal): (String, Option<RouteTarget>)| {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
             None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
             Some(goal) if goal.strip && !path.is_empty() => {
-                (goal.service.clone(), format!("the prefix {path} is stripped"))
+                (goal.service, format!("the prefix {path} is stripped"))
             }
-            Some(goal) => (goal.service.clone(), String::new()),
+            Some(goal) => (goal.service, String::new()),
         };
-        [route.clone(), service, description]
+        [route, service, description]
     };
-    let rows: Vec<_> = targets.iter().map(row).collect();
-    table::print(["ROUTE", "SERVICE", "NOTES"], &rows);
+    connect.print_list(routes.iter().map(parse_route), json, ["ROUTE", "SERVICE", "NOTES"], row);
 }

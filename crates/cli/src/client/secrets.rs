@@ -1,10 +1,9 @@
 //! `synod secrets`: seals and rotates the cluster's own secrets.
 
 use super::ConnectArgs;
-use super::node_http::get_hedged;
+use super::node_http::{HedgeFailure, get_hedged};
 use crate::CliResult;
 use clap::{Args, Subcommand};
-use std::time::Duration;
 use synod_client::http::text_of;
 use synod_kv_services::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_supervisor::access::access;
@@ -38,7 +37,7 @@ impl SecretsArgs {
         let (endpoint, mut state) = status(&self.connect).await?;
         if let SecretsCommand::Rotate { lost_key } = self.command {
             // Send the request to one node only, so a command never rotates twice.
-            let timeout = Duration::from_secs(self.connect.timeout);
+            let timeout = self.connect.time_limit();
             let result = tokio::time::timeout(timeout, rotate(&endpoint, lost_key)).await;
             state = result.map_err(
                 |_| "the request timed out: the secrets may or may not have been rotated",
@@ -49,11 +48,7 @@ impl SecretsArgs {
                  `synod object key` prints the new S3 key pair",
             );
         }
-        if self.connect.is_json() {
-            println!("{}", serde_json::json!({ "state": state }));
-        } else {
-            println!("{state}");
-        }
+        self.connect.print_raw(serde_json::json!({ "state": state }), &state);
         Ok(())
     }
 }
@@ -65,7 +60,7 @@ async fn status(connect: &ConnectArgs) -> CliResult<(String, String)> {
         404 => Err("this node is too old to seal secrets: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     };
-    get_hedged(connect, SECRETS_PATH, accept).await.map_err(|failed| failed.reasons.join("\n"))
+    get_hedged(connect, SECRETS_PATH, accept).await.map_err(HedgeFailure::lines)
 }
 
 /// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and a
@@ -94,6 +89,5 @@ async fn rotate(endpoint: &str, lost_key: bool) -> CliResult<String> {
 
 /// Makes the object storage nodes catch up. Fails in a cluster without object storage.
 async fn confirm(connect: &ConnectArgs) -> CliResult {
-    let client = synod_supervisor::access::connect(&connect.endpoints).await?;
-    crate::object::confirm_rotation(&client).await.map(drop)
+    crate::object::confirm_rotation(&connect.client().await?).await.map(drop)
 }

@@ -1,9 +1,10 @@
 //! `synod service`: service registration, health and failover.
 
 use super::locks::with_timeout;
-use super::{ConnectArgs, display_inline, table};
+use super::{ConnectArgs, display_inline};
 use crate::CliResult;
 use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
 use std::io::IsTerminal;
 use std::time::Duration;
 use synod_client::{Client, Error, Instance};
@@ -152,7 +153,7 @@ impl ServiceArgs {
     }
 
     pub(crate) async fn run(self) -> CliResult {
-        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
+        let client = self.connect.client().await?;
         match self.command {
             ServiceCommand::Register(r) => {
                 let r = *r;
@@ -206,9 +207,7 @@ async fn call_or_exit<T>(
 ) -> CliResult<T> {
     let reason = match tokio::time::timeout(timeout, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
-        Err(_) => {
-            format!("no answer within {} s; does the cluster have a quorum?", timeout.as_secs())
-        }
+        Err(_) => super::no_quorum(timeout),
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
             return Err("this server has no service registry: it is not a Synod node".into());
         }
@@ -219,37 +218,26 @@ async fn call_or_exit<T>(
     std::process::exit(EXIT_UNAVAILABLE)
 }
 
-impl ConnectArgs {
-    fn request_timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
-}
-
 async fn list(connect: &ConnectArgs, client: &Client, name: Option<&str>) -> CliResult {
-    let mut rows = Vec::new();
-    for i in call_or_exit(connect.request_timeout(), client.instances(name)).await? {
-        let Instance { service, instance, record: r, silent, .. } = &i;
-        if connect.is_json() {
-            println!(
-                "{}",
-                serde_json::json!({
-                    "service": service, "instance": instance, "address": r.address,
-                    "mode": r.mode, "healthy": r.healthy, "active": i.is_active(), "token": r.token,
-                    "why": r.why, "weight": r.weight.unwrap_or(1), "silent": silent, "since_ms": r.since_ms,
-                    "version": r.version, "tags": r.tags, "needs": r.needs,
-                    "session": format!("{:x}", i.session),
-                })
-            );
-            continue;
-        }
+    let instances = call_or_exit(connect.time_limit(), client.instances(name)).await?;
+    let json = |i: &Instance| {
+        let Instance { service, instance, record: r, silent, .. } = i;
+        json!({
+            "service": service, "instance": instance, "address": r.address,
+            "mode": r.mode, "healthy": r.healthy, "active": i.is_active(), "token": r.token,
+            "why": r.why, "weight": r.weight.unwrap_or(1), "silent": silent, "since_ms": r.since_ms,
+            "version": r.version, "tags": r.tags, "needs": r.needs,
+            "session": format!("{:x}", i.session),
+        })
+    };
+    let row = |i: &Instance| {
         let role = if i.is_active() { "active" } else { "passive" };
-        let (service, instance, address) = (service.clone(), instance.clone(), r.address.clone());
-        rows.push([service, instance, address, role.to_owned(), format_health(&i)]);
+        [&i.service, &i.instance, &i.record.address, role, &format_health(i)].map(str::to_owned)
+    };
+    if instances.is_empty() && std::io::stdout().is_terminal() {
+        connect.print_hint("no instance is registered");
     }
-    if rows.is_empty() && !connect.is_json() && std::io::stdout().is_terminal() {
-        println!("no instance is registered");
-    }
-    table::print(["SERVICE", "INSTANCE", "ADDRESS", "ROLE", "HEALTH"], &rows);
+    connect.print_list(&instances, json, ["SERVICE", "INSTANCE", "ADDRESS", "ROLE", "HEALTH"], row);
     Ok(())
 }
 
@@ -264,17 +252,11 @@ fn format_health(i: &Instance) -> String {
 }
 
 async fn health(connect: &ConnectArgs, client: &Client, name: &str) -> CliResult {
-    let h = call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
-    if connect.is_json() {
-        println!(
-            "{}",
-            serde_json::json!({
-                "active": h.active, "healthy": h.healthy, "instances": h.instances,
-            })
-        );
-    } else {
-        println!("{} active, {} healthy, {} instances", h.active, h.healthy, h.instances);
-    }
+    let h = call_or_exit(connect.time_limit(), client.service_health(name)).await?;
+    connect.print(
+        json!({ "active": h.active, "healthy": h.healthy, "instances": h.instances }),
+        format!("{} active, {} healthy, {} instances", h.active, h.healthy, h.instances),
+    );
     if h.active == 0 {
         return Err(format!("service {name} has no active instance"));
     }
@@ -289,13 +271,10 @@ async fn failover(
     timeout: Duration,
 ) -> CliResult {
     // Check that the cluster responds before starting the longer wait.
-    call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
-    let total_timeout = timeout.saturating_add(connect.request_timeout());
+    call_or_exit(connect.time_limit(), client.service_health(name)).await?;
+    let total_timeout = timeout.saturating_add(connect.time_limit());
     let (after, token) = call_or_exit(total_timeout, client.failover(name, to, timeout)).await?;
-    if connect.is_json() {
-        println!("{}", serde_json::json!({ "instance": after, "token": token }));
-    } else {
-        println!("{after} is now active, with token {token}");
-    }
+    let text = format!("{after} is now active, with token {token}");
+    connect.print_raw(json!({ "instance": after, "token": token }), text);
     Ok(())
 }

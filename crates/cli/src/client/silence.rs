@@ -1,16 +1,16 @@
 //! `synod silence`: holds back notifications for a time.
 
 use super::notify::{Node, check_status, parse};
-use super::{ConnectArgs, table};
+use super::{ConnectArgs, format_timestamp};
 use crate::CliResult;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_notify::api::{
     SILENCE_ADD_PATH, SILENCE_REMOVE_PATH, SILENCES_PATH, SilenceRequest, SilenceResponse,
 };
 use synod_notify::{Matchers, Silence};
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Arguments of `synod silence`.
 #[derive(Args)]
@@ -57,24 +57,15 @@ struct AddArgs {
     comment: Option<String>,
 }
 
-fn end_of(silence: &Silence) -> String {
-    let end = UNIX_EPOCH + Duration::from_millis(silence.until_ms);
-    humantime::format_rfc3339_seconds(end).to_string()
-}
-
 fn print_list(connect: &ConnectArgs, silences: Vec<Silence>) {
-    if connect.is_json() {
-        return silences.iter().for_each(|silence| println!("{}", json!(silence)));
-    }
-    if silences.is_empty() {
+    if silences.is_empty() && !connect.is_json() {
         note("there are no silences");
     }
-    let row = |silence: Silence| {
-        let (end, subject) = (end_of(&silence), silence.matchers.to_string());
-        [silence.id, subject, end, silence.author, silence.comment]
+    let row = |Silence { id, matchers, until_ms, author, comment, .. }| {
+        [id, matchers.to_string(), format_timestamp(until_ms), author, comment]
     };
-    let rows: Vec<_> = silences.into_iter().map(row).collect();
-    table::print(["ID", "SILENCES", "UNTIL", "AUTHOR", "COMMENT"], &rows);
+    let headings = ["ID", "SILENCES", "UNTIL", "AUTHOR", "COMMENT"];
+    connect.print_list(silences, |silence| json!(silence), headings, row);
 }
 
 impl SilenceArgs {
@@ -85,14 +76,8 @@ impl SilenceArgs {
                 print_list(&self.connect, parse(&list)?);
                 return Ok(());
             }
-            SilenceCommand::Add(AddArgs {
-                application,
-                service,
-                machine,
-                alert,
-                duration,
-                comment,
-            }) => {
+            SilenceCommand::Add(args) => {
+                let AddArgs { application, service, machine, alert, duration, comment } = args;
                 let request = SilenceRequest {
                     matchers: Matchers { application, service, machine, alert },
                     duration_s: duration.as_secs(),
@@ -102,18 +87,18 @@ impl SilenceArgs {
                 let response = node.post(SILENCE_ADD_PATH, json!(request)).await?;
                 let SilenceResponse { silence, warnings } = parse(&response)?;
                 warnings.iter().for_each(|warning| note(warning));
-                let Silence { id, matchers, .. } = &silence;
-                (response, format!("{id}: silences {matchers} until {}", end_of(&silence)))
+                let Silence { id, matchers, until_ms, .. } = silence;
+                (
+                    response,
+                    format!("{id}: silences {matchers} until {}", format_timestamp(until_ms)),
+                )
             }
             SilenceCommand::Remove { id } => (
                 node.post(SILENCE_REMOVE_PATH, json!({ "id": id })).await?,
                 format!("{id}: removed"),
             ),
         };
-        match self.connect.is_json() {
-            true => println!("{response}"),
-            false => line!("{summary}"),
-        }
+        self.connect.print(response, summary);
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use super::diagnosis::DiagnosisView;
 use super::node_http::get_body;
-use super::{ConnectArgs, OutputFormat, endpoint, explain};
+use super::{ConnectArgs, endpoint, explain};
 use crate::CliResult;
 use clap::Args;
 use serde_json::{Value, json};
@@ -23,6 +23,7 @@ pub struct StatusArgs {
     connect: ConnectArgs,
 }
 
+#[derive(Default)]
 struct MemberStatus {
     member: pb::Member,
     status: Option<pb::StatusResponse>,
@@ -41,28 +42,22 @@ impl StatusArgs {
         let mut client = ClusterClient::new(self.connect.open().await?);
         // Not linearizable, so that it works without a quorum.
         let list = self.connect.call(client.member_list(pb::MemberListRequest::default())).await?;
-        let fetches: Vec<_> =
-            list.members.into_iter().map(|m| tokio::spawn(fetch_status(m))).collect();
         // A plain etcd server has no diagnosis.
-        let diagnosis_json = match self.connect.output {
-            OutputFormat::Text => {
-                explain::fetch_diagnosis(&self.connect, "/synod/diagnosis").await.ok()
+        let diagnosis = async {
+            if self.connect.is_json() {
+                return None;
             }
-            OutputFormat::Json => None,
+            DiagnosisView::parse(&explain::diagnosis_at(&self.connect, None).await.ok()?).ok()
         };
-        let diagnosis = diagnosis_json.and_then(|json| DiagnosisView::parse(&json).ok());
-        let mut members = Vec::new();
-        for fetch in fetches {
-            members.push(fetch.await.map_err(|e| format!("cannot query a member: {e}"))?);
-        }
+        let members = futures_util::future::join_all(list.members.into_iter().map(fetch_status));
+        let (members, diagnosis) = tokio::join!(members, diagnosis);
         let last_index = members.iter().filter_map(|l| Some(l.status.as_ref()?.raft_index)).max();
-        if self.connect.output == OutputFormat::Text {
+        let last_index = last_index.unwrap_or(0);
+        if self.connect.is_json() {
+            members.iter().for_each(|member| println!("{}", member_json(member, last_index)));
+        } else {
             summary_lines(diagnosis.as_ref(), &members).iter().for_each(|text| line!("{text}"));
-        }
-        for line in &members {
-            print(line, last_index.unwrap_or(0), self.connect.output);
-        }
-        if self.connect.output == OutputFormat::Text {
+            members.iter().for_each(|member| print(member, last_index));
             print_peers(&members);
         }
         if members.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
@@ -88,13 +83,7 @@ fn summary_lines(found: Option<&DiagnosisView>, members: &[MemberStatus]) -> Vec
 }
 
 async fn fetch_status(member: pb::Member) -> MemberStatus {
-    let mut line = MemberStatus {
-        member,
-        status: None,
-        election_reason: None,
-        protocol: None,
-        peers: Vec::new(),
-    };
+    let mut line = MemberStatus { member, ..MemberStatus::default() };
     for url in &line.member.client_ur_ls {
         let Ok(channel) = endpoint(url) else { continue };
         let mut client = MaintenanceClient::new(channel);
@@ -152,25 +141,25 @@ fn role(status: &pb::StatusResponse, id: u64) -> &'static str {
     }
 }
 
-fn print(member_status: &MemberStatus, last_index: u64, output: OutputFormat) {
+fn member_json(member_status: &MemberStatus, last_index: u64) -> Value {
     let m = &member_status.member;
-    if output == OutputFormat::Json {
-        let status = member_status.status.as_ref().map(|s| {
-            json!({
-                "role": role(s, m.id), "term": s.raft_term, "index": s.raft_index,
-                "applied": s.raft_applied_index, "lag": last_index.saturating_sub(s.raft_applied_index),
-                "revision": s.header.as_ref().map_or(0, |h| h.revision),
-                "bytes": s.db_size_in_use, "bytes_on_disk": s.db_size, "errors": s.errors,
-            })
-        });
-        let value = json!({
-            "id": format!("{:x}", m.id), "name": m.name, "client_urls": m.client_ur_ls,
-            "protocol": member_status.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": member_status.election_reason,
-            "peers": member_status.peers,
-        });
-        println!("{value}");
-        return;
-    }
+    let status = member_status.status.as_ref().map(|s| {
+        json!({
+            "role": role(s, m.id), "term": s.raft_term, "index": s.raft_index,
+            "applied": s.raft_applied_index, "lag": last_index.saturating_sub(s.raft_applied_index),
+            "revision": s.header.as_ref().map_or(0, |h| h.revision),
+            "bytes": s.db_size_in_use, "bytes_on_disk": s.db_size, "errors": s.errors,
+        })
+    });
+    json!({
+        "id": format!("{:x}", m.id), "name": m.name, "client_urls": m.client_ur_ls,
+        "protocol": member_status.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": member_status.election_reason,
+        "peers": member_status.peers,
+    })
+}
+
+fn print(member_status: &MemberStatus, last_index: u64) {
+    let m = &member_status.member;
     let Some(s) = &member_status.status else {
         line!("{:<16x}  {:<8}  does not answer  ({})", m.id, m.name, m.client_ur_ls.join(","));
         return;
@@ -218,9 +207,7 @@ mod tests {
         let line = |id: u64, leader: Option<u64>| MemberStatus {
             member: pb::Member { id, name: format!("n{id}"), ..Default::default() },
             status: leader.map(|leader| pb::StatusResponse { leader, ..Default::default() }),
-            election_reason: None,
-            protocol: None,
-            peers: Vec::new(),
+            ..MemberStatus::default()
         };
         let lines = [line(1, Some(2)), line(2, Some(2)), line(3, None)];
         assert_eq!(summary_lines(None, &lines), ["2 of 3 nodes answer, n2 leads."]);

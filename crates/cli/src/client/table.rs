@@ -1,5 +1,6 @@
 //! Table layout and word wrapping for terminal output.
 
+use std::borrow::Borrow;
 use std::io::IsTerminal;
 use synod_supervisor::printable;
 
@@ -19,9 +20,13 @@ pub(super) fn height() -> usize {
 }
 
 /// Prints a table. Headings are printed only to a terminal, so scripts get just the rows.
-pub fn print<const N: usize>(headings: [&str; N], rows: &[[String; N]]) {
+pub fn print<const N: usize>(
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = impl Borrow<[String; N]>>,
+) {
     let headings = std::io::stdout().is_terminal().then_some(headings);
-    lines(headings, rows).iter().for_each(|line| println!("{line}"));
+    let rows = Vec::from_iter(rows.into_iter().map(|row| row.borrow().clone()));
+    lines(headings, &rows).iter().for_each(|line| println!("{line}"));
 }
 
 /// Formats each row as exactly one line, escaping the cells.

@@ -4,11 +4,12 @@
 use super::alerts::severity_rank;
 use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
-use super::query::{as_text, fetch_with_warnings, sparkline};
+use super::query::{as_text, fetch_with_warnings, items, sparkline};
 use super::{ConnectArgs, table, top_service};
 use crate::CliResult;
+use crate::terminal_mode::ModeGuard;
 use clap::Args;
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+use rustix::termios::LocalModes;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -53,13 +54,11 @@ impl TopArgs {
             return Err("--every must be between 0.1 and 3600 seconds".into());
         }
         if self.connect.is_json() {
-            match &self.service {
-                Some(name) => {
-                    let usage = top_service::fetch(&self.connect, name, None).await?;
-                    println!("{}", json!(usage));
-                }
-                None => println!("{}", ClusterMetrics::poll(&self.connect).await?.json()),
-            }
+            let json = match &self.service {
+                Some(name) => json!(top_service::fetch(&self.connect, name, None).await?),
+                None => ClusterMetrics::poll(&self.connect).await?.json(),
+            };
+            println!("{json}");
             return Ok(());
         }
         if self.once || !std::io::stdout().is_terminal() {
@@ -69,6 +68,8 @@ impl TopArgs {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
         let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
         let _screen = ScreenGuard::open();
+        let line_input = LocalModes::ICANON | LocalModes::ECHO;
+        let _keys = ModeGuard::change(|mode| mode.local_modes.remove(line_input));
         let mut quit = watch_quit_key();
         let mut ticker = tokio::time::interval(Duration::from_secs_f64(self.every));
         loop {
@@ -97,26 +98,18 @@ impl TopArgs {
     }
 }
 
-/// Guard for the terminal's alternate screen and unbuffered key input.
-struct ScreenGuard(Option<Termios>);
+/// Guard for the terminal's alternate screen.
+struct ScreenGuard;
 
 impl ScreenGuard {
     fn open() -> ScreenGuard {
         print!("\x1b[?1049h\x1b[?25l");
-        let original = tcgetattr(std::io::stdin()).ok();
-        if let Some(mut keys) = original.clone() {
-            keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
-            let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &keys);
-        }
-        ScreenGuard(original)
+        ScreenGuard
     }
 }
 
 impl Drop for ScreenGuard {
     fn drop(&mut self) {
-        if let Some(before) = &self.0 {
-            let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, before);
-        }
         print!("\x1b[?25h\x1b[?1049l");
         // The terminal may be gone.
         let _ = std::io::stdout().flush();
@@ -194,16 +187,12 @@ struct ClusterMetrics {
 impl ClusterMetrics {
     async fn poll(connect: &ConnectArgs) -> CliResult<ClusterMetrics> {
         let mut metrics = ClusterMetrics::default();
-        let (now, (puts, reads, cpu, sync), puts_past, reads_past, alerts, diagnosis) = tokio::try_join!(
+        let (now, puts, reads, cpu, sync, puts_past, reads_past, alerts, diagnosis) = tokio::try_join!(
             query_instant(connect, GAUGES_QUERY),
-            async {
-                tokio::try_join!(
-                    query_instant(connect, PUTS_QUERY),
-                    query_instant(connect, READS_QUERY),
-                    query_instant(connect, CPU_QUERY),
-                    query_instant(connect, FSYNC_QUERY)
-                )
-            },
+            query_instant(connect, PUTS_QUERY),
+            query_instant(connect, READS_QUERY),
+            query_instant(connect, CPU_QUERY),
+            query_instant(connect, FSYNC_QUERY),
             query_history(connect, PUTS_QUERY),
             query_history(connect, READS_QUERY),
             fetch_with_warnings(connect, "/api/v1/alerts", &[]),
@@ -217,22 +206,20 @@ impl ClusterMetrics {
         for (labels, value) in metrics.keep_warnings(now) {
             metrics.add_sample(&labels, value);
         }
-        for (which, found) in [puts, reads, cpu, sync].into_iter().enumerate() {
-            for (labels, value) in metrics.keep_warnings(found) {
+        let mut fill = |found, field: fn(&mut NodeMetrics) -> &mut Option<f64>| {
+            for (labels, value) in metrics.keep_warnings::<Vec<(Value, f64)>>(found) {
                 let node = metrics.nodes.entry(as_text(&labels["node"]).to_owned()).or_default();
-                let field = match which {
-                    0 => &mut node.puts,
-                    1 => &mut node.reads,
-                    2 => &mut node.cpu,
-                    _ => &mut node.fsync_p99,
-                };
-                *field = Some(value).filter(|v| v.is_finite());
+                *field(node) = Some(value).filter(|v| v.is_finite());
             }
-        }
+        };
+        fill(puts, |node| &mut node.puts);
+        fill(reads, |node| &mut node.reads);
+        fill(cpu, |node| &mut node.cpu);
+        fill(sync, |node| &mut node.fsync_p99);
         metrics.puts = metrics.keep_warnings(puts_past);
         metrics.reads = metrics.keep_warnings(reads_past);
         let alerts = metrics.keep_warnings(alerts);
-        for alert in alerts["alerts"].as_array().into_iter().flatten() {
+        for alert in items(&alerts["alerts"]) {
             let (labels, text) = (&alert["labels"], |value: &Value| as_text(value).to_owned());
             metrics.alerts.push(Alert {
                 severity_rank: severity_rank(as_text(&labels["severity"])),
@@ -339,10 +326,9 @@ async fn query_instant(
 ) -> CliResult<WithWarnings<Vec<(Value, f64)>>> {
     let params = [("query", query.to_owned())];
     let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query", &params).await?;
-    let results = data["result"].as_array().cloned().unwrap_or_default();
     let parse_sample =
         |s: &Value| Some((s["metric"].clone(), as_text(&s["value"][1]).parse().ok()?));
-    Ok((results.iter().filter_map(parse_sample).collect(), warnings))
+    Ok((items(&data["result"]).iter().filter_map(parse_sample).collect(), warnings))
 }
 
 /// Returns the sum across nodes for each second of the last minute.
@@ -355,7 +341,7 @@ async fn query_history(connect: &ConnectArgs, query: &str) -> CliResult<WithWarn
         ("step", "1".to_owned()),
     ];
     let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query_range", &params).await?;
-    let values = data["result"][0]["values"].as_array().cloned().unwrap_or_default();
+    let values = items(&data["result"][0]["values"]);
     Ok((values.iter().filter_map(|v| as_text(&v[1]).parse().ok()).collect(), warnings))
 }
 

@@ -8,6 +8,7 @@ use serde_json::json;
 use std::io::{IsTerminal, stdin};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::transaction_client::TransactionClient;
 use synod_kv_twophase::CROSS_CELL_HEADER;
@@ -54,27 +55,24 @@ enum TxnCommand {
     Resolve(txn_resolve::ResolveArgs),
 }
 
+async fn pending(c: &ConnectArgs) -> CliResult<Vec<v1::PendingTransaction>> {
+    let mut client = TransactionClient::new(c.open().await?);
+    Ok(c.call(client.list(v1::TransactionListRequest {})).await?.transactions)
+}
+
 /// Prints the pending cross-cell transactions known to the contacted member.
 async fn list(c: &ConnectArgs) -> CliResult {
-    let mut client = TransactionClient::new(c.open().await?);
-    let transactions = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
-    for txn in transactions {
-        let keys: Vec<String> = txn.keys.iter().map(|key| display_inline(key)).collect();
-        if c.is_json() {
-            let (id, cell, home) = (&txn.id, &txn.cell, &txn.home);
-            println!("{}", json!({ "id": id, "cell": cell, "home": home, "keys": keys }));
-        } else {
-            println!("{}  {} waits for {}: {}", txn.id, txn.cell, txn.home, keys.join(" "));
-        }
+    for v1::PendingTransaction { id, cell, home, keys, .. } in pending(c).await? {
+        let keys: Vec<String> = keys.iter().map(|key| display_inline(key)).collect();
+        let text = format!("{id}  {cell} waits for {home}: {}", keys.join(" "));
+        c.print_raw(json!({ "id": id, "cell": cell, "home": home, "keys": keys }), text);
     }
     Ok(())
 }
 
 /// Runs `synod explain txn`, which shows what a cross-cell transaction is waiting for.
 pub(super) async fn explain(c: &ConnectArgs, id: &str) -> CliResult {
-    let mut client = TransactionClient::new(c.open().await?);
-    let transactions = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
-    let matching: Vec<_> = transactions.into_iter().filter(|txn| txn.id == id).collect();
+    let matching: Vec<_> = pending(c).await?.into_iter().filter(|txn| txn.id == id).collect();
     if matching.is_empty() && (id.len() != ID_DIGITS || !id.bytes().all(|b| b.is_ascii_hexdigit()))
     {
         let id = display_inline(id.as_bytes());
@@ -168,15 +166,11 @@ impl TxnArgs {
                 read_kvs.extend(r.kvs);
             }
         }
-        if self.connect.is_json() {
-            let kvs: Vec<_> = read_kvs.iter().map(kv_json).collect();
-            println!("{}", serde_json::json!({ "branch": branch, "kvs": kvs }));
-        } else {
-            println!("{branch}");
-            read_kvs.iter().for_each(|kv| {
-                println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value))
-            });
-        }
+        let line =
+            |kv: &KeyValue| format!("\n{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value));
+        let json = json!({ "branch": branch, "kvs": Vec::from_iter(read_kvs.iter().map(kv_json)) });
+        self.connect
+            .print_raw(json, branch.to_owned() + &String::from_iter(read_kvs.iter().map(line)));
         if self.exit_code && !succeeded {
             std::process::exit(EXIT_TEMPFAIL);
         }
@@ -185,37 +179,24 @@ impl TxnArgs {
 }
 
 fn parse_condition(text: &str) -> CliResult<pb::Compare> {
-    use pb::compare::{CompareResult, CompareTarget, TargetUnion};
+    use pb::compare::TargetUnion;
     let invalid_condition =
         || format!("{text:?} is not a condition such as mod(KEY)=0 or value(KEY)!=x");
     let (target, rest) = text.split_once('(').ok_or_else(invalid_condition)?;
     let (key, rest) = rest.split_once(')').ok_or_else(invalid_condition)?;
-    let rest = rest.trim();
-    let (result, operand) = [
-        ("!=", CompareResult::NotEqual),
-        ("=", CompareResult::Equal),
-        (">", CompareResult::Greater),
-        ("<", CompareResult::Less),
-    ]
-    .into_iter()
-    .find_map(|(sign, result)| Some((result, rest.strip_prefix(sign)?.trim())))
-    .ok_or_else(invalid_condition)?;
+    let split = |(sign, result)| Some((result, rest.trim().strip_prefix(sign)?.trim()));
+    let (result, operand) =
+        txn_parser::SIGNS.into_iter().find_map(split).ok_or_else(invalid_condition)?;
     let number = || operand.parse::<i64>().map_err(|_| invalid_condition());
-    let (target, union) = match target.trim() {
-        "value" => (CompareTarget::Value, TargetUnion::Value(operand.to_owned().into())),
-        "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
-        "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
-        "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
+    let operand = match target.trim() {
+        "value" => TargetUnion::Value(operand.to_owned().into()),
+        "version" => TargetUnion::Version(number()?),
+        "create" => TargetUnion::CreateRevision(number()?),
+        "mod" => TargetUnion::ModRevision(number()?),
+        "lease" => TargetUnion::Lease(number()?),
         _ => return Err(invalid_condition()),
     };
-    Ok(pb::Compare {
-        result: result.into(),
-        target: target.into(),
-        key: key.to_owned().into(),
-        target_union: Some(union),
-        ..Default::default()
-    })
+    Ok(txn_parser::comparison(key.into(), result, operand))
 }
 
 fn parse_operation(text: &str) -> CliResult<pb::RequestOp> {

@@ -1,8 +1,10 @@
 //! Parser for the input of `etcdctl txn`: comparisons, success operations and failure operations,
 //! each section ending with a blank line.
 
+use super::key_range;
 use super::leases::parse_id;
 use crate::CliResult;
+use bytes::Bytes;
 use clap::Parser;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -59,20 +61,32 @@ struct KeyRangeArgs {
 
 impl KeyRangeArgs {
     /// Returns the start key and range end.
-    fn bounds(self) -> (Vec<u8>, Vec<u8>) {
+    fn bounds(self) -> (Bytes, Bytes) {
         let key = self.key.into_vec();
-        // A zero byte means the lowest key as a start, and unbounded as an end.
-        let first = if key.is_empty() { vec![0] } else { key.clone() };
-        match (self.prefix, self.from_key) {
-            (true, _) if key.is_empty() => (first, vec![0]),
-            (true, _) => {
-                let range = synod_kv_coordination::prefix_range(&key);
-                (key, range.end.to_vec())
-            }
-            (_, true) => (first, vec![0]),
-            _ => (key, self.end.map(OsString::into_vec).unwrap_or_default()),
-        }
+        let end = if self.from_key { Some(vec![0]) } else { self.end.map(OsString::into_vec) };
+        // All keys follow the empty one, and have it as their prefix.
+        key_range(&key, self.prefix || self.from_key && key.is_empty(), end.as_deref())
     }
+}
+
+/// The signs of a comparison.
+pub(super) const SIGNS: [(&str, CompareResult); 4] = [
+    ("!=", CompareResult::NotEqual),
+    ("=", CompareResult::Equal),
+    (">", CompareResult::Greater),
+    ("<", CompareResult::Less),
+];
+
+pub(super) fn comparison(key: Vec<u8>, result: CompareResult, operand: TargetUnion) -> pb::Compare {
+    let target = match operand {
+        TargetUnion::Version(_) => CompareTarget::Version,
+        TargetUnion::CreateRevision(_) => CompareTarget::Create,
+        TargetUnion::ModRevision(_) => CompareTarget::Mod,
+        TargetUnion::Lease(_) => CompareTarget::Lease,
+        TargetUnion::Value(_) => CompareTarget::Value,
+    };
+    let (result, target, key) = (result.into(), target.into(), key.into());
+    pb::Compare { result, target, key, target_union: Some(operand), ..Default::default() }
 }
 
 /// Parses a complete transaction.
@@ -121,30 +135,18 @@ fn parse_comparison(line: &str) -> CliResult<pb::Compare> {
     if !rest.trim().is_empty() {
         return Err(invalid_comparison());
     }
-    let result = match sign {
-        "=" => CompareResult::Equal,
-        "!=" => CompareResult::NotEqual,
-        ">" => CompareResult::Greater,
-        "<" => CompareResult::Less,
-        _ => return Err(invalid_comparison()),
-    };
+    let (_, result) = SIGNS.into_iter().find(|one| one.0 == sign).ok_or_else(invalid_comparison)?;
     let value_text = || std::str::from_utf8(&value).map_err(|_| invalid_comparison());
     let number = || value_text()?.parse::<i64>().map_err(|_| invalid_comparison());
-    let (target, union) = match target.trim() {
-        "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
-        "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
-        "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(parse_id(value_text()?)?)),
-        "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+    let operand = match target.trim() {
+        "ver" | "version" => TargetUnion::Version(number()?),
+        "c" | "create" => TargetUnion::CreateRevision(number()?),
+        "m" | "mod" => TargetUnion::ModRevision(number()?),
+        "lease" => TargetUnion::Lease(parse_id(value_text()?)?),
+        "val" | "value" => TargetUnion::Value(value.into()),
         _ => return Err(invalid_comparison()),
     };
-    Ok(pb::Compare {
-        result: result.into(),
-        target: target.into(),
-        key: key.into(),
-        target_union: Some(union),
-        ..Default::default()
-    })
+    Ok(comparison(key, result, operand))
 }
 
 fn parse_operation(line: &str) -> CliResult<pb::RequestOp> {
@@ -184,8 +186,8 @@ fn parse_operation(line: &str) -> CliResult<pb::RequestOp> {
             };
             let (key, range_end) = keys.bounds();
             Request::RequestRange(pb::RangeRequest {
-                key: key.into(),
-                range_end: range_end.into(),
+                key,
+                range_end,
                 limit,
                 revision: rev,
                 keys_only,
@@ -196,7 +198,6 @@ fn parse_operation(line: &str) -> CliResult<pb::RequestOp> {
         }
         OperationLine::Del { keys } => {
             let (key, range_end) = keys.bounds();
-            let (key, range_end) = (key.into(), range_end.into());
             Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
         }
     };

@@ -15,9 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{
-    Change, Client, Condition, Entry, outside_key, outside_mark, outside_mark_of, outside_part,
+    Change, Client, Entry, outside_key, outside_mark, outside_mark_of, outside_part,
 };
-use synod_supervisor::access;
 use tokio::process::Command;
 
 /// Arguments of `synod txn resolve`.
@@ -117,10 +116,10 @@ fn parse_database(name: &str, output: &str) -> CliResult<Database> {
 
 impl ResolveArgs {
     pub(super) async fn run(self, connect: &ConnectArgs) -> CliResult {
-        let client = access::connect(&connect.endpoints).await?;
+        let client = connect.client().await?;
         let mut undecided = BTreeSet::new();
         loop {
-            let result = self.resolve_once(&client, connect.is_json(), &mut undecided).await;
+            let result = self.resolve_once(&client, connect, &mut undecided).await;
             let Some(seconds) = self.every else { return result };
             // The database or cluster may be down only temporarily, so keep polling.
             if let Err(reason) = result {
@@ -134,7 +133,7 @@ impl ResolveArgs {
     async fn resolve_once(
         &self,
         client: &Client,
-        json: bool,
+        connect: &ConnectArgs,
         undecided: &mut BTreeSet<String>,
     ) -> CliResult {
         // Read decisions first: a transaction that is absent afterwards has been resolved.
@@ -173,14 +172,12 @@ impl ResolveArgs {
                     "rolled back"
                 }
                 // Scripts match this released value.
-                Decision::Foreign if json => "left alone: it is not known here whose it is",
+                Decision::Foreign if connect.is_json() => {
+                    "left alone: it is not known here whose it is"
+                }
                 Decision::Foreign => "skipped: its owner is unknown to this cluster",
             };
-            if json {
-                println!("{}", json!({"part": name, "state": output}))
-            } else {
-                println!("{name}: {output}")
-            }
+            connect.print_raw(json!({"part": name, "state": output}), format!("{name}: {output}"));
         }
         let is_prepared = |id: &str| {
             database.prepared.iter().any(|name| outside_part(name) == Some((id, &self.name)))
@@ -239,12 +236,7 @@ impl ResolveArgs {
     }
 
     async fn write(&self, client: &Client, change: Change) -> CliResult {
-        let no_conditions: Vec<Condition> = Vec::new();
-        client
-            .write_if(no_conditions, vec![change], None)
-            .await
-            .map(drop)
-            .map_err(|e| e.to_string())
+        client.write_if(Vec::new(), vec![change], None).await.map(drop).map_err(|e| e.to_string())
     }
 
     /// Runs the statements in order on one connection.

@@ -1,7 +1,7 @@
 //! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
 use super::application_roles::{self, GrantApplicationArgs};
-use super::{ConnectArgs, display_inline, key_range, password, table, text_or_base64};
+use super::{ConnectArgs, display_inline, key_range, password, text_or_base64};
 use crate::CliResult;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -76,51 +76,47 @@ impl UserArgs {
     pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut auth = AuthClient::new(c.open().await?);
-        match self.command {
+        let (done, message) = match self.command {
             UserCommand::List => {
-                print_names(
-                    c,
-                    "user",
-                    &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users,
-                );
+                let users = c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users;
+                return print_names(c, "user", &users);
             }
             UserCommand::Get { name } => {
                 let user = c.call(auth.user_get(pb::AuthUserGetRequest { name })).await?;
-                print_names(c, "role", &user.roles);
+                return print_names(c, "role", &user.roles);
             }
             UserCommand::Add { name, no_password } => {
                 let message = format!("user {name} was added");
                 let password = if no_password { String::new() } else { password::read(&name)? };
                 let add = pb::AuthUserAddRequest { name, password, ..Default::default() };
-                print_result(c, c.call(auth.user_add(add)).await, &message)?;
+                (c.call(auth.user_add(add)).await.map(drop), message)
             }
             UserCommand::Passwd { name } => {
                 let message = format!("the password of user {name} was changed");
                 let password = password::read(&name)?;
                 let request =
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                print_result(c, c.call(auth.user_change_password(request)).await, &message)?;
+                (c.call(auth.user_change_password(request)).await.map(drop), message)
             }
             UserCommand::Delete { name } => {
                 let message = format!("user {name} was deleted");
-                print_result(
-                    c,
-                    c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await,
-                    &message,
-                )?;
+                (
+                    c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await.map(drop),
+                    message,
+                )
             }
             UserCommand::GrantRole { name, role } => {
                 let message = format!("user {name} has the role {role}");
                 let grant = pb::AuthUserGrantRoleRequest { user: name, role };
-                print_result(c, c.call(auth.user_grant_role(grant)).await, &message)?;
+                (c.call(auth.user_grant_role(grant)).await.map(drop), message)
             }
             UserCommand::RevokeRole { name, role } => {
                 let message = format!("user {name} no longer has the role {role}");
                 let revoke = pb::AuthUserRevokeRoleRequest { name, role };
-                print_result(c, c.call(auth.user_revoke_role(revoke)).await, &message)?;
+                (c.call(auth.user_revoke_role(revoke)).await.map(drop), message)
             }
-        }
-        Ok(())
+        };
+        print_result(c, done, &message)
     }
 }
 
@@ -201,13 +197,14 @@ struct KeyRangeArgs {
 
 impl KeyRangeArgs {
     fn permission(&self, permission_kind: PermissionKind) -> Permission {
-        let (key, end) = key_range(&self.key, self.prefix, self.end.as_deref());
+        let end = self.end.as_deref().map(str::as_bytes);
+        let (key, range_end) = key_range(self.key.as_bytes(), self.prefix, end);
         let kind = match permission_kind {
             PermissionKind::Read => permission::Type::Read,
             PermissionKind::Write => permission::Type::Write,
             PermissionKind::Readwrite => permission::Type::Readwrite,
         };
-        Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() }
+        Permission { perm_type: kind.into(), key, range_end }
     }
 }
 
@@ -230,69 +227,50 @@ impl RoleArgs {
     pub(crate) async fn run(self) -> CliResult {
         let c = &self.connect;
         let mut auth = AuthClient::new(c.open().await?);
-        match self.command {
+        let (done, message) = match self.command {
             RoleCommand::List => {
-                print_names(
-                    c,
-                    "role",
-                    &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles,
-                );
+                let roles = c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles;
+                return print_names(c, "role", &roles);
             }
             RoleCommand::Get { role } => {
-                print_permissions(
-                    c,
-                    &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm,
-                );
+                let role = c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?;
+                print_permissions(c, &role.perm);
+                return Ok(());
             }
             RoleCommand::Add { role } => {
-                let message = format!("role {role} was added");
-                print_result(
-                    c,
-                    c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await,
-                    &message,
-                )?;
+                let add = pb::AuthRoleAddRequest { name: role.clone() };
+                (c.call(auth.role_add(add)).await.map(drop), format!("role {role} was added"))
             }
             RoleCommand::Delete { role } => {
                 let message = format!("role {role} was deleted");
-                print_result(
-                    c,
-                    c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await,
-                    &message,
-                )?;
+                (
+                    c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await.map(drop),
+                    message,
+                )
             }
             RoleCommand::GrantPermission { role, right: kind, keys } => {
                 let perm = keys.permission(kind);
-                let message = format!(
-                    "role {role} has {} on {}",
-                    format_access(&perm),
-                    format_key_range(&perm)
-                );
+                let (access, range) = (format_access(&perm), format_key_range(&perm));
+                let message = format!("role {role} has {access} on {range}");
                 let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
-                print_result(c, c.call(auth.role_grant_permission(grant)).await, &message)?;
+                (c.call(auth.role_grant_permission(grant)).await.map(drop), message)
             }
-            RoleCommand::GrantApplication(args) => {
-                let message =
-                    format!("role {} has access to application {}", args.role, args.application);
-                print_result(c, args.grant(c, &mut auth).await, &message)?;
-            }
-            RoleCommand::RevokeApplication { role, application } => {
-                let message =
-                    format!("role {role} no longer has access to application {application}");
-                let revoked = application_roles::revoke(c, &mut auth, &role, &application).await;
-                print_result(c, revoked, &message)?;
-            }
+            RoleCommand::GrantApplication(args) => (
+                args.grant(c, &mut auth).await,
+                format!("role {} has access to application {}", args.role, args.application),
+            ),
+            RoleCommand::RevokeApplication { role, application } => (
+                application_roles::revoke(c, &mut auth, &role, &application).await,
+                format!("role {role} no longer has access to application {application}"),
+            ),
             RoleCommand::RevokePermission { role, keys } => {
                 let perm = keys.permission(PermissionKind::Read);
-                let message = format!(
-                    "role {role} no longer has its permission on {}",
-                    format_key_range(&perm)
-                );
-                let Permission { key, range_end, .. } = perm;
-                let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-                print_result(c, c.call(auth.role_revoke_permission(revoke)).await, &message)?;
+                let range = format_key_range(&perm);
+                let done = application_roles::revoke_all(c, &mut auth, &role, vec![perm]).await;
+                (done, format!("role {role} no longer has its permission on {range}"))
             }
-        }
-        Ok(())
+        };
+        print_result(c, done, &message)
     }
 }
 
@@ -341,13 +319,11 @@ impl AuthArgs {
                 c.call(auth.auth_disable(pb::AuthDisableRequest {})).await.map(|_| false)?
             }
         };
-        match (c.is_json(), enabled) {
-            (true, _) => println!("{}", json!({ "enabled": enabled })),
-            (false, true) => {
-                println!("authentication is enabled: every request must be authenticated")
-            }
-            (false, false) => println!("authentication is disabled: requests need no credentials"),
-        }
+        let text = match enabled {
+            true => "authentication is enabled: every request must be authenticated",
+            false => "authentication is disabled: requests need no credentials",
+        };
+        c.print(json!({ "enabled": enabled }), text);
         Ok(())
     }
 }
@@ -365,36 +341,24 @@ fn with_hint(reason: String) -> String {
     format!("{reason}; {advice}")
 }
 
-fn print_result<T>(connect: &ConnectArgs, response: CliResult<T>, message: &str) -> CliResult {
-    response.map_err(with_hint)?;
-    if connect.is_json() {
-        println!("{}", json!({ "done": message }))
-    } else {
-        println!("{}", display_inline(message.as_bytes()))
+fn print_result(connect: &ConnectArgs, done: CliResult, message: &str) -> CliResult {
+    done.map_err(with_hint)?;
+    connect.print_raw(json!({ "done": message }), display_inline(message.as_bytes()));
+    Ok(())
+}
+
+fn print_names(connect: &ConnectArgs, kind: &str, names: &[String]) -> CliResult {
+    for name in names {
+        connect.print_raw(json!({ kind: name }), display_inline(name.as_bytes()));
     }
     Ok(())
 }
 
-fn print_names(connect: &ConnectArgs, kind: &str, names: &[String]) {
-    for name in names {
-        if connect.is_json() {
-            println!("{}", json!({ kind: name }))
-        } else {
-            println!("{}", display_inline(name.as_bytes()))
-        }
-    }
-}
-
 fn print_permissions(connect: &ConnectArgs, permissions: &[Permission]) {
-    if !connect.is_json() {
-        let rows: Vec<_> = permissions
-            .iter()
-            .map(|permission| [format_access(permission), format_key_range(permission)])
-            .collect();
-        return table::print(["PERMISSION", "KEYS"], &rows);
-    }
-    for permission in permissions {
+    let json = |permission: &Permission| {
         let (key, end) = (text_or_base64(&permission.key), text_or_base64(&permission.range_end));
-        println!("{}", json!({ "right": format_access(permission), "key": key, "range_end": end }));
-    }
+        json!({ "right": format_access(permission), "key": key, "range_end": end })
+    };
+    let row = |permission| [format_access(permission), format_key_range(permission)];
+    connect.print_list(permissions, json, ["PERMISSION", "KEYS"], row);
 }

@@ -1,7 +1,7 @@
 //! The part of `synod doctor` that reports the impact of losing each zone.
 
 use super::ConnectArgs;
-use super::node_http::get_hedged;
+use super::node_http::get_json;
 use synod_diagnose_services::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_supervisor::printable;
 
@@ -10,11 +10,7 @@ const SERVICES_SHOWN: usize = 5;
 
 /// Fetches the report. Returns `None` if no node has one, as with nodes of an older release.
 pub(super) async fn fetch(connect: &ConnectArgs) -> Option<ZoneReport> {
-    let accept = |status: u16, text: String| match status {
-        200 => serde_json::from_str::<ZoneReport>(&text).map_err(|e| e.to_string()),
-        _ => Err(text),
-    };
-    get_hedged(connect, ZONES_PATH, accept).await.ok().map(|(_, report)| report)
+    get_json(connect, ZONES_PATH).await.ok()
 }
 
 fn format_services(loss: &ZoneLoss) -> String {

@@ -5,8 +5,6 @@ use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use synod_api_proto::etcdserverpb::MemberListRequest;
-use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_client::{Access, Page, address_of};
 use synod_jobs::api::{ARCHIVE_PATH, ISSUE_PATH, OUTPUT_PATH};
 use synod_jobs::logs::{LogFilter, LogPage, OutputStream};
@@ -71,7 +69,7 @@ impl OutputClient {
     ) -> CliResult<Option<LogPage>> {
         let mode = if follow { "follow" } else { "all" };
         let query = format!("lines={mode}&from={from}&{}", filter.to_query());
-        let timeout = Duration::from_secs(self.connect.timeout);
+        let timeout = self.connect.time_limit();
         let reason = match tokio::time::timeout(timeout, self.get(address, run, &query)).await {
             Ok(Ok((200, _, body))) => match serde_json::from_slice(&body) {
                 Ok(page) => return Ok(Some(page)),
@@ -93,11 +91,10 @@ impl OutputClient {
     ) -> CliResult<Option<LogPage>> {
         let job: String = form_urlencoded::byte_serialize(job.as_bytes()).collect();
         let path = format!("{ARCHIVE_PATH}?job={job}&{}", filter.to_query());
-        let timeout =
-            Duration::from_secs(self.connect.timeout).saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
+        let timeout = self.connect.time_limit().saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
         let (mut failure, mut has_answered) = (None, false);
         for endpoint in &self.connect.reachable_first().await.endpoints {
-            match tokio::time::timeout(timeout, node_http::get_bytes(endpoint, &path)).await {
+            match tokio::time::timeout(timeout, access().get(endpoint, &path)).await {
                 Ok(Ok((200, _, body))) => {
                     return serde_json::from_slice(&body).map_err(|e| e.to_string());
                 }
@@ -122,14 +119,8 @@ impl OutputClient {
         if access().header().is_none() {
             return Ok(address.to_owned());
         }
-        let list = || async {
-            let mut client = ClusterClient::new(self.connect.open().await?);
-            let list = self.connect.call(client.member_list(MemberListRequest::default())).await?;
-            Ok::<Vec<String>, String>(
-                list.members.into_iter().flat_map(|member| member.client_ur_ls).collect(),
-            )
-        };
-        Ok(without_password(address, self.members.get_or_try_init(list).await?))
+        let members = self.members.get_or_try_init(|| self.connect.member_urls()).await?;
+        Ok(without_password(address, members))
     }
 
     async fn get(&self, address: &str, run: &str, query: &str) -> std::io::Result<Page> {
@@ -143,7 +134,7 @@ impl OutputClient {
             return Err(std::io::Error::other(error.clone()));
         }
         let started = Instant::now();
-        let response = node_http::get_bytes(address, &format!("{path}{cached}")).await;
+        let response = access().get(address, &format!("{path}{cached}")).await;
         let response = response.inspect_err(|e| {
             if started.elapsed() > SLOW_FAILURE {
                 failures().insert(address.clone(), (Instant::now(), e.to_string()));
@@ -157,7 +148,7 @@ impl OutputClient {
             node_http::get_hedged(&self.connect, &format!("{ISSUE_PATH}?task={run}"), accept).await;
         let Ok((_, ticket)) = issued else { return Ok(response) };
         self.cache_ticket(run, &ticket);
-        node_http::get_bytes(address, &format!("{path}{ticket}")).await
+        access().get(address, &format!("{path}{ticket}")).await
     }
 
     fn cache_ticket(&self, run: &str, ticket: &str) {

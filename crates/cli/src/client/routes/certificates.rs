@@ -1,7 +1,7 @@
 //! Asks the balancers for certificates, and shows their state.
 
 use crate::CliResult;
-use crate::client::{ConnectArgs, table};
+use crate::client::ConnectArgs;
 use serde_json::json;
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
@@ -67,28 +67,19 @@ pub(super) async fn remove(client: &Client, route: &str) -> CliResult {
 }
 
 pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
-    let mut rows = Vec::new();
-    for (key, value) in client.list(CERTIFICATES).await.map_err(|e| e.to_string())? {
+    let stored = client.list(CERTIFICATES).await.map_err(|e| e.to_string())?;
+    let records = stored.iter().map(|(key, value)| {
         let host = String::from_utf8_lossy(&key[CERTIFICATES.len()..]).into_owned();
-        let record: CertificateRecord = serde_json::from_slice(&value).unwrap_or_default();
-        let problem = record.problem(now_secs());
-        if connect.is_json() {
-            let (not_after, next) =
-                ((record.generation != 0).then_some(record.not_after), record.due_at());
-            println!(
-                "{}",
-                json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem })
-            );
-        } else {
-            rows.push([
-                printable(&host),
-                record.validity(now_secs()),
-                printable(&problem.unwrap_or_default()),
-            ]);
-        }
-    }
-    if !connect.is_json() {
-        table::print(["HOST", "CERTIFICATE", "PROBLEM"], &rows);
-    }
+        (host, serde_json::from_slice(value).unwrap_or_default())
+    });
+    let json = |(host, record): (String, CertificateRecord)| {
+        let not_after = (record.generation != 0).then_some(record.not_after);
+        let (next, problem) = (record.due_at(), record.problem(now_secs()));
+        json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem })
+    };
+    let row = |(host, record): (String, CertificateRecord)| {
+        [host, record.validity(now_secs()), record.problem(now_secs()).unwrap_or_default()]
+    };
+    connect.print_list(records, json, ["HOST", "CERTIFICATE", "PROBLEM"], row);
     Ok(())
 }
