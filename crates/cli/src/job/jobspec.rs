@@ -3,9 +3,10 @@
 mod constraints;
 mod resources;
 
+use self::Field::{Attr, Nested};
 use super::jobspec_blocks::{
-    move_port_first, parse_network, parse_scaling, parse_service, parse_variable_map,
-    parse_variables, resolve_program_path,
+    move_port_first, parse_network, parse_pairs, parse_scaling, parse_service, parse_variable_map,
+    resolve_program_path,
 };
 use super::lifecycle_args::parse_millis;
 use super::spec_args::strategy;
@@ -21,8 +22,6 @@ use synod_jobs::{CheckSettings, Job, PinnedImage};
 use synod_jobs_placement::Input;
 use synod_supervisor::note;
 
-/// Maximum file size in bytes.
-const BYTES_MAX: u64 = 1 << 20;
 /// Maximum groups in a file.
 const GROUPS_MAX: usize = 100;
 
@@ -62,17 +61,7 @@ pub(super) struct JobFile {
 /// from Nomad's. If `is_service` is set, the job type defaults to service.
 pub(super) fn read(path: &Path, is_service: bool) -> CliResult<Vec<JobFile>> {
     let with_path = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());
-    let size = std::fs::metadata(path).map_err(|e| with_path(&e))?.len();
-    if size > BYTES_MAX {
-        return Err(with_path(&format!(
-            "the job file is too large: {size} bytes, limit {BYTES_MAX}"
-        )));
-    }
-    // A pipe or a device has no size.
-    let text = std::fs::File::open(path)
-        .and_then(|file| synod_supervisor::input::read(file, BYTES_MAX as usize))
-        .map_err(|e| with_path(&e))?;
-    let text = decode_text(&text).map_err(|e| with_path(&e))?;
+    let text = read_job_file(path).map_err(|e| with_path(&e))?.map_err(|e| with_path(&e))?;
     let groups = parse_file(&text, is_service);
     let (mut files, mut warned) = (Vec::new(), BTreeSet::new());
     for (mut job, notes) in groups.map_err(|e| with_path(&e))? {
@@ -88,6 +77,31 @@ pub(super) fn read(path: &Path, is_service: bool) -> CliResult<Vec<JobFile>> {
         files.push(JobFile { job, hosts: notes.hosts });
     }
     Ok(files)
+}
+
+/// A field of a block, with its name.
+pub(super) enum Field<'a> {
+    Attr(&'a str, &'a Attribute),
+    Nested(&'a str, &'a Block),
+}
+
+pub(super) fn field(structure: &Structure) -> Field<'_> {
+    match structure {
+        Structure::Attribute(attribute) => Attr(attribute.key(), attribute),
+        Structure::Block(block) => Nested(block.identifier(), block),
+    }
+}
+
+/// Returns the text of a job file, or the reason why its content is unusable.
+pub(crate) fn read_job_file(path: &Path) -> std::io::Result<CliResult<String>> {
+    const BYTES_MAX: usize = 1 << 20;
+    let size = std::fs::metadata(path)?.len();
+    if size > BYTES_MAX as u64 {
+        return Ok(Err(format!("the job file is too large: {size} bytes, limit {BYTES_MAX}")));
+    }
+    // A pipe or a device has no size.
+    let bytes = synod_supervisor::input::read(std::fs::File::open(path)?, BYTES_MAX)?;
+    Ok(decode_text(&bytes).map_err(|e| e.to_string()))
 }
 
 /// Errors, warnings and hostnames collected while parsing.
@@ -120,19 +134,29 @@ impl ParseNotes {
     /// Records an ignored field, or rejects an unknown one.
     pub fn ignore_or_reject(
         &mut self,
-        field: &Structure,
+        other: &Structure,
         context: &str,
-        supported_fields: &[&str],
+        known: &[&str],
     ) -> CliResult {
-        let name = match field {
-            Structure::Attribute(attribute) => attribute.key(),
-            Structure::Block(block) => block.identifier(),
-        };
+        let (Attr(name, _) | Nested(name, _)) = field(other);
         if !IGNORED_FIELDS.contains(&name) {
-            return Err(unknown_field(field, context, supported_fields));
+            return Err(unknown_field(other, context, known));
         }
         self.ignored.insert(name.into());
         Ok(())
+    }
+
+    /// Parses a block that supports only the attribute `key`.
+    pub fn only_attribute(
+        &mut self,
+        block: &Block,
+        key: &str,
+        mut parse: impl FnMut(&Attribute) -> CliResult,
+    ) -> CliResult {
+        block.body.iter().try_for_each(|structure| match field(structure) {
+            Attr(name, a) if name == key => parse(a),
+            _ => self.ignore_or_reject(structure, block.identifier(), &[key]),
+        })
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -160,15 +184,13 @@ fn parse_file(text: &str, is_service: bool) -> CliResult<Vec<(Job, ParseNotes)>>
     })?;
     let (mut jobs, mut errors, mut has_job) = (Vec::new(), Vec::new(), false);
     for structure in body.iter() {
-        match structure {
-            Structure::Block(block) if block.identifier() == "job" && !has_job => {
+        match field(structure) {
+            Nested("job", _) if has_job => errors.push("a file can have only one job".into()),
+            Nested("job", block) => {
                 has_job = true;
                 jobs = parse_groups(block, is_service, &mut errors);
             }
-            Structure::Block(block) if block.identifier() == "job" => {
-                errors.push("a file can have only one job".into());
-            }
-            other => errors.push(unknown_field(other, "the file", &["job"])),
+            _ => errors.push(unknown_field(structure, "the file", &["job"])),
         }
     }
     if !has_job {
@@ -214,15 +236,12 @@ fn parse_groups(
     jobs
 }
 
-pub(super) fn unknown_field(field: &Structure, context: &str, supported_fields: &[&str]) -> String {
-    let name = match field {
-        Structure::Attribute(attribute) => format!("{} = ...", attribute.key()),
-        Structure::Block(block) => format!("{} {{ ... }}", block.identifier()),
+pub(super) fn unknown_field(other: &Structure, context: &str, known: &[&str]) -> String {
+    let name = match field(other) {
+        Attr(name, _) => format!("{name} = ..."),
+        Nested(name, _) => format!("{name} {{ ... }}"),
     };
-    format!(
-        "{context} has {name}, which is not supported; supported fields: {}",
-        supported_fields.join(", ")
-    )
+    format!("{context} has {name}, which is not supported; supported fields: {}", known.join(", "))
 }
 
 /// Returns a block's only label.
@@ -242,11 +261,11 @@ fn parse_job(
     notes: &mut ParseNotes,
     is_service: bool,
 ) -> CliResult<Job> {
-    let field = |key: &str| block.body.attributes().find(|a| a.key() == key).map(text).transpose();
-    let (job_name, mut application) = (label(block)?, field("application")?);
+    let value = |key: &str| block.body.attributes().find(|a| a.key() == key).map(text).transpose();
+    let (job_name, mut application) = (label(block)?, value("application")?);
     let name =
         if has_siblings { format!("{job_name}-{}", label(group)?) } else { job_name.clone() };
-    let mut job = if field("type")?.map_or(is_service, |kind| kind != "batch") {
+    let mut job = if value("type")?.map_or(is_service, |kind| kind != "batch") {
         Job::service(&name)
     } else {
         Job { name, ..Job::default() }
@@ -270,33 +289,27 @@ fn parse_job(
         "group",
     ];
     notes.each_field(block, |structure, notes| {
-        match structure {
-            Structure::Attribute(a) => match a.key() {
-                "type" => match &*text(a)? {
-                    "batch" => job.is_service = false,
-                    "service" => job.is_service = true,
-                    "system" => job.every_node = true,
-                    other => {
-                        return Err(format!("type = {other:?}: expected batch, service or system"));
-                    }
-                },
-                "priority" => {
-                    job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
+        match field(structure) {
+            Attr("type", a) => match &*text(a)? {
+                "batch" => job.is_service = false,
+                "service" => job.is_service = true,
+                "system" => job.every_node = true,
+                other => {
+                    return Err(format!("type = {other:?}: expected batch, service or system"));
                 }
-                "application" => {}
-                "queue" => job.queue = text(a)?,
-                "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
-                "kind" => job.preferences.kind = text(a)?,
-                _ => notes.ignore_or_reject(structure, "the job", &fields)?,
             },
-            Structure::Block(b) => match b.identifier() {
-                "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
-                "periodic" => job.schedule = Some(super::schedule::parse_periodic(b)?),
-                "group" if std::ptr::eq(b, group) => parse_group(b, &mut job, notes)?,
-                "group" => {}
-                _ => notes.ignore_or_reject(structure, "the job", &fields)?,
-            },
+            Attr("priority", a) => {
+                job.priority = number(a).map_err(|e| format!("{e}, 0 to 100"))?
+            }
+            Attr("queue", a) => job.queue = text(a)?,
+            Attr("strategy", a) => job.preferences.strategy = strategy(&text(a)?)?,
+            Attr("kind", a) => job.preferences.kind = text(a)?,
+            Nested("constraint", b) => job.constraints.push(parse_constraint(b)?),
+            Nested("affinity", b) => job.preferences.affinities.push(parse_affinity(b)?),
+            Nested("periodic", b) => job.schedule = Some(super::schedule::parse_periodic(b)?),
+            Nested("group", b) if std::ptr::eq(b, group) => parse_group(b, &mut job, notes)?,
+            Attr("application", _) | Nested("group", _) => {}
+            _ => notes.ignore_or_reject(structure, "the job", &fields)?,
         }
         Ok(())
     });
@@ -325,45 +338,26 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResul
         "task",
     ];
     notes.each_field(block, |structure, notes| {
-        match structure {
-            Structure::Attribute(a) => match a.key() {
-                "count" => job.count = number(a)?,
-                "together" => job.gang = boolean(a)?,
-                "keep" => job.protected_tasks = number(a)?,
-                _ => notes.ignore_or_reject(structure, "the group", &fields)?,
-            },
-            Structure::Block(b) => match b.identifier() {
-                "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
-                "reschedule" => {
-                    for inner in b.body.iter() {
-                        match inner {
-                            Structure::Attribute(a) if a.key() == "attempts" => {
-                                job.reruns = number(a)?
-                            }
-                            other => notes.ignore_or_reject(other, "reschedule", &["attempts"])?,
-                        }
-                    }
-                }
-                "network" => parse_network(b, job, notes),
-                "service" => parse_service(b, job, notes),
-                "scaling" => job.scaling = Some(parse_scaling(b)?),
-                "ephemeral_disk" => {
-                    for inner in b.body.iter() {
-                        match inner {
-                            Structure::Attribute(a) if a.key() == "size" => {
-                                job.extras.disk = mib(a)?;
-                            }
-                            other => notes.ignore_or_reject(other, "ephemeral_disk", &["size"])?,
-                        }
-                    }
-                }
-                "task" => {
-                    tasks += 1;
-                    parse_task(b, job, notes)?;
-                }
-                _ => notes.ignore_or_reject(structure, "the group", &fields)?,
-            },
+        match field(structure) {
+            Attr("count", a) => job.count = number(a)?,
+            Attr("together", a) => job.gang = boolean(a)?,
+            Attr("keep", a) => job.protected_tasks = number(a)?,
+            Nested("constraint", b) => job.constraints.push(parse_constraint(b)?),
+            Nested("affinity", b) => job.preferences.affinities.push(parse_affinity(b)?),
+            Nested("reschedule", b) => {
+                notes.only_attribute(b, "attempts", |a| number(a).map(|n| job.reruns = n))?
+            }
+            Nested("network", b) => parse_network(b, job, notes),
+            Nested("service", b) => parse_service(b, job, notes),
+            Nested("scaling", b) => job.scaling = Some(parse_scaling(b)?),
+            Nested("ephemeral_disk", b) => {
+                notes.only_attribute(b, "size", |a| mib(a).map(|size| job.extras.disk = size))?
+            }
+            Nested("task", b) => {
+                tasks += 1;
+                parse_task(b, job, notes)?;
+            }
+            _ => notes.ignore_or_reject(structure, "the group", &fields)?,
         }
         Ok(())
     });
@@ -394,36 +388,32 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult
     ];
     let mut driver = String::from("exec");
     notes.each_field(block, |structure, notes| {
-        match structure {
-            Structure::Attribute(a) => match a.key() {
-                "driver" => driver = text(a)?,
-                "env" => job.env.extend(parse_variable_map(a)?),
-                "user" => job.user = Some(text(a)?),
-                "kill_signal" => job.stop.signal = Some(text(a)?),
-                "kill_timeout" => job.stop.grace_ms = Some(parse_millis(&text(a)?)?),
-                "run_time" => job.run_s = Some(super::parse_seconds(&text(a)?)?),
-                "work" => {
-                    job.preferences.work_ms =
-                        super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
-                }
-                _ => notes.ignore_or_reject(structure, "the task", &fields)?,
-            },
-            Structure::Block(b) => match b.identifier() {
-                "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
-                "input" => {
-                    let (like, bytes) = parse_condition(b, "size")?;
-                    let bytes = bytes.ok_or("input: size is required, such as size = \"10GiB\"")?;
-                    let bytes = super::parse_bytes(&bytes)?;
-                    job.preferences.inputs.push(Input { bytes, location: like.into() });
-                }
-                "config" => parse_config(b, job, notes),
-                "service" => parse_service(b, job, notes),
-                "env" => job.env.extend(parse_variables(b, "NAME = \"value\"")?),
-                "files" => job.env_from.extend(parse_variables(b, "NAME = \"path/of/a/file\"")?),
-                "resources" => parse_resources(b, job, notes)?,
-                _ => notes.ignore_or_reject(structure, "the task", &fields)?,
-            },
+        match field(structure) {
+            Attr("driver", a) => driver = text(a)?,
+            Attr("env", a) => job.env.extend(parse_variable_map(a)?),
+            Attr("user", a) => job.user = Some(text(a)?),
+            Attr("kill_signal", a) => job.stop.signal = Some(text(a)?),
+            Attr("kill_timeout", a) => job.stop.grace_ms = Some(parse_millis(&text(a)?)?),
+            Attr("run_time", a) => job.run_s = Some(super::parse_seconds(&text(a)?)?),
+            Attr("work", a) => {
+                job.preferences.work_ms = super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
+            }
+            Nested("constraint", b) => job.constraints.push(parse_constraint(b)?),
+            Nested("affinity", b) => job.preferences.affinities.push(parse_affinity(b)?),
+            Nested("input", b) => {
+                let (like, bytes) = parse_condition(b, "size")?;
+                let bytes = bytes.ok_or("input: size is required, such as size = \"10GiB\"")?;
+                let bytes = super::parse_bytes(&bytes)?;
+                job.preferences.inputs.push(Input { bytes, location: like.into() });
+            }
+            Nested("config", b) => parse_config(b, job, notes),
+            Nested("service", b) => parse_service(b, job, notes),
+            Nested("env", b) => job.env.extend(parse_pairs(b, "NAME = \"value\"", text)?),
+            Nested("files", b) => {
+                job.env_from.extend(parse_pairs(b, "NAME = \"path/of/a/file\"", text)?)
+            }
+            Nested("resources", b) => parse_resources(b, job, notes)?,
+            _ => notes.ignore_or_reject(structure, "the task", &fields)?,
         }
         Ok(())
     });
@@ -440,12 +430,10 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult
 fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     let (mut command, mut arguments) = (None, Vec::new());
     notes.each_field(block, |structure, _| {
-        match structure {
-            Structure::Attribute(a) if a.key() == "command" => command = Some(text(a)?),
-            Structure::Attribute(a) if a.key() == "image" => {
-                job.image = Some(PinnedImage { name: text(a)?, digest: None });
-            }
-            Structure::Attribute(a) if a.key() == "args" => {
+        match field(structure) {
+            Attr("command", a) => command = Some(text(a)?),
+            Attr("image", a) => job.image = Some(PinnedImage { name: text(a)?, digest: None }),
+            Attr("args", a) => {
                 let Expression::Array(items) = a.expr() else {
                     return Err("args must be a list, such as [\"-c\", \"...\"]".into());
                 };
@@ -457,7 +445,7 @@ fn parse_config(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
                 };
                 arguments = items.iter().map(parse_arg).collect::<Result<_, _>>()?;
             }
-            other => return Err(unknown_field(other, "config", &["command", "args", "image"])),
+            _ => return Err(unknown_field(structure, "config", &["command", "args", "image"])),
         }
         Ok(())
     });

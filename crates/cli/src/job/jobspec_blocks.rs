@@ -1,28 +1,20 @@
 //! Parsers for a job file's service, scaling, network and environment blocks.
 
-use super::jobspec::{ParseNotes, label, number, scalar_text, text, unknown_field};
+use super::jobspec::Field::{Attr, Nested};
+use super::jobspec::{ParseNotes, field, label, number, scalar_text, text, unknown_field};
 use super::lifecycle_args::parse_millis;
+use super::scaling::parse_latency;
 use crate::CliResult;
-use hcl::{Attribute, Block, Expression, Structure};
+use hcl::{Attribute, Block, Expression};
 use std::path::Path;
-use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy};
+use synod_jobs::{CustomMetric, Job, Port, ScalingPolicy};
 
 /// Parses a `service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     let known_fields = ["name", "port", "host", "check"];
-    let check_fields = [
-        "name",
-        "type",
-        "path",
-        "interval",
-        "timeout",
-        "failures_before_critical",
-        "check_restart",
-    ];
     notes.each_field(block, |structure, notes| {
-        match structure {
-            Structure::Attribute(a) if known_fields.contains(&a.key()) => match (a.key(), text(a)?)
-            {
+        match field(structure) {
+            Attr(key, a) if known_fields.contains(&key) => match (key, text(a)?) {
                 ("name", name) if name == job.name => {}
                 ("name", name) => {
                     return Err(format!(
@@ -34,57 +26,53 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                 ("host", host) => notes.hosts.push(host),
                 _ => notes.ignore_or_reject(structure, "service", &known_fields)?,
             },
-            Structure::Block(b) if b.identifier() == "check" => {
-                let mut restart = None;
-                for inner in b.body.iter() {
-                    let a = match inner {
-                        Structure::Attribute(a) => a,
-                        Structure::Block(b) if b.identifier() == "check_restart" => {
-                            restart = Some(b);
-                            continue;
-                        }
-                        _ => return Err(unknown_field(inner, "check", &check_fields)),
-                    };
-                    match (a.key(), text(a)?) {
-                        // Synod has one check for each service, so it needs no name.
-                        ("name", _) => {}
-                        ("path", path) => job.check_path = Some(path),
-                        ("interval", time) => job.check.interval_ms = Some(parse_millis(&time)?),
-                        ("timeout", time) => job.check.timeout_ms = Some(parse_millis(&time)?),
-                        ("failures_before_critical", _) => job.check.failures = Some(number(a)?),
-                        ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
-                        ("type", kind) => {
-                            return Err(format!("check: type = {kind:?}: expected http or tcp"));
-                        }
-                        _ => notes.ignore_or_reject(inner, "check", &check_fields)?,
-                    }
-                }
-                if let Some(block) = restart {
-                    parse_check_restart(block, job, notes)?;
-                }
-            }
-            other => notes.ignore_or_reject(other, "service", &known_fields)?,
+            Nested("check", b) => parse_check(b, job, notes)?,
+            _ => notes.ignore_or_reject(structure, "service", &known_fields)?,
         }
         Ok(())
     });
 }
 
-/// Parses a `check_restart` block, after the settings of its check.
-fn parse_check_restart(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
+fn parse_check(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> CliResult {
+    let fields = [
+        "name",
+        "type",
+        "path",
+        "interval",
+        "timeout",
+        "failures_before_critical",
+        "check_restart",
+    ];
+    let mut restart = None;
     for structure in block.body.iter() {
-        match structure {
-            Structure::Attribute(a) if a.key() == "limit" => {
-                // The restart timer starts only once the first failures have made the instance
-                // unhealthy.
-                let limit: u32 = number(a)?;
-                let extra_failures = u64::from(limit.saturating_sub(job.check.failure_threshold()));
-                let limit_ms = extra_failures.saturating_mul(job.check.interval_millis());
-                job.restart_unhealthy_ms = (limit > 0).then_some(limit_ms);
-            }
-            other => notes.ignore_or_reject(other, "check_restart", &["limit"])?,
+        match field(structure) {
+            Nested("check_restart", b) => restart = Some(b),
+            Nested(..) => return Err(unknown_field(structure, "check", &fields)),
+            Attr(key, a) => match (key, text(a)?) {
+                // Synod has one check for each service, so it needs no name.
+                ("name", _) => {}
+                ("path", path) => job.check_path = Some(path),
+                ("interval", time) => job.check.interval_ms = Some(parse_millis(&time)?),
+                ("timeout", time) => job.check.timeout_ms = Some(parse_millis(&time)?),
+                ("failures_before_critical", _) => job.check.failures = Some(number(a)?),
+                ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
+                ("type", kind) => {
+                    return Err(format!("check: type = {kind:?}: expected http or tcp"));
+                }
+                _ => notes.ignore_or_reject(structure, "check", &fields)?,
+            },
         }
     }
-    Ok(())
+    // `check_restart` depends on the other settings of its check.
+    let Some(restart) = restart else { return Ok(()) };
+    notes.only_attribute(restart, "limit", |a| {
+        // The restart timer starts only once the first failures have made the instance unhealthy.
+        let limit: u32 = number(a)?;
+        let extra_failures = u64::from(limit.saturating_sub(job.check.failure_threshold()));
+        let limit_ms = extra_failures.saturating_mul(job.check.interval_millis());
+        job.restart_unhealthy_ms = (limit > 0).then_some(limit_ms);
+        Ok(())
+    })
 }
 
 /// Moves the port with this name or number to the front. Health checks and load balancing use the
@@ -107,27 +95,19 @@ pub(super) fn move_port_first(job: &mut Job, label: &str) -> CliResult {
 }
 
 pub(super) fn parse_scaling(block: &Block) -> CliResult<ScalingPolicy> {
-    let mut scaling = ScalingPolicy {
-        min: 1,
-        max: 0,
-        requests: DEFAULT_TARGET_REQUESTS,
-        latency_ms: None,
-        metric: None,
-    };
+    let mut scaling = super::scaling::default_policy(1, 0);
     let (mut query, mut target) = (None, None);
     for structure in block.body.iter() {
-        match structure {
-            Structure::Attribute(a) if a.key() == "min" => scaling.min = number(a)?,
-            Structure::Attribute(a) if a.key() == "max" => scaling.max = number(a)?,
-            Structure::Attribute(a) if a.key() == "requests" => scaling.requests = number(a)?,
-            Structure::Attribute(a) if a.key() == "latency" => {
-                scaling.latency_ms = Some(super::scaling::parse_latency(&text(a)?)?);
-            }
-            Structure::Attribute(a) if a.key() == "query" => query = Some(text(a)?),
-            Structure::Attribute(a) if a.key() == "target" => target = Some(number(a)?),
-            other => {
+        match field(structure) {
+            Attr("min", a) => scaling.min = number(a)?,
+            Attr("max", a) => scaling.max = number(a)?,
+            Attr("requests", a) => scaling.requests = number(a)?,
+            Attr("latency", a) => scaling.latency_ms = Some(parse_latency(&text(a)?)?),
+            Attr("query", a) => query = Some(text(a)?),
+            Attr("target", a) => target = Some(number(a)?),
+            _ => {
                 let known_fields = ["min", "max", "requests", "latency", "query", "target"];
-                return Err(unknown_field(other, "scaling", &known_fields));
+                return Err(unknown_field(structure, "scaling", &known_fields));
             }
         }
     }
@@ -154,35 +134,35 @@ pub(super) fn scaling_metric(
 
 pub(super) fn parse_network(block: &Block, job: &mut Job, notes: &mut ParseNotes) {
     notes.each_field(block, |structure, _| {
-        match structure {
-            Structure::Attribute(a) if a.key() == "mbits" => {
-                job.extras.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000);
-            }
-            Structure::Block(b) if b.identifier() == "port" => {
+        match field(structure) {
+            Attr("mbits", a) => job.extras.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000),
+            Nested("port", b) => {
                 let mut port = Port { name: label(b)?, number: None };
                 for inner in b.body.iter() {
-                    match inner {
-                        Structure::Attribute(a) if a.key() == "static" => {
-                            port.number = Some(number(a)?);
-                        }
-                        other => return Err(unknown_field(other, "port", &["static"])),
+                    match field(inner) {
+                        Attr("static", a) => port.number = Some(number(a)?),
+                        _ => return Err(unknown_field(inner, "port", &["static"])),
                     }
                 }
                 job.extras.ports.push(port);
             }
-            other => return Err(unknown_field(other, "network", &["mbits", "port"])),
+            _ => return Err(unknown_field(structure, "network", &["mbits", "port"])),
         }
         Ok(())
     });
 }
 
 /// Parses a block of `NAME = value` pairs.
-pub(super) fn parse_variables(block: &Block, example: &str) -> CliResult<Vec<(String, String)>> {
-    let variable = |inner: &Structure| match inner {
-        Structure::Attribute(a) => Ok((a.key().to_owned(), text(a)?)),
-        other => Err(unknown_field(other, block.identifier(), &[example])),
+pub(super) fn parse_pairs<T>(
+    block: &Block,
+    example: &str,
+    parse: fn(&Attribute) -> CliResult<T>,
+) -> CliResult<Vec<(String, T)>> {
+    let pair = |inner| match field(inner) {
+        Attr(name, a) => Ok((name.to_owned(), parse(a)?)),
+        _ => Err(unknown_field(inner, block.identifier(), &[example])),
     };
-    block.body.iter().map(variable).collect()
+    block.body.iter().map(pair).collect()
 }
 
 /// Parses `env = { NAME = value }`.

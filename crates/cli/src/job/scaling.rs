@@ -57,6 +57,10 @@ pub(super) struct ScalingTargets {
     pub metric: Option<CustomMetric>,
 }
 
+pub(super) fn default_policy(min: u32, max: u32) -> ScalingPolicy {
+    ScalingPolicy { min, max, requests: DEFAULT_TARGET_REQUESTS, latency_ms: None, metric: None }
+}
+
 /// Applies a count and autoscaling targets to a job. Omitted values stay unchanged.
 pub(super) fn apply_scaling(
     job: Job,
@@ -77,29 +81,15 @@ pub(super) fn apply_scaling(
         }
         _ => None,
     };
-    let scaling = range.map(|(min, max)| {
-        let previous = job.scaling.clone();
-        let requests = targets
-            .requests
-            .or(previous.as_ref().map(|previous| previous.requests))
-            .unwrap_or(DEFAULT_TARGET_REQUESTS);
-        let latency_ms =
-            targets.latency_ms.or(previous.as_ref().and_then(|previous| previous.latency_ms));
-        let latency_ms = latency_ms.filter(|ms| *ms > 0);
-        ScalingPolicy {
-            min,
-            max,
-            requests,
-            latency_ms,
-            metric: targets.metric.or(previous.and_then(|previous| previous.metric)),
-        }
-    });
-    if let Some(scaling) = scaling.as_ref().filter(|scaling| scaling.min > scaling.max) {
-        return Err(format!(
-            "{}..{}: the minimum must not exceed the maximum",
-            scaling.min, scaling.max
-        ));
+    if let Some((min, max)) = range.filter(|(min, max)| min > max) {
+        return Err(format!("{min}..{max}: the minimum must not exceed the maximum"));
     }
+    let scaling = range.map(|(min, max)| {
+        let previous = job.scaling.clone().unwrap_or_else(|| default_policy(min, max));
+        let requests = targets.requests.unwrap_or(previous.requests);
+        let latency_ms = targets.latency_ms.or(previous.latency_ms).filter(|ms| *ms > 0);
+        ScalingPolicy { min, max, requests, latency_ms, metric: targets.metric.or(previous.metric) }
+    });
     let count = match (count, &scaling) {
         (Some(InstanceCount::Fixed(count)), _) => count,
         (_, Some(scaling)) => scaling.clamp_count(job.count),

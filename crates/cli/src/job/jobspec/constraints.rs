@@ -1,9 +1,10 @@
 //! Parses the blocks that select nodes by an attribute.
 
-use super::{text, unknown_field};
+use super::Field::Attr;
+use super::{field, text, unknown_field};
 use crate::CliResult;
 use crate::job::spec_args::DEFAULT_WEIGHT;
-use hcl::{Attribute, Block, Expression, Structure, TemplateExpr};
+use hcl::{Attribute, Block, Expression, TemplateExpr};
 use synod_jobs::JobConstraint;
 use synod_jobs_placement::Affinity;
 
@@ -46,30 +47,25 @@ pub(super) fn parse_condition(
     let mut constraint =
         JobConstraint { attribute: String::new(), equals: true, value: String::new() };
     let mut extra_value = None;
-    let known_fields: Vec<&str> = ["attribute", "operator", "value", extra_field]
-        .into_iter()
-        .filter(|k| !k.is_empty())
-        .collect();
+    let mut known_fields = vec!["attribute", "operator", "value"];
+    known_fields.extend(Some(extra_field).filter(|key| !key.is_empty()));
     for structure in block.body.iter() {
-        let Structure::Attribute(a) = structure else {
-            return Err(unknown_field(structure, name, &known_fields));
-        };
-        if a.key() == "attribute" {
-            constraint.attribute = attribute_name(a)?;
-            continue;
-        }
-        match (a.key(), text(a)?) {
-            ("value", value) => constraint.value = value,
-            ("operator", operator) => match &*operator {
-                "=" | "==" | "is" => constraint.equals = true,
-                "!=" | "not" => constraint.equals = false,
-                other => {
-                    return Err(format!(
-                        "{name}: unsupported operator {other:?}; expected = or !="
-                    ));
-                }
+        match field(structure) {
+            Attr("attribute", a) => constraint.attribute = attribute_name(a)?,
+            Attr(key, a) => match (key, text(a)?) {
+                ("value", value) => constraint.value = value,
+                ("operator", operator) => match &*operator {
+                    "=" | "==" | "is" => constraint.equals = true,
+                    "!=" | "not" => constraint.equals = false,
+                    other => {
+                        return Err(format!(
+                            "{name}: unsupported operator {other:?}; expected = or !="
+                        ));
+                    }
+                },
+                (key, value) if key == extra_field => extra_value = Some(value),
+                _ => return Err(unknown_field(structure, name, &known_fields)),
             },
-            (key, value) if key == extra_field => extra_value = Some(value),
             _ => return Err(unknown_field(structure, name, &known_fields)),
         }
     }
