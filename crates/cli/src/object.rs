@@ -6,13 +6,14 @@ mod workers;
 pub(crate) use key::confirm_rotation;
 
 use crate::CliResult;
-use crate::client::node_http::{get_hedged, rejection_message};
+use crate::client::ConnectArgs;
+use crate::client::node_http::{HedgeFailure, get_hedged, rejection_message};
 use crate::client::table::print;
-use crate::client::{ConnectArgs, OutputFormat};
 use clap::{Args, Subcommand};
 use hyper::Method;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::from_slice;
+use serde_json::{from_slice, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_client::http::anonymous;
@@ -83,35 +84,24 @@ enum ObjectCommand {
 
 /// Runs `synod object`.
 pub fn run(args: ObjectArgs) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    runtime.block_on(async {
-        if let ObjectCommand::Status = args.command {
-            return status(&args.connect).await;
-        }
-        let client = synod_supervisor::access::connect(&args.connect.endpoints).await?;
-        let timeout = Duration::from_secs(args.connect.timeout);
-        let lookup = tokio::time::timeout(timeout, key::credentials(&args.connect, &client)).await;
-        let key_pair =
-            lookup.map_err(|_| format!("no answer within {} s", timeout.as_secs()))??;
+    crate::runtime()?.block_on(async {
+        let connect = &args.connect;
+        let store = async || {
+            let client = connect.client().await?;
+            let key_pair = connect.in_time(key::credentials(connect, &client)).await?;
+            CliResult::Ok(Store { connect, client, key_pair })
+        };
         match args.command {
             ObjectCommand::Key { name, rotate, env_file } => {
-                key::run(&args.connect, &client, key_pair, name.as_deref(), rotate, env_file).await
+                key::run(&store().await?, name.as_deref(), rotate, env_file).await
             }
-            ObjectCommand::Status => status(&args.connect).await,
-            ObjectCommand::Scrub => scrub(&args.connect, &client, &key_pair).await,
-            ObjectCommand::Drain(drain) => drain.run(&args.connect, &client, &key_pair).await,
-            ObjectCommand::Forget { worker } => {
-                workers::forget(&args.connect, &client, &key_pair, &worker).await
-            }
-            ObjectCommand::Quarantine(command) => {
-                command.run(&args.connect, &client, &key_pair).await
-            }
+            ObjectCommand::Status => status(connect).await,
+            ObjectCommand::Scrub => scrub(&store().await?).await,
+            ObjectCommand::Drain(drain) => drain.run(&store().await?).await,
+            ObjectCommand::Forget { worker } => workers::forget(&store().await?, &worker).await,
+            ObjectCommand::Quarantine(command) => command.run(&store().await?).await,
             ObjectCommand::Explain { object, caller } => {
-                print_explanation(&args.connect, &client, &key_pair, &object, caller.as_deref())
-                    .await
+                print_explanation(&store().await?, &object, caller.as_deref()).await
             }
         }
     })
@@ -120,32 +110,29 @@ pub fn run(args: ObjectArgs) -> CliResult {
 /// Runs `synod object status`.
 async fn status(connect: &ConnectArgs) -> CliResult {
     let accept =
-        |status: u16, text: String| match status {
-            200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
-            _ => Err(rejection_message(status, &text, "synod/api/metrics")
-                .unwrap_or(text.trim_end().into())),
+        |status: u16, text: String| match rejection_message(status, &text, "synod/api/metrics") {
+            _ if status == 200 => {
+                serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string())
+            }
+            reason => Err(reason.unwrap_or(text.trim_end().into())),
         };
-    let result = get_hedged(connect, "/synod/objects", accept).await;
-    let (_, nodes) = result.map_err(|failed| failed.reasons.join("\n"))?;
-    if connect.output == OutputFormat::Json {
-        println!("{}", serde_json::json!(nodes));
+    let (_, nodes) =
+        get_hedged(connect, "/synod/objects", accept).await.map_err(HedgeFailure::lines)?;
+    if connect.is_json() {
+        println!("{}", json!(nodes));
         return Ok(());
     }
-    let rows: Vec<[String; 6]> = nodes.iter().map(row).collect();
     if nodes.iter().any(|node| node.worker || !node.zone.is_empty() || !node.rack.is_empty()) {
-        let add_topology_columns =
-            |([name, state, copies, bytes, free, url], node): ([String; 6], &NodeStatus)| {
-                let role = if node.worker { "worker" } else { "member" }.to_owned();
-                [name, role, node.zone.clone(), node.rack.clone(), state, copies, bytes, free, url]
-            };
-        let rows: Vec<[String; 9]> =
-            rows.into_iter().zip(&nodes).map(add_topology_columns).collect();
-        print(
-            ["NODE", "ROLE", "ZONE", "RACK", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"],
-            &rows,
-        );
+        let with_topology = |node: &NodeStatus| {
+            let [name, state, copies, bytes, free, url] = row(node);
+            let role = if node.worker { "worker" } else { "member" }.to_owned();
+            [name, role, node.zone.clone(), node.rack.clone(), state, copies, bytes, free, url]
+        };
+        let headings =
+            ["NODE", "ROLE", "ZONE", "RACK", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"];
+        print(headings, nodes.iter().map(with_topology));
     } else {
-        print(["NODE", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"], &rows);
+        print(["NODE", "STATE", "REPLICAS", "BYTES", "FREE", "ADDRESS"], nodes.iter().map(row));
     }
     let statuses = || nodes.iter().flat_map(|node| &node.status);
     let lost: BTreeSet<&String> =
@@ -166,35 +153,34 @@ async fn status(connect: &ConnectArgs) -> CliResult {
 }
 
 /// Runs `synod object scrub`: starts a scrub on all nodes and waits for it to finish.
-async fn scrub(connect: &ConnectArgs, client: &Client, key_pair: &KeyPair) -> CliResult {
+async fn scrub(store: &Store<'_>) -> CliResult {
     let query = ("synod-scrub", "");
-    let mut nodes: Vec<NodeStatus> = call(client, key_pair, &Method::POST, "/", query).await?;
+    let mut nodes: Vec<NodeStatus> = store.call(Method::POST, "/", query, &[]).await?;
     let progress = Progress::new("replicas checked");
     let storage_status = |node: &NodeStatus| node.status.clone().unwrap_or_default();
     while nodes.iter().any(|node| storage_status(node).scrub.is_running()) {
         let done = nodes.iter().map(|node| storage_status(node).scrub.checked).sum();
-        progress.show_count(
-            done,
-            nodes.iter().map(|node| storage_status(node).copies).sum::<u64>().max(done),
-        );
+        let total: u64 = nodes.iter().map(|node| storage_status(node).copies).sum();
+        progress.show_count(done, total.max(done));
         tokio::time::sleep(POLL_INTERVAL).await;
-        nodes = call(client, key_pair, &Method::GET, "/", query).await?;
+        nodes = store.call(Method::GET, "/", query, &[]).await?;
     }
     progress.finish();
     nodes.retain(|node| !node.lost);
-    match connect.output {
-        OutputFormat::Json => println!("{}", serde_json::json!(nodes)),
-        OutputFormat::Text => {
-            let row = |node: &NodeStatus| {
-                let ScrubProgress { checked, repaired, failed, .. } = storage_status(node).scrub;
-                [node.name.clone(), checked.to_string(), repaired.to_string(), failed.to_string()]
-            };
-            let rows: Vec<[String; 4]> = nodes.iter().map(row).collect();
-            print(["NODE", "CHECKED", "REPAIRED", "FAILED"], &rows);
-        }
+    let row = |node: &NodeStatus| {
+        let ScrubProgress { checked, repaired, failed, .. } = storage_status(node).scrub;
+        [node.name.clone(), checked.to_string(), repaired.to_string(), failed.to_string()]
+    };
+    match store.connect.is_json() {
+        true => println!("{}", json!(nodes)),
+        false => print(["NODE", "CHECKED", "REPAIRED", "FAILED"], nodes.iter().map(row)),
     }
-    let problems: Vec<String> = nodes.iter().flat_map(unresolved_problems).collect();
-    if problems.is_empty() { Ok(()) } else { Err(problems.join("\n")) }
+    combine_failures(nodes.iter().flat_map(unresolved_problems))
+}
+
+pub(crate) fn combine_failures(failures: impl Iterator<Item = String>) -> CliResult {
+    let failures = Vec::from_iter(failures);
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
 /// Returns the problems that a scrub left unresolved on a node.
@@ -241,25 +227,21 @@ fn row(node: &NodeStatus) -> [String; 6] {
 
 /// Runs `synod explain object`.
 pub(crate) async fn explain(connect: &ConnectArgs, object: &str) -> CliResult {
-    let client = synod_supervisor::access::connect(&connect.endpoints).await?;
-    let access = key::credentials(connect, &client).await?;
-    print_explanation(connect, &client, &access, object, None).await
+    let client = connect.client().await?;
+    let key_pair = key::credentials(connect, &client).await?;
+    print_explanation(&Store { connect, client, key_pair }, object, None).await
 }
 
-async fn print_explanation(
-    connect: &ConnectArgs,
-    client: &Client,
-    access: &KeyPair,
-    object: &str,
-    user: Option<&str>,
-) -> CliResult {
-    let report = fetch_explanation(client, access, object, user.unwrap_or_default()).await?;
-    match connect.output {
-        OutputFormat::Json => println!("{}", serde_json::json!(report)),
-        OutputFormat::Text => {
-            print!("{}", format_explanation(object, user.unwrap_or("everybody"), &report))
-        }
+async fn print_explanation(store: &Store<'_>, object: &str, user: Option<&str>) -> CliResult {
+    // Accept the `s3://` form that S3 clients use.
+    let path = object.strip_prefix("s3://").unwrap_or(object);
+    if path.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
+        return Err(format!("{path:?} is not BUCKET/KEY"));
     }
+    let query = ("synod-explain", user.unwrap_or_default());
+    let report: ObjectReport = store.call(Method::GET, &format!("/{path}"), query, &[]).await?;
+    let text = format_explanation(object, user.unwrap_or("everybody"), &report);
+    store.connect.print_raw(json!(report), text.strip_suffix('\n').unwrap_or(&text));
     Ok(())
 }
 
@@ -281,65 +263,52 @@ pub fn shell_variables(access: &KeyPair) -> String {
     format!("AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}", access.access_key, access.secret_key)
 }
 
-/// Fetches an object's details from the first node that responds.
-async fn fetch_explanation(
-    client: &Client,
-    access: &KeyPair,
-    object: &str,
-    user: &str,
-) -> CliResult<ObjectReport> {
-    // Accept the `s3://` form that S3 clients use.
-    let object = object.strip_prefix("s3://").unwrap_or(object);
-    if object.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
-        return Err(format!("{object:?} is not BUCKET/KEY"));
+/// The object store, with the caller's key pair.
+pub(crate) struct Store<'a> {
+    pub connect: &'a ConnectArgs,
+    client: Client,
+    key_pair: KeyPair,
+}
+
+impl Store<'_> {
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        query: (&str, &str),
+        request: &impl Serialize,
+    ) -> CliResult<T> {
+        let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
+        self.call(Method::POST, "/", query, &body).await
     }
-    call(client, access, &Method::GET, &format!("/{object}"), ("synod-explain", user)).await
-}
 
-/// Fetches a cluster user's key pair.
-async fn user_key_pair(client: &Client, access: &KeyPair, user: &str) -> CliResult<KeyPair> {
-    call(client, access, &Method::GET, "/", ("synod-key", user)).await
-}
-
-/// Sends a request to each storage node in turn, until one gives a definitive response.
-async fn call<T: DeserializeOwned>(
-    client: &Client,
-    access: &KeyPair,
-    method: &Method,
-    path: &str,
-    query: (&str, &str),
-) -> CliResult<T> {
-    call_with_body(client, access, (method, path), query, &[]).await
-}
-
-/// Like `call`, but with a request body.
-pub(crate) async fn call_with_body<T: DeserializeOwned>(
-    client: &Client,
-    access: &KeyPair,
-    (method, path): (&Method, &str),
-    query: (&str, &str),
-    body: &[u8],
-) -> CliResult<T> {
-    let mut errors = Vec::new();
-    for (key, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
-        let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
-        let node: NodeRecord = from_slice(&node)
-            .map_err(|e| format!("cannot parse the record of node {name}: {e}"))?;
-        match call_node(access, &node.url, method, path, query, body).await {
-            Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
-            Ok((status, text)) => {
-                let text = String::from_utf8_lossy(&text).into_owned();
-                let inner = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
-                let reason = inner.unwrap_or(&text).replace("&quot;", "\"");
-                match status {
-                    404 | 409 => return Err(reason),
-                    _ => errors.push(format!("  {name}: HTTP status {status}: {reason}")),
+    /// Sends a request to each storage node in turn, until one gives a definitive response.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        query: (&str, &str),
+        body: &[u8],
+    ) -> CliResult<T> {
+        let mut errors = Vec::new();
+        for (key, node) in self.client.list(NODES).await.map_err(|e| e.to_string())? {
+            let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
+            let node: NodeRecord = from_slice(&node)
+                .map_err(|e| format!("cannot parse the record of node {name}: {e}"))?;
+            match call_node(&self.key_pair, &node.url, &method, path, query, body).await {
+                Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
+                Ok((status, text)) => {
+                    let text = String::from_utf8_lossy(&text).into_owned();
+                    let inner = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
+                    let reason = inner.unwrap_or(&text).replace("&quot;", "\"");
+                    match status {
+                        404 | 409 => return Err(reason),
+                        _ => errors.push(format!("  {name}: HTTP status {status}: {reason}")),
+                    }
                 }
+                Err(e) => errors.push(format!("  {name} at {}: {e}", node.url)),
             }
-            Err(e) => errors.push(format!("  {name} at {}: {e}", node.url)),
         }
+        Err(format!("no storage node responded:\n{}", errors.join("\n")))
     }
-    Err(format!("no storage node responded:\n{}", errors.join("\n")))
 }
 
 /// Sends a signed request to one storage node, and returns the status and body.
@@ -361,13 +330,8 @@ pub async fn call_node(
 
 /// Formats an object's details as text.
 fn format_explanation(object: &str, caller: &str, report: &ObjectReport) -> String {
-    let mut out = format!(
-        "{}: {} bytes, written {}, ETag {}\n",
-        printable(object),
-        report.size,
-        report.modified,
-        report.etag
-    );
+    let ObjectReport { size, modified, etag, .. } = report;
+    let mut out = format!("{}: {size} bytes, written {modified}, ETag {etag}\n", printable(object));
     if report.count == 0 {
         out += "the object is empty, so it has no replicas\n";
     }

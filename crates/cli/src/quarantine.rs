@@ -1,19 +1,15 @@
 //! `synod object quarantine`: lists, recovers and discards orphaned blob files.
 
 use crate::CliResult;
+use crate::client::OutputFormat;
 use crate::client::table::print;
-use crate::client::{ConnectArgs, OutputFormat};
-use crate::object::call_with_body;
+use crate::object::{Store, combine_failures};
 use clap::{Args, Subcommand};
-use hyper::Method;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::BTreeMap;
-use synod_client::Client;
 use synod_jobs_placement::format_bytes;
 use synod_s3::{
-    BlobId, KeyPair, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
-    RecoveredObject,
+    BlobId, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject,
 };
 use synod_s3_client::cluster::IMAGES;
 use synod_supervisor::{note, printable, progress::Progress};
@@ -63,40 +59,25 @@ pub struct Selection {
     all: bool,
 }
 
-struct Cluster<'a> {
-    client: &'a Client,
-    access: &'a KeyPair,
-}
+const OPERATION: (&str, &str) = ("synod-quarantine", "");
 
-impl Cluster<'_> {
-    async fn call<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> CliResult<T> {
-        let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
-        let operation = ("synod-quarantine", "");
-        call_with_body(self.client, self.access, (&Method::POST, "/"), operation, &body).await
+/// Lists blobs by key and age. The second value is an error if the list may be incomplete.
+async fn list(
+    store: &Store<'_>,
+    prefix: Option<&str>,
+) -> CliResult<(Vec<QuarantinedBlob>, CliResult)> {
+    let prefix = prefix.unwrap_or_default();
+    let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
+    let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
+    while let Some(from) = next {
+        let page: QuarantinePage = store.post(OPERATION, &QuarantineRequest::List { from }).await?;
+        blobs.extend(page.blobs.into_iter().filter(|blob| object_name(blob).starts_with(prefix)));
+        silent.extend(page.unreachable);
+        next = page.next;
     }
-
-    /// Lists blobs by key and age. The second value is an error if the list may be incomplete.
-    async fn list(&self, prefix: Option<&str>) -> CliResult<(Vec<QuarantinedBlob>, CliResult)> {
-        let prefix = prefix.unwrap_or_default();
-        let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
-        let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
-        while let Some(from) = next {
-            let page: QuarantinePage = self.call(&QuarantineRequest::List { from }).await?;
-            blobs.extend(
-                page.blobs.into_iter().filter(|blob| object_name(blob).starts_with(prefix)),
-            );
-            silent.extend(page.unreachable);
-            next = page.next;
-        }
-        blobs.sort_by_cached_key(|blob| (object_name(blob), blob.blob));
-        let reason =
-            |(node, reason)| printable(&format!("cannot list the files on {node}: {reason}"));
-        Ok((blobs, combine_failures(&silent.into_iter().map(reason).collect::<Vec<_>>())))
-    }
-}
-
-fn combine_failures(failures: &[String]) -> CliResult {
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
+    blobs.sort_by_cached_key(|blob| (object_name(blob), blob.blob));
+    let reason = |(node, reason)| printable(&format!("cannot list the files on {node}: {reason}"));
+    Ok((blobs, combine_failures(silent.into_iter().map(reason))))
 }
 
 fn object_name(blob: &QuarantinedBlob) -> String {
@@ -105,22 +86,19 @@ fn object_name(blob: &QuarantinedBlob) -> String {
 
 impl QuarantineCommand {
     /// Runs the command.
-    pub async fn run(self, connect: &ConnectArgs, client: &Client, access: &KeyPair) -> CliResult {
-        let cluster = Cluster { client, access };
+    pub(crate) async fn run(self, store: &Store<'_>) -> CliResult {
         match self {
             QuarantineCommand::List { prefix } => {
-                let (blobs, complete) = cluster.list(prefix.as_deref()).await?;
-                show(&blobs, connect.output);
+                let (blobs, complete) = list(store, prefix.as_deref()).await?;
+                show(&blobs, store.connect.output);
                 complete
             }
             QuarantineCommand::Recover { selection, into, replace } => {
                 let request =
                     |blobs| QuarantineRequest::Recover { blobs, bucket: into.clone(), replace };
-                recover(&cluster, selection, request, connect.output).await
+                recover(store, selection, request).await
             }
-            QuarantineCommand::Discard { selection } => {
-                discard(&cluster, &selection, connect.output).await
-            }
+            QuarantineCommand::Discard { selection } => discard(store, &selection).await,
         }
     }
 }
@@ -136,14 +114,13 @@ fn show(blobs: &[QuarantinedBlob], output: OutputFormat) {
         OutputFormat::Json => println!("{}", json!(blobs)),
         OutputFormat::Text if blobs.is_empty() => note("no quarantined files were found"),
         OutputFormat::Text => {
-            let rows: Vec<_> = blobs.iter().map(row).collect();
-            print(["BLOB", "WRITTEN", "SIZE", "PART", "NODES", "OBJECT"], &rows);
+            print(["BLOB", "WRITTEN", "SIZE", "PART", "NODES", "OBJECT"], blobs.iter().map(row))
         }
     }
 }
 
-async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: OutputFormat) -> CliResult {
-    let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
+async fn discard(store: &Store<'_>, selection: &Selection) -> CliResult {
+    let (listed, complete) = list(store, selection.prefix.as_deref()).await?;
     complete?;
     let mut blobs: Vec<BlobId> = listed.iter().map(|blob| blob.blob).collect();
     if let Some(unknown) = selection.blobs.iter().find(|blob| !blobs.contains(blob)) {
@@ -152,22 +129,20 @@ async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: OutputFor
     blobs.retain(|blob| selection.blobs.is_empty() || selection.blobs.contains(blob));
     let mut files = 0;
     for batch in blobs.chunks(MAX_DISCARD_BLOBS) {
-        files += cluster.call::<u64>(&QuarantineRequest::Discard { blobs: batch.to_vec() }).await?;
+        let request = QuarantineRequest::Discard { blobs: batch.to_vec() };
+        files += store.post::<u64>(OPERATION, &request).await?;
     }
-    match output {
-        OutputFormat::Json => println!("{}", json!({ "blobs": blobs.len(), "files": files })),
-        OutputFormat::Text => println!("discarded {} blobs in {files} files", blobs.len()),
-    }
+    let text = format!("discarded {} blobs in {files} files", blobs.len());
+    store.connect.print(json!({ "blobs": blobs.len(), "files": files }), text);
     Ok(())
 }
 
 async fn recover(
-    cluster: &Cluster<'_>,
+    store: &Store<'_>,
     selection: Selection,
     request: impl Fn(Vec<BlobId>) -> QuarantineRequest,
-    output: OutputFormat,
 ) -> CliResult {
-    let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
+    let (listed, complete) = list(store, selection.prefix.as_deref()).await?;
     // A node that does not answer may have a newer version, or the last parts of an upload.
     let plans = match selection.blobs.first() {
         Some(first) => vec![(first.to_string(), Ok(selection.blobs))],
@@ -177,29 +152,23 @@ async fn recover(
     let (progress, count) = (Progress::new("objects"), plans.len() as u64);
     for (done, (object, blobs)) in (0..).zip(plans) {
         progress.show_count(done, count);
-        let outcome = match blobs {
-            Ok(blobs) => cluster.call(&request(blobs)).await,
-            Err(reason) => Err(reason),
-        };
-        match outcome {
+        match async { store.post(OPERATION, &request(blobs?)).await }.await {
             Ok(object) => recovered.push(object),
             Err(reason) => failed.push((object, reason)),
         }
     }
     progress.finish();
-    if output == OutputFormat::Json {
-        let failed =
-            failed.iter().map(|(object, reason)| json!({ "object": object, "error": reason }));
-        println!("{}", json!({ "recovered": recovered, "failed": failed.collect::<Vec<_>>() }));
-    } else {
-        for RecoveredObject { bucket, key, size, parts } in &recovered {
-            let object = printable(&format!("{bucket}/{key}"));
-            let parts = if *parts > 1 { format!(" in {parts} parts") } else { String::new() };
-            println!("recovered {object} ({}{parts})", format_bytes(*size));
-        }
-    }
-    let reason = |(object, reason): &(String, String)| printable(&format!("{object}: {reason}"));
-    combine_failures(&failed.iter().map(reason).collect::<Vec<_>>())
+    let errors = failed.iter().map(|(object, reason)| json!({ "object": object, "error": reason }));
+    let lines = recovered.iter().map(|RecoveredObject { bucket, key, size, parts }| {
+        let parts = if *parts > 1 { format!(" in {parts} parts") } else { String::new() };
+        format!("recovered {bucket}/{key} ({}{parts})", format_bytes(*size))
+    });
+    store
+        .connect
+        .print_lines(json!({ "recovered": recovered, "failed": Vec::from_iter(errors) }), lines);
+    combine_failures(
+        failed.iter().map(|(object, reason)| printable(&format!("{object}: {reason}"))),
+    )
 }
 
 /// An object's name, and its blobs in order or the reason why they are unknown.

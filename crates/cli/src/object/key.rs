@@ -1,9 +1,9 @@
 //! `synod object key`: prints S3 key pairs, and rotates the secrets behind them.
 
-use super::{call, call_node, cluster_key_pair, shell_variables, user_key_pair};
+use super::{Store, call_node, cluster_key_pair, shell_variables};
 use crate::CliResult;
-use crate::client::node_http::get_hedged;
-use crate::client::{ConnectArgs, OutputFormat};
+use crate::client::ConnectArgs;
+use crate::client::node_http::get_json;
 use hyper::Method;
 use std::time::Duration;
 use synod_client::Client;
@@ -17,41 +17,28 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
 pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
     match client.get(synod_s3::KEY_PAIR_KEY).await {
-        Err(error) if crate::client::routes::is_denied(&error) => own_key_pair(connect).await,
+        Err(error) if crate::client::routes::is_denied(&error) => {
+            get_json(connect, "/synod/objects/key").await
+        }
         found => super::parse_key_pair(found),
     }
 }
 
-async fn own_key_pair(connect: &ConnectArgs) -> CliResult<KeyPair> {
-    let accept = |status: u16, text: String| match status {
-        200 => serde_json::from_str(&text).map_err(|e| e.to_string()),
-        _ => Err(text.trim_end().to_owned()),
-    };
-    let result = get_hedged(connect, "/synod/objects/key", accept).await;
-    result.map(|(_, pair)| pair).map_err(|failed| failed.reasons.join("\n"))
-}
-
-/// Runs the command. `caller` is the result of [`credentials`].
+/// Runs the command.
 pub(super) async fn run(
-    connect: &ConnectArgs,
-    client: &Client,
-    caller: KeyPair,
-    name: Option<&str>,
-    should_rotate: bool,
+    store: &Store<'_>,
+    user: Option<&str>,
+    rotates: bool,
     one_per_line: bool,
 ) -> CliResult {
-    let pair = match name {
-        _ if should_rotate => rotate(client, &caller).await?,
-        Some(name) if !is_pair_of(&caller, name) => user_key_pair(client, &caller, name).await?,
-        _ => caller,
+    let pair = match user.filter(|user| !is_pair_of(&store.key_pair, user)) {
+        _ if rotates => &rotate(store).await?,
+        Some(user) => &store.call::<KeyPair>(Method::GET, "/", ("synod-key", user), &[]).await?,
+        None => &store.key_pair,
     };
-    match connect.output {
-        OutputFormat::Json => println!("{}", serde_json::json!(pair)),
-        OutputFormat::Text if one_per_line => {
-            println!("{}", shell_variables(&pair).replacen(" AWS_SECRET", "\nAWS_SECRET", 1));
-        }
-        OutputFormat::Text => println!("{}", shell_variables(&pair)),
-    }
+    let separator = if one_per_line { "\nAWS_SECRET" } else { " AWS_SECRET" };
+    let text = shell_variables(pair).replacen(" AWS_SECRET", separator, 1);
+    store.connect.print_raw(serde_json::json!(pair), text);
     Ok(())
 }
 
@@ -60,9 +47,9 @@ fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.
-async fn rotate(client: &Client, caller: &KeyPair) -> CliResult<KeyPair> {
-    let () = call(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
-    let new_pair = confirm_rotation(client).await?;
+async fn rotate(store: &Store<'_>) -> CliResult<KeyPair> {
+    let () = store.call(Method::POST, "/", ("synod-rotate", ""), &[]).await?;
+    let new_pair = confirm_rotation(&store.client).await?;
     synod_supervisor::note("all earlier S3 key pairs and presigned URLs are invalid now");
     Ok(new_pair)
 }

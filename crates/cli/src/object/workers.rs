@@ -1,14 +1,11 @@
 //! `synod object drain` and `synod object forget`.
 
-use super::call_with_body;
+use super::Store;
 use crate::CliResult;
-use crate::client::{ConnectArgs, OutputFormat};
 use clap::Args;
-use hyper::Method;
 use std::time::{Duration, Instant};
-use synod_client::Client;
-use synod_s3::{KeyPair, WORKER_PARAM, WorkerCommand, WorkerProgress};
-use synod_supervisor::{note, printable, progress::Progress};
+use synod_s3::{WORKER_PARAM, WorkerCommand, WorkerProgress};
+use synod_supervisor::{note, progress::Progress};
 
 /// Polling interval for drain progress. Each poll makes a member read the data records of all
 /// objects.
@@ -30,41 +27,28 @@ pub(super) struct DrainArgs {
 }
 
 async fn send(
-    client: &Client,
-    access: &KeyPair,
+    store: &Store<'_>,
     worker: &str,
     command: WorkerCommand,
 ) -> CliResult<WorkerProgress> {
-    let body = serde_json::to_vec(&command).map_err(|e| e.to_string())?;
-    call_with_body(client, access, (&Method::POST, "/"), (WORKER_PARAM, worker), &body).await
+    store.post((WORKER_PARAM, worker), &command).await
 }
 
-fn print(connect: &ConnectArgs, state: &WorkerProgress, text: &str) {
-    match connect.output {
-        OutputFormat::Json => println!("{}", serde_json::json!(state)),
-        OutputFormat::Text => println!("{} {text}", printable(&state.worker)),
-    }
+fn print(store: &Store<'_>, state: &WorkerProgress, text: &str) {
+    store.connect.print(serde_json::json!(state), format!("{} {text}", state.worker));
 }
 
 impl DrainArgs {
-    pub(super) async fn run(
-        self,
-        connect: &ConnectArgs,
-        client: &Client,
-        access: &KeyPair,
-    ) -> CliResult {
+    pub(super) async fn run(self, store: &Store<'_>) -> CliResult {
         let command = if self.cancel { WorkerCommand::CancelDrain } else { WorkerCommand::Drain };
-        let mut state = send(client, access, &self.worker, command).await?;
+        let mut state = send(store, &self.worker, command).await?;
         if self.cancel {
-            print(connect, &state, "accepts data again");
+            print(store, &state, "accepts data again");
             return Ok(());
         }
         if self.detach && state.blob_count > 0 {
-            print(
-                connect,
-                &state,
-                &format!("is draining: {} object copies are left to move", state.blob_count),
-            );
+            let text = format!("is draining: {} object copies are left to move", state.blob_count);
+            print(store, &state, &text);
             return Ok(());
         }
         let (progress, total) = (Progress::new("copies moved"), state.blob_count);
@@ -73,7 +57,7 @@ impl DrainArgs {
             progress.show_count(total.saturating_sub(state.blob_count), total);
             tokio::time::sleep(POLL_INTERVAL).await;
             let before = state.blob_count;
-            state = send(client, access, &self.worker, WorkerCommand::Progress).await?;
+            state = send(store, &self.worker, WorkerCommand::Progress).await?;
             if !state.draining {
                 return Err("the drain was cancelled".into());
             }
@@ -87,19 +71,14 @@ impl DrainArgs {
             }
         }
         progress.finish();
-        print(connect, &state, "is drained: stop it, and then run `synod object forget`");
+        print(store, &state, "is drained: stop it, and then run `synod object forget`");
         Ok(())
     }
 }
 
 /// Runs `synod object forget`.
-pub(super) async fn forget(
-    connect: &ConnectArgs,
-    client: &Client,
-    access: &KeyPair,
-    worker: &str,
-) -> CliResult {
-    let state = send(client, access, worker, WorkerCommand::Forget).await?;
+pub(super) async fn forget(store: &Store<'_>, worker: &str) -> CliResult {
+    let state = send(store, worker, WorkerCommand::Forget).await?;
     let text = match state.blob_count {
         0 => "is forgotten".to_owned(),
         held => format!(
@@ -107,6 +86,6 @@ pub(super) async fn forget(
              have; `synod object status` names the objects that are lost"
         ),
     };
-    print(connect, &state, &text);
+    print(store, &state, &text);
     Ok(())
 }
