@@ -3,7 +3,7 @@
 use super::spec_args::parse_seconds;
 use super::{follow, with_timeout};
 use crate::CliResult;
-use crate::client::{ConnectArgs, table};
+use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
 use synod_jobs_placement::format_bytes;
 use synod_oci::ContainerOptions;
-use synod_supervisor::{line, note, printable};
+use synod_supervisor::{note, printable};
 
 /// Arguments of `synod application`.
 #[derive(Args)]
@@ -196,9 +196,8 @@ impl SetArgs {
 
 /// Runs `synod application`.
 pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
-        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+    crate::runtime()?.block_on(async {
+        let jobs = JobClient::new(connect.client().await?);
         let find = async |name: &str| {
             Ok::<_, String>(with_timeout(&connect, jobs.applications(Some(name))).await?.pop())
         };
@@ -241,15 +240,8 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
                 (args.name, Some(record))
             }
         };
-        with_timeout(
-            &connect,
-            jobs.change(JobChange::SetApplication {
-                name: name.clone(),
-                application,
-                revision: None,
-            }),
-        )
-        .await?;
+        let change = JobChange::SetApplication { name: name.clone(), application, revision: None };
+        with_timeout(&connect, jobs.change(change)).await?;
         find(&name).await?.iter().for_each(|status| show(&connect, status));
         Ok(())
     })
@@ -261,15 +253,9 @@ async fn remove(
     (dry_run, yes): (bool, bool),
 ) -> CliResult {
     let (plan, name) = (application.submit(intent.clone(), true).await?, application.name);
-    match application.connect.is_json() {
-        true => println!(
-            "{}",
-            json!({ "application": name, "dry_run": dry_run, "deletions": plan.deletions })
-        ),
-        false => {
-            plan.deletions.iter().for_each(|deletion| line!("{}: delete", printable(deletion)))
-        }
-    }
+    let json = json!({ "application": name, "dry_run": dry_run, "deletions": plan.deletions });
+    let lines = plan.deletions.iter().map(|deletion| format!("{deletion}: delete"));
+    application.connect.print_lines(json, lines);
     follow::print_notices(&plan);
     if dry_run {
         return Ok(());
@@ -301,11 +287,7 @@ async fn delete(connect: &ConnectArgs, jobs: &JobClient, name: &str, write: JobW
     if !with_timeout(connect, jobs.commit(write)).await? {
         return Err(format!("{name} was changed concurrently; try again"));
     }
-    if connect.is_json() {
-        println!("{}", json!({ "deleted": name }));
-    } else {
-        line!("deleted {name}");
-    }
+    connect.print(json!({ "deleted": name }), format!("deleted {name}"));
     Ok(())
 }
 
@@ -318,41 +300,23 @@ fn usage(status: &ApplicationStatus, kind: QuotaKind) -> String {
 }
 
 fn list(connect: &ConnectArgs, applications: &[ApplicationStatus]) {
-    if connect.is_json() {
-        return applications.iter().for_each(|status| println!("{}", json!(status)));
-    }
     let row = |status: &ApplicationStatus| {
         let [memory, cpu, jobs] =
             [QuotaKind::Memory, QuotaKind::Cpu, QuotaKind::Jobs].map(|kind| usage(status, kind));
-        [
-            status.name.clone(),
-            memory,
-            cpu,
-            format!("jobs: {jobs}"),
-            join(status.owners.keys().cloned().collect()),
-        ]
+        [status.name.clone(), memory, cpu, format!("jobs: {jobs}"), join(status.owners.keys())]
     };
-    table::print(
-        ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"],
-        &applications.iter().map(row).collect::<Vec<_>>(),
-    );
+    let headings = ["APPLICATION", "MEMORY", "CPU", "JOBS", "OWNERS"];
+    connect.print_list(applications, |status| json!(status), headings, row);
 }
 
-fn join(items: Vec<String>) -> String {
+fn join(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let items = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
     if items.is_empty() { "none".into() } else { items.join(", ") }
 }
 
 fn show(connect: &ConnectArgs, status: &ApplicationStatus) {
-    if connect.is_json() {
-        return println!("{}", json!(status));
-    }
     let roles = |roles: &BTreeMap<String, Vec<String>>| {
-        join(
-            roles
-                .iter()
-                .map(|(role, users)| format!("{role} (users: {})", join(users.clone())))
-                .collect(),
-        )
+        join(roles.iter().map(|(role, users)| format!("{role} (users: {})", join(users))))
     };
     let (record, (seconds, bytes)) = (&status.record, status.record.dump_limits());
     let mut rows = vec![
@@ -361,28 +325,21 @@ fn show(connect: &ConnectArgs, status: &ApplicationStatus) {
         ("viewers".into(), roles(&status.viewers)),
     ];
     rows.extend(QuotaKind::ALL.map(|kind| {
-        let is_over = status
-            .record
-            .quota
-            .get(&kind)
-            .is_some_and(|quota| status.usage.get(&kind) > Some(quota));
+        let quota = record.quota.get(&kind);
+        let is_over = quota.is_some_and(|quota| status.usage.get(&kind) > Some(quota));
         (kind.name(), usage(status, kind) + if is_over { " (over its quota)" } else { "" })
     }));
     let time = humantime::format_duration(Duration::from_secs(seconds));
+    let host_ports = record.host_ports.as_deref().map(format_host_ports);
     rows.extend([
         ("dumps".into(), format!("at most {time} and {} in a backup", format_bytes(bytes))),
-        ("capabilities".into(), join(record.capabilities.iter().cloned().collect())),
-        (
-            "host ports".into(),
-            record
-                .host_ports
-                .as_ref()
-                .map_or("any".into(), |ranges| join(format_host_ports(ranges))),
-        ),
+        ("capabilities".into(), join(&record.capabilities)),
+        ("host ports".into(), host_ports.map_or("any".into(), join)),
     ]);
-    for (label, value) in rows {
-        line!("{label:<13} {value}");
-    }
+    connect.print_lines(
+        json!(status),
+        rows.iter().map(|(label, value)| format!("{label:<13} {value}")),
+    );
 }
 
 #[cfg(test)]

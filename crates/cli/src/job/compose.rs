@@ -14,39 +14,22 @@ pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
 use super::follow::{Application, print_notices};
-use super::{ready, with_timeout};
+use super::{DeployArgs, ready, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use synod_compose::{Finding, Findings, Project};
+use synod_compose::{Finding, Findings, Project, Service};
 use synod_jobs::JobSnapshot;
 use synod_jobs::model::releases::{Action, Deployment, Intent, Plan, PlannedStep};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use synod_supervisor::{line, note, printable};
 
-/// The options of `synod deploy` that apply to Compose files as well as to single services.
-pub(super) struct DeployOptions {
-    /// Whether services that fit no node are submitted too.
-    pub allow_unplaceable: bool,
-    pub take_over: bool,
-    /// The value for the services that set none.
-    pub min_healthy_ms: Option<u64>,
-    /// Replaces each service's `pull_policy`.
-    pub pull: Option<PullPolicy>,
-    /// Whether to return once the cluster has the release.
-    pub detach: bool,
-}
-
 /// Deploys or stops an application.
-pub(super) async fn run(
-    file: &Path,
-    args: &ComposeArgs,
-    connect: &ConnectArgs,
-    DeployOptions { allow_unplaceable, take_over, min_healthy_ms, pull, detach }: DeployOptions,
-) -> CliResult {
+pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
+    let DeployArgs { compose: args, connect, min_healthy_time, .. } = deploy;
     let (mut project, outside_files) = load::load(file, args)?;
     project.stops_orphans = args.remove_orphans;
     if !args.services.is_empty() && project.findings.refused.is_empty() {
@@ -57,8 +40,8 @@ pub(super) async fn run(
     }
     // Stopping needs only the application's name.
     let can_stop = args.down && !project.name.is_empty();
-    if !project.findings.refused.is_empty() && !can_stop {
-        return Err(refusal(connect, &project));
+    if !can_stop {
+        check_findings(connect, &project)?;
     }
     scope::enter(&project.name, Some(file), args);
     let jobs = ready::connect(connect).await?;
@@ -70,34 +53,28 @@ pub(super) async fn run(
     }
     let view = ready::view(connect, &jobs).await?;
     for job in project.services.iter_mut().map(|service| &mut service.job) {
-        job.min_healthy_ms = job.min_healthy_ms.or(min_healthy_ms).filter(|_| job.is_service);
+        job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
     let uploads = uploads::Uploads::read(&view, &mut project);
     project.findings.refused.extend(synod_compose::conflicts(&project, &view));
-    for service in project.services.iter().filter(|_| !take_over) {
-        if let Err(reason) = view.check_namesakes(&service.job) {
-            project.findings.refuse(&format!("services.{}", service.name), reason);
-        }
+    if !deploy.take_over {
+        refuse_services(&mut project, |service| view.check_namesakes(&service.job));
     }
     for service in project.selected() {
         super::volume_command::warn_about_orphans(&view, &service.job);
     }
-    refuse_host_resources(&mut project, &view);
+    refuse_services(&mut project, |service| check_host_resources(service, &view));
     report_missing_init(&mut project, &view);
-    if !allow_unplaceable {
-        refuse_unplaceable(&mut project, &view);
+    if !deploy.anyway {
+        refuse_services(&mut project, |service| check_placeable(service, &view));
     }
-    if !project.findings.refused.is_empty() {
-        return Err(refusal(connect, &project));
-    }
+    check_findings(connect, &project)?;
     if !connect.is_json() && !project.findings.ignored.is_empty() {
         note(format_findings(&project.findings).trim_start());
     }
     let reported = project.findings.ignored.len();
-    let missing = images::pin(connect, &jobs, &view, &mut project, args, pull).await?;
-    if !project.findings.refused.is_empty() {
-        return Err(refusal(connect, &project));
-    }
+    let missing = images::pin(deploy, &jobs, &view, &mut project).await?;
+    check_findings(connect, &project)?;
     let unreported = &project.findings.ignored[reported..];
     if !connect.is_json() && !unreported.is_empty() {
         note(format_section("ignored or changed", unreported).trim_start());
@@ -106,8 +83,8 @@ pub(super) async fn run(
         secrets: uploads.secrets.clone(),
         source: project.source.clone(),
         commit: load::git_commit(file),
-        anyway: allow_unplaceable,
-        take_over,
+        anyway: deploy.anyway,
+        take_over: deploy.take_over,
         ..project.deployment(&view)
     };
     let intent = Intent::Deploy(Box::new(deployment));
@@ -117,7 +94,7 @@ pub(super) async fn run(
         missing.advice.iter().fold(refusal(connect, &project), |text, more| text + "\n" + more)
     })?;
     let orphans = synod_compose::orphans(&project, &view);
-    print_plan(connect, args, &project, &plan, &orphans, &missing.names, &outside_files);
+    print_plan(deploy, &project, &plan, &orphans, &missing.names, &outside_files);
     if let Some(advice) = missing.advice {
         if !args.dry_run {
             return Err(format!("nothing was deployed: {advice}"));
@@ -128,7 +105,7 @@ pub(super) async fn run(
         return Ok(());
     }
     uploads.store(&jobs.client(), &name).await?;
-    release(application, &project, intent, detach).await
+    release(application, &project, intent, deploy.detach).await
 }
 
 async fn release(
@@ -213,32 +190,25 @@ fn report_missing_init(project: &mut Project, view: &JobSnapshot) {
     }
 }
 
-/// Refuses host resources while a node runs an older release, before any service is changed.
-fn refuse_host_resources(project: &mut Project, view: &JobSnapshot) {
-    for service in project
-        .services
-        .iter()
-        .filter(|service| service.job.named_node().is_some() || service.job.every_node)
-    {
-        if let Err(reason) = view.admit_host_resources(&service.job) {
+fn refuse_services(project: &mut Project, check: impl Fn(&Service) -> CliResult) {
+    for service in &project.services {
+        if let Err(reason) = check(service) {
             project.findings.refuse(&format!("services.{}", service.name), reason);
         }
     }
 }
 
-fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {
-    for service in project.services.iter().filter(|service| !service.is_skipped) {
-        let reason = view.explain_unplaceable(&service.job).filter(|reason| !reason.fits_empty);
-        if let Some(reason) = reason {
-            let reason = reason.to_string();
-            let reason: Vec<&str> = reason.lines().map(str::trim).collect();
-            let message = format!(
-                "no node can run this service (pass --anyway to wait for one): {}",
-                reason.join("; ")
-            );
-            project.findings.refuse(&format!("services.{}", service.name), message);
-        }
-    }
+/// Refuses host resources while a node runs an older release, before any service is changed.
+fn check_host_resources(Service { job, .. }: &Service, view: &JobSnapshot) -> CliResult {
+    let is_pinned = job.named_node().is_some() || job.every_node;
+    if is_pinned { view.admit_host_resources(job) } else { Ok(()) }
+}
+
+fn check_placeable(service: &Service, view: &JobSnapshot) -> CliResult {
+    let reason = super::never_fits(view, &service.job).filter(|_| !service.is_skipped);
+    let Some(reason) = reason else { return Ok(()) };
+    let reason = Vec::from_iter(reason.to_string().lines().map(str::trim)).join("; ");
+    Err(format!("no node can run this service (pass --anyway to wait for one): {reason}"))
 }
 
 fn format_section(title: &str, findings: &[Finding]) -> String {
@@ -258,6 +228,10 @@ fn findings_json(project: &Project) -> Value {
     crate::client::scoped_json(findings, "message")
 }
 
+fn check_findings(connect: &ConnectArgs, project: &Project) -> CliResult {
+    if project.findings.refused.is_empty() { Ok(()) } else { Err(refusal(connect, project)) }
+}
+
 /// Returns the error for a refused file. With `--output json`, also prints the findings.
 fn refusal(connect: &ConnectArgs, project: &Project) -> String {
     if connect.is_json() {
@@ -267,8 +241,7 @@ fn refusal(connect: &ConnectArgs, project: &Project) -> String {
 }
 
 fn print_plan(
-    connect: &ConnectArgs,
-    args: &ComposeArgs,
+    DeployArgs { compose: args, connect, .. }: &DeployArgs,
     project: &Project,
     plan: &Plan,
     orphans: &[String],
@@ -284,10 +257,7 @@ fn print_plan(
     let mounts = || project.selected().flat_map(|service| &service.job.volumes);
     volumes.retain(|one| mounts().any(|mount| mount.name == one.volume));
     if connect.is_json() {
-        let step = |(PlannedStep { action, changes, .. }, service): &(
-            &PlannedStep,
-            &synod_compose::Service,
-        )| {
+        let step = |(PlannedStep { action, changes, .. }, service): &(&PlannedStep, &Service)| {
             json!({
                 "service": service.name,
                 "job": service.job.name,
@@ -314,12 +284,12 @@ fn print_plan(
         return;
     }
     for path in outside_files {
-        line!("uses {}, which is outside the project", printable(path));
+        line!("uses {path}, which is outside the project");
     }
     for synod_compose::Group { services, volumes } in project.groups() {
         let (services, volumes) =
             (Vec::from_iter(services).join(", "), Vec::from_iter(volumes).join(", "));
-        line!("{}", printable(&format!("on one machine, to share {volumes}: {services}")));
+        line!("on one machine, to share {volumes}: {services}");
     }
     for job in project.selected().map(|service| &service.job).filter(|job| job.uses_host()) {
         let (used, node) =
@@ -327,10 +297,7 @@ fn print_plan(
         let written = Vec::from_iter(job.written_host_paths()).join(", ");
         let warning =
             if written.is_empty() { written } else { format!("; in no backup: {written}") };
-        line!(
-            "{}",
-            printable(&format!("{}: uses {} of {node}{warning}", job.name, used.join(", ")))
-        );
+        line!("{}: uses {} of {node}{warning}", job.name, used.join(", "));
     }
     for one in volumes {
         line!("volume {}: {}", one.volume, one.backup);
@@ -343,7 +310,7 @@ fn print_plan(
             false => line!("{name}: no longer in the Compose file; --remove-orphans stops it"),
         }
     }
-    plan.deletions.iter().for_each(|deletion| line!("{}: remove", printable(deletion)));
+    plan.deletions.iter().for_each(|deletion| line!("{deletion}: remove"));
     print_notices(plan);
 }
 
@@ -362,18 +329,12 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
                     continue;
                 }
                 let address = isolation.addresses.get(&port.name);
-                match connect.is_json() {
-                    true => println!(
-                        "{}",
-                        json!({ "job": job.name, "node": node, "published": number, "target": target, "address": address })
-                    ),
-                    false => {
-                        let number = address.map_or(number.to_string(), |ip| {
-                            SocketAddr::new(*ip, *number).to_string()
-                        });
-                        line!("{}: port {target} is published as {number} on {node}", job.name)
-                    }
-                }
+                let place = address
+                    .map_or(number.to_string(), |ip| SocketAddr::new(*ip, *number).to_string());
+                connect.print(
+                    json!({ "job": job.name, "node": node, "published": number, "target": target, "address": address }),
+                    format!("{}: port {target} is published as {place} on {node}", job.name),
+                );
             }
         }
     }
@@ -389,20 +350,12 @@ async fn down(application: Application<'_>, project: &Project, dry_run: bool) ->
     let mut seen = BTreeSet::new();
     let kept_volumes: Vec<&str> =
         mounts.map(|mount| mount.name.as_str()).filter(|name| seen.insert(*name)).collect();
-    if connect.is_json() {
-        let name = &project.name;
-        let plan = json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept_volumes });
-        println!("{plan}");
-    } else if names.is_empty() {
-        line!("{}: nothing is running", project.name);
-    } else {
-        for name in &names {
-            line!("{name}: stop");
-        }
-        for volume in &kept_volumes {
-            line!("volume {volume} is kept");
-        }
-    }
+    let name = &project.name;
+    let mut lines = Vec::from_iter(names.iter().map(|name| format!("{name}: stop")));
+    lines.extend(kept_volumes.iter().map(|volume| format!("volume {volume} is kept")));
+    lines.extend(names.is_empty().then(|| format!("{name}: nothing is running")));
+    let plan = json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept_volumes });
+    connect.print_lines(plan, lines);
     match application.try_submit(Intent::Stop(None), dry_run).await? {
         _ if dry_run => Ok(()),
         Some(plan) => application.follow(&plan, false).await,

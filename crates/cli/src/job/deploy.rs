@@ -18,7 +18,7 @@ use synod_jobs::model::releases::{Aftermath, Failure, Progress};
 use synod_jobs::{
     Job, JobClient, JobRecord, JobSnapshot, PinnedImage, Stored, TaskState, now_ms, qualified_name,
 };
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Stands for the Compose file in the current directory. No service can have this name.
 const CURRENT_DIRECTORY: &str = ".";
@@ -38,7 +38,7 @@ pub struct DeployArgs {
     #[arg(value_name = "NAME|FILE", default_value = CURRENT_DIRECTORY, hide_default_value = true)]
     name: String,
     #[command(flatten)]
-    compose: ComposeArgs,
+    pub(super) compose: ComposeArgs,
     /// Application that owns the service; it prefixes the service's name, and containers run
     /// in its network [default: the current one, or else default]
     #[arg(long, value_name = "NAME")]
@@ -79,7 +79,7 @@ pub struct DeployArgs {
     upload: bool,
     /// When to pull images [default: missing, or a Compose service's pull_policy]
     #[arg(long, value_name = "POLICY")]
-    pull: Option<PullPolicy>,
+    pub(super) pull: Option<PullPolicy>,
     /// Give each container its own network, process IDs and host name, as a Compose service has
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     isolate: Option<bool>,
@@ -103,19 +103,19 @@ pub struct DeployArgs {
     unset: Vec<String>,
     /// Submit even if no current node can run it, in case a suitable node joins
     #[arg(long)]
-    anyway: bool,
+    pub(super) anyway: bool,
     /// Replace a service, or mount a volume, that has the same name in another application
     #[arg(long)]
-    take_over: bool,
+    pub(super) take_over: bool,
     /// How long a new version must stay healthy before it counts as deployed. In a Compose file,
     /// deploy.update_config.monitor takes precedence [default: 10s]
     #[arg(long, env = "SYNOD_MIN_HEALTHY_TIME", value_parser = parse_millis, value_name = "DURATION")]
-    min_healthy_time: Option<u64>,
+    pub(super) min_healthy_time: Option<u64>,
     /// Return immediately instead of waiting for all instances to become healthy
     #[arg(long)]
-    detach: bool,
+    pub(super) detach: bool,
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub(super) connect: ConnectArgs,
     /// Program to run; takes all remaining arguments. It must listen on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
     command: Vec<String>,
@@ -138,10 +138,7 @@ pub fn service_help(mut argument: clap::Arg) -> clap::Arg {
 
 /// Runs `synod deploy`.
 pub fn run(mut args: DeployArgs) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start a runtime: {e}"))?;
+    let runtime = crate::runtime()?;
     if args.upload && args.name == CURRENT_DIRECTORY {
         args.name = upload::directory_name()?;
     }
@@ -162,15 +159,7 @@ pub fn run(mut args: DeployArgs) -> CliResult {
         if let Some(option) = args.given.0.first() {
             return Err(format!("{option} does not apply to a Compose file"));
         }
-        let file = Path::new(&args.name);
-        let options = compose::DeployOptions {
-            allow_unplaceable: args.anyway,
-            take_over: args.take_over,
-            min_healthy_ms: args.min_healthy_time,
-            pull: args.pull,
-            detach: args.detach,
-        };
-        return runtime.block_on(compose::run(file, &args.compose, &args.connect, options));
+        return runtime.block_on(compose::run(Path::new(&args.name), &args));
     }
     let mut from_files = variables::read_files(&std::mem::take(&mut args.compose.env_files))?;
     from_files.retain(|name, _| args.env_from.iter().all(|(other, _)| other != name));
@@ -230,10 +219,8 @@ impl DeployArgs {
             view.check_namesakes(&job)?;
         }
         super::volume_command::warn_about_orphans(&view, &job);
-        if !self.anyway
-            && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
-        {
-            return Err(show::unplaceable_message(&job, &reason));
+        if !self.anyway {
+            super::check_placeable(&view, &job)?;
         }
         let policy = self.pull.unwrap_or(PullPolicy::Missing);
         let is_open =
@@ -296,13 +283,11 @@ impl DeployArgs {
 
     /// Returns the program's arguments that match an option of `synod deploy`.
     fn misplaced_options(&self) -> Vec<&String> {
-        let deploy_flags = DeployArgs::augment_args(clap::Command::new("deploy"));
-        let deploy_flags: Vec<String> = deploy_flags
-            .get_arguments()
-            .filter_map(|argument| Some(format!("--{}", argument.get_long()?)))
-            .collect();
-        let is_deploy_flag =
-            |arg: &&String| deploy_flags.iter().any(|flag| arg.split('=').next() == Some(flag));
+        let deploy = DeployArgs::augment_args(clap::Command::new("deploy"));
+        let is_deploy_flag = |arg: &&String| {
+            let name = arg.split('=').next().and_then(|flag| flag.strip_prefix("--"));
+            deploy.get_arguments().filter_map(clap::Arg::get_long).any(|long| name == Some(long))
+        };
         self.command.iter().skip(1).filter(is_deploy_flag).collect()
     }
 
@@ -454,15 +439,13 @@ fn absolute_command(command: &[String]) -> CliResult<Vec<String>> {
     Ok(command)
 }
 
-pub(super) fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
-    match (connect.is_json(), nodes.len()) {
-        (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
-        (false, 0) => println!("{name}"),
-        (false, 1) => line!("{name}: 1 instance is healthy, at {}", nodes[0]),
-        (false, count) => {
-            line!("{name}: {count} instances are healthy, at {}", nodes.join(", "));
-        }
-    }
+fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
+    let text = match nodes {
+        [] => name.to_owned(),
+        [node] => format!("{name}: 1 instance is healthy, at {node}"),
+        _ => format!("{name}: {} instances are healthy, at {}", nodes.len(), nodes.join(", ")),
+    };
+    connect.print(json!({ "job": name, "version": version, "nodes": nodes }), text);
 }
 
 /// Waits until all instances run `version` and have stayed healthy, and prints their nodes. Fails
@@ -480,12 +463,7 @@ pub(super) async fn wait_healthy(
         match view.rollout_progress(name, version, now_ms()) {
             Progress::Failed(failure) => return Err(format_failure(&view, name, &failure)),
             Progress::Complete => {
-                print_deployed(
-                    connect,
-                    name,
-                    version,
-                    &instance_nodes(&view, &view.jobs[name].record),
-                );
+                print_healthy(connect, &view, &view.jobs[name].record.job, version);
                 return Ok(());
             }
             Progress::Pending | Progress::Usable => progress.report(&view, &view.jobs[name]),
@@ -523,13 +501,13 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
     lines.join("\n")
 }
 
-/// Returns the nodes that run a service's instances.
-pub(super) fn instance_nodes(view: &JobSnapshot, record: &JobRecord) -> Vec<String> {
-    let node = |number| match &view.task(&record.job.name, number)?.state {
+/// Prints the nodes that run a service's instances.
+pub(super) fn print_healthy(connect: &ConnectArgs, view: &JobSnapshot, job: &Job, version: u64) {
+    let node = |number| match &view.task(&job.name, number)?.state {
         TaskState::Running { node, .. } => Some(node.clone()),
         _ => None,
     };
-    (0..record.job.count).filter_map(node).collect()
+    print_deployed(connect, &job.name, version, &Vec::from_iter((0..job.count).filter_map(node)));
 }
 
 /// The rollout progress reported so far.
@@ -560,9 +538,7 @@ impl RolloutProgress {
         let name = &stored.record.job.name;
         if self.started.elapsed() >= REPORT_DELAY && !view.has_ended(&stored.record) {
             self.say(match view.explain_pending(stored) {
-                Some(reason) => {
-                    format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  "))
-                }
+                Some(reason) => show::pending_message(name, reason),
                 None => {
                     format!("waiting for {name} to finish: {}", synod_advice::job_logs_follow(name))
                 }
@@ -591,8 +567,7 @@ impl RolloutProgress {
             .or_else(|| view.explain_blocked_drain(name, now_ms()))
             .or_else(|| view.explain_blocked_update(name, now_ms()))
         {
-            messages
-                .push(format!("{name} is pending\n{}", show::indent(&reason.to_string(), "  ")));
+            messages.push(show::pending_message(name, reason));
         }
         for number in 0..=record.job.count {
             if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty())

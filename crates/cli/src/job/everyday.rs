@@ -20,7 +20,7 @@ mod target;
 
 pub(super) use changes::stop_at_once;
 
-use super::exec::ExecArgs;
+use super::exec::{ExecArgs, find_run};
 use super::exec_output::Printer;
 use super::{variables, with_timeout};
 use crate::CliResult;
@@ -58,7 +58,8 @@ pub enum EverydayCommand {
     /// Undo the last change of a service or an application
     Rollback(rollback::RollbackArgs),
     /// List, compare and follow the releases of an application
-    Release(release::ReleaseArgs),
+    #[command(subcommand)]
+    Release(release::ReleaseCommand),
     /// Print or change the variables of a service
     Env(release::EnvArgs),
     /// List the versions of services, and compare them
@@ -72,11 +73,7 @@ pub enum EverydayCommand {
 impl EverydayCommand {
     /// Runs the command.
     pub fn run(self) -> CliResult {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .map_err(|e| format!("cannot start a runtime: {e}"))?;
-        runtime.block_on(async {
+        crate::runtime()?.block_on(async {
             match self {
                 EverydayCommand::Ps(args) => args.run().await,
                 EverydayCommand::Logs(args) => args.run().await,
@@ -168,7 +165,7 @@ impl ServiceExecArgs {
         let is_json = finder.connect.is_json();
         let no_tty = self.process.no_tty || is_json;
         let exec = ExecArgs { job, task: selection.instance, no_tty, command };
-        if exec.find_run(&view).is_err() {
+        if find_run(&view, &exec.job, exec.task).is_err() {
             note(&format!("{} needs no running instance", synod_advice::run(&self.target)));
         }
         terminal::exit(exec.run(&finder.connect, &view, Printer::new(is_json)).await?)

@@ -3,19 +3,19 @@
 use super::exec_output::Printer;
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use crate::terminal_mode::ModeGuard;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{Termios, tcgetwinsize};
 use std::convert::Infallible;
 use std::io::{self, IsTerminal, Read};
-use std::time::Duration;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs::exec::{BUILTIN_PREFIX, ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
-use synod_jobs::{JobError, JobSnapshot, TaskState};
+use synod_jobs::{JobSnapshot, TaskState};
 use synod_supervisor::access::access;
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -50,7 +50,7 @@ impl ExecArgs {
         view: &JobSnapshot,
         mut printer: Printer,
     ) -> CliResult<i32> {
-        let (address, run) = self.find_run(view)?;
+        let (address, run) = find_run(view, &self.job, self.task)?;
         let has_terminal = uses_terminal(self.no_tty);
         let terminal =
             has_terminal.then(|| Terminal { kind: terminal_kind(), size: window_size() });
@@ -58,7 +58,9 @@ impl ExecArgs {
         let (input, frames) = mpsc::channel(QUEUE_MAX);
         let request = ExecRequest { run, command, terminal };
         let output = start_session(connect, &address, &request, frames).await?;
-        let _raw = has_terminal.then(RawMode::enter).transpose().map_err(|e| e.to_string())?;
+        // Raw mode passes every keystroke to the task's terminal.
+        let raw = has_terminal.then(|| ModeGuard::change(Termios::make_raw));
+        let _raw = raw.transpose().map_err(|e| e.to_string())?;
         if has_terminal {
             tokio::spawn(send_resizes(input.clone()));
         }
@@ -76,32 +78,26 @@ impl ExecArgs {
         let code = code.and_then(|code| printer.finish(code).map(|()| code));
         code.map_err(|e| format!("the connection closed before the command finished: {e}"))
     }
+}
 
-    /// Returns the address of the task's node, and the name of its run.
-    pub fn find_run(&self, view: &JobSnapshot) -> CliResult<(String, String)> {
-        let name = &self.job;
-        let job =
-            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()).to_string())?;
-        let is_running = |number: &u32| {
-            view.task(name, *number)
-                .is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
-        };
-        let primaries = view.primaries(&job.record.job).into_iter().filter(|_| self.task.is_none());
-        let mut numbers =
-            primaries.chain(self.task.map_or(0..=job.record.job.count, |task| task..=task));
-        let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
-        found.ok_or_else(|| match self.task {
-            Some(task) => {
-                format!(
-                    "task {task} of job {name} is not running: see {}",
-                    synod_advice::job_status(name)
-                )
-            }
-            None => {
-                format!("no task of job {name} is running: see {}", synod_advice::job_status(name))
-            }
-        })
-    }
+/// Returns the address of a running task's node, and the name of its run.
+pub(super) fn find_run(
+    view: &JobSnapshot,
+    name: &str,
+    task: Option<u32>,
+) -> CliResult<(String, String)> {
+    let job = &super::find_job(view, name)?.record.job;
+    let is_running = |number: &u32| {
+        view.task(name, *number).is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
+    };
+    let primaries = view.primaries(job).into_iter().filter(|_| task.is_none());
+    let mut numbers = primaries.chain(task.map_or(0..=job.count, |task| task..=task));
+    let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
+    let status = synod_advice::job_status(name);
+    found.ok_or_else(|| match task {
+        Some(task) => format!("task {task} of job {name} is not running: see {status}"),
+        None => format!("no task of job {name} is running: see {status}"),
+    })
 }
 
 /// Returns whether a command gets a terminal.
@@ -122,10 +118,8 @@ pub async fn start(
     command: Vec<String>,
     input: mpsc::Receiver<Vec<u8>>,
 ) -> CliResult<DuplexStream> {
-    let args = ExecArgs { job: job.to_owned(), task: Some(task), no_tty: true, command };
-    let (address, run) = args.find_run(view)?;
-    let request = ExecRequest { run, command: args.command, terminal: None };
-    start_session(connect, &address, &request, input).await
+    let (address, run) = find_run(view, job, Some(task))?;
+    start_session(connect, &address, &ExecRequest { run, command, terminal: None }, input).await
 }
 
 /// Starts a command on the node at `address`, and returns the frames of its output.
@@ -138,7 +132,7 @@ pub(super) async fn start_session(
     let request = serde_json::to_string(request).map_err(|e| e.to_string())?;
     let ticket = fetch_ticket(connect, &request).await?;
     let opened = open(address, &request, &ticket, input);
-    let body = tokio::time::timeout(Duration::from_secs(connect.timeout), opened).await;
+    let body = tokio::time::timeout(connect.time_limit(), opened).await;
     let body = body.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
     let mut body = body.map_err(|error| format!("{}: {error}", address_of(address)))?;
     // HTTP chunks do not align with exec frames.
@@ -158,8 +152,7 @@ pub(super) async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliRes
     let mut errors = Vec::new();
     for endpoint in &connect.endpoints {
         let response = access().post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
-        let error = match tokio::time::timeout(Duration::from_secs(connect.timeout), response).await
-        {
+        let error = match tokio::time::timeout(connect.time_limit(), response).await {
             Ok(Ok((200, _, ticket))) => return Ok(String::from_utf8_lossy(&ticket).into_owned()),
             Ok(Ok((404, ..))) => "this node is too old for `job exec`: upgrade it".into(),
             Ok(Ok((_, _, reason))) => String::from_utf8_lossy(&reason).trim_end().to_owned(),
@@ -280,25 +273,6 @@ async fn print_output(
 
 fn window_size() -> (u16, u16) {
     tcgetwinsize(io::stdout()).map_or((24, 80), |size| (size.ws_row, size.ws_col))
-}
-
-/// Guard for raw terminal mode, which passes every keystroke to the task's terminal.
-struct RawMode(Termios);
-
-impl RawMode {
-    fn enter() -> io::Result<RawMode> {
-        let original = tcgetattr(io::stdin())?;
-        let mut raw = original.clone();
-        raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
-        Ok(RawMode(original))
-    }
-}
-
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
-    }
 }
 
 #[cfg(test)]

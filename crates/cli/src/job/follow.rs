@@ -1,8 +1,6 @@
 //! Submits work for a whole application, and reports what the cluster does with it.
 
-use super::deploy::{
-    POLL_INTERVAL, RolloutProgress, format_failure, instance_nodes, print_deployed,
-};
+use super::deploy::{POLL_INTERVAL, RolloutProgress, format_failure, print_healthy};
 use super::logs::watch_views;
 use super::with_timeout;
 use crate::CliResult;
@@ -13,7 +11,7 @@ use synod_jobs::model::releases::{
     Action, Intent, Plan, ReleaseKind, Run, RunId, RunKind, RunState, Step, StepState, Target,
 };
 use synod_jobs::{JobClient, JobSnapshot, Scope, now_ms};
-use synod_supervisor::{line, note, printable, scoped};
+use synod_supervisor::{note, printable, scoped};
 
 /// One application in the cluster.
 #[derive(Clone, Copy)]
@@ -29,10 +27,7 @@ pub(super) fn print_notices(plan: &Plan) {
 
 /// Prints the state of a job that has no instances to report.
 pub(super) fn print_state(connect: &ConnectArgs, job: &str, state: &str) {
-    match connect.is_json() {
-        true => println!("{}", json!({ "job": job, "state": state })),
-        false => line!("{job}: {state}"),
-    }
+    connect.print(json!({ "job": job, "state": state }), format!("{job}: {state}"));
 }
 
 pub(super) fn describe_kind(kind: &ReleaseKind) -> String {
@@ -113,6 +108,11 @@ impl Application<'_> {
         }
     }
 
+    pub async fn follow_run(&self, run: &Run) -> CliResult {
+        let run = Some(RunId { id: run.id, kind: run.kind.clone() });
+        self.follow(&Plan { run, ..Plan::default() }, false).await
+    }
+
     /// Returns the result of a run that the target no longer has.
     fn replaced(&self, target: Option<&Target>, kind: &RunKind) -> CliResult {
         let mut outcomes = target.into_iter().flat_map(Target::outcomes);
@@ -128,10 +128,9 @@ impl Application<'_> {
     }
 
     fn ending(&self, kind: &RunKind, state: RunState, error: &str) -> String {
-        let verb = if state == RunState::Failed {
-            "has failed:".into()
-        } else {
-            format!("was {}", state.name())
+        let verb = match state {
+            RunState::Failed => "has failed:".into(),
+            _ => format!("was {}", state.name()),
         };
         printable(&format!("{kind} of {} {verb} {error}", self.name))
     }
@@ -153,11 +152,7 @@ impl Application<'_> {
         match target.release.as_ref().filter(|_| run.number() > 0) {
             Some(next) if next.id == run.undo_id() => {
                 note(&format!("release {} has failed: rolling {} back", run.number(), self.name));
-                let plan = Plan {
-                    run: Some(RunId { id: next.id, kind: next.kind.clone() }),
-                    ..Plan::default()
-                };
-                lines.push(match Box::pin(self.follow(&plan, false)).await {
+                lines.push(match Box::pin(self.follow_run(next)).await {
                     Ok(()) => format!(
                         "{} was rolled back, in release {}. Changes to its data are not undone",
                         self.name,
@@ -217,14 +212,7 @@ impl Reporter<'_> {
             (_, Action::Stop | Action::Replace) => "stopped",
             _ if !stored.record.job.is_service => "scheduled",
             _ if before == StepState::Healthy => return,
-            _ => {
-                return print_deployed(
-                    connect,
-                    name,
-                    step.version,
-                    &instance_nodes(view, &stored.record),
-                );
-            }
+            _ => return print_healthy(connect, view, &stored.record.job, step.version),
         };
         if self.prints_states {
             print_state(connect, name, state);
@@ -233,14 +221,10 @@ impl Reporter<'_> {
 }
 
 fn print_finished(connect: &ConnectArgs, name: &str, has_run: bool) {
-    match (connect.is_json(), has_run) {
-        (true, _) => {
-            println!("{}", json!({ "job": name, "finished": has_run, "skipped": !has_run }))
-        }
-        (false, true) => line!("{name}: finished"),
-        (false, false) => line!(
-            "{name}: not run again; its last run succeeded, and {} repeats it",
-            scoped(&synod_advice::job_restart(name).to_string())
-        ),
-    }
+    let restart = scoped(&synod_advice::job_restart(name).to_string());
+    let text = match has_run {
+        true => format!("{name}: finished"),
+        false => format!("{name}: not run again; its last run succeeded, and {restart} repeats it"),
+    };
+    connect.print(json!({ "job": name, "finished": has_run, "skipped": !has_run }), text);
 }

@@ -3,8 +3,9 @@
 use super::spec_args::ResourceArgs;
 use super::{show, with_timeout};
 use crate::CliResult;
-use crate::client::{ConnectArgs, locks, table};
+use crate::client::{ConnectArgs, locks};
 use clap::Args;
+use serde_json::json;
 use std::time::Duration;
 use synod_client::{
     Client, GpuNeeds, Grant, NodeConstraint, ResourceGrant, ResourceNeeds, ResourceOptions,
@@ -12,8 +13,8 @@ use synod_client::{
 };
 use synod_jobs::{Job, JobClient, now_ms};
 use synod_supervisor::guarded::{HeldResource, run_held};
+use synod_supervisor::note;
 use synod_supervisor::signals::{Signals, interrupted_message};
-use synod_supervisor::{note, terminal};
 
 /// Delay before explaining why the request is waiting.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -91,13 +92,13 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
 
 impl HoldArgs {
     pub async fn run(self, connect: &ConnectArgs, client: Client) -> CliResult {
-        let job = self.resources.job();
+        let job = self.resources.apply(Job::default());
         let owner = self.owner.unwrap_or_else(locks::default_owner);
         let jobs = JobClient::new(client.clone()).scoped(synod_jobs::Scope::Capacity);
         // The user may be allowed to acquire resources but not to view jobs.
         if !self.anyway
             && let Ok(view) = with_timeout(connect, jobs.view()).await
-            && let Some(explanation) = view.explain_unplaceable(&job).filter(|e| !e.fits_empty)
+            && let Some(explanation) = super::never_fits(&view, &job)
         {
             return Err(format!(
                 "no node has {}\n{}\nnothing was requested; pass --anyway to wait for such a node",
@@ -124,8 +125,7 @@ impl HoldArgs {
         let grant = match acquired {
             Ok(grant) => grant,
             Err(error) => {
-                // If this fails, the session expires after its TTL.
-                let _ = tokio::time::timeout(locks::CLOSE_TIMEOUT, session.close()).await;
+                locks::close_session(session).await;
                 return Err(error);
             }
         };
@@ -178,32 +178,22 @@ async fn hold(
             Err(_) => note("the resources could not be released: they expire with their session"),
         }
     }
-    match exit_code? {
-        0 => Ok(()),
-        code => terminal::exit(code),
-    }
+    crate::exit_like(exit_code?)
 }
 
 /// Prints all grants and pending requests.
 pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> CliResult {
-    let grants = locks::with_timeout::<Vec<ResourceGrant>>(connect, client.grants()).await?;
+    let grants = locks::with_timeout(connect, client.grants()).await?;
     let ports = |grant: &ResourceGrant| grant.ports.iter().map(u32::to_string).collect::<Vec<_>>();
-    if connect.is_json() {
-        for grant in &grants {
-            let gpu = |gpu: &synod_client::GpuShare| serde_json::json!({ "id": gpu.id, "milli": gpu.share_milli });
-            println!(
-                "{}",
-                serde_json::json!({
-                    "session": format!("{:x}", grant.session), "attempt": grant.attempt,
-                    "owner": grant.owner, "asked_ms": grant.asked_ms, "node": grant.node,
-                    "gpus": grant.gpus.iter().map(gpu).collect::<Vec<_>>(),
-                    "ports": grant.ports, "token": grant.token,
-                })
-            );
-        }
-        return Ok(());
-    }
-    if grants.is_empty() {
+    let json = |grant: &ResourceGrant| {
+        let gpus = grant.gpus.iter().map(|gpu| json!({ "id": gpu.id, "milli": gpu.share_milli }));
+        json!({
+            "session": format!("{:x}", grant.session), "attempt": grant.attempt,
+            "owner": grant.owner, "asked_ms": grant.asked_ms, "node": grant.node,
+            "gpus": Vec::from_iter(gpus), "ports": grant.ports, "token": grant.token,
+        })
+    };
+    if grants.is_empty() && !connect.is_json() {
         println!("no program holds resources; reserve some with `synod job hold`");
     }
     let row = |grant: &ResourceGrant| {
@@ -219,9 +209,6 @@ pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> CliResult {
         let age = format!("{} s", now_ms().saturating_sub(grant.asked_ms) / 1_000);
         [grant.owner.clone(), location, parts.join(", "), age]
     };
-    table::print(
-        ["owner", "where", "resources", "since"],
-        &grants.iter().map(row).collect::<Vec<_>>(),
-    );
+    connect.print_list(&grants, json, ["owner", "where", "resources", "since"], row);
     Ok(())
 }

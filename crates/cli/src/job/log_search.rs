@@ -1,6 +1,6 @@
 //! Searches a job's logs: all its runs, on their nodes and in the archive.
 
-use super::logs::{watch_views, write_stream};
+use super::logs::{LogsArgs, watch_views, write_stream};
 use super::output::OutputClient;
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -60,6 +60,12 @@ pub(super) fn format_time(ms: u64) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
+/// Returns the filter for `--grep`.
+pub(super) fn grep_filter(pattern: Option<&str>) -> CliResult<LogFilter> {
+    let grep = pattern.map(LogFilter::pattern).transpose().map_err(|e| format!("--grep: {e}"))?;
+    Ok(LogFilter { grep, ..LogFilter::default() })
+}
+
 impl SearchArgs {
     /// Returns whether any of the flags is set.
     pub fn is_given(&self) -> bool {
@@ -67,23 +73,15 @@ impl SearchArgs {
     }
 
     /// Prints the lines of a job, which may have been deleted.
-    pub async fn run(
-        &self,
-        connect: &ConnectArgs,
-        jobs: &JobClient,
-        name: &str,
-        (task, is_stderr): (Option<u32>, bool),
-        follow: bool,
-    ) -> CliResult {
-        let grep = self.grep.as_deref().map(LogFilter::pattern).transpose();
+    pub async fn run(&self, connect: &ConnectArgs, jobs: &JobClient, logs: &LogsArgs) -> CliResult {
+        let (name, task, follow) = (logs.job.as_str(), logs.task, logs.follow);
         let filter = LogFilter {
             since_ms: self.since,
             until_ms: self.until,
-            grep: grep.map_err(|error| format!("--grep: {error}"))?,
             tail: self.tail,
             task,
-            stream: is_stderr.then_some(OutputStream::Stderr),
-            ..LogFilter::default()
+            stream: logs.stderr.then_some(OutputStream::Stderr),
+            ..grep_filter(self.grep.as_deref())?
         };
         let mut views = watch_views(connect, jobs).await?;
         let view = views.borrow_and_update().clone();
@@ -262,9 +260,7 @@ impl Search {
         printer: &Printer,
     ) -> CliResult {
         let name = &self.name.clone();
-        let stored_job =
-            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
-        let all_tasks = 0..view.shown_tasks(&stored_job.record);
+        let all_tasks = 0..view.shown_tasks(&super::find_job(view, name)?.record);
         let mut result = Err(format!("no instance of {name} has failed recently"));
         for number in all_tasks.filter(|number| filter.task.is_none_or(|task| task == *number)) {
             let backoff = view.task(name, number).and_then(|task| task.backoff.as_ref());

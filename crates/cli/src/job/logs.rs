@@ -2,18 +2,18 @@
 
 use super::log_search::SearchArgs;
 use super::output::OutputClient;
-use super::{show, with_timeout};
+use super::{find_job, show, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use synod_client::address_of;
 use synod_jobs::api::OFFSET_HEADER;
 use synod_jobs::logs::{LogFilter, OutputStream, parse_run};
-use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
+use synod_jobs::{Job, JobClient, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_supervisor::note;
+use synod_supervisor::terminal::EXIT_INTERRUPTED;
 use tokio::sync::watch;
 
 /// Polling interval for new output.
@@ -22,9 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Exit codes for a job that failed without one, and for an interrupted job.
+/// Exit code for a job that failed without one.
 const EXIT_FAILED: i32 = 1;
-const EXIT_INTERRUPTED: i32 = 130;
 
 /// Arguments of `synod job logs`.
 #[derive(clap::Args)]
@@ -33,13 +32,13 @@ pub(super) struct LogsArgs {
     pub(super) job: String,
     /// Task number [default: 0, or all instances of a service]
     #[arg(long, value_name = "NUMBER")]
-    task: Option<u32>,
+    pub(super) task: Option<u32>,
     /// Print the task's standard error
     #[arg(long)]
-    stderr: bool,
+    pub(super) stderr: bool,
     /// Keep streaming output until the task exits
     #[arg(long, short)]
-    follow: bool,
+    pub(super) follow: bool,
     /// Print the output of earlier runs instead, such as failed ones: the last eight, oldest
     /// first
     #[arg(long, conflicts_with = "follow")]
@@ -49,15 +48,116 @@ pub(super) struct LogsArgs {
 }
 
 impl LogsArgs {
+    /// Prints a job's logs. By default, prints all instances of a service, or one stream of one task
+    /// of a batch job.
     pub(super) async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
-        let LogsArgs { job, task, stderr, follow, earlier, search } = self;
-        if earlier {
-            let view = with_timeout(connect, jobs.view()).await?;
-            print_earlier_runs(connect, &view, &job, (task, stderr)).await
-        } else if search.is_given() {
-            search.run(connect, jobs, &job, (task, stderr), follow).await
-        } else {
-            print_logs(connect, jobs, &job, (task, stderr), follow).await
+        if self.search.is_given() {
+            return self.search.run(connect, jobs, &self).await;
+        }
+        let (view, name) = (with_timeout(connect, jobs.view()).await?, self.job.as_str());
+        if self.earlier {
+            return self.print_earlier_runs(connect, &view).await;
+        }
+        let Some(known) = view.jobs.get(name) else {
+            // The archive may have outlived the job.
+            return SearchArgs::default()
+                .run(connect, jobs, &LogsArgs { follow: false, ..self })
+                .await;
+        };
+        if self.wants_all(&known.record.job) {
+            return self.print_service(connect, jobs).await;
+        }
+        if known.record.job.schedule.is_none() {
+            return self.print_task(connect, jobs, name).await;
+        }
+        let latest = view.runs_of(name).pop().ok_or_else(|| format!("{name} has not run yet"))?;
+        self.print_task(connect, jobs, &latest.record.job.name).await
+    }
+
+    /// Returns whether both streams of all instances are printed.
+    fn wants_all(&self, job: &Job) -> bool {
+        job.is_service && self.task.is_none() && !self.stderr
+    }
+
+    fn stream(&self) -> OutputStream {
+        if self.stderr { OutputStream::Stderr } else { OutputStream::Stdout }
+    }
+
+    /// Prints the output of earlier runs of a task, or of all instances of a service.
+    async fn print_earlier_runs(&self, connect: &ConnectArgs, view: &JobSnapshot) -> CliResult {
+        let (name, task) = (&self.job, self.task.unwrap_or(0));
+        let record = &find_job(view, name)?.record;
+        let (tasks, streams) = match self.wants_all(&record.job) {
+            true => (0..=record.job.count, &OutputStream::BOTH[..]),
+            false => (task..=task, &[self.stream()][..]),
+        };
+        let (outputs, latest) = (OutputClient::new(connect), synod_advice::job_logs(name));
+        let mut result = Err(format!("no earlier run found: {latest} shows the latest run"));
+        for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
+            for before in &task.attempts {
+                result = Ok(());
+                note(&format!("{name}/{number} {}", show::format_earlier_run(record, before)));
+                let Some(output) = before.output_location(name, number) else { continue };
+                for stream in streams {
+                    let mut reader = LogReader::new(output.clone(), *stream);
+                    // Other runs may be on nodes that are still up.
+                    if let Err(reason) = reader.print_or_use_archive(&outputs).await {
+                        note(&reason);
+                        break;
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    async fn print_service(&self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
+        let (mut views, name) = (watch_views(connect, jobs).await?, &self.job);
+        let mut follower = JobFollower::new(connect, name, true);
+        loop {
+            let view = views.borrow_and_update().clone();
+            let record = &find_job(&view, name)?.record;
+            let is_done = !self.follow || view.has_ended(record);
+            follower.print(&view, record, is_done).await;
+            if is_done {
+                if follower.readers.is_empty() {
+                    let status = synod_advice::job_status(name);
+                    note(&format!(
+                        "no instance of {name} has run yet: see {status} for the reason"
+                    ));
+                }
+                return Ok(());
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
+        }
+    }
+
+    async fn print_task(&self, connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
+        let (mut views, task) = (watch_views(connect, jobs).await?, self.task.unwrap_or(0));
+        let (outputs, mut reader) = (OutputClient::new(connect), None::<LogReader>);
+        loop {
+            let view = views.borrow_and_update().clone();
+            let record = &find_job(&view, name)?.record;
+            if task >= record.job.count {
+                let last = record.job.count - 1;
+                return Err(format!("task out of range: job {name:?} has tasks 0 to {last}"));
+            }
+            let is_done = !self.follow || view.has_ended(record);
+            if let Some(location) = view.output_location(name, task) {
+                reader.take_if(|reader| reader.run != location.1);
+                let reader = reader.get_or_insert_with(|| LogReader::new(location, self.stream()));
+                match is_done {
+                    true => reader.print_or_use_archive(&outputs).await?,
+                    false => reader.print(&outputs).await?,
+                }
+            } else if !self.follow {
+                let state = show::format_task_state(&view, record, task);
+                return Err(format!("task {task} of job {name:?} has written nothing: it {state}"));
+            }
+            if is_done {
+                return Ok(());
+            }
+            let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
         }
     }
 }
@@ -80,27 +180,14 @@ struct LogReader {
 }
 
 impl LogReader {
-    fn new(
-        (address, run): (String, String),
-        stream: OutputStream,
-        to: OutputStream,
-        prefix: String,
-    ) -> LogReader {
-        LogReader {
-            address,
-            run,
-            stream,
-            to,
-            offset: 0,
-            prefix,
-            partial_line: Vec::new(),
-            lost_bytes: 0,
-        }
+    /// Returns a reader that prints to stdout, without a prefix.
+    fn new((address, run): (String, String), stream: OutputStream) -> LogReader {
+        let (to, prefix, partial_line) = (OutputStream::Stdout, String::new(), Vec::new());
+        LogReader { address, run, stream, to, offset: 0, prefix, partial_line, lost_bytes: 0 }
     }
 
-    /// Prints all available output, and returns whether there was any.
-    async fn print(&mut self, outputs: &OutputClient) -> CliResult<bool> {
-        let mut printed_any = false;
+    /// Prints all available output.
+    async fn print(&mut self, outputs: &OutputClient) -> CliResult {
         loop {
             let request = outputs.read(&self.address, &self.run, self.stream, self.offset);
             let unreachable_error = |e| {
@@ -122,26 +209,24 @@ impl LogReader {
             });
             let from =
                 from.ok_or("invalid response from the node: the output offset is missing")?;
-            if from > self.offset {
+            if let lost @ 1.. = from.saturating_sub(self.offset) {
                 note(&format!(
-                    "{} bytes of the output of {} are no longer available",
-                    from - self.offset,
+                    "{lost} bytes of the output of {} are no longer available",
                     self.run
                 ));
-                self.lost_bytes += from - self.offset;
+                self.lost_bytes += lost;
             }
             if bytes.is_empty() {
-                return Ok(printed_any);
+                return Ok(());
             }
             self.offset = from + bytes.len() as u64;
             self.write(&bytes);
-            printed_any = true;
         }
     }
 
     /// Like [`LogReader::print`], but falls back to the archived copy if nothing can be read from
     /// the node.
-    async fn print_or_use_archive(&mut self, outputs: &OutputClient) -> CliResult<bool> {
+    async fn print_or_use_archive(&mut self, outputs: &OutputClient) -> CliResult {
         let error = match self.print(outputs).await {
             Err(error) if self.offset == 0 => error,
             printed => return printed,
@@ -158,7 +243,7 @@ impl LogReader {
         for line in &lines {
             self.write(format!("{}\n", line.text).as_bytes());
         }
-        Ok(!lines.is_empty())
+        Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) {
@@ -175,9 +260,7 @@ impl LogReader {
     /// Flushes the last line if it has no newline.
     fn finish(&mut self) {
         if !self.partial_line.is_empty() {
-            self.partial_line.push(b'\n');
-            let rest = std::mem::take(&mut self.partial_line);
-            write_stream(self.to, &[self.prefix.as_bytes(), &rest].concat());
+            self.write(b"\n");
         }
     }
 }
@@ -201,7 +284,7 @@ pub(super) async fn watch_views(
     connect: &ConnectArgs,
     jobs: &JobClient,
 ) -> CliResult<watch::Receiver<JobSnapshot>> {
-    let views = tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.watch()).await;
+    let views = tokio::time::timeout(connect.time_limit(), jobs.watch()).await;
     let views = views.map_err(|_| format!("no endpoint answers within {} s", connect.timeout))?;
     views.map_err(|e| e.to_string())
 }
@@ -210,8 +293,8 @@ pub(super) async fn watch_views(
 struct JobFollower {
     outputs: OutputClient,
     name: String,
-    /// Keyed by task number and whether the stream is stderr.
-    readers: BTreeMap<(u32, bool), LogReader>,
+    /// Keyed by task number and stream.
+    readers: BTreeMap<(u32, OutputStream), LogReader>,
     /// Whether to merge both streams into stdout.
     merge_streams: bool,
     /// The last message for each task, and for the job as a whole (`None`).
@@ -220,24 +303,30 @@ struct JobFollower {
 }
 
 impl JobFollower {
+    fn new(connect: &ConnectArgs, name: &str, merge_streams: bool) -> JobFollower {
+        let (outputs, name, started) = (OutputClient::new(connect), name.into(), Instant::now());
+        let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
+        JobFollower { outputs, name, readers, merge_streams, last_messages, started }
+    }
+
     /// Prints new output from all tasks.
     async fn print(&mut self, view: &JobSnapshot, job: &JobRecord, is_final: bool) {
-        for (task, is_stderr) in (0..job.job.count).flat_map(|task| [(task, false), (task, true)]) {
+        for (task, stream) in
+            (0..job.job.count).flat_map(|task| OutputStream::BOTH.map(|stream| (task, stream)))
+        {
             let Some((address, run)) = view.output_location(&self.name, task) else { continue };
-            let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
             let prefix = if job.job.count > 1 { format!("{task}| ") } else { String::new() };
             let to = if self.merge_streams { OutputStream::Stdout } else { stream };
-            let new_reader = || LogReader::new((address, run.clone()), stream, to, prefix);
-            let reader = match self.readers.entry((task, is_stderr)) {
-                Entry::Occupied(known) if known.get().run == run => known.into_mut(),
-                // The task was restarted, so read the new run from the start.
-                Entry::Occupied(mut old) => {
-                    old.get_mut().finish();
-                    old.insert(new_reader());
-                    old.into_mut()
-                }
-                Entry::Vacant(none) => none.insert(new_reader()),
+            let new = || LogReader {
+                to,
+                prefix: prefix.clone(),
+                ..LogReader::new((address.clone(), run.clone()), stream)
             };
+            let reader = self.readers.entry((task, stream)).or_insert_with(new);
+            // The task was restarted, so read the new run from the start.
+            if reader.run != run {
+                std::mem::replace(reader, new()).finish();
+            }
             // Only `job logs` falls back to the archive: `job run` must not appear to succeed with
             // partial output.
             let printed = if is_final && self.merge_streams {
@@ -271,14 +360,7 @@ impl JobFollower {
         if self.started.elapsed() > REPORT_DELAY
             && let Some(reason) = view.explain_pending(stored_job)
         {
-            report(
-                None,
-                format!(
-                    "job {} is pending\n{}",
-                    self.name,
-                    show::indent(&reason.to_string(), "  ")
-                ),
-            );
+            report(None, show::pending_message(&format!("job {}", self.name), reason));
         }
         for number in 0..job.job.count {
             let Some(task) = view.task(&self.name, number) else { continue };
@@ -307,30 +389,18 @@ pub(super) async fn follow_until_done(
     name: &str,
 ) -> CliResult<i32> {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
-    let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
-    let mut follower = JobFollower {
-        outputs: OutputClient::new(connect),
-        name: name.into(),
-        readers,
-        merge_streams: false,
-        last_messages,
-        started: Instant::now(),
-    };
+    let mut follower = JobFollower::new(connect, name, false);
     let mut interrupted = false;
     loop {
         let view = views.borrow_and_update().clone();
-        let stored_job = view.jobs.get(name);
-        let stored_job = stored_job.ok_or_else(|| format!("job {name:?} was deleted"))?;
-        let has_ended = view.has_ended(&stored_job.record);
-        follower.print(&view, &stored_job.record, has_ended).await;
-        follower.report(&view, stored_job);
+        let stored = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
+        let has_ended = view.has_ended(&stored.record);
+        follower.print(&view, &stored.record, has_ended).await;
+        follower.report(&view, stored);
         if has_ended {
             let lost: u64 = follower.readers.values().map(|reader| reader.lost_bytes).sum();
-            let code = if interrupted {
-                EXIT_INTERRUPTED
-            } else {
-                job_exit_code(&view, &stored_job.record)
-            };
+            let code =
+                if interrupted { EXIT_INTERRUPTED } else { job_exit_code(&view, &stored.record) };
             if lost > 0 && code == 0 {
                 note(
                     "the job has finished, but some output was dropped because it arrived too \
@@ -365,7 +435,7 @@ pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &s
             return Ok(());
         };
         let limit = known.record.specs().map(|job| job.stop.time_limit()).max().unwrap_or_default();
-        if started.elapsed().saturating_sub(limit) > Duration::from_secs(connect.timeout) {
+        if started.elapsed().saturating_sub(limit) > connect.time_limit() {
             note(&format!(
                 "job {name} is still stopping: see {} for the reason",
                 synod_advice::job_status(name)
@@ -386,167 +456,5 @@ fn job_exit_code(view: &JobSnapshot, job: &JobRecord) -> i32 {
     match job.job.count {
         1 => task_exit_code(0),
         count => i32::from((0..count).any(|number| task_exit_code(number) != 0)),
-    }
-}
-
-/// Prints a job's logs, following them if `follow` is set. By default, prints all instances of a
-/// service, or one stream of one task of a batch job.
-pub(super) async fn print_logs(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    (task, is_stderr): (Option<u32>, bool),
-    follow: bool,
-) -> CliResult {
-    let view = with_timeout(connect, jobs.view()).await?;
-    let Some(known) = view.jobs.get(name) else {
-        // The archive may have outlived the job.
-        return SearchArgs::default().run(connect, jobs, name, (task, is_stderr), false).await;
-    };
-    if known.record.job.is_service && task.is_none() && !is_stderr {
-        return service_logs(connect, jobs, name, follow).await;
-    }
-    let name = if known.record.job.schedule.is_some() {
-        let latest = view.runs_of(name).pop().ok_or_else(|| format!("{name} has not run yet"))?;
-        latest.record.job.name.as_str()
-    } else {
-        name
-    };
-    let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
-    task_logs(connect, jobs, (name, task.unwrap_or(0)), stream, follow).await
-}
-
-/// Prints the output of earlier runs of a task, or of all instances of a service.
-pub(super) async fn print_earlier_runs(
-    connect: &ConnectArgs,
-    view: &JobSnapshot,
-    name: &str,
-    (task, is_stderr): (Option<u32>, bool),
-) -> CliResult {
-    let stored_job =
-        view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
-    let job = &stored_job.record.job;
-    let (tasks, streams) = match (task, is_stderr) {
-        (None, false) if job.is_service => {
-            (0..=job.count, &[OutputStream::Stdout, OutputStream::Stderr][..])
-        }
-        (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stdout][..]),
-        (task, true) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stderr][..]),
-    };
-    let outputs = OutputClient::new(connect);
-    let mut printed_any = false;
-    for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
-        for before in &task.attempts {
-            printed_any = true;
-            note(&format!(
-                "{name}/{number} {}",
-                show::format_earlier_run(&stored_job.record, before)
-            ));
-            let Some(output) = before.output_location(name, number) else { continue };
-            for stream in streams {
-                let mut reader =
-                    LogReader::new(output.clone(), *stream, OutputStream::Stdout, String::new());
-                // Other runs may be on nodes that are still up.
-                if let Err(reason) = reader.print_or_use_archive(&outputs).await {
-                    note(&reason);
-                    break;
-                }
-            }
-        }
-    }
-    if printed_any {
-        Ok(())
-    } else {
-        Err(format!("no earlier run found: {} shows the latest run", synod_advice::job_logs(name)))
-    }
-}
-
-async fn service_logs(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    follow: bool,
-) -> CliResult {
-    let mut views = watch_views(connect, jobs).await?;
-    let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
-    let mut follower = JobFollower {
-        outputs: OutputClient::new(connect),
-        name: name.into(),
-        readers,
-        merge_streams: true,
-        last_messages,
-        started: Instant::now(),
-    };
-    loop {
-        let view = views.borrow_and_update().clone();
-        let stored_job =
-            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
-        let is_done = !follow || view.has_ended(&stored_job.record);
-        follower.print(&view, &stored_job.record, is_done).await;
-        if is_done {
-            if follower.readers.is_empty() {
-                note(&format!(
-                    "no instance of {name} has run yet: see {} for the reason",
-                    synod_advice::job_status(name)
-                ));
-            }
-            return Ok(());
-        }
-        tokio::select! {
-            _ = views.changed() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-    }
-}
-
-async fn task_logs(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    (name, task): (&str, u32),
-    stream: OutputStream,
-    follow: bool,
-) -> CliResult {
-    let mut views = watch_views(connect, jobs).await?;
-    let outputs = OutputClient::new(connect);
-    let mut reader: Option<LogReader> = None;
-    loop {
-        let view = views.borrow_and_update().clone();
-        let Some(known) = view.jobs.get(name) else {
-            return Err(JobError::NotFound(name.into()).to_string());
-        };
-        if task >= known.record.job.count {
-            return Err(format!(
-                "task out of range: job {name:?} has tasks 0 to {}",
-                known.record.job.count - 1
-            ));
-        }
-        let has_ended = view.has_ended(&known.record);
-        if let Some((address, run)) = view.output_location(name, task) {
-            if reader.as_ref().is_none_or(|reader| reader.run != run) {
-                reader = Some(LogReader::new(
-                    (address, run),
-                    stream,
-                    OutputStream::Stdout,
-                    String::new(),
-                ));
-            }
-            match &mut reader {
-                Some(reader) if has_ended || !follow => {
-                    reader.print_or_use_archive(&outputs).await?
-                }
-                Some(reader) => reader.print(&outputs).await?,
-                None => false,
-            };
-        } else if !follow {
-            let state = show::format_task_state(&view, &known.record, task);
-            return Err(format!("task {task} of job {name:?} has written nothing: it {state}"));
-        }
-        if has_ended || !follow {
-            return Ok(());
-        }
-        tokio::select! {
-            _ = views.changed() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
     }
 }

@@ -33,7 +33,7 @@ pub mod volume_transfer;
 mod volumes;
 
 use crate::CliResult;
-use crate::client::ConnectArgs;
+use crate::client::{ConnectArgs, join_tokens};
 pub use application_command::{ApplicationArgs, run as run_application};
 use clap::{Args, Subcommand};
 pub(crate) use compose::discover::full_name;
@@ -41,13 +41,15 @@ pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use drain::drain_node;
 pub use everyday::EverydayCommand;
+pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
-use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
-use synod_jobs::{Job, JobClient, JobError, QueueShare, Scope};
+use synod_jobs::{Job, JobClient, JobError, JobRecord, JobSnapshot, QueueShare, Scope, Stored};
+use synod_jobs_placement::Explanation;
+use synod_join::messages::Revocation;
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeCommand, run as run_volume};
 pub use volume_move::{select as select_volume, wait_for_services};
@@ -256,11 +258,7 @@ impl JobArgs {
 
 /// Runs `synod job`.
 pub fn run(args: JobArgs) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    runtime.block_on(args.run())
+    crate::runtime()?.block_on(args.run())
 }
 
 impl JobArgs {
@@ -271,6 +269,7 @@ impl JobArgs {
             return Ok(());
         }
         let jobs = ready::connect(&connect).await?.scoped(self.command.scope());
+        let view = || with_timeout(&connect, jobs.view());
         match self.command {
             JobCommand::Run { spec, detach, anyway: force } => {
                 let like = spec.like_name();
@@ -281,27 +280,21 @@ impl JobArgs {
                 like.map_or(Ok(()), |service| spec_args::check_no_input(&service))
             }
             JobCommand::Trigger { job, detach } => {
-                let run = schedule::run_now(&with_timeout(&connect, jobs.view()).await?, &job)?;
+                let run = schedule::run_now(&view().await?, &job)?;
                 with_timeout(&connect, jobs.submit(&run)).await?;
                 follow_job(&connect, &jobs, &run.name, detach).await
             }
             JobCommand::Plan(spec) => {
-                let view = with_timeout(&connect, jobs.view()).await?;
-                let job = locality::add_hints(spec.job(&view)?).await;
+                let job = locality::add_hints(spec.job(&view().await?)?).await;
                 show::print_plan(&connect, &job, &with_timeout(&connect, jobs.plan(&job)).await?);
                 Ok(())
             }
-            JobCommand::Status { job } => {
-                show::print_job(&connect, &with_timeout(&connect, jobs.view()).await?, &job)
-            }
+            JobCommand::Status { job } => show::print_job(&connect, &view().await?, &job),
             JobCommand::Logs(args) => args.run(&connect, &jobs).await,
             JobCommand::Exec(args) => {
-                let view = with_timeout(&connect, jobs.view()).await?;
-                terminal::exit(args.run(&connect, &view, exec_output::Printer::Raw).await?)
+                terminal::exit(args.run(&connect, &view().await?, exec_output::Printer::Raw).await?)
             }
-            JobCommand::Shells { end } => {
-                shells::run(&connect, &with_timeout(&connect, jobs.view()).await?, end).await
-            }
+            JobCommand::Shells { end } => shells::run(&connect, &view().await?, end).await,
             JobCommand::Stop { job } => {
                 with_timeout(&connect, jobs.stop(&job)).await?;
                 logs::wait_ended(&connect, &jobs, &job).await
@@ -315,51 +308,38 @@ impl JobArgs {
             JobCommand::List { application } => show::list(&connect, &jobs, application).await,
             JobCommand::Hold(args) => args.run(&connect, jobs.client()).await,
             JobCommand::Grants => hold::list(&connect, &jobs.client()).await,
-            JobCommand::Nodes(args) => {
-                args.print(&connect, &with_timeout(&connect, jobs.view()).await?);
-                Ok(())
-            }
+            JobCommand::Nodes(args) => view().await.map(|view| args.print(&connect, &view)),
             JobCommand::ForgetNode { node } => {
                 with_timeout(&connect, jobs.forget_node(&node)).await?;
-                nodes::print_forgotten(&connect, &node);
+                let text = format!("removed the record of {node}");
+                connect.print(serde_json::json!({ "node": node, "forgotten": true }), text);
                 Ok(())
             }
-            JobCommand::RevokeNode { node } => nodes::revoke(&connect, node).await,
+            JobCommand::RevokeNode { node } => {
+                join_tokens::revoke(&connect, Revocation::Worker(node)).await
+            }
             JobCommand::Licence { name: Some(name), count } => {
                 with_timeout(&connect, jobs.set_licences(&name, count.unwrap_or(0))).await
             }
             JobCommand::Licence { .. } => {
-                nodes::print_licences(&connect, &with_timeout(&connect, jobs.view()).await?);
-                Ok(())
+                view().await.map(|view| nodes::print_licences(&connect, &view))
             }
             JobCommand::Queue { name: Some(name), weight, min, max } => {
-                update_queue(&connect, &jobs, &name, weight, (min, max)).await
+                // Omitted values stay as they are.
+                let current = view().await?.queues.get(&name).copied().unwrap_or_default();
+                let share = QueueShare {
+                    weight: weight.unwrap_or(current.weight),
+                    min: min.unwrap_or(current.min),
+                    max: max.unwrap_or(current.max),
+                };
+                with_timeout(&connect, jobs.set_queue(&name, share)).await
             }
             JobCommand::Queue { .. } => {
-                nodes::print_queues(&connect, &with_timeout(&connect, jobs.view()).await?);
-                Ok(())
+                view().await.map(|view| nodes::print_queues(&connect, &view))
             }
             JobCommand::Internal(_) | JobCommand::Trial(_) => Ok(()),
         }
     }
-}
-
-/// Changes a queue's weight and the bounds of its share. Omitted values stay as they are.
-async fn update_queue(
-    connect: &ConnectArgs,
-    jobs: &JobClient,
-    name: &str,
-    weight: Option<u32>,
-    (min, max): (Option<u32>, Option<u32>),
-) -> CliResult {
-    let current = with_timeout(connect, jobs.view()).await?.queues.get(name).copied();
-    let current = current.unwrap_or_default();
-    let share = QueueShare {
-        weight: weight.unwrap_or(current.weight),
-        min: min.unwrap_or(current.min),
-        max: max.unwrap_or(current.max),
-    };
-    with_timeout(connect, jobs.set_queue(name, share)).await
 }
 
 /// Streams a submitted job's output and exits with the job's exit code. With `detach`, only prints
@@ -374,10 +354,7 @@ async fn follow_job(
         show::print_submitted(connect, name);
         return Ok(());
     }
-    match logs::follow_until_done(connect, jobs, name).await? {
-        0 => Ok(()),
-        code => terminal::exit(code),
-    }
+    crate::exit_like(logs::follow_until_done(connect, jobs, name).await?)
 }
 
 /// Submits a job. Unless `force` is set, rejects a job that no node could run.
@@ -390,10 +367,8 @@ async fn submit(
     let view = with_timeout(connect, jobs.view()).await?;
     spec.check_like(&view)?;
     let job = locality::add_hints(spec.job(&view)?).await;
-    if !force
-        && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
-    {
-        return Err(show::unplaceable_message(&job, &reason));
+    if !force {
+        check_placeable(&view, &job)?;
     }
     volumes::warn_of_older_nodes(&view, &job);
     volumes::warn_of_unmounted_volumes(connect, jobs, &job).await;
@@ -401,9 +376,22 @@ async fn submit(
     Ok(job)
 }
 
+/// Explains why no node could run a job, even without its other tasks.
+pub(crate) fn never_fits(view: &JobSnapshot, job: &Job) -> Option<Explanation> {
+    view.explain_unplaceable(job).filter(|reason| !reason.fits_empty)
+}
+
+fn check_placeable(view: &JobSnapshot, job: &Job) -> CliResult {
+    never_fits(view, job).map_or(Ok(()), |reason| Err(show::unplaceable_message(job, &reason)))
+}
+
+fn find_job<'a>(view: &'a JobSnapshot, name: &str) -> CliResult<&'a Stored<JobRecord>> {
+    view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())
+}
+
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
 pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> CliResult {
-    let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+    let jobs = JobClient::new(connect.client().await?);
     show::print_job(connect, &with_timeout(connect, jobs.for_job(name).view()).await?, name)
 }
 
@@ -412,10 +400,5 @@ async fn with_timeout<T>(
     connect: &ConnectArgs,
     call: impl Future<Output = Result<T, JobError>>,
 ) -> CliResult<T> {
-    match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
-        Ok(done) => done.map_err(|e| e.to_string()),
-        Err(_) => {
-            Err(format!("no answer within {} s; does the cluster have a quorum?", connect.timeout))
-        }
-    }
+    connect.await_quorum(call).await?.map_err(|e| e.to_string())
 }

@@ -126,7 +126,7 @@ impl NodesArgs {
         let size = Some(self.limit.unwrap_or(default_page_size)).filter(|size| *size > 0);
         let (size, page) = (size.unwrap_or(usize::MAX), self.page.map_or(1, NonZeroUsize::get));
         let page_nodes = nodes.chunks(size).nth(page - 1).unwrap_or_default();
-        print_nodes(page_nodes, view, is_json);
+        print_nodes(connect, page_nodes, view);
         let pages = nodes.len().div_ceil(size);
         if !is_json && nodes.is_empty() {
             note("no node matches");
@@ -138,30 +138,24 @@ impl NodesArgs {
     }
 }
 
-fn print_nodes(nodes: &[Node], view: &JobSnapshot, is_json: bool) {
+fn print_nodes(connect: &ConnectArgs, nodes: &[Node], view: &JobSnapshot) {
     let now_ms = now_ms();
     let capacity = free_capacity(&view.cluster_state(now_ms)).nodes;
     let capacity: BTreeMap<&String, &NodeCapacity> = view.offers.keys().zip(&capacity).collect();
-    let mut rows = Vec::new();
-    for Node { status, offer, is_drained } in nodes {
-        let node_capacity = capacity.get(&status.node).copied();
-        if is_json {
-            let mut node = node_json(&status.node, offer, node_capacity);
-            node["drained"] = (*is_drained).into();
-            node["state"] = status.state.name().into();
-            node["since_ms"] = json!(status.since_ms);
-            println!("{node}");
-            continue;
-        }
-        let drained = if *is_drained { "draining  " } else { "" };
-        rows.push([
-            status.node.clone(),
-            format_state(status, now_ms),
-            node_capacity.map_or("-".into(), format_free),
-            format!("{drained}{}", format_attributes(offer)),
-        ]);
-    }
-    table::print(["node", "state", "free", "attributes"], &rows);
+    let json = |Node { status, offer, is_drained }: &Node| {
+        let mut node = node_json(&status.node, offer, capacity.get(&status.node).copied());
+        node["drained"] = (*is_drained).into();
+        node["state"] = status.state.name().into();
+        node["since_ms"] = json!(status.since_ms);
+        node
+    };
+    let row = |Node { status, offer, is_drained }: &Node| {
+        let free = capacity.get(&status.node).copied().map_or("-".into(), format_free);
+        let attributes =
+            if *is_drained { "draining  " } else { "" }.to_owned() + &format_attributes(offer);
+        [status.node.clone(), format_state(status, now_ms), free, attributes]
+    };
+    connect.print_list(nodes, json, ["node", "state", "free", "attributes"], row);
 }
 
 /// Returns the number of nodes in each state that occurs, and the number that are draining.

@@ -1,12 +1,9 @@
 //! Prints the cluster's total and free resources for jobs.
 
-use crate::client::{ConnectArgs, join_tokens, table};
+use crate::client::{ConnectArgs, format_timestamp};
 use serde_json::{Value, json};
-use std::time::{Duration, UNIX_EPOCH};
-use synod_jobs::{JobSnapshot, NodeOffer, NodeStatus, now_ms};
+use synod_jobs::{JobSnapshot, NodeOffer, NodeStatus, QueueShare, now_ms};
 use synod_jobs_placement::{NodeCapacity, RESOURCE_KINDS, ResourceKind, Resources, free_capacity};
-use synod_join::messages::Revocation;
-use synod_supervisor::line;
 
 /// Returns a node's offer. For a node that is gone, the offer has no resources.
 pub(super) fn last_offer(view: &JobSnapshot, node: &str) -> NodeOffer {
@@ -26,21 +23,7 @@ pub(super) fn format_state(status: &NodeStatus, now_ms: u64) -> String {
     let state = status.state.name();
     let Some(since_ms) = status.since_ms else { return state.to_owned() };
     // The node's clock may be ahead by any amount.
-    let since = UNIX_EPOCH + Duration::from_millis(since_ms.min(now_ms));
-    format!("{state} since {}", humantime::format_rfc3339_seconds(since))
-}
-
-/// Runs `synod job revoke-node`.
-pub(super) async fn revoke(connect: &ConnectArgs, node: String) -> crate::CliResult {
-    join_tokens::revoke(connect, Revocation::Worker(node)).await
-}
-
-/// Confirms `synod job forget-node`.
-pub(super) fn print_forgotten(connect: &ConnectArgs, node: &str) {
-    match connect.is_json() {
-        true => println!("{}", json!({ "node": node, "forgotten": true })),
-        false => line!("removed the record of {node}"),
-    }
+    format!("{state} since {}", format_timestamp(since_ms.min(now_ms)))
 }
 
 /// Formats a node's nonzero resources: `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`.
@@ -52,14 +35,8 @@ pub(super) fn format_free(capacity: &NodeCapacity) -> String {
     };
     let describe = |kind: ResourceKind| {
         let (free, total) = (capacity.free.get(kind), capacity.total.get(kind));
-        let total_text = kind.format(total);
-        (total > 0).then(|| {
-            if free == total {
-                total_text
-            } else {
-                format!("{} of {total_text}", number(kind, free))
-            }
-        })
+        let of = if free == total { String::new() } else { number(kind, free) + " of " };
+        (total > 0).then(|| of + &kind.format(total))
     };
     RESOURCE_KINDS.into_iter().filter_map(describe).collect::<Vec<_>>().join(", ")
 }
@@ -100,53 +77,38 @@ pub(super) fn node_json(name: &str, offer: &NodeOffer, capacity: Option<&NodeCap
 /// Prints one line per queue that has allocations or settings.
 pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
     let capacity = free_capacity(&view.cluster_state(now_ms()));
-    if capacity.queues.is_empty() && !connect.is_json() {
-        println!(
-            "{}",
-            synod_supervisor::scoped(
-                "no queue is in use; submit a job to one with `synod job run --queue NAME`"
-            )
+    if capacity.queues.is_empty() {
+        connect.print_hint(
+            "no queue is in use; submit a job to one with `synod job run --queue NAME`",
         );
     }
-    let percent = |milli: u32| format!("{} %", f64::from(milli) / 10.0);
-    let mut rows = Vec::new();
-    for (name, usage) in capacity.queues {
-        let share = view.queues.get(&name).copied().unwrap_or_default();
-        if connect.is_json() {
-            println!(
-                "{}",
-                json!({
-                    "queue": name, "share": usage as f64 / 1e9, "weight": share.weight,
-                    "min": f64::from(share.min) / 1e3, "max": f64::from(share.max) / 1e3,
-                })
-            );
-            continue;
-        }
+    let share = |name: &str| view.queues.get(name).copied().unwrap_or_default();
+    let json = |(name, usage): (String, u64)| {
+        let QueueShare { weight, min, max } = share(&name);
+        json!({
+            "queue": name, "share": usage as f64 / 1e9, "weight": weight,
+            "min": f64::from(min) / 1e3, "max": f64::from(max) / 1e3,
+        })
+    };
+    let row = |(name, usage): (String, u64)| {
+        let QueueShare { weight, min, max } = share(&name);
+        let [min, max] = [min, max].map(|milli| f64::from(milli) / 10.0);
         let usage = format!("has {:.1} %", usage as f64 / 1e7);
-        let [min, max] = [percent(share.min), percent(share.max)];
-        let weight = format!("weight {}", share.weight);
-        rows.push([name, usage, weight, format!("min {min}"), format!("max {max}")]);
-    }
-    table::print(["queue", "share", "weight", "min", "max"], &rows);
+        [name, usage, format!("weight {weight}"), format!("min {min} %"), format!("max {max} %")]
+    };
+    connect.print_list(capacity.queues, json, ["queue", "share", "weight", "min", "max"], row);
 }
 
 /// Prints one line per licence.
 pub(super) fn print_licences(connect: &ConnectArgs, view: &JobSnapshot) {
     let free_licences = free_capacity(&view.cluster_state(now_ms())).licences;
-    if view.licences.is_empty() && !connect.is_json() {
-        println!(
-            "{}",
-            synod_supervisor::scoped(
-                "the cluster has no licences; add some with `synod job licence NAME COUNT`"
-            )
+    if view.licences.is_empty() {
+        connect.print_hint(
+            "the cluster has no licences; add some with `synod job licence NAME COUNT`",
         );
     }
     for ((name, licences), free) in view.licences.iter().zip(free_licences) {
-        match connect.is_json() {
-            true => {
-                println!("{}", json!({ "licence": name, "count": licences.count, "free": free }))
-            }
-            false => line!("{name}  {free} of {} free", licences.count),
-        }
+        let json = json!({ "licence": name, "count": licences.count, "free": free });
+        connect.print(json, format!("{name}  {free} of {} free", licences.count));
     }
 }

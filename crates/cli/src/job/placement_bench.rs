@@ -60,19 +60,15 @@ impl TrialArgs {
             let filled = rows.iter().map(|(name, gpus, cores)| {
                 serde_json::json!({ "rule": name, "gpus_percent": gpus, "cores_percent": cores })
             });
-            println!(
-                "{}",
-                serde_json::json!({
-                    "nodes": self.nodes, "tasks": self.tasks, "placed": placed,
-                    "seconds": seconds, "placed_per_second": rate,
-                    "filled": filled.collect::<Vec<_>>(),
-                })
-            );
-            return;
+            let json = serde_json::json!({
+                "nodes": self.nodes, "tasks": self.tasks, "placed": placed,
+                "seconds": seconds, "placed_per_second": rate, "filled": Vec::from_iter(filled),
+            });
+            return println!("{json}");
         }
         let row = |(name, gpus, cores): &(&str, f64, f64)| {
             [(*name).to_owned(), format!("{gpus:.1} % of GPUs"), format!("{cores:.1} % of cores")]
         };
-        table::print(["rule", "GPUs", "cores"], &rows.iter().map(row).collect::<Vec<_>>());
+        table::print(["rule", "GPUs", "cores"], rows.iter().map(row));
     }
 }

@@ -13,7 +13,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns a client as soon as a node with a quorum answers. All that it deploys counts as one change.
 pub(super) async fn connect(connect: &ConnectArgs) -> CliResult<JobClient> {
-    let jobs = JobClient::new(access::connect(&connect.endpoints).await?).as_one_batch();
+    let jobs = JobClient::new(connect.client().await?).as_one_batch();
     // Without either, a refused connection most likely means that there is no cluster.
     let is_expected = access::has_explicit_endpoints() || access::default_ca_file().is_some();
     let refused = "Connection refused";

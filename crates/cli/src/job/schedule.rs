@@ -5,7 +5,7 @@ use super::show;
 use crate::CliResult;
 use clap::Args;
 use hcl::{Block, Expression, Structure};
-use synod_jobs::{Job, JobError, JobRecord, JobSnapshot, MissedRuns, Overlap, Schedule, now_ms};
+use synod_jobs::{Job, JobRecord, JobSnapshot, MissedRuns, Overlap, Schedule, now_ms};
 use synod_supervisor::{line, printable};
 
 /// When a job runs.
@@ -71,7 +71,7 @@ pub(super) fn parse_periodic(block: &Block) -> CliResult<Schedule> {
 
 /// Returns a run of a scheduled job for the current time.
 pub(super) fn run_now(view: &JobSnapshot, name: &str) -> CliResult<Job> {
-    let stored = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+    let stored = super::find_job(view, name)?;
     if stored.record.job.schedule.is_none() {
         return Err(format!(
             "job {name:?} has no schedule; {} reruns it",

@@ -2,18 +2,17 @@
 
 use super::exec::{fetch_ticket, open};
 use crate::CliResult;
-use crate::client::{ConnectArgs, table};
+use crate::client::ConnectArgs;
 use http_body_util::{BodyExt, Limited};
 use serde_json::json;
 use std::time::Duration;
 use synod_jobs::exec::{Shell, ShellsRequest};
 use synod_jobs::{JobSnapshot, NodeState, now_ms};
-use tokio::task::JoinSet;
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-async fn ask(address: String, request: String, ticket: String) -> CliResult<Vec<Shell>> {
-    let body = open(&address, &request, &ticket, tokio::sync::mpsc::channel(1).1).await?;
+async fn ask(address: &str, request: &str, ticket: &str) -> CliResult<Vec<Shell>> {
+    let body = open(address, request, ticket, tokio::sync::mpsc::channel(1).1).await?;
     let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
     serde_json::from_slice(&body.to_bytes()).map_err(|e| e.to_string())
 }
@@ -26,18 +25,13 @@ pub(super) async fn run(
 ) -> CliResult {
     let request = json!(end.clone().map_or(ShellsRequest::List {}, |id| ShellsRequest::End { id }))
         .to_string();
-    let (ticket, mut calls) = (fetch_ticket(connect, &request).await?, JoinSet::new());
-    for (node, offer) in &view.offers {
-        let call = ask(offer.record.address.clone(), request.clone(), ticket.clone());
-        let (node, call) =
-            (node.clone(), tokio::time::timeout(Duration::from_secs(connect.timeout), call));
-        calls.spawn(async move {
-            (node, call.await.unwrap_or_else(|elapsed| Err(elapsed.to_string())))
-        });
-    }
+    let ticket = fetch_ticket(connect, &request).await?;
+    let calls = view.offers.values().map(|offer| {
+        tokio::time::timeout(connect.time_limit(), ask(&offer.record.address, &request, &ticket))
+    });
     let (mut shells, mut failures) = (Vec::new(), Vec::new());
-    for (node, found) in calls.join_all().await {
-        match found {
+    for (node, found) in view.offers.keys().zip(futures_util::future::join_all(calls).await) {
+        match found.unwrap_or_else(|elapsed| Err(elapsed.to_string())) {
             Ok(found) => shells.extend(found),
             Err(reason) => {
                 failures.push(format!("cannot ask {node}, which may be down or too old: {reason}"))
@@ -62,25 +56,12 @@ pub(super) async fn run(
 }
 
 fn print(connect: &ConnectArgs, shells: &[Shell]) {
-    if connect.is_json() {
-        return shells.iter().for_each(|shell| println!("{}", json!(shell)));
-    }
     let row = |shell: &Shell| {
         let Shell { id, job, task, user, address, command, since_ms } = shell.clone();
-        let age = humantime::format_duration(Duration::from_secs(
-            now_ms().saturating_sub(since_ms) / 1_000,
-        ));
-        [
-            id,
-            format!("{job}/{task}"),
-            user.unwrap_or_default(),
-            address,
-            age.to_string(),
-            format!("{:?}", command.join(" ")),
-        ]
+        let age = Duration::from_secs(now_ms().saturating_sub(since_ms) / 1_000);
+        let (age, command) = (humantime::format_duration(age), format!("{:?}", command.join(" ")));
+        [id, format!("{job}/{task}"), user.unwrap_or_default(), address, age.to_string(), command]
     };
-    table::print(
-        ["ID", "TASK", "USER", "FROM", "AGE", "COMMAND"],
-        &shells.iter().map(row).collect::<Vec<_>>(),
-    );
+    let headings = ["ID", "TASK", "USER", "FROM", "AGE", "COMMAND"];
+    connect.print_list(shells, |shell| json!(shell), headings, row);
 }

@@ -29,6 +29,10 @@ pub(super) fn printable_lines(text: &str, prefix: &str) -> String {
     indent(&lines.join("\n"), prefix)
 }
 
+pub(super) fn pending_message(name: &str, reason: impl ToString) -> String {
+    format!("{name} is pending\n{}", indent(&reason.to_string(), "  "))
+}
+
 /// Formats the error for a job that no node can run.
 pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
     let tasks =
@@ -43,10 +47,7 @@ pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
 }
 
 pub(super) fn print_submitted(connect: &ConnectArgs, name: &str) {
-    match connect.is_json() {
-        true => println!("{}", json!({ "job": name })),
-        false => line!("{name}"),
-    }
+    connect.print(json!({ "job": name }), name);
 }
 
 /// Prints where a job would be placed.
@@ -54,16 +55,13 @@ pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, dry_run: &DryRun) {
     if connect.is_json() {
         let placement_json = |(task, node): &(u32, String)| json!({ "task": task, "node": node });
         let victim = |(job, task, node): &(String, u32, String)| json!({ "job": job, "task": task, "node": node });
-        println!(
-            "{}",
-            json!({
-                "job": job.name,
-                "places": dry_run.placements.iter().map(placement_json).collect::<Vec<_>>(),
-                "victims": dry_run.victims.iter().map(victim).collect::<Vec<_>>(),
-                "why": dry_run.pending_reason.as_ref().map(explanation_json),
-            })
-        );
-        return;
+        let json = json!({
+            "job": job.name,
+            "places": dry_run.placements.iter().map(placement_json).collect::<Vec<_>>(),
+            "victims": dry_run.victims.iter().map(victim).collect::<Vec<_>>(),
+            "why": dry_run.pending_reason.as_ref().map(explanation_json),
+        });
+        return println!("{json}");
     }
     for (task, node) in dry_run.placements.iter().take(TASKS_SHOWN as usize) {
         line!("{}/{task} would start now on {}", job.name, display_inline(node.as_bytes()));
@@ -73,15 +71,11 @@ pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, dry_run: &DryRun) {
     }
     let waiting = job.count as usize - dry_run.placements.len();
     if waiting > 0 {
-        line!("{waiting} of {} would wait", format_task_count(job.count));
+        line!("{waiting} of {} would wait", crate::mapreduce::count(job.count.into(), "task"));
     }
     if let (Some(reason), true) = (&dry_run.pending_reason, dry_run.victims.is_empty()) {
         println!("{}", indent(&scoped(&reason.to_string()), "  "));
     }
-}
-
-fn format_task_count(count: u32) -> String {
-    if count == 1 { "1 task".into() } else { format!("{count} tasks") }
 }
 
 /// Returns a job's status for display. JSON output keeps the released values `runs` and `waits`.
@@ -151,8 +145,7 @@ pub(super) fn describe_release_step(record: &JobRecord) -> Option<String> {
 
 /// Prints a job's full status.
 pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -> CliResult {
-    let stored = view.jobs.get(name);
-    let stored = stored.ok_or_else(|| synod_jobs::JobError::NotFound(name.into()).to_string())?;
+    let stored = super::find_job(view, name)?;
     if connect.is_json() {
         println!("{}", view.status_json(stored, now_ms()));
         return Ok(());
@@ -203,17 +196,16 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     if job.job.count > TASKS_SHOWN {
         line!("  ({} more; use --output json to see all)", job.job.count - TASKS_SHOWN);
     }
+    let explain = |title: &str, reason: Explanation| {
+        println!("  {title}:\n{}", indent(&scoped(&reason.to_string()), "    "))
+    };
     if let Some(reason) = view.explain_pending(stored) {
-        println!("  pending:\n{}", indent(&scoped(&reason.to_string()), "    "));
+        explain("pending", reason);
     }
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
-        let reason = indent(&scoped(&reason.to_string()), "    ");
-        println!("  instances stay on a drained node until another node has capacity:\n{reason}");
+        explain("instances stay on a drained node until another node has capacity", reason);
     } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
-        let reason = indent(&scoped(&reason.to_string()), "    ");
-        println!(
-            "  the old version keeps running until there is capacity for the new one:\n{reason}"
-        );
+        explain("the old version keeps running until there is capacity for the new one", reason);
     }
     Ok(())
 }

@@ -10,8 +10,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use synod_jobs::model::units::{self, parse_bytes};
 use synod_jobs::{
-    ExtraResources, GpuRequest, Job, JobConstraint, JobSnapshot, PinnedImage, Port, Preferences,
-    Strategy,
+    GpuRequest, Job, JobConstraint, JobSnapshot, PinnedImage, Port, Preferences, Strategy,
 };
 use synod_jobs_placement::{Affinity, Input};
 use synod_supervisor::note;
@@ -161,64 +160,37 @@ pub(super) struct ResourceArgs {
 }
 
 impl ResourceArgs {
-    /// Returns a default job with these resources.
-    pub fn job(self) -> Job {
-        self.apply(Job::default())
-    }
-
     /// Overrides the job's resources with the flags that were given.
-    pub fn apply(&self, job: Job) -> Job {
-        let requested = self.extra_resources();
-        let previous = job.extras;
-        let extras = ExtraResources {
-            disk: self.disk.unwrap_or(previous.disk),
-            bandwidth: self.bandwidth.unwrap_or(previous.bandwidth),
-            gpus: if self.requests_gpus() { requested.gpus } else { previous.gpus },
-            ports: if requested.ports.is_empty() { previous.ports } else { requested.ports },
-            licences: if requested.licences.is_empty() {
-                previous.licences
-            } else {
-                requested.licences
-            },
-        };
-        let constraints = match self.constraints.is_empty() {
-            true => job.constraints,
-            false => self.constraints.clone(),
-        };
-        Job {
-            cores_milli: self.cores.unwrap_or(job.cores_milli),
-            memory: self.memory.unwrap_or(job.memory),
-            priority: self.priority.unwrap_or(job.priority),
-            queue: self.queue.clone().unwrap_or(job.queue),
-            extras,
-            constraints,
-            ..job
-        }
-    }
-
-    fn requests_gpus(&self) -> bool {
-        self.gpus.is_some()
-            || self.gpu_share.is_some()
+    pub fn apply(&self, mut job: Job) -> Job {
+        job.cores_milli = self.cores.unwrap_or(job.cores_milli);
+        job.memory = self.memory.unwrap_or(job.memory);
+        job.priority = self.priority.unwrap_or(job.priority);
+        job.queue = self.queue.clone().unwrap_or(job.queue);
+        job.extras.disk = self.disk.unwrap_or(job.extras.disk);
+        job.extras.bandwidth = self.bandwidth.unwrap_or(job.extras.bandwidth);
+        if self.gpus.or(self.gpu_share).is_some()
             || self.gpu_model.is_some()
             || self.gpu_memory.is_some()
-    }
-
-    fn extra_resources(&self) -> ExtraResources {
-        let default = GpuRequest::default();
-        let wants_gpus = self.requests_gpus();
-        let gpus = GpuRequest {
-            count: self.gpus.unwrap_or(default.count),
-            milli: self.gpu_share.unwrap_or(default.milli),
-            model: self.gpu_model.clone().unwrap_or_default(),
-            memory: self.gpu_memory.unwrap_or(0),
-        };
-        ExtraResources {
-            disk: self.disk.unwrap_or(0),
-            bandwidth: self.bandwidth.unwrap_or(0),
-            gpus: (wants_gpus && gpus.count > 0).then_some(gpus),
-            ports: self.ports.clone(),
-            licences: self.licences.iter().cloned().collect(),
+        {
+            let default = GpuRequest::default();
+            let gpus = GpuRequest {
+                count: self.gpus.unwrap_or(default.count),
+                milli: self.gpu_share.unwrap_or(default.milli),
+                model: self.gpu_model.clone().unwrap_or_default(),
+                memory: self.gpu_memory.unwrap_or(0),
+            };
+            job.extras.gpus = (gpus.count > 0).then_some(gpus);
         }
+        if !self.ports.is_empty() {
+            job.extras.ports.clone_from(&self.ports);
+        }
+        if !self.licences.is_empty() {
+            job.extras.licences = self.licences.iter().cloned().collect();
+        }
+        if !self.constraints.is_empty() {
+            job.constraints.clone_from(&self.constraints);
+        }
+        job
     }
 }
 
@@ -249,10 +221,6 @@ pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
 
 /// Default weight of an affinity.
 pub(super) const DEFAULT_WEIGHT: i32 = 50;
-
-fn default_affinity(constraint: JobConstraint) -> Affinity {
-    Affinity { to: constraint.into(), weight: DEFAULT_WEIGHT }
-}
 
 fn input(text: &str) -> Result<Input, String> {
     let (size, location) =
@@ -370,6 +338,7 @@ impl JobSpecArgs {
             .and_then(|program_path| program_path.rsplit('/').next())
             .unwrap_or_default();
         let program = program.split(':').next().filter(|_| image.is_some()).unwrap_or(program);
+        let affinity = |like: JobConstraint| Affinity { to: like.into(), weight: DEFAULT_WEIGHT };
         Job {
             // Add a random suffix, because other jobs may run the same program.
             name: self.name.unwrap_or_else(|| {
@@ -383,7 +352,7 @@ impl JobSpecArgs {
             protected_tasks: self.keep.unwrap_or(requested.protected_tasks),
             preferences: Preferences {
                 strategy: self.strategy.unwrap_or_default(),
-                affinities: self.affinities.into_iter().map(default_affinity).collect(),
+                affinities: self.affinities.into_iter().map(affinity).collect(),
                 kind: self.kind.unwrap_or_default(),
                 work_ms: self.work.unwrap_or(0).saturating_mul(1_000),
                 inputs: self.inputs,

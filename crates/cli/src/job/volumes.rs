@@ -2,7 +2,6 @@
 
 use crate::client::ConnectArgs;
 use std::path::Path;
-use std::time::Duration;
 use synod_jobs::{Job, JobClient, JobSnapshot, Registry};
 use synod_supervisor::{note, printable};
 
@@ -30,7 +29,7 @@ pub(super) async fn warn_of_unmounted_volumes(connect: &ConnectArgs, jobs: &JobC
         let image = image.clone();
         tokio::task::spawn_blocking(move || registry.volumes(&image)).await.ok()?.ok()
     };
-    let paths = tokio::time::timeout(Duration::from_secs(connect.timeout), read).await;
+    let paths = tokio::time::timeout(connect.time_limit(), read).await;
     let mut paths = paths.ok().flatten().unwrap_or_default();
     // A volume mounted at a parent directory covers the path, because nothing else is mounted
     // there.

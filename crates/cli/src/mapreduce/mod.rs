@@ -15,7 +15,7 @@ use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 pub use job_file::job_name;
 use screen::Screen;
-pub use screen::{OutputStyle, log_line};
+pub use screen::{OutputStyle, count, log_line};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -25,11 +25,10 @@ use synod_mapreduce_runner::{
     CancelHandle, JobError, JobRequest, LocalRunner, PreparedJob, prepare,
 };
 use synod_supervisor::note;
+use synod_supervisor::terminal::EXIT_INTERRUPTED;
 
 /// The Synod version recorded in plans. Nodes must run the same version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Exit code of an interrupted job.
-const EXIT_INTERRUPTED: i32 = 130;
 
 /// Arguments of `synod mapreduce`.
 #[derive(Args)]
@@ -157,8 +156,7 @@ pub fn run_job(
     tasks: Option<usize>,
     style: OutputStyle,
 ) -> Result<i32, JobError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| JobError::Io(format!("cannot start a runtime: {e}")))?;
+    let runtime = crate::runtime().map_err(JobError::Io)?;
     let job = prepare(spec, VERSION)?;
     let screen = Arc::new(Screen::new(&job.plan, style));
     let outcome = match backend {

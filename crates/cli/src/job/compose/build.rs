@@ -2,8 +2,8 @@
 
 use crate::CliResult;
 use std::io::Write;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use synod_compose::Build;
 use synod_jobs::Registry;
@@ -22,23 +22,11 @@ pub(super) fn find_engine() -> Option<&'static str> {
         .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).is_file()))
 }
 
-/// A private temporary directory, which is removed when this is dropped.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn create() -> CliResult<Scratch> {
-        let name = format!("synod-image-{}-{}", std::process::id(), synod_jobs::now_ms());
-        let dir = std::env::temp_dir().join(name);
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
-        created.map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
-        Ok(Scratch(dir))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+/// Creates a private temporary directory.
+fn scratch() -> CliResult<tempfile::TempDir> {
+    let private = std::fs::Permissions::from_mode(0o700);
+    let created = tempfile::Builder::new().prefix("synod-image-").permissions(private).tempdir();
+    created.map_err(|e| format!("cannot create a temporary directory: {e}"))
 }
 
 /// Builds the image `name`. Uses `platform`, if given, unless the Compose file sets one.
@@ -96,7 +84,7 @@ pub(super) async fn run(
         _ => None,
     };
     build(engine, name, settings, platform)?;
-    let scratch = Scratch::create()?;
+    let scratch = scratch()?;
     let run_error = |e: std::io::Error| format!("cannot run {engine}: {e}");
     // Without a tag, `docker save` would write all tags of the name.
     let has_tag = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
@@ -106,7 +94,7 @@ pub(super) async fn run(
         command.args(["save", &tagged]).stdout(Stdio::piped()).spawn().map_err(run_error)?;
     let mut saved = child.stdout.take().ok_or("cannot read the container engine's output")?;
     let progress = |size| note(&format!("{name}: uploading {}", format_bytes(size)));
-    let pushed = registry.push_saved(target, &mut saved, &scratch.0, &progress).await;
+    let pushed = registry.push_saved(target, &mut saved, scratch.path(), &progress).await;
     // The engine waits until the archive's padding has been read.
     let _ = std::io::copy(&mut saved, &mut std::io::sink());
     let status = child.wait().map_err(run_error)?;

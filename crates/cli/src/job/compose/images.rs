@@ -2,10 +2,10 @@
 
 mod team;
 
-use super::{ComposeArgs, build, logins};
+use super::{build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
-use crate::job::with_timeout;
+use crate::job::{DeployArgs, with_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project, Service};
@@ -37,18 +37,15 @@ pub(super) struct Missing {
 /// Pins each service's image to its digest, and adds the volumes that the image declares, which may
 /// add findings. A dry run pulls and builds nothing.
 pub(super) async fn pin(
-    connect: &ConnectArgs,
+    deploy: &DeployArgs,
     jobs: &JobClient,
     view: &JobSnapshot,
     project: &mut Project,
-    args: &ComposeArgs,
-    policy: Option<PullPolicy>,
 ) -> CliResult<Missing> {
-    if !with_timeout(connect, jobs.reads_all_images()).await? {
-        return team::pin(connect, jobs, view, project, args, policy).await;
+    if !with_timeout(&deploy.connect, jobs.reads_all_images()).await? {
+        return team::pin(deploy, jobs, view, project).await;
     }
-    let dry_run = args.dry_run;
-    let timeout = Duration::from_secs(connect.timeout);
+    let (args, policy, timeout) = (&deploy.compose, deploy.pull, deploy.connect.time_limit());
     let registry = discover(jobs, timeout).await?;
     let architectures = architectures(view);
     let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
@@ -66,7 +63,7 @@ pub(super) async fn pin(
         if let Some(settings) = build_settings(project, &name).filter(|_| !args.no_build)
             && let Ok(engine) = engine_for(&name, &settings, source).inspect_err(|why| note(why))
         {
-            if dry_run {
+            if args.dry_run {
                 note(&format!("{name} would be built with {engine}"));
             } else {
                 let built =
@@ -78,7 +75,7 @@ pub(super) async fn pin(
         } else if digest.is_none() || refreshes && origin.is_some() {
             match origin {
                 None => failure = Some("not in the cluster's registry".to_owned()),
-                Some(host) if dry_run => note(&format!("{name} would be pulled from {host}")),
+                Some(host) if args.dry_run => note(&format!("{name} would be pulled from {host}")),
                 Some(host) => match pull(&registry, &name, &host, &architectures).await {
                     Ok(pulled) => digest = Some(pulled),
                     // Someone may have pushed the copy because its registry is out of reach.
@@ -129,7 +126,7 @@ pub(in crate::job) async fn find_or_pull(
     name: &str,
     policy: PullPolicy,
 ) -> CliResult<Option<Digest>> {
-    let (timeout, always) = (Duration::from_secs(connect.timeout), policy == PullPolicy::Always);
+    let (timeout, always) = (connect.time_limit(), policy == PullPolicy::Always);
     let look_up = async {
         if !with_timeout(connect, jobs.reads_all_images()).await? {
             return Err(NEEDS_RIGHT_TO_PULL.to_owned());

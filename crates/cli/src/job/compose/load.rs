@@ -4,25 +4,23 @@ use super::ComposeArgs;
 use crate::CliResult;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
-use synod_supervisor::note;
+use synod_supervisor::{input, note};
 
 /// File stems for which Docker Compose looks for an override file in the same directory.
 const DEFAULT_STEMS: [&str; 2] = ["compose", "docker-compose"];
 
 /// Reads a text file. Returns `None` if it does not exist.
 fn read_text(path: &Path) -> CliResult<Option<String>> {
-    let file = match std::fs::File::open(path) {
+    let bytes = match std::fs::File::open(path).and_then(|file| input::read(file, FILE_BYTES_MAX)) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        file => file.map_err(|e| e.to_string())?,
+        Err(e) if e.kind() == ErrorKind::FileTooLarge => {
+            return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
+        }
+        bytes => bytes.map_err(|e| e.to_string())?,
     };
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
-    if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
-    }
     synod_base::decode_text(&bytes).map(Some).map_err(|e| e.to_string())
 }
 

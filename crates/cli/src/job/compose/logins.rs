@@ -70,8 +70,11 @@ fn find_in(
     let encoded = entry("auths").and_then(|entry| entry["auth"].as_str()).unwrap_or_default();
     let pair = BASE64_STANDARD.decode(encoded).ok().and_then(|pair| String::from_utf8(pair).ok());
     let pair = pair.as_deref().and_then(|pair| pair.split_once(':'));
-    Ok(pair
-        .map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
+    Ok(pair.map(login))
+}
+
+fn login((name, password): (&str, &str)) -> RegistryLogin {
+    RegistryLogin { username: name.into(), password: password.into() }
 }
 
 fn run_credential_helper(helper: &str, server: &str) -> CliResult<Option<RegistryLogin>> {
@@ -87,9 +90,7 @@ fn run_credential_helper(helper: &str, server: &str) -> CliResult<Option<Registr
     let output = child.wait_with_output().map_err(run_error)?;
     let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     let pair = answer["Username"].as_str().zip(answer["Secret"].as_str());
-    let pair = pair.filter(|(_, password)| !password.is_empty());
-    Ok(pair
-        .map(|(name, password)| RegistryLogin { username: name.into(), password: password.into() }))
+    Ok(pair.filter(|(_, password)| !password.is_empty()).map(login))
 }
 
 #[cfg(test)]
@@ -106,9 +107,7 @@ mod tests {
             },
             "credHelpers": { "cloud.example": "cloud" },
         });
-        let run_helper = |helper: &str, server: &str| {
-            Ok(Some(RegistryLogin { username: helper.into(), password: server.into() }))
-        };
+        let run_helper = |helper: &str, server: &str| Ok(Some(login((helper, server))));
         let login = |host: &str| {
             let found = find_in(&config, host, run_helper).expect("no helper fails");
             found.map(|login| format!("{} {}", login.username, login.password)).unwrap_or_default()

@@ -73,20 +73,19 @@ impl Uploads {
                             }
                             Some(_) => "",
                         };
-                        project
-                            .findings
-                            .refuse(&service_path, format!("{}: {error}{advice}", upload.path))
+                        let reason = format!("{}: {error}{advice}", upload.path);
+                        project.findings.refuse(&service_path, reason)
                     }
                 }
             }
         }
         for (name, source) in &project.secrets {
-            match source.as_ref().map(read_limited).transpose() {
-                Ok(value) => drop(
-                    uploads
-                        .secrets
-                        .insert(name.clone(), value.map(|one| BASE64_STANDARD.encode(one))),
-                ),
+            match source
+                .as_ref()
+                .map(|one| Ok(BASE64_STANDARD.encode(read_limited(one)?)))
+                .transpose()
+            {
+                CliResult::Ok(value) => drop(uploads.secrets.insert(name.clone(), value)),
                 Err(error) => project.findings.refuse("secrets", format!("{name}: {error}")),
             }
         }

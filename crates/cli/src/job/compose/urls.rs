@@ -2,11 +2,10 @@
 
 use crate::client::ConnectArgs;
 use crate::client::routes::certificates;
-use std::time::Duration;
 use synod_client::Client;
 use synod_compose::{Project, Service};
 use synod_jobs::model::releases::{Action, Plan};
-use synod_supervisor::{line, note, printable};
+use synod_supervisor::{line, note};
 
 /// The ports at which a container probably serves HTTP.
 const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
@@ -18,7 +17,7 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
             let mut url = format!("http://{route}");
             if *wants_certificates {
                 let obstacle = certificates::obstacle(client, route);
-                let obstacle = tokio::time::timeout(Duration::from_secs(connect.timeout), obstacle);
+                let obstacle = tokio::time::timeout(connect.time_limit(), obstacle);
                 url = match obstacle.await.ok().flatten() {
                     Some(obstacle) => {
                         format!("https://{route}, once it has a certificate ({obstacle})")
@@ -26,7 +25,7 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
                     None => format!("https://{route}"),
                 };
             }
-            line!("{}: {}", job.name, printable(&url));
+            line!("{}: {url}", job.name);
         }
     }
     let is_new_web_server = |service: &&Service| {

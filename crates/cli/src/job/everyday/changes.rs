@@ -15,7 +15,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use synod_jobs::model::releases;
 use synod_jobs::{DEFAULT_APPLICATION, Job, JobChange, JobClient, JobSnapshot, TaskState, now_ms};
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// Arguments of the commands that take any number of services.
 #[derive(Args)]
@@ -132,13 +132,8 @@ async fn restart_instance(finder: &Finder, job: &FoundJob, instance: u32) -> Cli
         }
         match &task.state {
             TaskState::Running { node, token, .. } if *token > old && task.healthy_ms.is_some() => {
-                match connect.is_json() {
-                    true => println!(
-                        "{}",
-                        json!({ "job": name, "instance": instance, "nodes": [node] })
-                    ),
-                    false => line!("{label} is healthy, at {node}"),
-                }
+                let json = json!({ "job": name, "instance": instance, "nodes": [node] });
+                connect.print(json, format!("{label} is healthy, at {node}"));
                 return Ok(());
             }
             TaskState::Ended { end, .. } => return Err(format!("{label} has ended: {end}")),

@@ -62,10 +62,8 @@ impl CopyArgs {
         };
         warnings.lines().for_each(note);
         if finder.connect.is_json() {
-            println!(
-                "{}",
-                json!({ "job": instance.job, "source": source, "destination": destination })
-            );
+            let json = json!({ "job": instance.job, "source": source, "destination": destination });
+            println!("{json}");
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_jobs::logs::{ErrorGroup, LogFilter, LoggedError, group_errors};
-use synod_supervisor::{note, printable};
+use synod_supervisor::{line, note};
 
 /// Arguments of `synod errors`.
 #[derive(Args)]
@@ -69,9 +69,8 @@ impl ErrorsArgs {
                 });
                 println!("{object}");
             } else if self.id.is_some() {
-                println!("{} at {last}:", printable(&service));
-                text.lines()
-                    .for_each(|line| println!("{}", printable(&line.replace('\t', "    "))));
+                line!("{service} at {last}:");
+                text.lines().for_each(|line| line!("{}", line.replace('\t', "    ")));
             } else {
                 let place = if location.is_empty() { location } else { format!(", in {location}") };
                 let [first, last] = [first, last].map(|time| time[5..19].replace('T', " "));

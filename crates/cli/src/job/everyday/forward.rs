@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use synod_jobs::exec::{Builtin, FRAME_BYTES_MAX, FrameKind};
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -47,13 +47,9 @@ impl ForwardArgs {
                 format!("cannot listen on port {local}: {e}; use LOCAL:{port}, or :{port} for any")
             })?;
             let address = listener.local_addr().map_err(|e| e.to_string())?;
-            match finder.connect.is_json() {
-                true => println!(
-                    "{}",
-                    json!({ "job": instance.job, "address": address, "target": port })
-                ),
-                false => line!("{address} leads to port {port} of {}, until Ctrl-C", instance.job),
-            }
+            let json = json!({ "job": instance.job, "address": address, "target": port });
+            let text = format!("{address} leads to port {port} of {}, until Ctrl-C", instance.job);
+            finder.connect.print(json, text);
             tokio::spawn(serve(listener, instance.clone(), port));
         }
         std::future::pending().await

@@ -2,7 +2,9 @@
 
 use super::target::{Finder, Intent, ProjectArgs, Selection, label, short_name};
 use crate::CliResult;
-use crate::job::log_search::{POLL_INTERVAL, Search, format_time, line_json, parse_time, task_of};
+use crate::job::log_search::{
+    POLL_INTERVAL, Search, format_time, grep_filter, line_json, parse_time, task_of,
+};
 use crate::job::logs::{watch_views, write_stream};
 use crate::job::output::OutputClient;
 use clap::Args;
@@ -55,13 +57,8 @@ pub struct LogsArgs {
 struct Tail(Option<usize>);
 
 fn parse_tail(text: &str) -> CliResult<Tail> {
-    match text {
-        "all" => Ok(Tail(None)),
-        _ => text
-            .parse()
-            .map(|count| Tail(Some(count)))
-            .map_err(|_| "expected a number, or all".into()),
-    }
+    let count = (text != "all").then(|| text.parse()).transpose();
+    count.map(Tail).map_err(|_| "expected a number, or all".into())
 }
 
 /// One job whose lines are printed.
@@ -153,13 +150,11 @@ impl Feed {
 
 impl LogsArgs {
     pub(super) async fn run(self) -> CliResult {
-        let grep = self.grep.as_deref().map(LogFilter::pattern).transpose();
         let filter = LogFilter {
             since_ms: self.since,
             until_ms: self.until,
-            grep: grep.map_err(|error| format!("--grep: {error}"))?,
             tail: self.tail.and_then(|tail| tail.0),
-            ..LogFilter::default()
+            ..grep_filter(self.grep.as_deref())?
         };
         let finder = self.project.open(Intent::Read).await?;
         let mut feeds = Vec::new();

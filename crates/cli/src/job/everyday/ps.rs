@@ -263,7 +263,7 @@ impl PsArgs {
             }
         } else {
             let headings = ["NAME", "STATE", "VERSION", "NODE", "PORTS", "RESTARTS", "STATUS"];
-            table::print(headings, &shown.into_iter().map(cells).collect::<Vec<_>>());
+            table::print(headings, shown.into_iter().map(cells));
         }
         standings.iter().filter(|_| !self.quiet && !self.services).for_each(|text| note(text));
         Ok(())

@@ -1,10 +1,9 @@
 //! `synod release` and `synod env`: an application's releases, without its checkout.
 
 use super::changes::find_running_service;
-use super::releases::{HIDDEN, differences, parse_version};
+use super::releases::{differences, parse_version, print_differences};
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::client::table;
 use crate::job::follow::{describe_kind, print_notices};
 use crate::job::log_search::format_time;
 use crate::job::{variables, with_timeout};
@@ -12,19 +11,13 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs::model::releases::{self, Content, Plan, RunId};
+use synod_jobs::model::releases::{self, Content};
 use synod_jobs::{Job, Scope};
 use synod_supervisor::{line, note, printable};
 
-/// Arguments of `synod release`.
-#[derive(Args)]
-pub struct ReleaseArgs {
-    #[command(subcommand)]
-    command: ReleaseCommand,
-}
-
+/// The subcommands of `synod release`.
 #[derive(Subcommand)]
-enum ReleaseCommand {
+pub enum ReleaseCommand {
     /// List the application's releases, with their authors and results
     List(ProjectArgs),
     /// Print the Compose files of a release
@@ -76,28 +69,20 @@ fn to_json(finder: &Finder, ReleaseStatus { release, outcome, .. }: &ReleaseStat
 }
 
 async fn list(finder: &Finder) -> CliResult {
-    let rows =
-        Vec::from_iter(read(finder, None, false).await?.iter().map(|one| to_json(finder, one)));
-    if finder.connect.is_json() {
-        rows.iter().for_each(|row| println!("{row}"));
-        return Ok(());
-    }
-    let cells = |row: &Value| {
+    let statuses = read(finder, None, false).await?;
+    let cells = |row: Value| {
         let [state, kind, time, user, commit, error] =
             ["state", "kind", "time", "user", "commit", "error"]
                 .map(|name| row[name].as_str().unwrap_or("-"));
-        let (time, dirty) = (
-            time.split('.').next().unwrap_or(time),
-            commit.split_once('-').map_or("", |_| "-dirty"),
-        );
+        let time = time.split('.').next().unwrap_or(time);
+        let dirty = if commit.contains('-') { "-dirty" } else { "" };
         let commit = commit.get(..8).map_or(commit.to_owned(), |short| format!("{short}{dirty}"));
         [&row["release"].to_string(), state, kind, &format!("{time}Z"), user, &commit, error]
             .map(printable)
     };
-    table::print(
-        ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "ERROR"],
-        &Vec::from_iter(rows.iter().map(cells)),
-    );
+    let headings = ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "ERROR"];
+    let rows = statuses.iter().map(|one| to_json(finder, one));
+    finder.connect.print_list(rows, |row| row, headings, cells);
     Ok(())
 }
 
@@ -149,11 +134,9 @@ fn compare(old: &Content<Job>, new: &Content<Job>, show_values: bool) -> Vec<(St
                 let [from, to] = [old, new]
                     .map(|one| json!(Vec::from_iter(one.depends_on.iter().map(|on| &on.job))));
                 settings.extend((from != to).then(|| ("depends_on".into(), [from, to])));
-                found.extend(
-                    settings
-                        .into_iter()
-                        .map(|(setting, values)| (format!("{job}: {setting}"), values)),
-                );
+                for (setting, values) in settings {
+                    found.push((format!("{job}: {setting}"), values));
+                }
             }
             sides => {
                 found.push((job, sides.map(|side| side.map_or("absent", |_| "present").into())))
@@ -175,20 +158,8 @@ async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult 
     let (old, new) =
         (read(finder, Some(*from), false).await?, read(finder, Some(*to), false).await?);
     let differences = compare(&old[0].release.content, &new[0].release.content, show_values);
-    if differences.is_empty() {
-        note(&format!("releases {from} and {to} have the same settings"));
-    } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {
-        note("--show-values shows the values of variables");
-    }
-    for (setting, [old, new]) in differences {
-        match finder.connect.is_json() {
-            true => println!(
-                "{}",
-                json!({ "from": from, "to": to, "setting": setting, "old": old, "new": new })
-            ),
-            false => line!("{}", printable(&format!("{setting}: {old} -> {new}"))),
-        }
-    }
+    let subject = format!("releases {from} and {to}");
+    print_differences(&finder.connect, &subject, json!({ "from": from, "to": to }), differences);
     Ok(())
 }
 
@@ -200,38 +171,33 @@ async fn follow(finder: &Finder) -> CliResult {
     let run = run.ok_or_else(|| {
         format!("{} has no releases: `synod deploy` records one", application.name)
     })?;
-    let plan = Plan { run: Some(RunId { id: run.id, kind: run.kind.clone() }), ..Plan::default() };
-    application.follow(&plan, false).await?;
+    application.follow_run(run).await?;
     note(&format!("{} of {} has succeeded", run.kind, application.name));
     Ok(())
 }
 
-impl ReleaseArgs {
+impl ReleaseCommand {
     pub(super) async fn run(self) -> CliResult {
         use ReleaseCommand::{Cancel, Diff, Follow, List, Show};
         let (List(project)
         | Show { project, .. }
         | Diff { project, .. }
         | Follow(project)
-        | Cancel(project)) = &self.command;
+        | Cancel(project)) = &self;
         let finder = project.open(Intent::Change).await?;
-        match &self.command {
+        match &self {
             List(_) => list(&finder).await,
             Show { number, .. } => show(&finder, *number).await,
             Diff { numbers, show_values, .. } => diff(&finder, numbers, *show_values).await,
             Follow(_) => follow(&finder).await,
             Cancel(_) => {
                 let application = finder.whole(finder.application()?);
-                let plan = application.submit(releases::Intent::Cancel, false).await?;
-                match finder.connect.is_json() {
-                    true => println!(
-                        "{}",
-                        json!({ "application": application.name, "release": plan.release, "state": "cancelled" })
-                    ),
-                    false => {
-                        line!("{}: cancelled; `synod ps` shows what was changed", application.name)
-                    }
-                }
+                let (plan, name) =
+                    (application.submit(releases::Intent::Cancel, false).await?, application.name);
+                finder.connect.print(
+                    json!({ "application": name, "release": plan.release, "state": "cancelled" }),
+                    format!("{name}: cancelled; `synod ps` shows what was changed"),
+                );
                 Ok(())
             }
         }
@@ -261,10 +227,9 @@ impl EnvArgs {
         variables.extend(self.set.into_iter().map(|(name, value)| (name, Some(value))));
         if variables.is_empty() {
             for (name, value) in &finder.find(&self.target).await?.only_job("env")?.spec().env {
-                match finder.connect.is_json() {
-                    true => println!("{}", json!({ "name": name, "value": value })),
-                    false => line!("{}", printable(&format!("{name}={value}"))),
-                }
+                finder
+                    .connect
+                    .print(json!({ "name": name, "value": value }), format!("{name}={value}"));
             }
             return Ok(());
         }

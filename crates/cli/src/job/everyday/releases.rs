@@ -3,17 +3,17 @@
 use super::changes::ServicesArgs;
 use super::target::{FoundJob, Intent, short_name};
 use crate::CliResult;
-use crate::client::table;
+use crate::client::ConnectArgs;
 use crate::job::log_search::format_time;
 use clap::Args;
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_jobs::{Job, JobRecord};
-use synod_supervisor::{line, note};
+use std::iter::repeat;
+use synod_jobs::{Job, Release};
+use synod_supervisor::note;
 
 /// Replaces the value of a variable, which may be a password.
-pub(super) const HIDDEN: &str = "(hidden)";
+const HIDDEN: &str = "(hidden)";
 
 /// Arguments of `synod releases`.
 #[derive(Args)]
@@ -33,38 +33,6 @@ pub struct ReleasesArgs {
 pub(super) fn parse_version(text: &str) -> CliResult<u64> {
     let number = text.strip_prefix('v').unwrap_or(text).parse();
     number.map_err(|_| "expected a version from `synod releases`, after the service's name".into())
-}
-
-#[derive(Serialize)]
-struct Release {
-    application: String,
-    service: String,
-    version: u64,
-    state: &'static str,
-    image: Option<String>,
-    /// The settings that differ from the next older version.
-    changes: Vec<String>,
-    /// The reason why the version failed.
-    error: Option<String>,
-    /// Who deployed it, in a cluster with users.
-    user: Option<String>,
-    /// The time of the deployment, in RFC 3339.
-    time: Option<String>,
-}
-
-/// Returns a service's versions, newest first.
-fn releases(record: &JobRecord) -> impl Iterator<Item = Release> {
-    record.releases().into_iter().map(|release| Release {
-        application: record.job.application_name().to_owned(),
-        service: short_name(&record.job).to_owned(),
-        version: release.version,
-        state: release.state,
-        image: release.image,
-        changes: release.changes,
-        error: release.error,
-        user: release.user,
-        time: release.at_ms.map(format_time),
-    })
 }
 
 /// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
@@ -104,27 +72,45 @@ pub(super) fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(Strin
         .collect()
 }
 
+/// Prints the differences between the two sides of `subject`. Each line of JSON begins like `head`.
+pub(super) fn print_differences(
+    connect: &ConnectArgs,
+    subject: &str,
+    mut head: Value,
+    differences: Vec<(String, [Value; 2])>,
+) {
+    if differences.is_empty() {
+        note(&format!("{subject} have the same settings"));
+    } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {
+        note("--show-values shows the values of variables");
+    }
+    for (setting, [old, new]) in differences {
+        let text = format!("{setting}: {old} -> {new}");
+        (head["setting"], head["old"], head["new"]) = (setting.into(), old, new);
+        connect.print(&head, text);
+    }
+}
+
 impl ReleasesArgs {
     pub(super) async fn run(self) -> CliResult {
         let finder = self.services.project.open(Intent::Read).await?;
         let selections = finder.find_all(&self.services.targets).await?;
         let jobs = selections.iter().flat_map(|selection| &selection.jobs);
         let services: Vec<&FoundJob> = jobs.filter(|job| job.spec().is_service).collect();
-        let is_json = finder.connect.is_json();
         match (&services[..], &self.diff) {
             ([], _) => Err("found no long-running service, and only those have versions".into()),
-            ([job], Some(numbers)) => self.print_differences(job, numbers, is_json),
+            ([job], Some(numbers)) => self.compare(&finder.connect, job, numbers),
             (_, Some(_)) => {
                 Err("each service has its own versions: `synod releases SERVICE --diff`".into())
             }
             (_, None) => {
-                print_releases(&services, is_json);
+                print_releases(&finder.connect, &services);
                 Ok(())
             }
         }
     }
 
-    fn print_differences(&self, job: &FoundJob, numbers: &[u64], is_json: bool) -> CliResult {
+    fn compare(&self, connect: &ConnectArgs, job: &FoundJob, numbers: &[u64]) -> CliResult {
         let (kept, label) = (job.record().versions(), job.label());
         let find = |given: Option<&u64>, default: usize| {
             let found = match given {
@@ -139,39 +125,31 @@ impl ReleasesArgs {
         let ((from, old, _), (to, new, _)) = (find(numbers.first(), 1)?, find(numbers.get(1), 0)?);
         // Scaling creates no version.
         let differences = differences(&old.with_size_of(new), new, self.show_values);
-        if differences.is_empty() {
-            note(&format!("versions {from} and {to} of {label} have the same settings"));
-        } else if differences.iter().any(|(_, values)| values.contains(&HIDDEN.into())) {
-            note("--show-values shows the values of variables");
-        }
-        for (setting, [old, new]) in differences {
-            match is_json {
-                true => println!(
-                    "{}",
-                    json!({ "job": job.name, "from": from, "to": to, "setting": setting, "old": old, "new": new })
-                ),
-                false => line!("{setting}: {old} -> {new}"),
-            }
-        }
+        let subject = format!("versions {from} and {to} of {label}");
+        let head = json!({ "job": job.name, "from": from, "to": to });
+        print_differences(connect, &subject, head, differences);
         Ok(())
     }
 }
 
-fn print_releases(services: &[&FoundJob], is_json: bool) {
-    let mut rows = Vec::new();
-    for job in services {
-        for release in releases(job.record()) {
-            if is_json {
-                println!("{}", json!(release));
-                continue;
-            }
-            let Release { version, state, image, changes, error, user, time, .. } = release;
-            let time = time.and_then(|time| Some(format!("{}Z", time.split_once('.')?.0)));
-            let [image, time, user] =
-                [image, time, user].map(|cell| cell.unwrap_or_else(|| "-".into()));
-            let changes = error.unwrap_or_else(|| changes.join(", "));
-            rows.push([job.label(), version.to_string(), state.into(), image, time, user, changes]);
-        }
-    }
-    table::print(["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "CHANGES"], &rows);
+/// Prints each service's versions, newest first.
+fn print_releases(connect: &ConnectArgs, services: &[&FoundJob]) {
+    let releases = services.iter().flat_map(|job| repeat(*job).zip(job.record().releases()));
+    let json = |(job, one): (&FoundJob, Release)| {
+        json!({
+            "application": job.application(), "service": short_name(job.spec()),
+            "version": one.version, "state": one.state, "image": one.image, "changes": one.changes,
+            "error": one.error, "user": one.user, "time": one.at_ms.map(format_time),
+        })
+    };
+    let row = |(job, one): (&FoundJob, Release)| {
+        let time =
+            one.at_ms.and_then(|ms| Some(format!("{}Z", format_time(ms).split_once('.')?.0)));
+        let [image, time, user] =
+            [one.image, time, one.user].map(|cell| cell.unwrap_or("-".into()));
+        let changes = one.error.unwrap_or_else(|| one.changes.join(", "));
+        [job.label(), one.version.to_string(), one.state.into(), image, time, user, changes]
+    };
+    let headings = ["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "CHANGES"];
+    connect.print_list(releases, json, headings, row);
 }

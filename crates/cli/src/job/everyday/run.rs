@@ -73,9 +73,7 @@ impl RunArgs {
         if let Some(reason) = view.describe_lost_volume(&service.name) {
             return Err(format!("cannot run a command for {}: {reason}", service.label()));
         }
-        if let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty) {
-            return Err(show::unplaceable_message(&job, &reason));
-        }
+        crate::job::check_placeable(&view, &job)?;
         let mut signals = Signals::listen()?;
         with_timeout(connect, jobs.submit(&job)).await?;
         if self.detach {
@@ -194,7 +192,7 @@ async fn wait_running(finder: &Finder, name: &str) -> CliResult<JobSnapshot> {
             () = tokio::time::sleep(REPORT_DELAY) => {
                 let reason = view.explain_pending(stored).map(|reason| reason.to_string());
                 if let Some(reason) = reason.filter(|reason| reported.as_ref() != Some(reason)) {
-                    note(&format!("{name} is pending\n{}", show::indent(&reason, "  ")));
+                    note(&show::pending_message(name, &reason));
                     reported = Some(reason);
                 }
             }

@@ -4,9 +4,9 @@
 
 use super::target::{Finder, FoundJob, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::client::{password, table};
+use crate::client::password;
 use crate::job::{variables, with_timeout};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -16,7 +16,7 @@ use synod_compose::read_secrets;
 use synod_jobs::Job;
 use synod_jobs::model::releases::{secret_file, version_directory};
 use synod_jobs_placement::validate_name;
-use synod_supervisor::{line, note};
+use synod_supervisor::note;
 
 /// The size limit of the cluster's files, bytes.
 const VALUE_BYTES_MAX: u64 = 256 << 10;
@@ -39,9 +39,9 @@ pub enum SecretCommand {
     },
     /// Set a secret for each NAME=VALUE line on stdin, in the format of .env. Put a value with $ or # in
     /// single quotes
-    Import(Application),
+    Import(ProjectArgs),
     /// List the secrets, and the services that use them
-    List(Application),
+    List(ProjectArgs),
     /// Delete secrets
     #[command(alias = "unset")]
     Remove {
@@ -54,12 +54,6 @@ pub enum SecretCommand {
         #[command(flatten)]
         project: ProjectArgs,
     },
-}
-
-#[derive(Args)]
-pub struct Application {
-    #[command(flatten)]
-    project: ProjectArgs,
 }
 
 /// Reads a file, or stdin for `-`.
@@ -124,8 +118,8 @@ impl SecretCommand {
     pub(super) async fn run(self) -> CliResult {
         let (SecretCommand::Set { project, .. }
         | SecretCommand::Remove { project, .. }
-        | SecretCommand::Import(Application { project })
-        | SecretCommand::List(Application { project })) = &self;
+        | SecretCommand::Import(project)
+        | SecretCommand::List(project)) = &self;
         let finder = project.open(Intent::Change).await?;
         let application = finder.application()?.to_owned();
         validate_name("application", &application)?;
@@ -182,10 +176,7 @@ impl Secrets {
     fn print(&self, name: &str, state: &str) {
         let mut object = self.describe(name);
         object["state"] = state.into();
-        match self.finder.connect.is_json() {
-            true => println!("{object}"),
-            false => line!("{name}: {state}"),
-        }
+        self.finder.connect.print(object, format!("{name}: {state}"));
     }
 
     async fn set(&self, values: Vec<(String, Vec<u8>)>) -> CliResult {
@@ -245,12 +236,13 @@ impl Secrets {
         if names.is_empty() {
             note(&format!("{} has no secrets; `synod secret set` adds one", self.application));
         }
-        if self.finder.connect.is_json() {
-            names.iter().for_each(|name| println!("{}", self.describe(name)));
-        } else {
-            let row = |name: &String| [name.clone(), self.users(name).join(", ")];
-            table::print(["NAME", "USED BY"], &Vec::from_iter(names.iter().map(row)));
-        }
+        let row = |name: &String| [name.clone(), self.users(name).join(", ")];
+        self.finder.connect.print_list(
+            &names,
+            |name| self.describe(name),
+            ["NAME", "USED BY"],
+            row,
+        );
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use super::target::Finder;
 use crate::CliResult;
 use crate::client::ConnectArgs;
-use crate::job::exec::{ExecArgs, explain_start_failure, start_session};
+use crate::job::exec::{explain_start_failure, find_run, start_session};
 use crate::job::with_timeout;
 use synod_jobs::JobClient;
 use synod_jobs::exec::{Builtin, ExecRequest, FrameKind};
@@ -41,9 +41,7 @@ impl Instance {
     }
 
     async fn find_run(&self) -> CliResult<(String, String)> {
-        let view = with_timeout(&self.connect, self.jobs.view()).await?;
-        let job = self.job.clone();
-        ExecArgs { job, task: self.number, no_tty: true, command: Vec::new() }.find_run(&view)
+        find_run(&with_timeout(&self.connect, self.jobs.view()).await?, &self.job, self.number)
     }
 
     /// Starts a command, which is killed if the sender of its input frames is dropped.

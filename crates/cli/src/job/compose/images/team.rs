@@ -3,29 +3,26 @@
 //! Such a user builds into the application's own repositories, and a node looks all images up. A pull
 //! would write to a repository that all applications share, so only an administrator pulls.
 
-use super::super::{ComposeArgs, build};
+use super::super::build;
 use super::{Missing, NEEDS_RIGHT_TO_PULL, PullPolicy};
 use crate::CliResult;
-use crate::client::ConnectArgs;
-use crate::job::with_timeout;
+use crate::job::{DeployArgs, with_timeout};
 use std::collections::BTreeMap;
-use std::time::Duration;
 use synod_compose::{Build, ImageSource, Project};
 use synod_jobs::api::ImageResponse;
 use synod_jobs::{ImageReference, JobClient, JobSnapshot, PinnedImage, Registry};
 use synod_supervisor::{note, printable};
 
 struct Team<'a> {
-    connect: &'a ConnectArgs,
+    deploy: &'a DeployArgs,
     jobs: &'a JobClient,
-    args: &'a ComposeArgs,
     application: String,
     architectures: Vec<String>,
 }
 
 impl Team<'_> {
     async fn find(&self, name: &str) -> CliResult<ImageResponse> {
-        let found = with_timeout(self.connect, self.jobs.image(name)).await?;
+        let found = with_timeout(&self.deploy.connect, self.jobs.image(name)).await?;
         found.ok_or_else(|| "the node is too old to look up images: upgrade all nodes".to_owned())
     }
 
@@ -40,7 +37,7 @@ impl Team<'_> {
         let engine = super::engine_for(name, settings, source).map_err(|reason| {
             format!("{reason}; to deploy the image that was last pushed as {own}, pass --no-build")
         })?;
-        if self.args.dry_run {
+        if self.deploy.compose.dry_run {
             note(&format!("{name} would be built with {engine}, and pushed as {own}"));
             return Ok(self.find(own).await.ok());
         }
@@ -87,19 +84,17 @@ fn own_names(registry: &Registry, project: &Project) -> CliResult<BTreeMap<Strin
 
 /// Like [`super::pin`]. It renames each built image after the repository that holds it.
 pub(super) async fn pin(
-    connect: &ConnectArgs,
+    deploy: &DeployArgs,
     jobs: &JobClient,
     view: &JobSnapshot,
     project: &mut Project,
-    args: &ComposeArgs,
-    policy: Option<PullPolicy>,
 ) -> CliResult<Missing> {
     let (application, architectures) = (project.name.clone(), super::architectures(view));
-    let team = Team { connect, jobs, args, application, architectures };
+    let (team, policy) = (Team { deploy, jobs, application, architectures }, deploy.pull);
     let refusal = |reason: String| format!("nothing was deployed: {reason}");
     let (mut registry, mut renames) = (None, BTreeMap::new());
     if project.services.iter().any(|service| service.build.is_some()) {
-        let found = super::discover(jobs, Duration::from_secs(connect.timeout)).await?;
+        let found = super::discover(jobs, deploy.connect.time_limit()).await?;
         renames = own_names(&found, project).map_err(refusal)?;
         registry = Some(found);
     }
@@ -107,7 +102,7 @@ pub(super) async fn pin(
     let (mut names, mut reasons) = (Vec::new(), Vec::new());
     for (name, source) in super::sources(project) {
         let mut own = renames.get(&name).unwrap_or(&name);
-        let settings = super::build_settings(project, &name).filter(|_| !args.no_build);
+        let settings = super::build_settings(project, &name).filter(|_| !deploy.compose.no_build);
         let found = if let Some((settings, registry)) = settings.zip(registry.as_ref()) {
             team.build(registry, (&name, own), &settings, source).await.map_err(refusal)?
         } else {
