@@ -37,20 +37,14 @@ pub fn run(args: &[String]) -> CliResult {
             for_each_path(&paths, true, |p| list(p, has_flag(&["-R"]) || command == "-lsr"))
         }
         "-cat" | "-text" => for_each_path(&paths, true, cat),
-        "-mkdir" => for_each_path(&paths, false, |to_fs_path| {
-            if has_flag(&["-p"]) {
-                fs::create_dir_all(&to_fs_path.path)
-            } else {
-                fs::create_dir(&to_fs_path.path)
-            }
-        }),
+        "-mkdir" if has_flag(&["-p"]) => {
+            for_each_path(&paths, false, |p| fs::create_dir_all(&p.path))
+        }
+        "-mkdir" => for_each_path(&paths, false, |p| fs::create_dir(&p.path)),
         "-rm" | "-rmr" => {
-            let (recursive, quiet) =
-                (has_flag(&["-r", "-R"]) || command == "-rmr", has_flag(&["-f"]));
-            match for_each_path(&paths, true, |to_fs_path| remove(&to_fs_path.path, recursive)) {
-                Err(_) if quiet && paths.iter().all(|to_fs_path| !to_fs_path.path.exists()) => {
-                    Ok(())
-                }
+            let recursive = has_flag(&["-r", "-R"]) || command == "-rmr";
+            match for_each_path(&paths, true, |p| remove(&p.path, recursive)) {
+                Err(_) if has_flag(&["-f"]) && paths.iter().all(|p| !p.path.exists()) => Ok(()),
                 done => done,
             }
         }
@@ -110,7 +104,7 @@ fn for_each_path(
 }
 
 /// Strips the scheme and host.
-fn strip_authority(typed: &str) -> &str {
+pub(super) fn strip_authority(typed: &str) -> &str {
     match typed.split_once("://") {
         Some((_, rest)) => rest.find('/').map_or("", |pos| &rest[pos..]),
         None => typed,

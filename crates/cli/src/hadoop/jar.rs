@@ -92,16 +92,15 @@ struct StreamingArgs {
 
 /// Runs `hadoop jar` with the arguments after `jar`.
 pub fn run(args: &[String]) -> CliResult {
-    let settings_error = |reason| JobError::Settings(reason);
     let run = || {
-        let parsed = parse_args(args).map_err(settings_error)?;
-        let backend = parsed.setting(&["synod.on"]).unwrap_or("local").parse::<Backend>();
-        let (mut wanted, backend) =
-            (parsed.job().map_err(settings_error)?, backend.map_err(settings_error)?);
+        let parsed = parse_args(args).map_err(JobError::Settings)?;
+        let mut wanted = parsed.job().map_err(JobError::Settings)?;
+        let backend = parsed.setting(&["synod.on"]).unwrap_or("local");
+        let backend: Backend = backend.parse().map_err(JobError::Settings)?;
         wanted.remote = backend != Backend::Local;
         let connect = ConnectArgs::augment_args(clap::Command::new("hadoop"));
         let connect = ConnectArgs::from_arg_matches(&connect.get_matches_from(["hadoop"]));
-        let connect = connect.map_err(|e| settings_error(e.to_string()))?;
+        let connect = connect.map_err(|e| JobError::Settings(e.to_string()))?;
         let code = run_job(&connect, &wanted, &backend, None, OutputStyle::Hadoop)?;
         if code == 0 {
             let output = parsed.last("output").unwrap_or_default();
@@ -200,13 +199,8 @@ impl StreamingArgs {
     }
 
     fn number<T: std::str::FromStr>(&self, names: &[&str], default: T) -> Result<T, String> {
-        match self.setting(names) {
-            Some(text) => text
-                .trim()
-                .parse()
-                .map_err(|_| format!("-D {}: {text:?} is not a number", names[0])),
-            None => Ok(default),
-        }
+        let Some(text) = self.setting(names) else { return Ok(default) };
+        text.trim().parse().map_err(|_| format!("-D {}: {text:?} is not a number", names[0]))
     }
 
     /// Returns a class's simple name, or an error if it has no built-in equivalent.

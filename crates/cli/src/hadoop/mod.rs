@@ -102,11 +102,7 @@ fn resolve_path(path: &str) -> Result<String, String> {
     }) else {
         return Ok(path.to_owned());
     };
-    // Skip the host between `//` and the next slash.
-    let inner = match rest.strip_prefix("//") {
-        Some(rest) => rest.find('/').map_or("", |pos| &rest[pos..]),
-        None => rest,
-    };
+    let inner = if rest.starts_with("//") { fs::strip_authority(path) } else { rest };
     match scheme {
         "file" => Ok(inner.to_owned()),
         "hdfs" if inner.split('/').any(|part| part == "..") => {

@@ -65,14 +65,12 @@ pub async fn run(
     job: &PreparedJob,
     screen: &Arc<Screen>,
 ) -> Result<JobOutcome, JobError> {
-    let timeout = Duration::from_secs(connect.timeout);
+    let timeout = connect.time_limit();
     let timed_out = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
-    let client =
-        synod_supervisor::access::connect(&connect.endpoints).await.map_err(JobError::Io)?;
-    let (jobs, plan) = (JobClient::new(client), &job.plan);
+    let (jobs, plan) = (JobClient::new(connect.client().await.map_err(JobError::Io)?), &job.plan);
     // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
-        job.work_dir.grant_access().map_err(|e| JobError::Io(e.to_string()))?;
+        job.work_dir.grant_access().map_err(io_error)?;
     }
     let store =
         job.s3.as_ref().map(|buckets| StoreLayout::fetch(plan, buckets)).unwrap_or_default();
@@ -84,7 +82,7 @@ pub async fn run(
     run.jobs = run.jobs.scoped(Scope::Prefix(first.trim_end_matches('0').to_owned()));
     let view = loop {
         let view = tokio::time::timeout(timeout, run.jobs.view()).await.map_err(|_| timed_out())?;
-        let view = view.map_err(|e| JobError::Io(e.to_string()))?;
+        let view = view.map_err(io_error)?;
         // In a cluster that has just started, node offers arrive slightly later.
         if !view.offers.is_empty() || started.elapsed() > OFFERS_TIMEOUT {
             break view;
@@ -95,9 +93,7 @@ pub async fn run(
         let reason = "no node of the cluster runs jobs: start its nodes with --jobs";
         return Err(JobError::Settings(reason.into()));
     }
-    if let Some(reason) =
-        view.explain_unplaceable(&run.round_job(0, 1)).filter(|reason| !reason.fits_empty)
-    {
+    if let Some(reason) = crate::job::never_fits(&view, &run.round_job(0, 1)) {
         return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
     let outcome = run.run_to_completion().await;
@@ -105,6 +101,10 @@ pub async fn run(
         run.stop().await;
     }
     outcome
+}
+
+fn io_error(error: impl ToString) -> JobError {
+    JobError::Io(error.to_string())
 }
 
 impl ClusterRun<'_> {
@@ -124,18 +124,14 @@ impl ClusterRun<'_> {
             secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
         let default = synod_jobs::Job::default();
         // Tasks access buckets with the submitter's credentials.
-        let inherit = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
-        let names = ENV_VARIABLES.iter().filter(|_| self.job.s3.is_some());
+        let inherit = |name: &&str| Some((name.to_string(), std::env::var(name).ok()?));
+        let inherited = ENV_VARIABLES.iter().filter(|_| self.job.s3.is_some()).filter_map(inherit);
         // The node's own binary, wherever it is installed.
         let command = ["/proc/self/exe", "mapreduce", "task"].map(str::to_owned);
         synod_jobs::Job {
             name: format!("{}-{run}.{round}", plan.job.name),
             command: command.into_iter().chain([place, round.to_string()]).collect(),
-            env: names
-                .filter_map(|name| inherit(name))
-                .chain(secret)
-                .chain(self.store.env_var())
-                .collect(),
+            env: inherited.chain(secret).chain(self.store.env_var()).collect(),
             count,
             // Run retries first, so that a job that always fails ends early.
             priority: default.priority + round.min(MAX_PRIORITY_BOOST) as u8,
@@ -146,7 +142,7 @@ impl ClusterRun<'_> {
     }
 
     async fn run_to_completion(&mut self) -> Result<JobOutcome, JobError> {
-        let mut views = self.jobs.watch().await.map_err(|e| JobError::Io(e.to_string()))?;
+        let mut views = self.jobs.watch().await.map_err(io_error)?;
         let stopped = wait_for_interrupt();
         tokio::pin!(stopped);
         let (mut busy, mut reported_pending, mut done) = (Instant::now(), false, None);
@@ -251,10 +247,9 @@ impl ClusterRun<'_> {
             let written = shared.write_round(round as u32, &together);
             written.map(|()| together.attempts)
         });
-        let written = written.await.map_err(|e| JobError::Io(e.to_string()))?;
-        let attempts =
-            written.map_err(|e| JobError::Io(format!("cannot write the task list: {e}")))?;
-        self.jobs.submit(&job).await.map_err(|e| JobError::Io(e.to_string()))?;
+        let written = written.await.map_err(io_error)?;
+        let attempts = written.map_err(|e| io_error(format!("cannot write the task list: {e}")))?;
+        self.jobs.submit(&job).await.map_err(io_error)?;
         let unfinished = (0..).zip(attempts).collect();
         self.rounds.push(Round { job: job.name, unfinished, stopped: false });
         Ok(())
@@ -267,11 +262,9 @@ impl ClusterRun<'_> {
             let Some(known) = view.jobs.get(&round.job) else { continue };
             let stopped = view.has_ended(&known.record);
             for (number, attempt) in std::mem::take(&mut round.unfinished) {
-                let state = view.task(&round.job, number).map(|task| &task.state);
-                match state {
-                    Some(TaskState::Ended { end, stderr, node, .. }) => {
-                        ended_attempts
-                            .push((attempt, Some((node.clone(), end.clone(), stderr.clone()))));
+                match view.task(&round.job, number).map(|task| &task.state) {
+                    Some(state @ TaskState::Ended { .. }) => {
+                        ended_attempts.push((attempt, Some(state.clone())))
                     }
                     _ if stopped => ended_attempts.push((attempt, None)),
                     _ => drop(round.unfinished.insert(number, attempt)),
@@ -281,21 +274,12 @@ impl ClusterRun<'_> {
         // Reading a report from a bucket is slow, so read several concurrently.
         while !ended_attempts.is_empty() {
             let mut reports = JoinSet::new();
-            for (attempt, end) in
-                ended_attempts.drain(ended_attempts.len().saturating_sub(CONCURRENT_READS)..)
-            {
+            let batch = ended_attempts.len().saturating_sub(CONCURRENT_READS)..;
+            for (attempt, state) in ended_attempts.drain(batch) {
                 let shared = self.job.shared.clone();
-                reports.spawn_blocking(move || {
-                    let outcome = match end {
-                        Some((node, end, stderr)) => {
-                            attempt_result(&shared, &attempt, &node, &end, &stderr)
-                        }
-                        None => Err(other_failure(&attempt, "the task was stopped".into())),
-                    };
-                    (attempt, outcome)
-                });
+                reports.spawn_blocking(move || (attempt_result(&shared, &attempt, state), attempt));
             }
-            while let Some(Ok((attempt, outcome))) = reports.join_next().await {
+            while let Some(Ok((outcome, attempt))) = reports.join_next().await {
                 let needed = !self.tasks.is_superseded(&attempt);
                 let failure = outcome.as_ref().err().filter(|_| needed).cloned();
                 self.tasks.record_outcome(&attempt, outcome);
@@ -315,28 +299,20 @@ impl ClusterRun<'_> {
     }
 }
 
-fn other_failure(attempt: &Attempt, error: String) -> TaskFailure {
-    TaskFailure {
-        task: attempt.task,
-        attempt: attempt.number,
-        cause: FailureCause::Other { error },
-    }
-}
-
 /// Returns a finished attempt's report or failure.
 fn attempt_result(
     shared: &SharedStore,
     attempt: &Attempt,
-    node: &str,
-    end: &RunEnd,
-    stderr: &str,
+    state: Option<TaskState>,
 ) -> Result<TaskReport, TaskFailure> {
+    let failure = |cause| TaskFailure { task: attempt.task, attempt: attempt.number, cause };
+    let Some(TaskState::Ended { end, stderr, node, .. }) = state else {
+        return Err(failure(FailureCause::Other { error: "the task was stopped".into() }));
+    };
     if end.is_success() {
         return shared.take_outcome(attempt.task, false).map_err(|e| {
-            other_failure(
-                attempt,
-                format!("the task ran on {node}, but its report cannot be read: {e}"),
-            )
+            let error = format!("the task ran on {node}, but its report cannot be read: {e}");
+            failure(FailureCause::Other { error })
         });
     }
     if let Ok(failure) = shared.take_outcome::<TaskFailure>(attempt.task, true) {
@@ -354,5 +330,5 @@ fn attempt_result(
         }
         end => FailureCause::Other { error: format!("{node}: {end} {message}") },
     };
-    Err(TaskFailure { task: attempt.task, attempt: attempt.number, cause })
+    Err(failure(cause))
 }

@@ -13,11 +13,10 @@ use synod_supervisor::printable;
 pub fn run(output: &str, as_json: bool) -> CliResult {
     if output.ends_with(".toml") && Path::new(output).is_file() {
         let spec = job_file::read(Path::new(output), &Backend::Local).map_err(|e| e.to_string())?;
-        let output_path = Path::new(&spec.output);
         let location = if spec.output.contains("://") {
-            output_path.into()
+            spec.output.into()
         } else {
-            spec.base.join(output_path)
+            spec.base.join(spec.output)
         };
         return run(&location.to_string_lossy(), as_json);
     }
@@ -29,11 +28,8 @@ pub fn run(output: &str, as_json: bool) -> CliResult {
             entry["text"] = finding.to_string().into();
             entry
         });
-        let (job, took_ms) = (&summary.id, summary.took_ms);
-        println!(
-            "{}",
-            json!({ "job": job, "took_ms": took_ms, "found": causes.collect::<Vec<_>>() })
-        );
+        let (job, took_ms, found) = (&summary.id, summary.took_ms, Vec::from_iter(causes));
+        println!("{}", json!({ "job": job, "took_ms": took_ms, "found": found }));
         return Ok(());
     }
     let (maps, reduces) = summary.tasks;

@@ -1,17 +1,14 @@
 //! TOML job files for `synod mapreduce`. Unknown fields are rejected by name.
 
 use super::Backend;
-use crate::job::{parse_bytes, parse_seconds};
+use crate::job::{parse_bytes, parse_seconds, read_job_file};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::Path;
-use synod_base::decode_text;
 use synod_mapreduce::{Job, KeyFormat, split_command};
 use synod_mapreduce_runner::{JobError, JobRequest};
 use synod_supervisor::toml_text;
 
-/// Maximum file size in bytes.
-const BYTES_MAX: u64 = 1 << 20;
 /// Default attempts for local runs. Failures repeat there; one retry finds the bad line.
 const LOCAL_ATTEMPTS: u32 = 2;
 
@@ -66,15 +63,8 @@ struct JobFile {
 /// Reads a job file for the given backend.
 pub fn read(path: &Path, backend: &Backend) -> Result<JobRequest, JobError> {
     let with_path = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
-    let size = std::fs::metadata(path).map_err(|e| JobError::Io(with_path(&e)))?.len();
-    if size > BYTES_MAX {
-        let reason = format!("the job file is too large: {size} bytes, limit {BYTES_MAX}");
-        return Err(JobError::Settings(with_path(&reason)));
-    }
-    let text = std::fs::File::open(path)
-        .and_then(|file| synod_supervisor::input::read(file, BYTES_MAX as usize))
-        .map_err(|e| JobError::Io(with_path(&e)))?;
-    let text = decode_text(&text).map_err(|reason| JobError::Settings(with_path(&reason)))?;
+    let text = read_job_file(path).map_err(|e| JobError::Io(with_path(&e)))?;
+    let text = text.map_err(|reason| JobError::Settings(with_path(&reason)))?;
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let mut spec = parse(&text, &name, backend).map_err(|e| JobError::Settings(with_path(&e)))?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
@@ -118,10 +108,8 @@ fn parse(text: &str, file_stem: &str, backend: &Backend) -> Result<JobRequest, S
         memory: size(spec.memory, default.memory)?,
         split: size(spec.split, default.split)?,
         per_file: spec.per_file,
-        input_separator: default.input_separator,
-        offsets: default.offsets,
-        lines_per_map: default.lines_per_map,
         skip_bad: spec.skip_bad.unwrap_or(default.skip_bad),
+        ..default
     };
     if job.skip_bad > 0 && matches!(backend, Backend::Spark(_)) {
         return Err("skip_bad is not supported on Spark, which does not report the line \

@@ -59,23 +59,19 @@ impl ProgressPoller {
         progress.retain(|run, _| running.iter().any(|(_, running)| running == run));
         // Poll the runs with the least fetched output first.
         let mut running: Vec<_> =
-            running.into_iter().filter(|(offset, _)| !offset.is_empty()).collect();
+            running.into_iter().filter(|(address, _)| !address.is_empty()).collect();
         running.sort_by_key(|(_, run)| progress.get(run).map_or(0, |progress| progress.offset));
-        drop(progress);
         for (address, run) in running.into_iter().take(CONCURRENT_POLLS) {
-            let (progress, outputs) = (self.runs.clone(), self.outputs.clone());
+            let RunProgress { offset, bytes_read } =
+                progress.get(&run).copied().unwrap_or_default();
+            let (runs, outputs) = (self.runs.clone(), self.outputs.clone());
             self.requests.spawn(async move {
-                let before =
-                    progress.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
-                let RunProgress { offset, bytes_read: read } = before.unwrap_or_default();
                 let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
                 let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);
                 let Ok(Ok((200, _, text))) = pending.await else { return };
-                let current = RunProgress {
-                    offset: offset + text.len() as u64,
-                    bytes_read: parse_last_count(&text).unwrap_or(read),
-                };
-                progress.lock().unwrap_or_else(PoisonError::into_inner).insert(run, current);
+                let bytes_read = parse_last_count(&text).unwrap_or(bytes_read);
+                let current = RunProgress { offset: offset + text.len() as u64, bytes_read };
+                runs.lock().unwrap_or_else(PoisonError::into_inner).insert(run, current);
             });
         }
     }

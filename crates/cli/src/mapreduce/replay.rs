@@ -13,6 +13,11 @@ pub fn plan_paths(plan: &Plan) -> impl Iterator<Item = &String> {
     plan.splits.iter().flat_map(|split| &split.0).map(|piece| &piece.path).chain(&plan.bucket)
 }
 
+/// Copies a line of a program's error output to this process's.
+pub fn log(_: TaskId, line: &[u8]) {
+    let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
+}
+
 /// Runs the task and prints its program's output, or prints the task's input.
 pub fn run(output: &str, task: TaskId, print_input: bool) -> CliResult {
     let dir = WorkDir::for_output(output);
@@ -21,21 +26,15 @@ pub fn run(output: &str, task: TaskId, print_input: bool) -> CliResult {
         .read_plan()
         .map_err(|e| format!("no failed or running job was found for the output {output}: {e}"))?;
     dir.restage_files().map_err(|e| format!("the job's files: {e}"))?;
-    let failed_at =
-        local_store.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure
-            .cause
-        {
-            FailureCause::Program(broken) => Some(broken.bytes_fed),
-            _ => None,
-        });
+    let failed_at = match local_store.read_outcome(task, true) {
+        Ok(TaskFailure { cause: FailureCause::Program(broken), .. }) => Some(broken.bytes_fed),
+        _ => None,
+    };
     let s3 = s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?;
     let s3 = s3.as_ref();
     let shared = &SharedStore::for_plan(&plan, s3);
     // Missing map output is reported when the reducer needs it.
     let maps = || shared.latest_map_outputs(plan.maps()).unwrap_or_default();
-    let log = |_, line: &[u8]| {
-        let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
-    };
     let (suffix, cancel) = (format!(".replay-{}", std::process::id()), &CancelHandle::default());
     let on_read = |_, _| {};
     let context = TaskContext {

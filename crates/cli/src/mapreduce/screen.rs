@@ -59,20 +59,16 @@ struct State {
 
 impl Screen {
     pub fn new(plan: &Plan, style: OutputStyle) -> Screen {
-        let input = plan.splits.iter().map(InputSplit::bytes).sum();
-        let (notes, counts) = (StatsWriter::new(plan), (plan.maps(), plan.job.reduces));
-        let terminal = std::io::stderr().is_terminal() && style != OutputStyle::Hadoop;
-        let job = plan.id.clone();
         if style == OutputStyle::Hadoop {
-            log_line("mapreduce.Job", &format!("Running job: {job}"));
+            log_line("mapreduce.Job", &format!("Running job: {}", plan.id));
         }
         Screen {
-            stats: notes,
-            input_bytes: input,
-            task_counts: counts,
+            stats: StatsWriter::new(plan),
+            input_bytes: plan.splits.iter().map(InputSplit::bytes).sum(),
+            task_counts: (plan.maps(), plan.job.reduces),
             style,
-            job_id: job,
-            is_terminal: terminal,
+            job_id: plan.id.clone(),
+            is_terminal: std::io::stderr().is_terminal() && style != OutputStyle::Hadoop,
             state: Mutex::default(),
         }
     }
@@ -211,22 +207,23 @@ impl Screen {
     /// Reports the job's failure.
     pub fn report_failure(&self, plan: &Plan, failure: &TaskFailure) {
         self.clear_progress();
-        if self.style == OutputStyle::Hadoop {
-            self.log_failed_attempt(failure, &format_failure(plan, failure));
-            log_line("mapreduce.Job", &format!("Job {} failed", self.job_id));
-        }
+        let description = format_failure(plan, failure);
         if self.style == OutputStyle::Json {
             println!("{}", json!({ "failed": failure }));
         }
-        let task = failure.task;
-        let dir = WorkDir::for_plan(plan);
-        let output = plan.bucket.clone();
-        let output = output.unwrap_or_else(|| dir.output().display().to_string());
-        if self.style != OutputStyle::Hadoop {
-            note(&format!("the job has failed at {}", format_failure(plan, failure)));
+        if self.style == OutputStyle::Hadoop {
+            self.log_failed_attempt(failure, &description);
+            log_line("mapreduce.Job", &format!("Job {} failed", self.job_id));
+        } else {
+            note(&format!("the job has failed at {description}"));
         }
         if let FailureCause::Program(_) = failure.cause {
-            note(&format!("to rerun that task: {}", synod_advice::mapreduce_replay(output, task)));
+            let directory = || WorkDir::for_plan(plan).output().display().to_string();
+            let replay = synod_advice::mapreduce_replay(
+                plan.bucket.clone().unwrap_or_else(directory),
+                failure.task,
+            );
+            note(&format!("to rerun that task: {replay}"));
         }
     }
 }
@@ -256,10 +253,6 @@ impl ProgressObserver for Screen {
         self.stats.write(tasks.reports());
         self.update_totals(tasks.totals(), tasks.bytes_in_progress(), tasks.backup_count());
     }
-}
-
-fn line_text(record: &BadRecord) -> String {
-    if record.text.is_empty() { "(an empty line)".into() } else { printable(&record.text) }
 }
 
 /// Writes a line in Hadoop's log format.
@@ -342,26 +335,22 @@ pub fn format_failure(plan: &Plan, failure: &TaskFailure) -> String {
     let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map);
     let FailureCause::Program(broken) = &failure.cause else { return text };
     text += &format!("\n  command: {}", printable(&broken.command.join(" ")));
-    match (&broken.record, split) {
-        (Some(record), Some(split)) => {
-            let location = match (locate_line(split, record.line), split.single_range()) {
-                (Some((piece, line)), _) => format!("line {line} of {}", printable(&piece.path)),
-                (None, Some(piece)) => {
-                    let path = printable(&piece.path);
-                    format!("line {} after byte {} of {path}", record.line, piece.start)
+    if let Some(BadRecord { line, text: input, .. }) = &broken.record {
+        let location =
+            match split.map(|split| (split, locate_line(split, *line), split.single_range())) {
+                Some((_, Some((piece, line)), _)) => {
+                    format!("line {line} of {}", printable(&piece.path))
                 }
-                (None, None) => format!("line {} of {}", record.line, describe_input(split)),
+                Some((_, None, Some(piece))) => {
+                    format!("line {line} after byte {} of {}", piece.start, printable(&piece.path))
+                }
+                Some((split, None, None)) => format!("line {line} of {}", describe_input(split)),
+                None => format!("line {line} of its sorted input"),
             };
-            text += &format!("\n  the task had read up to {location}:");
-            text += &format!("\n    {}", line_text(record));
-        }
-        (Some(record), None) => {
-            text +=
-                &format!("\n  the task had read up to line {} of its sorted input:", record.line);
-            text += &format!("\n    {}", line_text(record));
-        }
-        (None, Some(split)) => text += &format!("\n  input: {}", describe_input(split)),
-        (None, None) => {}
+        let input = if input.is_empty() { "(an empty line)".into() } else { printable(input) };
+        text += &format!("\n  the task had read up to {location}:\n    {input}");
+    } else if let Some(split) = split {
+        text += &format!("\n  input: {}", describe_input(split));
     }
     if !broken.stderr.is_empty() {
         text += "\n  stderr (last lines):";

@@ -2,7 +2,7 @@
 
 use super::VERSION;
 use super::locality::prefer_local_node;
-use super::replay::plan_paths;
+use super::replay::{log, plan_paths};
 use crate::CliResult;
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -100,9 +100,6 @@ pub fn run(location: &str, round: u32) -> CliResult {
             s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?.inspect(prefer_local_node)
         }
         some => some,
-    };
-    let log = |_, line: &[u8]| {
-        let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
     };
     let (stop, reporter, suffix) =
         (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
