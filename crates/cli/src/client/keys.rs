@@ -15,6 +15,7 @@ use tokio_stream::StreamExt;
 
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args)]
+#[group(skip)]
 struct Keys {
     /// Key, or start of a range
     key: String,

@@ -49,5 +49,7 @@ impl ConnectArgs {
 
 /// Formats Unix milliseconds in RFC 3339, to the second.
 pub(crate) fn format_timestamp(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+    // The formatter fails after the year 9999.
+    let time = UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
