@@ -16,7 +16,7 @@ use synod_jobs::model::state::records::decode;
 use synod_jobs::{Entries, Isolation, Job, JobRecord, NodeOffer};
 use synod_jobs_containers::Services;
 use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -24,6 +24,13 @@ use tokio::time::{Instant, sleep_until};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time a new container waits for the node's first list of services.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+const BATCH_INTERVAL_PER_NAME: Duration = Duration::from_micros(100);
+/// Well below the time for which a draining instance waits for its callers to learn of it.
+const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(500);
+
+/// Lets one container at a time update its names, so that the runtime can renew sessions in between.
+static UPDATE_TURN: Mutex<()> = Mutex::const_new(());
 
 /// How often the relay secret is fetched. Relays retry for longer than this, so a rotation does not
 /// fail any calls.
@@ -152,29 +159,44 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     poller.spawn(poll_secret(client.clone(), secret_sender));
     let (old_sender, mut old_relays) = watch::channel(None);
     poller.spawn(watch_old_relays(client.mirror(OFFERS), old_sender));
-    let mut jobs: Vec<Job> = Vec::new();
+    let (mut jobs, mut decoded_revision) = (Vec::new(), 0);
+    let (mut is_outdated, mut due) = (false, Instant::now());
     loop {
         let changed = tokio::select! {
-            changed = records.changed() => changed.map(|()| jobs = isolated_jobs(records.entries(), &jobs)),
-            changed = instances.changed() => changed,
-            Ok(()) = secrets.changed() => Ok(()),
-            Ok(()) = old_relays.changed() => Ok(()),
+            changed = records.changed() => Some(changed),
+            changed = instances.changed() => Some(changed),
+            Ok(()) = secrets.changed() => Some(Ok(())),
+            Ok(()) = old_relays.changed() => Some(Ok(())),
+            () = sleep_until(due), if is_outdated => None,
         };
-        let known = secrets.borrow().clone().zip(*old_relays.borrow());
-        if let Err(e) = changed {
+        if let Some(Err(e)) = changed {
             tracing::debug!(error = %e, "cannot watch the services of applications");
             tokio::time::sleep(RETRY_DELAY).await;
-        } else if let Some((secret, has_old_relays)) = known
+            continue;
+        }
+        is_outdated = Instant::now() < due;
+        let known = secrets.borrow().clone().zip(*old_relays.borrow());
+        if let Some((secret, has_old_relays)) = known.filter(|_| !is_outdated)
             && records.revision() > 0
             && instances.revision() > 0
         {
+            if std::mem::replace(&mut decoded_revision, records.revision()) != records.revision() {
+                jobs = isolated_jobs(records.entries(), &jobs);
+            }
             let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
             let latest = Some((secret, by_application, has_old_relays));
             if *sender.borrow() != latest {
                 sender.send_replace(latest);
             }
+            due = Instant::now() + batch_interval(sender.receiver_count(), jobs.len());
         }
     }
+}
+
+/// Returns how long further changes are batched. A listing costs each container time for each service.
+fn batch_interval(containers: usize, services: usize) -> Duration {
+    let pairs = u32::try_from(containers.saturating_mul(services)).unwrap_or(u32::MAX);
+    BATCH_INTERVAL_PER_NAME.saturating_mul(pairs).min(BATCH_INTERVAL_MAX)
 }
 
 /// A job whose record cannot be read keeps its `known` spec, so that its callers still reach it.
@@ -199,10 +221,13 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> 
 async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
     let (mut written, mut has_warned) = (None, false);
     loop {
+        let turn = UPDATE_TURN.lock().await;
+        tokio::task::yield_now().await;
         let peers = peers_of(&mut updates, &isolation);
-        if let Some(new) = peers.as_ref().filter(|_| peers != written)
-            && let Err(e) = IsolatedTask::update(&bundle, new)
-        {
+        let new = peers.as_ref().filter(|_| peers != written);
+        let result = new.map_or(Ok(()), |new| IsolatedTask::update(&bundle, new));
+        drop(turn);
+        if let Err(e) = result {
             if !std::mem::replace(&mut has_warned, true) {
                 let file = bundle.display();
                 tracing::warn!(%file, error = %e, "cannot update a container's service names");

@@ -79,9 +79,8 @@ impl NameTable {
     /// Returns this table with the instances of `services`, and with any new names.
     pub fn with_services(&self, services: &Services) -> NameTable {
         let existing_names = || self.services.iter().map(|(name, _)| name);
-        let is_new = |name: &&String| {
-            !self.own_names.contains(name) && !existing_names().any(|old| old == *name)
-        };
+        let taken = BTreeSet::from_iter(existing_names().chain(&self.own_names));
+        let is_new = |name: &&String| !taken.contains(name);
         let names = existing_names().chain(services.keys().filter(is_new)).take(NAMES_MAX);
         let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
         let (own_names, extra_hosts) = (self.own_names.clone(), self.extra_hosts.clone());
