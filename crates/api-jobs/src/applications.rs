@@ -53,10 +53,10 @@ fn quota_in(
     Some((quota, Box::new(move |used, needed| record.check_quota(&name, kind, used, needed))))
 }
 
-/// Returns the applications that have a record, a grant, a job or a volume.
+/// Returns the applications that have a record, a grant, a release, a job or a volume.
 fn known_names<'a>(view: &'a JobSnapshot, users: &'a AuthStore) -> BTreeSet<&'a str> {
     let mut names: BTreeSet<&str> = granted_applications(users).collect();
-    names.extend(view.applications.keys().map(String::as_str));
+    names.extend(view.applications.keys().chain(view.targets.keys()).map(String::as_str));
     names.extend(view.jobs.values().map(|job| job.record.job.application_name()));
     names.extend(view.volumes.values().map(|volume| volume.record.application_name()));
     names

@@ -115,13 +115,14 @@ async fn owners(c: &ConnectArgs, subject: &str) -> CliResult<Vec<(String, Vec<St
     Ok(found.into_iter().map(|status| (status.name, status.owners.into_keys().collect())).collect())
 }
 
-/// Returns whether an application has no owner, and has jobs that are all stopped or have ended.
+/// Returns whether an application has no owner, and has jobs or releases, but nothing that runs.
 async fn is_abandoned(jobs: &JobClient, application: &str) -> Result<bool, JobError> {
     let view = jobs.scoped(Scope::Application(application.into())).view().await?;
     let records = view.jobs.values().map(|stored| &stored.record);
     let own: Vec<_> =
         records.filter(|record| record.job.application_name() == application).collect();
-    if own.is_empty() || own.iter().any(|record| !record.stopped && !view.has_ended(record)) {
+    let is_empty = own.is_empty() && !view.targets.contains_key(application);
+    if is_empty || own.iter().any(|record| !record.stopped && !view.has_ended(record)) {
         return Ok(false);
     }
     Ok(jobs.applications(Some(application)).await?.iter().all(|status| status.owners.is_empty()))
@@ -157,7 +158,7 @@ impl GrantApplicationArgs {
         let (name, jobs) = (&self.application, JobClient::new(c.client().await?));
         if c.in_time(is_abandoned(&jobs, name)).await? {
             return Err(format!(
-                "application {name} has no owner, but it has stopped jobs, whose settings and logs the role would see: \
+                "application {name} has no owner, but it has stopped jobs or releases, whose settings and logs the role would see: \
                  delete them with {}, or pass --inherit",
                 synod_advice::application_forget(name)
             ));

@@ -43,8 +43,8 @@ enum ApplicationCommand {
         /// Application name
         name: String,
     },
-    /// Delete the jobs of a stopped application, so that the next team with its name sees neither them
-    /// nor their logs. Its volumes, files and images stay
+    /// Delete the jobs and releases of a stopped application, so that the next team with its name sees
+    /// neither them nor their logs. Its volumes, files and images stay
     Forget {
         /// Application name
         name: String,

@@ -37,7 +37,8 @@ pub(super) struct RouteChange {
 }
 
 impl Cluster<'_> {
-    /// Returns the service of each route that leads to one of an application's jobs.
+    /// Returns the service of each route that leads to one of an application's jobs. An unreadable
+    /// route leads nowhere, and fails only the application whose target lists it.
     pub(super) fn routes_to(
         &self,
         application: &str,

@@ -161,13 +161,14 @@ impl JobSnapshot {
         self.sum_reservations(self.active_jobs_of(application))
     }
 
-    /// Builds the writes that delete all of an application's jobs, by name. A team sees only the runs
-    /// that are newer than a job's record, so this also hides their logs from the name's next owner.
+    /// Builds the writes that delete all of an application's releases and jobs, by name. A team sees only
+    /// the runs that are newer than a job's record, so this also hides their logs from the name's next owner.
     pub fn forget_jobs(&self, application: &str) -> Result<Vec<(String, JobWrite)>, String> {
         self.check_jobs_readable(application)?;
         if let Some(active) = self.active_jobs_of(application).next() {
             return Err(format!("job {} has not ended: stop it first", active.job.name));
         }
+        let releases = self.forget_releases(application)?;
         let own = self
             .jobs
             .iter()
@@ -179,7 +180,8 @@ impl JobSnapshot {
                 JobWrite { conditions: txn.conditions, changes: txn.changes, record: None },
             )
         });
-        Ok(writes.collect())
+        let releases = releases.map(|write| (format!("the releases of {application}"), write));
+        Ok(releases.into_iter().chain(writes).collect())
     }
 
     fn active_jobs_of<'a>(&'a self, application: &'a str) -> impl Iterator<Item = &'a JobRecord> {

@@ -1,5 +1,6 @@
 //! Releases of an application with a database, a migration, a seed, two services and a schedule.
 
+mod removal;
 mod simulation;
 mod world;
 
@@ -253,6 +254,18 @@ fn later_deployment_says_which_variable_it_replaces() {
 }
 
 #[test]
+fn release_that_a_variable_overtakes_is_still_undone_when_it_fails() {
+    let mut world = deployed(&[file(1)]);
+    world.deploy(&File { broken: "worker", undoes_failure: true, ..file(3) });
+    world.run_until(is_migrating);
+    let variables = [("DEBUG".to_owned(), Some("1".to_owned()))].into();
+    world.submit(Intent::SetVariables { job: "shop-web".into(), variables });
+    world.settle();
+    assert_eq!(states(&world)[..2], [RunState::Succeeded, RunState::Failed]);
+    assert_eq!(world.running(), whole(1));
+}
+
+#[test]
 fn plan_refuses_services_that_fit_only_one_at_a_time() {
     let mut world = World::new();
     let mut deployment = file(1).deployment(&world.view);
@@ -317,7 +330,7 @@ fn restored_cluster_takes_no_step_of_a_running_release() {
 }
 
 #[test]
-fn application_stops_after_its_clients_and_is_removed_whole() {
+fn application_stops_after_its_clients_and_starts_again() {
     let mut world = deployed(&[file(1), file(2)]);
     world.submit(Intent::Stop(None));
     world.run_until(|world| world.view.jobs["shop-db"].record.stopped);
@@ -328,10 +341,4 @@ fn application_stops_after_its_clients_and_is_removed_whole() {
     ));
     world.settle();
     assert_eq!(world.running(), whole(2));
-    world.submit(Intent::Remove { volumes: false });
-    world.settle();
-    assert_eq!(
-        Vec::from_iter(world.keys.entries.keys()),
-        [&keys::offer("n"), keys::PLACEMENT_FENCE]
-    );
 }
