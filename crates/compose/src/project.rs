@@ -199,7 +199,8 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
         }
         service.dependencies.retain(|dependency| names.contains(&dependency.service));
     }
-    for service in services {
+    let may_finish = Vec::from_iter(services.iter().map(|one| one.may_finish(services)));
+    for (service, may_finish) in services.iter_mut().zip(may_finish) {
         let is_scheduled = service.job.schedule.is_some();
         if is_scheduled && one_off.contains(&service.name) {
             findings.refuse(
@@ -207,7 +208,8 @@ fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
                 "a service cannot wait for a scheduled service to complete",
             );
         }
-        service.set_lifetime(is_scheduled || one_off.contains(&service.name), findings);
+        service.set_lifetime(is_scheduled || one_off.contains(&service.name));
+        service.apply_restart(may_finish, findings);
     }
 }
 

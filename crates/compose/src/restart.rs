@@ -61,17 +61,24 @@ pub(crate) fn read(
 }
 
 impl Service {
+    fn health_check(&self) -> Option<&[String]> {
+        let test = &self.job.isolation.as_ref()?.health_check.test;
+        test.first().filter(|kind| *kind != "NONE").map(|_| &test[..])
+    }
+
     /// Returns whether a service without a policy is done when it exits with 0, as a script that seeds
     /// a database is. Docker would not run it again. A server's work never ends.
-    fn may_finish(&self) -> bool {
-        let (job, isolation) = (&self.job, self.job.isolation.as_ref());
-        let check = isolation.and_then(|own| own.health_check.test.first());
+    pub(crate) fn may_finish(&self, all: &[Service]) -> bool {
+        let (job, check) = (&self.job, self.health_check());
+        // A script that extends a server's settings gets its check too.
+        let shares_check =
+            |other: &Service| other.health_check() == check && other.job.command != job.command;
         let is_server = !job.extras.ports.is_empty()
-            || check.is_some_and(|kind| kind != "NONE")
+            || check.is_some() && !all.iter().any(shares_check)
             || job.scaling.is_some()
             || job.is_replicated()
             || job.starts_database();
-        job.is_service && !is_server
+        !is_server
     }
 
     /// Spares a service that an older release has deployed an update only for the default policy,
@@ -88,11 +95,10 @@ impl Service {
     }
 
     /// Sets the job's restart limit, once it is known whether the job is a service.
-    pub(crate) fn apply_restart(&mut self, findings: &mut Findings) {
-        let is_script = self.may_finish();
+    pub(crate) fn apply_restart(&mut self, may_finish: bool, findings: &mut Findings) {
         let (path, job) = (format!("{}.restart", self.path()), &mut self.job);
         match self.restart {
-            None if is_script => job.restart_limit = Some(UNLIMITED),
+            None if may_finish && job.is_service => job.restart_limit = Some(UNLIMITED),
             None => {}
             Some(Restart::Always) if job.is_service => {}
             Some(Restart::OnFailure(limit)) if job.is_service => job.restart_limit = Some(limit),

@@ -143,9 +143,8 @@ impl Service {
         self.job.isolation.get_or_insert_default()
     }
 
-    /// Makes the job a one-off job or a long-running service, and reports a `restart` that
-    /// conflicts with that.
-    pub(crate) fn set_lifetime(&mut self, is_one_off: bool, findings: &mut Findings) {
+    /// Makes the job a one-off job or a long-running service.
+    pub(crate) fn set_lifetime(&mut self, is_one_off: bool) {
         // A published port may belong to a database, whose connections never drain. Docker does not
         // wait for connections either. A service without ports is marked as TCP when it is stored.
         // A service with routes speaks HTTP.
@@ -157,7 +156,6 @@ impl Service {
                 isolation.names.clear();
             }
         }
-        self.apply_restart(findings);
     }
 }
 

@@ -92,6 +92,16 @@ fn restart_policies_become_limits() {
     assert_eq!(project.findings.ignored[0].message, "not obeyed until old is upgraded");
 }
 
+#[test]
+fn script_that_inherits_a_health_check_runs_once() {
+    let project = read(
+        "services:
+           app: &app { image: a, healthcheck: { test: ping } }
+           seed: { <<: *app, command: seed }",
+    );
+    assert_eq!(project.services[1].job.restart_limit, Some(u32::MAX));
+}
+
 const MIGRATED: &str = "
 services:
   db: { image: db, volumes: ['data:/d'] }
