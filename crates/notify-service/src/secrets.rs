@@ -58,7 +58,7 @@ impl KnownSecrets {
             let application = job.application_name();
             let secrets = known.by_application.entry(application.to_owned()).or_default();
             job.env.iter().for_each(|(name, value)| secrets.add_variable(name, value));
-            job.command.iter().for_each(|word| secrets.add_passwords_in(word));
+            secrets.add_command(&job.command);
             let mounted = job
                 .mounted_files()
                 .flat_map(|(file, _)| [Some(file.to_owned()), job.secret_version(file)]);

@@ -11,8 +11,19 @@ const SECRET_BYTES_MIN: usize = 6;
 /// The same for one line of a longer value, such as a private key.
 const LINE_BYTES_MIN: usize = 16;
 /// The endings of the names whose values are secret.
-const SECRET_NAMES: [&str; 7] =
-    ["password", "passwd", "_pass", "secret", "token", "_key", "apikey"];
+const SECRET_NAMES: [&str; 11] = [
+    "password",
+    "passwd",
+    "_pass",
+    "_pwd",
+    "_pw",
+    "secret",
+    "token",
+    "_key",
+    "apikey",
+    "requirepass",
+    "masterauth",
+];
 
 fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|ending| {
@@ -72,11 +83,23 @@ impl Secrets {
     }
 
     /// Adds the passwords in a text that is not secret as a whole.
-    pub fn add_passwords_in(&mut self, text: &str) {
+    fn add_passwords_in(&mut self, text: &str) {
         for range in passwords(text) {
             let password = &text[range];
             self.insert(password);
             self.insert(&percent_decode_str(password).decode_utf8_lossy());
+        }
+    }
+
+    /// Adds the passwords in a command, also those that follow a flag such as `--password`.
+    pub fn add_command(&mut self, command: &[String]) {
+        command.iter().for_each(|argument| self.add_passwords_in(argument));
+        let words = Vec::from_iter(command.iter().flat_map(|one| one.split_whitespace()));
+        for pair in words.windows(2) {
+            let is_secret_flag = pair[0].starts_with("--") && is_secret_name(pair[0]);
+            if is_secret_flag && !pair[1].starts_with('-') {
+                self.insert(pair[1].trim_matches(['"', '\'']));
+            }
         }
     }
 
@@ -148,12 +171,18 @@ mod tests {
         }
         secrets.add_variable("DATABASE_URL", "mysql://u:open%2Fsesame@db");
         secrets.add_variable("MODE", "production");
+        secrets.add_variable("MYSQL_PWD", "hunter22");
+        secrets.add_command(&[
+            "sh".into(),
+            "redis-server --requirepass 'hunter33' --dir /volume".into(),
+        ]);
         secrets.exempt("shop-postgres");
         let cases = [
             "bad key sk_\x1b[1mlive_123456! => bad key ***!",
             "(sk_live_123456789) => (***)",
             "ive_123456 is wrong => *** is wrong",
             "got open/sesame, 0123abcd0123abcd => got ***, ***",
+            "hunter22 hunter33 /volume => *** *** /volume",
             "true: shop/postgres in production",
         ];
         check(&secrets, &cases);
