@@ -52,8 +52,10 @@ pub fn extend_timeout(time: Duration) {
 /// restart of the unit.
 pub fn is_machine_stopping() -> bool {
     let ask = || std::process::Command::new("systemctl").arg("is-system-running").output();
-    Path::new("/run/systemd/system").exists()
-        && ask().is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
+    // `synod-shutdown.service` leaves this file, because only root can ask systemd without D-Bus.
+    Path::new("/run/synod-shutdown").exists()
+        || Path::new("/run/systemd/system").exists()
+            && ask().is_ok_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
 fn notify(message: &str) {
