@@ -68,13 +68,14 @@ fn block_dirs(dir: &Path) -> CliResult<Vec<PathBuf>> {
     }
     let nested_dir = dir.join("series/blocks");
     let blocks_dir = if nested_dir.exists() { &nested_dir } else { dir };
-    let entries = fs::read_dir(blocks_dir).map_err(|e| {
+    let entries = fs::read_dir(blocks_dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+    let entries = entries.map_err(|e| {
         format!(
             "cannot read {}: {e}; is it a directory of time series blocks?",
             blocks_dir.display()
         )
     })?;
-    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
+    let paths = entries.iter().map(fs::DirEntry::path);
     let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::from_dir(p).is_some()).collect();
     blocks.sort();
     if blocks.is_empty() {

@@ -275,11 +275,19 @@ async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> CliResult 
     let mut cells = CellsClient::new(channel);
     // Listing cells needs a quorum, so it may time out.
     let listed = tokio::time::timeout(LIST_TIMEOUT, cells.list(v1::CellListRequest {}));
-    if !cell.is_named()
-        && let Ok(Ok(response)) = listed.await
-    {
-        for cell in response.get_ref().cells.iter().filter(|cell| cell.number > 1) {
-            note(&format!("cell {} is not in the snapshot: save it with --cell {0}", cell.name));
+    if !cell.is_named() {
+        match listed.await {
+            Ok(Ok(response)) => {
+                for cell in response.get_ref().cells.iter().filter(|cell| cell.number > 1) {
+                    note(&format!(
+                        "cell {} is not in the snapshot: save it with --cell {0}",
+                        cell.name
+                    ));
+                }
+            }
+            // etcd has no cells.
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {}
+            _ => note("cannot list the cells: if there are others, save each with --cell"),
         }
     }
     if connect.is_json() {

@@ -9,6 +9,7 @@ use crate::unpack::{self, Target};
 use rustix::fs::{
     CWD, Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with, syncfs,
 };
+use rustix::io::Errno;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -45,7 +46,7 @@ pub(crate) fn prepare(
             _ => &VolumeSeed::Image,
         };
         let read_only = options.is_some_and(|mount| mount.read_only);
-        let in_image = image_dir(image, path);
+        let in_image = image_dir(image, path).map_err(|e| format!("volume at {path}: {e}"))?;
         fill_if_empty(
             dir,
             (seed, read_only),
@@ -124,11 +125,12 @@ fn unpack_content(dir: &Path, content: &Content, task: &ContainerTask) -> io::Re
 }
 
 /// Opens a directory of the image. Symlinks are resolved inside the image.
-fn image_dir(image: &Path, path: &str) -> Option<OpenDir> {
+fn image_dir(image: &Path, path: &str) -> io::Result<Option<OpenDir>> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-    let root = File::open(image).ok()?;
-    let dir = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
-    Some(OpenDir(dir.into()))
+    match openat2(File::open(image)?, path, flags, Mode::empty(), ResolveFlags::IN_ROOT) {
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+        dir => Ok(Some(OpenDir(dir?.into()))),
+    }
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {
@@ -225,4 +227,17 @@ fn initial_owner(in_image: Option<&Path>, user: &User) -> io::Result<(u32, u32, 
 fn set_owner_and_mode(dir: &Path, (uid, gid, mode): (u32, u32, Permissions)) -> io::Result<()> {
     chown(dir, Some(uid), Some(gid))?;
     fs::set_permissions(dir, mode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_directory_of_an_image_is_not_absent() {
+        let image = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("data", image.path().join("data")).unwrap();
+        assert!(image_dir(image.path(), "/none").unwrap().is_none());
+        assert!(image_dir(image.path(), "/data").is_err());
+    }
 }

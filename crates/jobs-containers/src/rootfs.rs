@@ -162,7 +162,9 @@ pub fn has_written(bundle: &Path, path: &str) -> bool {
         }
         let mut dirs = vec![dir];
         while let Some(dir) = dirs.pop() {
-            for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let entries = std::fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+            let Ok(entries) = entries else { return true };
+            for entry in entries {
                 match entry.metadata() {
                     Ok(file) if file.is_dir() => dirs.push(entry.path()),
                     // A copy of the image also has the files that the container did not touch.

@@ -320,8 +320,12 @@ impl ContainerRuntime {
 }
 
 fn resolve_user(image: &Image, root: &Path, task: &ContainerTask) -> Result<User, String> {
-    let read_image_file = |path: &str| read_in_image(root, path).unwrap_or_default();
-    let (passwd, groups) = (read_image_file("etc/passwd"), read_image_file("etc/group"));
+    // A user who is not in the file gets the group 0.
+    let read_image_file = |path: &str| match read_in_image(root, path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        text => text.map_err(|e| format!("cannot read the image's /{path}: {e}")),
+    };
+    let (passwd, groups) = (read_image_file("etc/passwd")?, read_image_file("etc/group")?);
     let name = task.user.clone().unwrap_or_else(|| image.config.user());
     let resolve = |name: &str| User::resolve(name, &passwd, &groups).map_err(|e| e.to_string());
     let mut user = resolve(&name)?;

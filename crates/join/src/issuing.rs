@@ -1,7 +1,7 @@
 //! The node side of credentials: signs their keys, lists them and revokes them.
 
 use crate::messages::{ClusterInfo, CredentialInfo, CredentialRequest, IssuedCredential};
-use crate::records::credential_key;
+use crate::records::{credential_key, decode};
 use crate::service::{JoinService, Refusal, parse_key};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
@@ -28,13 +28,24 @@ fn serial_of(certificate: &str) -> Option<String> {
     Some(digits.trim_start_matches('0').to_owned())
 }
 
+/// Decodes a record for the list. An unreadable one may still work, for as long as any credential can.
+fn listed(key: &[u8], value: &[u8], now_ms: u64) -> CredentialInfo {
+    decode(key, value).unwrap_or_else(|reason| CredentialInfo {
+        id: String::from_utf8_lossy(&key[credential_key("").len()..]).into_owned(),
+        name: reason,
+        user: "?".into(),
+        created_by: "?".into(),
+        expires_ms: now_ms + TTL_MAX_DAYS * 86_400_000,
+        serial: String::new(),
+    })
+}
+
 impl JoinService {
     /// Lists the credentials, sorted by expiry.
     pub async fn credentials(&self) -> Result<Vec<CredentialInfo>, Refusal> {
         self.keyspace.barrier().await?;
         let pairs = self.page(&prefix_range(credential_key("").as_bytes()))?;
-        let mut all: Vec<CredentialInfo> =
-            pairs.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect();
+        let mut all = Vec::from_iter(pairs.iter().map(|kv| listed(&kv.key, &kv.value, now_ms())));
         all.sort_by_key(|info| info.expires_ms);
         Ok(all)
     }
@@ -103,5 +114,16 @@ impl JoinService {
             users::change(&self.keyspace, AuthChange::AddRole(revocation)).await?;
         }
         self.commit(change_if(Vec::new(), vec![delete(single_key(key))])).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_credential_is_listed_and_does_not_expire() {
+        let info = listed(credential_key("ab12").as_bytes(), b"{", 7);
+        assert!(info.id == "ab12" && info.name.contains("cannot be read") && info.expires_ms > 7);
     }
 }

@@ -5,7 +5,7 @@ use crate::messages::{
     Admission, CLIENT_PORT, JoinRequest, MACHINE_PATH, MachineCredentials, MachineRequest, Members,
     NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, Revocation, TOKENS_PATH, TokenRequest,
 };
-use crate::records::{WorkerRecord, decode, hash_secret, worker_key};
+use crate::records::{hash_secret, host_in, worker_key};
 use crate::token::JoinToken;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -160,9 +160,7 @@ pub async fn promote(access: &Access, endpoints: &[String]) -> CliResult<Members
 pub async fn host_of(client: &Client, name: &str) -> CliResult<Option<String>> {
     let key = worker_key(name);
     let stored = client.get(&key).await.map_err(|e| e.to_string())?;
-    let record =
-        stored.map(|stored| decode::<WorkerRecord>(key.as_bytes(), &stored)).transpose()?;
-    Ok(record.map(|record| record.host))
+    host_in(&key, stored.as_deref())
 }
 
 /// Revokes a machine's worker and balancer, as root.

@@ -73,6 +73,11 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(
     })
 }
 
+/// Returns the host in a worker's stored record. Only a worker without a record has none.
+pub(crate) fn host_in(key: &str, stored: Option<&[u8]>) -> Result<Option<String>, String> {
+    stored.map(|value| Ok(decode::<WorkerRecord>(key.as_bytes(), value)?.host)).transpose()
+}
+
 /// Returns whether a worker's stored record may be that of a whole machine, which has a balancer.
 pub(crate) fn may_be_machine(value: &[u8]) -> bool {
     !matches!(serde_json::from_slice(value), Ok(WorkerRecord { machine: None, .. }))
@@ -84,9 +89,8 @@ mod tests {
 
     #[test]
     fn unreadable_worker_is_an_error_and_may_have_a_balancer() {
-        assert!(
-            decode::<WorkerRecord>(b"w1", b"{").is_err_and(|e| e.contains("w1 cannot be read"))
-        );
+        assert!(host_in("w1", Some(b"{")).is_err_and(|e| e.contains("w1 cannot be read")));
+        assert_eq!(host_in("w1", None), Ok(None));
         assert!(may_be_machine(b"{"));
         assert!(!may_be_machine(br#"{"token":"","public_key":"","host":"","joined_ms":1}"#));
     }

@@ -57,16 +57,16 @@ fn newest<'a>(
             format!("cannot compare the replicas in $TMPDIR: {reason}. {CHOOSE}")
         })?;
         let is_primary = primary.is_some_and(|primary| std::ptr::eq(primary.volumes, copy.volumes));
+        // Its WAL may be outside the volume. The standbys alone say nothing about it.
+        if is_primary && end.is_none() {
+            return Ok(Some((*copy, "the primary at the end of the backup")));
+        }
         ranked.extend(end.map(|end| ((end, is_primary), *copy)));
     }
-    match (ranked.into_iter().max_by_key(|(rank, _)| *rank), primary) {
-        (Some((_, copy)), _) => Ok(Some((copy, "which has the newest WAL"))),
-        (None, Some(copy)) => Ok(Some((copy, "the primary at the end of the backup"))),
-        (None, None) => Err(format!(
-            "backup {} does not say which replica was the primary. {CHOOSE}",
-            backup.id
-        )),
-    }
+    let (_, newest) = ranked.into_iter().max_by_key(|(rank, _)| *rank).ok_or_else(|| {
+        format!("backup {} does not say which replica was the primary. {CHOOSE}", backup.id)
+    })?;
+    Ok(Some((newest, "which has the newest WAL")))
 }
 
 /// Returns the last copy of the database in `volume` that has every commit, or that of `replica`.

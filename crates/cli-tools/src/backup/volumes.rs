@@ -421,13 +421,25 @@ impl VolumeSaver<'_> {
                     RemoteCommand::start(self.connect, &self.view, (&job.name, 0), script);
                 self.store(target, true, started)
             };
-            let is_proven =
-                probe.as_ref().map(&mut run).transpose()?.is_some_and(|end| end.is_ok());
+            let probed = probe.as_ref().map(&mut run).transpose()?;
+            let is_proven = matches!(probed, Some(Ok(_)));
             let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
                 (true, true) => DumpRank::Preferred,
                 (true, false) => DumpRank::Substitute,
                 (false, _) if planned.is_recognised => DumpRank::Supplement,
-                (false, _) => continue,
+                (false, _) => {
+                    let is_running =
+                        self.view.jobs.get(&job.name).is_some_and(|job| !job.record.stopped);
+                    // Only a probe that has exited says that this is no database.
+                    if let Some(Err(reason)) = probed
+                        && is_running
+                        && !reason.starts_with("exit code ")
+                    {
+                        let failed = automatic_entry(&first, job, *database, Err(reason));
+                        dumps.push((failed, DumpRank::Supplement));
+                    }
+                    continue;
+                }
             };
             let dump = run(&database.dump_script(job))?;
             dumps.push((automatic_entry(&first, job, *database, dump), rank));

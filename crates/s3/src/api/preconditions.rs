@@ -41,7 +41,7 @@ impl Preconditions {
 
     /// Parses a delete's preconditions, which may also include size and modification time.
     pub fn for_delete(headers: &HeaderMap) -> S3Result<Preconditions> {
-        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let text = |name: &str| headers.get(name).map(super::router::header_text);
         let size = text("x-amz-if-match-size");
         let modified_at = text("x-amz-if-match-last-modified-time");
         Preconditions::from_headers(headers, "").with_size_and_time(size, modified_at)
@@ -170,6 +170,13 @@ mod tests {
     fn conditions(name: &'static str, value: &str) -> Preconditions {
         let value = value.parse().unwrap();
         Preconditions::from_headers(&HeaderMap::from_iter([(name.parse().unwrap(), value)]), "")
+    }
+
+    #[test]
+    fn unreadable_condition_of_a_delete_is_refused() {
+        let value = http::HeaderValue::from_bytes(b"5\xa0").unwrap();
+        let headers = HeaderMap::from_iter([("x-amz-if-match-size".parse().unwrap(), value)]);
+        assert!(Preconditions::for_delete(&headers).is_err());
     }
 
     #[test]

@@ -121,10 +121,15 @@ pub struct S3Request {
     pub requester: Requester,
 }
 
+/// Returns a value as text. One that is not UTF-8 matches nothing, but does not count as absent.
+pub(super) fn header_text(value: &http::HeaderValue) -> &str {
+    std::str::from_utf8(value.as_bytes()).unwrap_or("\u{fffd}")
+}
+
 impl S3Request {
     /// Returns a header's value as text.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.head.headers.get(name)?.to_str().ok()
+        self.head.headers.get(name).map(header_text)
     }
 
     /// Returns the scheme and host that the request was sent to.

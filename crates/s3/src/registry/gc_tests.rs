@@ -11,8 +11,20 @@ async fn after(docker: &Docker, hours: u64) -> u64 {
     let dir = tempfile::tempdir().unwrap();
     let store = BlobStore::open(dir.path()).unwrap();
     let (hub, _damaged) = StoreContext::new("d", docker.0.keys.clone(), PeerConnector(None), store);
+    let hub = Arc::new(hub);
+    // A node holds collections up until it has counted its quarantined files.
+    while hub
+        .statuses(false)
+        .await
+        .unwrap()
+        .into_iter()
+        .filter_map(|node| node.status)
+        .any(|status| status.quarantined_image_files > 0)
+    {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
     let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());
-    collect_garbage(&Arc::new(hub), "jobs/", &mut known, now).await.unwrap()
+    collect_garbage(&hub, "jobs/", &mut known, now).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

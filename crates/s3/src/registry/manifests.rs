@@ -7,10 +7,12 @@ use crate::api::checksum::ChecksumAlgorithm;
 use crate::api::objects::set;
 use crate::api::payload::Payload;
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
+use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest, Referrer};
 
@@ -103,7 +105,7 @@ pub async fn put(
     links::add(&mut call, name, &digest, subject.as_ref()).await?;
     if let Reference::Tag(tag) = reference {
         // Keep the previous manifest for now, since a pull of it may be in progress.
-        if let Ok(before) = resolve(&call.ctx, name, reference).await {
+        if let Some(before) = tagged(&call.ctx, name, tag).await? {
             blobs::touch(&mut call, &before).await?;
         }
         let text = digest.to_string().into();
@@ -115,6 +117,15 @@ pub async fn put(
         set(response.headers_mut(), "oci-subject", subject.as_str());
     }
     Ok(response)
+}
+
+/// Returns a tag's digest, or `None` if the tag is missing or its data is lost.
+async fn tagged(ctx: &Arc<StoreContext>, name: &str, tag: &str) -> S3Result<Option<Digest>> {
+    match resolve(ctx, name, &Reference::Tag(tag.into())).await {
+        Err(e) if e.status == StatusCode::NOT_FOUND => Ok(None),
+        Err(_) if blobs::is_lost(ctx, &tag_key(name, tag)).await? => Ok(None),
+        found => found.map(Some),
+    }
 }
 
 /// Deletes a tag, or removes a manifest and its tags from the repository. Like layers, the
@@ -136,11 +147,7 @@ pub async fn delete(
         Reference::Digest(_) => super::lists::all_tags(&call.ctx, name).await?,
     };
     for tag in tags {
-        let tag_reference = Reference::Tag(tag.clone());
-        if resolve(&call.ctx, name, &tag_reference)
-            .await
-            .is_ok_and(|tag_reference| tag_reference == digest)
-        {
+        if tagged(&call.ctx, name, &tag).await?.as_ref() == Some(&digest) {
             blobs::remove(&call.ctx, &tag_key(name, &tag)).await?;
         }
     }

@@ -199,8 +199,9 @@ impl StoreContext {
 
     async fn count_quarantined(&self, blob: BlobId, totals: &mut QuarantineTotals) {
         let report = self.inspect_file(blob, ProbeDepth::Header).await.ok();
+        let is_unread = report.is_none();
         let (label, size) = report.map(|report| (report.label, report.size)).unwrap_or_default();
-        let is_image = label.is_some_and(|label| label.bucket == registry::BUCKET);
+        let is_image = is_unread || label.is_some_and(|label| label.bucket == registry::BUCKET);
         totals.files += 1;
         totals.bytes += size.unwrap_or(0);
         totals.restored_images +=

@@ -38,7 +38,8 @@ pub struct RepairState {
     /// Failed repairs, with the time of the first failure.
     lost: Mutex<BTreeMap<BlobId, Instant>>,
     /// The results of the last file reconciliation and the last audit.
-    quarantine: Mutex<QuarantineTotals>,
+    /// `None` until the files have been counted.
+    quarantine: Mutex<Option<QuarantineTotals>>,
     audit: Mutex<IntegrityAudit>,
     round_requested: AtomicBool,
     /// The storage workers' status at the last check, which only the leader runs.
@@ -62,7 +63,7 @@ impl RepairState {
 
     /// Stores the totals from a file reconciliation, and returns the previous totals.
     pub fn set_quarantine(&self, totals: QuarantineTotals) -> QuarantineTotals {
-        std::mem::replace(&mut *lock(&self.quarantine), totals)
+        lock(&self.quarantine).replace(totals).unwrap_or_default()
     }
 
     /// Stores the result of an audit, and returns the previous one.
@@ -222,6 +223,9 @@ impl StoreContext {
         let (files, bytes) = self.store.usage();
         let (load, work) = (|count: &AtomicU64| count.load(Relaxed), &self.repair);
         let (quarantine, audit) = (*lock(&work.quarantine), lock(&work.audit).clone());
+        // Until the files are counted, any of them may be an image's.
+        let quarantine =
+            quarantine.unwrap_or(QuarantineTotals { restored_images: 1, ..Default::default() });
         let lost = work.lost().len() as u64 + audit.unrecorded;
         let missing = load(&work.missing).max(load(&work.expected).saturating_sub(files));
         StorageStatus {

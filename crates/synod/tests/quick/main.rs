@@ -22,5 +22,6 @@ mod python;
 mod sealing;
 mod secure;
 mod secure_migration;
+mod unreadable;
 mod up;
 mod zookeeper;

@@ -115,6 +115,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> CliRe
         plan.lines
             .push(format!("database {name}: restore {source}, from replica {seed}, {why}{effect}"));
         plan.warn_of_shrinkage(&copy);
+        plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
         Work::Switch(switch)
     };
     plan.databases.push(DatabaseRestore { job: job.clone(), copy, work, result: None });
