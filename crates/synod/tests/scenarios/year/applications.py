@@ -108,6 +108,7 @@ class Blog(Application):
         if number % 10 == 1:
             name = f"file{number}.txt"
             stored = self.call("wp.uploadFile", {"name": name, "type": "text/plain", "bits": name.encode()})
+            assert stored["url"], f"the upload has no URL: {stored}"
             return urlsplit(stored["url"]).path, self.uploads
         self.call("wp.newPost", {"post_title": f"post {number}", "post_content": "Hello.", "post_status": "publish"})
         return f"post {number}", self.store

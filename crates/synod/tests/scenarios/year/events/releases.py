@@ -16,12 +16,13 @@ REDIRECT = {"environment": {"WORDPRESS_CONFIG_EXTRA": "header('Location: ' . $$_
 
 
 def start_release(
-    application: Application, defect: object = None, options: str = "", variables: str = ""
+    application: Application, defect: object = None, options: str = "", variables: str = "", settings: object = None
 ) -> tuple[Command, Versions]:
     """Returns the running command, and the state that it is to reach."""
     number = next(application.releases)
     if defect:
-        (application.directory / "defect.override.yaml").write_text(json.dumps({"services": {application.released[0]: defect}}))
+        override = {"services": {application.released[0]: defect}} | ({"x-synod": settings} if settings else {})
+        (application.directory / "defect.override.yaml").write_text(json.dumps(override))
         options += "".join(f" --override {file.name}" for file in sorted(application.directory.glob("*.override.yaml")))
     command = Command(application.cluster.laptop, f"{variables}RELEASE={number} synod deploy{options}", application.name)
     return command, {part: number for part in (application.migration, *application.released) if part}
@@ -89,6 +90,25 @@ def crashing_release(world: World, name: str) -> None:
         world.report(f"done: a release of {name} that cannot start exits with 0")
 
 
+@event(an_application, 70)
+def undone_release(world: World, name: str) -> None:
+    """The file asks for a failed release to be undone."""
+    application = world.applications[name]
+    before = code_of(application)
+    if start_release(application, CRASH, settings={"failure_action": "rollback"})[0].wait().status == 0:
+        world.report(f"done: a release of {name} that cannot start exits with 0")
+    expect_now(world, application, before)
+
+
+@event(an_application, 30, is_fault=False)
+def changed_variable(world: World, name: str) -> None:
+    """A colleague who has no checkout sets a variable."""
+    application = world.applications[name]
+    before, service, number = code_of(application), application.released[0], next(application.releases)
+    world.cluster.must(f"synod env {name}/{service} RELEASE={number}")
+    expect_now(world, application, before | {service: number})
+
+
 @event(an_application, 100)
 def needless_rollback(world: World, name: str) -> None:
     """Someone rolls back a bad release that Synod has rolled back already."""
@@ -120,6 +140,19 @@ def killed_release(world: World, name: str) -> None:
     command.kill()
     application.expected = [after] if command.wait().status == 0 else [before, after]
     world.endure()
+
+
+@event(an_application, 70)
+def cancelled_release(world: World, name: str) -> None:
+    application = world.applications[name]
+    before = code_of(application)
+    command, after = start_half_way(application, migration_seconds=10)
+    is_cancelled = world.cluster.type(f"synod release cancel -p {name}").status == 0
+    if is_cancelled == (command.wait().status == 0):
+        world.report(f"done: `deploy` and `release cancel` disagree about the release of {name}")
+    if is_cancelled:
+        world.cluster.must("synod rollback", name)
+    expect_now(world, application, before if is_cancelled else after)
 
 
 @event(an_application, 60)
