@@ -127,6 +127,11 @@ fn compose_application_keeps_serving_in_an_upgrade_from_0_3() {
 }
 
 #[test]
+fn backup_from_0_3_restores_its_newest_replica() {
+    run_with_containers("data.replicas", &[], &["unmarked".into(), release("SYNOD_0_3")]);
+}
+
+#[test]
 fn wordpress_and_its_backup_outlive_synod_upgrade_from_0_3() {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("mmdebstrap", "apt-get install mmdebstrap");

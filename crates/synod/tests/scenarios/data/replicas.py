@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import sys
+import tempfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -55,13 +56,11 @@ def deploy() -> None:
     settle()
 
 
-def database() -> list[Machine]:
-    machines = cluster()
-    Registry(f"{machines[0].address}:9000", *key_pair()).push(ARCHIVE)
+def install(machines: list[Machine]) -> None:
+    Registry(f"{machines[0].address}:9000", *wait_for("the object store", key_pair)).push(ARCHIVE)
     shutil.copy(ROOT / "deploy/postgres.yaml", ".")
     Path(".env").write_text("POSTGRES_PASSWORD=secret\n")
     deploy()
-    return machines
 
 
 def machine_of(machines: list[Machine], replica: int) -> Machine:
@@ -81,8 +80,9 @@ def stall(replica: int) -> None:
         settle()
     # Patroni would undo `pg_wal_replay_pause`.
     startup = sql("SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'", replica)
-    inside(replica, "sh", "-c", f"kill -STOP {startup}")
-    sql("SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_wal_receiver", replica)
+    receiver = sql("SELECT pid FROM pg_stat_wal_receiver", replica)
+    inside(replica, "sh", "-c", f"kill -STOP {startup}; kill {receiver}")
+    wait_for("the end of its receiver", lambda: sql("SELECT count(*) FROM pg_stat_replication") == "1")
 
 
 def marked(backup: dict[str, Any]) -> list[int]:
@@ -124,13 +124,20 @@ def stalled(_: list[Machine]) -> None:
 
 
 def rebuild(machines: list[Machine]) -> None:
-    """The database is created anew, with another system ID. Then a machine is lost."""
+    """The database is created anew in another cluster, with another system ID. Then a machine is lost."""
     committed, seed = insert(100), primary()
     back_up()
     synod("stop", "shop")
-    synod("volume", "remove", VOLUME)
-    synod("del", "--prefix", "/synod/applications/shop/")
-    deploy()
+    for machine in machines:
+        machine.node.kill()
+        machine.node.wait()
+    for jobs in list(Path().glob("*/jobs")):
+        jobs.parent.rename(Path(tempfile.mkdtemp(dir=".")) / "lost")
+    for machine in machines:
+        machine.boot()
+    wait_for("the new cluster", lambda: synod("job", "nodes").count("ready") == 3, 60)
+    assert not volumes()
+    install(machines)
     synod("backup", "recover", "--volumes", "--replace", "--from", *BACKUP)
     assert_rows(committed)
 
@@ -155,6 +162,9 @@ def unmarked(_: list[Machine]) -> None:
     stall(0)
     committed = insert(1)
     if not sys.argv[4:]:
+        # Stopping a container resumes its processes. Patroni writes this file anew when it starts.
+        inside(primary(), "sh", "-c", 'sed -i "1i host replication all all reject" "$PGDATA/pg_hba.conf"')
+        sql("SELECT pg_reload_conf()")
         synod("stop", "shop")
     assert back_up(*sys.argv[4:]) == []
     said = synod(*RESTORE, "--replace", check=False)
@@ -200,6 +210,8 @@ def behind(machines: list[Machine]) -> None:
     away.lose()
     wait_for("the loss", lambda: volumes()[f"{VOLUME}/{standby}"]["state"] == "node-down", 90)
     assert back_up() == [primary()]
+    # Patroni's default would drop the standby's slot after 30 minutes.
+    assert json.loads(inside(primary(), "curl", "--silent", "127.0.0.1:8008/config"))["member_slots_ttl"] == "365d"
     sql("ALTER SYSTEM SET max_slot_wal_keep_size = '16MB'; ALTER SYSTEM SET wal_keep_size = 0; SELECT pg_reload_conf();")
     needed = sql("SELECT pg_walfile_name(pg_current_wal_lsn())")
     sql("INSERT INTO rows VALUES (1); SELECT pg_switch_wal(); SELECT pg_sleep(1); CHECKPOINT;\n" * 6)
@@ -218,7 +230,8 @@ def test() -> None:
         "behind": behind,
     }
     try:
-        machines = database()
+        machines = cluster()
+        install(machines)
         for name in sys.argv[3].split(","):
             shutil.rmtree("backups", ignore_errors=True)
             sql("DROP TABLE IF EXISTS rows; CREATE TABLE rows (id int)")
