@@ -117,6 +117,11 @@ fn services_use_their_machine_as_under_docker() {
     compare_lifecycle("live_directories loopback devices overlap");
 }
 
+#[test]
+fn seed_without_a_restart_policy_runs_once() {
+    run("compose.seed", &["deb/busybox-static"], &[]);
+}
+
 fn releases(cases: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
@@ -210,6 +215,23 @@ fn databases_in_other_setups_get_dumps_that_load() {
     run("data.dumps", &["deb/busybox-static"], &[]);
 }
 
+#[test]
+fn acls_and_attributes_survive_a_move_a_restore_and_an_export() {
+    run("data.attributes", &["deb/busybox-static"], &[]);
+}
+
+#[test]
+fn unreadable_manifests_and_backups_are_not_taken_for_absent() {
+    require_program("setpriv", "apt-get install util-linux");
+    run("data.unreadable", &["deb/busybox-static"], &[]);
+}
+
+#[test]
+fn node_that_cannot_read_the_backup_key_admits_no_member() {
+    require_program("openssl", "apt-get install openssl");
+    run("data.backup_key", &[], &[]);
+}
+
 fn replicas(case: &str) {
     require_program("slirp4netns", "apt-get install slirp4netns");
     run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
@@ -221,7 +243,7 @@ fn database_is_restored_whole_with_any_standby_stalled() {
 }
 
 #[test]
-fn database_is_restored_over_a_new_one_and_without_a_machine() {
+fn database_is_restored_in_a_new_cluster_and_without_a_machine() {
     replicas("rebuild");
 }
 
@@ -309,6 +331,21 @@ fn team_uses_the_everyday_commands_for_two_days() {
 }
 
 #[test]
+fn advice_for_a_copy_does_not_change_production() {
+    run("teams.advice", &["deb/busybox-static"], &[]);
+}
+
+#[test]
+fn empty_ambiguous_and_huge_inputs_are_refused() {
+    run("teams.inputs", &[], &[]);
+}
+
+#[test]
+fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
+    run("teams.limits", &["deb/busybox-static"], &[]);
+}
+
+#[test]
 fn relays_accept_clear_text_only_while_an_old_container_runs() {
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
@@ -339,6 +376,11 @@ fn cut_off_node_repeats_no_notification_of_the_majority() {
 fn default_alerts_arrive_by_mail_and_obey_silences() {
     require_program("openssl", "apt-get install openssl");
     run("incidents.notify_mail", &["smtp"], &[]);
+}
+
+#[test]
+fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
+    run("incidents.receivers", &[], &[]);
 }
 
 #[test]
