@@ -1,7 +1,7 @@
 //! Removal of a whole application, and the cases in which its data must stay.
 
+use super::deployed;
 use super::world::{SHOP, World, file, secret};
-use super::{deployed, whole};
 use crate::model::releases::{Intent, RunState};
 use crate::model::state::keys;
 use crate::{Job, JobChange};
@@ -30,7 +30,7 @@ fn application_is_removed_whole() {
 #[test]
 fn secret_of_another_applications_stopped_service_blocks_the_removal() {
     let mut world = deployed(&[file(1)]);
-    let mut job = Box::new(Job::service("reader"));
+    let mut job = Box::new(Job { command: vec!["serve".into()], ..Job::service("reader") });
     job.env_from.insert("PASSWORD".into(), secret());
     world.change(JobChange::Deploy {
         job,
@@ -81,9 +81,8 @@ fn cancelled_removal_deletes_nothing() {
     world.run_until(|world| world.view.jobs["shop-web"].record.stopped);
     world.submit(Intent::Cancel);
     world.settle();
-    world.deploy(&file(1));
-    world.settle();
-    assert_eq!((world.running(), world.routes().len()), (whole(1), 2));
+    assert_eq!((world.view.jobs.len(), world.routes().len()), (6, 2));
+    assert!(world.read_file(&secret()).is_some() && !world.view.jobs["shop-db"].record.stopped);
     assert_eq!(world.target().last_success(), Some(1));
 }
 

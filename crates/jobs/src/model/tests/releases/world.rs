@@ -159,6 +159,7 @@ impl World {
             IMAGES_ATTRIBUTE,
             ISOLATION_ATTRIBUTE,
             (LEVEL_ATTRIBUTE, &level),
+            ("node", "n"),
         ];
         let offer = NodeOffer {
             machine: "m".into(),
