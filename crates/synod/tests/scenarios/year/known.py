@@ -12,7 +12,7 @@ class Fault:
     name: str
     #: The steps that show it.
     trigger: str
-    #: The findings that it causes there. Each must occur.
+    #: The findings that it causes there. One must occur: an unrelated incident can hide the others.
     symptoms: tuple[str, ...]
 
 
@@ -30,10 +30,10 @@ def triage(step: str, findings: list[str], known: Sequence[Fault]) -> tuple[list
     """Returns the names of the known faults that a step has shown, and the reasons to fail."""
     shown, failures = [], list(findings)
     for fault in (one for one in known if re.fullmatch(one.trigger, step)):
-        matches = {symptom: [one for one in findings if re.fullmatch(symptom, one, re.DOTALL)] for symptom in fault.symptoms}
-        failures = [one for one in failures if not any(one in found for found in matches.values())]
-        if missing := [symptom for symptom, found in matches.items() if not found]:
-            failures.append(f'known.py lists "{fault.name}", but this no longer occurs: {missing[0]}')
-        else:
+        matches = [one for one in findings if any(re.fullmatch(symptom, one, re.DOTALL) for symptom in fault.symptoms)]
+        failures = [one for one in failures if one not in matches]
+        if matches:
             shown.append(fault.name)
+        else:
+            failures.append(f'known.py lists "{fault.name}", but it no longer occurs')
     return shown, failures
