@@ -351,6 +351,7 @@ impl JobScanner {
             incomplete: totals.incomplete.into_iter().take(SIGNALLED_MAX).collect(),
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
+            recovering: totals.recovering.into_iter().take(SIGNALLED_MAX).collect(),
             unreadable,
             unfinished_releases: unfinished_releases.iter().map(release_signal).collect(),
             overdue_write,

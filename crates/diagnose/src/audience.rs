@@ -186,6 +186,7 @@ impl Audience {
         all.failed_schedules.retain(|job| self.own_jobs.contains(job));
         all.incomplete.retain(|job| self.own_jobs.contains(job));
         all.down.retain(|job| self.own_jobs.contains(job));
+        all.recovering.retain(|(job, _)| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
         all.unfinished_releases.retain(|release| self.own_jobs.contains(&release.job));
         let jobs = JobSignals {
@@ -202,6 +203,7 @@ impl Audience {
             incomplete: all.incomplete,
             crashing: all.crashing,
             down: all.down,
+            recovering: all.recovering,
             failing: all.failing,
             ..JobSignals::default()
         };

@@ -151,7 +151,24 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         ..volumes::unfinished_restore(name, volume)
     });
     let releases = jobs.unfinished_releases.iter().cloned().map(unfinished_release);
-    restores.chain(down).chain(failing).chain(releases).collect()
+    let recovering = jobs.recovering.iter().filter(|(name, _)| !jobs.down.contains(name));
+    let recovering = recovering.filter(|(name, _)| is_unexplained(&name)).map(slow_recovery);
+    restores.chain(down).chain(recovering).chain(failing).chain(releases).collect()
+}
+
+/// It has the cause of the outage before it, so that both count as one incident.
+fn slow_recovery((name, detail): &(String, String)) -> Incident {
+    Incident {
+        cause: Cause::ServiceDown,
+        node: name.clone(),
+        summary: format!("The service {name} is down, because it is still starting again"),
+        certainty: Certainty::Certain,
+        impact: "the service gets no requests until its health check passes".into(),
+        evidence: vec![detail.clone()],
+        remedy: format!("wait for it; {} shows its progress", synod_advice::job_logs(name)),
+        since_ms: None,
+        context: Default::default(),
+    }
 }
 
 fn unfinished_release(
@@ -273,6 +290,24 @@ mod tests {
         assert_eq!(found[0].evidence, ["no node has role=master"]);
         // The registry already reports these services as down.
         assert_eq!(service_incidents(&nodes, &[service("web", 0), service("db", 0)]), []);
+    }
+
+    #[test]
+    fn recovering_service_is_reported_once() {
+        let found = |down: Vec<String>, registered: &[ServiceSummary]| {
+            let recovering = vec![("db".into(), "its node was lost".into())];
+            let jobs = JobSignals { down, recovering, ..JobSignals::default() };
+            let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
+            let nodes = [Node { id: "a".into(), signals: Some(signals), ..Node::default() }];
+            service_incidents(&nodes, registered)
+        };
+        let incidents = found(Vec::new(), &[]);
+        assert_eq!((incidents[0].cause, &*incidents[0].node), (Cause::ServiceDown, "db"));
+        assert_eq!(incidents[0].evidence, ["its node was lost"]);
+        assert_eq!(found(vec!["db".into()], &[]).len(), 1);
+        // The registry reports a service whose check has given a result.
+        let db = ServiceSummary { name: "db".into(), ..ServiceSummary::default() };
+        assert_eq!(found(Vec::new(), &[db]), []);
     }
 
     #[test]

@@ -313,6 +313,9 @@ pub struct JobSignals {
     /// The unschedulable or crashing services that have no healthy instance.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub down: Vec<String>,
+    /// Services that are down while they start again after a fault, each with a description.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub recovering: Vec<(String, String)>,
     /// Instances of any service that answer most requests with errors.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingInstance>,

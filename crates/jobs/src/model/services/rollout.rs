@@ -10,14 +10,15 @@
 use crate::model::scheduling::decide::{Transaction, request_stop};
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::model::scheduling::every_node;
+use crate::model::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::model::services::canary::CanaryComparison;
 use crate::model::services::release;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::state::snapshot::GrantKey;
 use crate::{
-    Grant, Job, JobEvent, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, StopReason, Stored,
-    TaskRecord, TaskState,
+    Grant, Job, JobEvent, JobRecord, JobSnapshot, ReleaseStep, RolloutFailure, RunEnd, StopReason,
+    Stored, TaskRecord, TaskState,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::is_planted;
@@ -36,6 +37,8 @@ const UNHEALTHY_REPORT_MS: u64 = 30_000;
 /// The time after which a standby that is still starting is reported, ms. Its start period must allow
 /// for a copy of the whole database, and the database lacks a replica meanwhile.
 const STANDBY_REPORT_MS: u64 = 60_000;
+/// How long after the loss of its last run an instance that is still starting is reported, ms.
+const RECOVERY_REPORT_MS: u64 = 30_000;
 /// The least time that the canary must be healthy before other instances are replaced.
 const CANARY_MS: u64 = 5_000;
 /// Replaces `CANARY_MS` while the canary's error rate is suspicious.
@@ -74,6 +77,23 @@ impl Instance<'_> {
             TaskState::Running { token, .. } if token == self.grant.created => record.healthy_ms,
             _ => None,
         }
+    }
+
+    /// Describes an instance without a check result whose last run was lost a while ago.
+    fn describe_slow_recovery(&self, now_ms: u64) -> Option<String> {
+        let record = self.record.filter(|record| record.health_error.is_empty())?;
+        let last = record.attempts.last().filter(|_| !self.is_stopping())?;
+        let was_planned = match &last.end {
+            // A service waits for a machine that reboots just as for one that has crashed.
+            RunEnd::Preempted { preemptor } => preemptor != SHUTDOWN_PREEMPTOR,
+            end => *end == RunEnd::Stopped,
+        };
+        // Counting from the new run's start would interrupt the report of a long outage.
+        let is_overdue = remaining_ms(last.at_ms, RECOVERY_REPORT_MS, now_ms) == 0;
+        let (node, job, number) = self.key;
+        (is_overdue && !was_planned).then(|| {
+            format!("{job}/{number} on {node} has not been healthy since its last run: {last}")
+        })
     }
 }
 
@@ -302,6 +322,21 @@ impl JobSnapshot {
             })
         };
         self.services().filter_map(describe_service).take(CRASHING_MAX).collect()
+    }
+
+    /// Returns the services that have no healthy instance because they are still starting after a
+    /// fault, each with a description.
+    pub(crate) fn recovering_services(&self, now_ms: u64) -> Vec<(String, String)> {
+        let mut found = Vec::new();
+        for (name, instances) in self.instances() {
+            // Only a complete rollout shows that this version has been healthy.
+            let has_worked = self.jobs.get(name).is_some_and(|it| !it.record.rollout.in_progress);
+            if has_worked && instances.iter().all(|i| i.healthy_since().is_none()) {
+                let detail = instances.iter().find_map(|i| i.describe_slow_recovery(now_ms));
+                found.extend(detail.map(|detail| (name.to_owned(), detail)));
+            }
+        }
+        found
     }
 
     /// Returns the time a job's tasks became pending, which for a service can be long after

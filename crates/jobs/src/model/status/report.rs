@@ -90,6 +90,8 @@ pub struct JobTotals {
     pub unschedulable_tasks: usize,
     /// Services with a crash-looping or unhealthy instance, each with a description.
     pub crashing: Vec<(String, String)>,
+    /// Services that are down while they start again after a fault, each with a description.
+    pub recovering: Vec<(String, String)>,
     /// Instances that fail most requests: service, instance name and request counts.
     pub failing: Vec<(String, String, crate::RequestCounts)>,
     /// The status of each service.
@@ -291,6 +293,7 @@ impl JobSnapshot {
             delayed: self.replacement_waits_ms(now_ms).count(),
             since_ms,
             crashing: self.crashing_services(now_ms),
+            recovering: self.recovering_services(now_ms),
             failing: self.failing_instances(),
             services: self.service_statuses(),
             schedules: self.schedule_statuses(),

@@ -1,11 +1,15 @@
 //! Restart limits, start periods, fixed ports and host resources, with the real scheduler.
 
+use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
+use crate::model::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::model::spec::host::HOST_ATTRIBUTE;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
-use crate::model::tests::volume::{lose, run};
-use crate::{DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, Stored, TaskState};
+use crate::model::tests::volume::{database, lose, run};
+use crate::{
+    DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored, TaskState,
+};
 use synod_oci::{Mount, MountSource};
 
 fn limited(command: &str, limit: u32) -> Job {
@@ -65,6 +69,63 @@ fn service_without_restarts_survives_its_machine_and_a_bad_update() {
     world.deploy(&limited("crashes", 0), false);
     world.settle();
     assert_eq!(world.commands(), ["v1"]);
+}
+
+/// Returns the reports about a service whose instance takes another minute to start.
+fn slow_recoveries(world: &World) -> Vec<(String, String)> {
+    world.keys.snapshot().totals(world.now + 60_000).recovering
+}
+
+#[test]
+fn service_is_down_from_the_return_of_its_node_until_it_is_healthy() {
+    let mut world = World::new();
+    world.deploy(&database("v1", 1), false);
+    world.settle();
+    let node = placements(&world)[0].to_owned();
+    let offer = world.keys.snapshot().offers[&node].clone();
+    lose(&mut world, &node);
+    run(&mut world, 300);
+    world.keys.put(keys::offer(&node), encode(&offer.record), offer.session);
+    run(&mut world, 2);
+    let mut view = world.keys.snapshot();
+    let reported = view.totals(world.now).recovering;
+    assert!(reported.len() == 1 && reported[0].1.ends_with("its node was lost"), "{reported:?}");
+
+    let preempted = |preemptor: &str| RunEnd::Preempted { preemptor: preemptor.into() };
+    for (end, ago_ms, count) in [
+        (RunEnd::Exited { code: 7 }, 29_000, 0),
+        (RunEnd::Exited { code: 7 }, 30_000, 1),
+        (preempted(SHUTDOWN_PREEMPTOR), 30_000, 1),
+        (preempted(DRAIN_PREEMPTOR), 30_000, 0),
+    ] {
+        let task = &mut view.tasks.values_mut().next().unwrap().record;
+        let last = task.attempts.last_mut().unwrap();
+        (last.end, last.at_ms) = (end.clone(), world.now - ago_ms);
+        assert_eq!(view.recovering_services(world.now).len(), count, "{end}, {ago_ms} ms ago");
+    }
+    world.settle();
+    assert_eq!(slow_recoveries(&world), []);
+}
+
+#[test]
+fn deployment_or_loss_of_one_of_two_instances_is_no_outage() {
+    let assert_quiet = |world: &mut World| {
+        for _ in 0..200 {
+            world.step();
+            assert_eq!(slow_recoveries(world), []);
+        }
+    };
+    let mut world = World::new();
+    for command in ["v1", "v2", "crashes"] {
+        world.deploy(&database(command, 1), false);
+        assert_quiet(&mut world);
+    }
+    let mut world = World::new();
+    world.deploy(&job("v1", 2), false);
+    world.settle();
+    let node = placements(&world)[0].to_owned();
+    lose(&mut world, &node);
+    assert_quiet(&mut world);
 }
 
 #[test]
