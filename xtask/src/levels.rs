@@ -28,10 +28,12 @@ const END_TO_END: [(&str, &str); 13] = [
 ];
 
 /// `cargo xtask test`, the README's command. Random cases are the same each time, so that a change is
-/// not held up by a bug that another one brought.
+/// not held up by a bug that another one brought. The longest searches are shortened here, and not
+/// under `--all`.
 pub fn quick(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
-    run_quick(Runner { env: &[("PROPTEST_RNG_SEED", "1")], ..runner }, &filters)
+    let env = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
+    run_quick(Runner { env, ..runner }, &filters)
 }
 
 /// `cargo xtask test --cluster`: real processes, real clients and faults.

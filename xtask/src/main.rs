@@ -148,11 +148,11 @@ fn verify(args: &[&str]) -> Result<(), String> {
     std::thread::scope(|scope| {
         // The linters are downloaded and run while the compiler works.
         let scripts = scope.spawn(|| scripts::check(&root));
-        // `--all-targets` leaves out the targets that have `test = false`, and the pattern adds them.
-        let clippy = [&["--all-targets"][..], &["--test", "*"]].iter().try_for_each(|targets| {
-            let command = ["clippy", "--workspace", "--all-features", "--locked"];
-            run(&root, "cargo", &[&command, *targets, &["--", "-D", "warnings"]].concat())
-        });
+        // `--all-targets` would leave out the targets that have `test = false`. `--benches` selects
+        // the unit tests of libraries and binaries.
+        let command = ["clippy", "--workspace", "--all-features", "--locked"];
+        let rest = ["--benches", "--examples", "--", "-D", "warnings"];
+        let clippy = run(&root, "cargo", &[&command[..], &runner::ALL_TARGETS, &rest].concat());
         clippy.and(scripts.join().unwrap_or_else(|_| Err("checking the scripts panicked".into())))
     })?;
     levels::quick(args)

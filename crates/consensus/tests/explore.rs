@@ -10,11 +10,17 @@ use support::explorer::{self, explore};
 use support::scenarios;
 use synod_consensus::Protocol;
 
+/// The scenarios that `TEST_SHORT` explores one event less deep. They have the most states, and no
+/// planted bug needs them.
+const WIDEST: [&str; 2] = ["nothing yet", "a leader"];
+
 fn explore_all(protocol: Protocol) {
     let deeper = std::env::var("SYNOD_DEPTH").ok().and_then(|d| d.parse().ok()).unwrap_or(0);
+    let is_short = std::env::var_os("TEST_SHORT").is_some();
     let mut unknown = Vec::new();
     for mut scenario in scenarios::for_protocol(protocol) {
-        scenario.depth += deeper;
+        let shallower = usize::from(is_short && WIDEST.contains(&scenario.name));
+        scenario.depth = scenario.depth + deeper - shallower;
         let name = scenario.name;
         let row = format!("| {protocol} | {name} | {} |", scenario.depth);
         match explore(&scenario) {
@@ -24,7 +30,7 @@ fn explore_all(protocol: Protocol) {
             }
             Err(path) => panic!("{protocol}, {name}: a rule is broken by {path:?}"),
         }
-        if deeper == 0 && !explorer::is_documented(&row) {
+        if deeper == shallower && !explorer::is_documented(&row) {
             unknown.push(row);
         }
     }

@@ -11,6 +11,12 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
+/// Returns `SYNOD_SEEDS`, or else the full count, which `TEST_SHORT` halves.
+fn seed_count(full: u64) -> u64 {
+    let is_short = std::env::var_os("TEST_SHORT").is_some();
+    number("SYNOD_SEEDS").unwrap_or(if is_short { full / 2 } else { full })
+}
+
 fn nodes(seed: u64) -> u64 {
     if let Some(nodes) = number("SYNOD_NODES") {
         return nodes;
@@ -46,7 +52,7 @@ fn sweep(protocol: Protocol) {
         check(protocol, seed);
         return;
     }
-    let seeds = number("SYNOD_SEEDS").unwrap_or(24);
+    let seeds = seed_count(24);
     // Seeds below 10,000 are long runs, and the rest are short.
     let first_seeds = number("SYNOD_FROM").map_or(vec![0, 10_000], |from| vec![from]);
     for from in first_seeds {
@@ -97,7 +103,7 @@ fn raft_under_all_faults() {
 #[test]
 fn caches_under_all_faults() {
     let from = number("SYNOD_FROM").unwrap_or(0);
-    let seeds = number("SYNOD_SEEDS").unwrap_or(24) / 4;
+    let seeds = seed_count(24) / 4;
     let protocols = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
     for seed in from..from + seeds {
         for protocol in protocols {
@@ -111,7 +117,7 @@ fn caches_under_all_faults() {
 #[test]
 fn permissions_under_all_faults() {
     let from = number("SYNOD_FROM").unwrap_or(0);
-    let seeds = number("SYNOD_SEEDS").unwrap_or(24) / 4;
+    let seeds = seed_count(24) / 4;
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         let run = |seed| {
             let scenario = Scenario::from_seed(protocol, nodes(seed), seed);
@@ -202,7 +208,7 @@ fn members_are_removed_and_rejoin() {
     let mut occurrences = [0; 3];
     let words = ["is to be removed", "whoever leads is removed", "will take its place"];
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
-        for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
+        for seed in 0..seed_count(12) {
             let faults =
                 "members,crash,cut,transfer,slow-link".parse().expect("the input is valid");
             let nodes = [3, 5][seed as usize % 2];
@@ -227,7 +233,7 @@ fn members_are_removed_and_rejoin() {
 fn member_with_rolled_back_data_is_detected() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         let (mut put_back, mut noticed) = (0, 0);
-        for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
+        for seed in 0..seed_count(12) {
             let faults = "old-copy,crash,cut,transfer".parse().expect("the input is valid");
             let nodes = [3, 5][seed as usize % 2];
             let scenario = Scenario { faults, ..Scenario::from_seed(protocol, nodes, seed) };

@@ -72,6 +72,10 @@ fn send_probes(
     caller: &str,
     probes: &[Probe],
 ) -> Option<Vec<bool>> {
+    // curl would repeat a failed handshake for each probe.
+    if probes.len() > 1 {
+        send_probes(processes, address, caller, &probes[..1])?;
+    }
     let mut config = String::new();
     let (ca, cert, key) =
         (processes.path("ca.pem"), processes.path("root.pem"), processes.path("root.key"));

@@ -39,7 +39,8 @@ fn run(name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> bool) {
     run_some(MUTANTS, name, seeds, entry);
 }
 
-/// Runs a fuzz target with the given number of mutations.
+/// Runs a fuzz target with the given number of mutations. With `TEST_SHORT`, a quarter of them is
+/// enough, once the target has both accepted and rejected one.
 fn run_some(mutants: usize, name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> bool) {
     if let Some(dir) = std::env::var_os("SYNOD_CORPUS") {
         let dir = std::path::Path::new(&dir).join(name);
@@ -52,14 +53,17 @@ fn run_some(mutants: usize, name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> b
         assert!(entry(seed), "{name} rejects a valid input: {seed:?}");
     }
     let mut rng = Rng::new(1);
-    let mut accepted = 0;
-    for i in 0..mutants {
+    let enough = if std::env::var_os("TEST_SHORT").is_some() { mutants / 4 } else { mutants };
+    let (mut tried, mut accepted) = (0_usize, 0_usize);
+    while tried < enough || (tried < mutants && !(1..tried).contains(&accepted)) {
         let mutant = mutate(&mut rng, seeds);
         let done = std::panic::catch_unwind(|| entry(&mutant));
-        accepted += usize::from(done.unwrap_or_else(|_| panic!("{name}, mutant {i}: {mutant:?}")));
+        let is_accepted = done.unwrap_or_else(|_| panic!("{name}, mutant {tried}: {mutant:?}"));
+        accepted += usize::from(is_accepted);
+        tried += 1;
     }
-    println!("{name}: {accepted} of {mutants} mutants are accepted");
-    assert!(accepted > 0 && accepted < mutants, "{name}: {accepted} of {mutants} accepted");
+    println!("{name}: {accepted} of {tried} mutants are accepted");
+    assert!(accepted > 0 && accepted < tried, "{name}: {accepted} of {tried} accepted");
 }
 
 /// Picks an input and applies a few random mutations.

@@ -1,7 +1,9 @@
 //! An in-memory keyspace for tests.
 
 use crate::JobSnapshot;
+use crate::model::state::keys;
 use bytes::Bytes;
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition, Entry};
 
@@ -12,6 +14,8 @@ pub(crate) struct FakeKeyspace {
     /// The keys that were written or deleted since a test last emptied this set.
     pub changed: BTreeSet<Bytes>,
     revision: i64,
+    /// The last snapshot, after the entries that it was made from.
+    decoded: RefCell<(BTreeMap<Bytes, Entry>, JobSnapshot)>,
 }
 
 impl FakeKeyspace {
@@ -57,8 +61,22 @@ impl FakeKeyspace {
         assert!(self.write(&[], vec![Change::Put(key, value, session)]));
     }
 
+    /// Decodes only the entries that have changed. Decoding all would take most of a test's time.
     pub fn snapshot(&self) -> JobSnapshot {
-        JobSnapshot::from_entries(&self.entries)
+        let mut decoded = self.decoded.borrow_mut();
+        let (seen, view) = &mut *decoded;
+        if *seen != self.entries {
+            let deleted = seen.keys().filter(|key| !self.entries.contains_key(*key));
+            let written =
+                self.entries.keys().filter(|key| seen.get(*key) != self.entries.get(*key));
+            for key in deleted.chain(written) {
+                if let Some(parsed) = keys::parse(key) {
+                    view.apply(parsed, self.entries.get(key));
+                }
+            }
+            seen.clone_from(&self.entries);
+        }
+        view.clone()
     }
 
     /// Ends a session and deletes its keys.

@@ -38,7 +38,8 @@ impl CheckedScheduler {
         }
         self.seen.clone_from(&store.entries);
         let Round { transactions, timer_ms, examined } = self.scheduler.round(now_ms);
-        let mut view = store.snapshot();
+        // The store's own snapshot is incremental too.
+        let mut view = JobSnapshot::from_entries(&store.entries);
         let is_scaling = |txn: &&Transaction| matches!(txn.events[..], [JobEvent::Scaled { .. }]);
         let decided: Vec<Transaction> =
             transactions.iter().filter(|txn| !is_scaling(txn)).cloned().collect();
