@@ -7,6 +7,7 @@ pub(crate) const OK: u16 = 200;
 pub(crate) const REDIRECTED: u16 = 307;
 pub(crate) const REJECTED: u16 = 400;
 pub(crate) const FAILED: u16 = 500;
+pub(crate) const UNAVAILABLE: u16 = 503;
 
 pub(crate) const LOGIN: Text = Text::Fixed("(login)");
 /// Stands for the statements and error codes beyond a limit.

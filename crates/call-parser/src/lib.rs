@@ -1,7 +1,8 @@
 //! Finds the calls and their outcomes in the bytes of a connection from a client to a service.
 //!
 //! A call starts when the client has sent it, and ends when the service has answered. A database's
-//! errors get the HTTP status that fits them, so that all services are judged alike.
+//! errors get the HTTP status that fits them, so that all services are judged alike. A [`Parser`] takes
+//! the bytes themselves, and a [`Sampler`] takes a copy of a client's TCP segments.
 //!
 //! **Invariants**
 //! - A parser only observes. It keeps at most [`MEMORY_BYTES_MAX`] bytes, and treats a connection
@@ -12,6 +13,7 @@
 //! **Must not know**: sockets, clocks, series.
 
 mod call;
+mod connection;
 mod framer;
 mod http;
 mod lexer;
@@ -21,12 +23,15 @@ mod postgres;
 mod redis;
 mod redis_commands;
 mod report;
+mod sampler;
 mod shape;
 mod table;
 
 pub use call::{Call, Outcome, Text};
+pub use connection::Segment;
 pub use lexer::Dialect;
 pub use report::StatementCalls;
+pub use sampler::{Exclusions, PERIOD_US, Sampler};
 pub use shape::{SHAPE_BYTES_MAX, STATEMENT_BYTES_MAX, shape};
 pub use table::{SHAPES_MAX, StatementCounts, StatementTable};
 
@@ -55,6 +60,10 @@ trait Database: Send {
     fn payload(&mut self, side: Side) -> Option<&mut usize>;
     /// Returns the statement and the start of the oldest call that must get a response.
     fn unanswered(&self) -> Option<(Text, u64)>;
+    /// Returns a parser for another connection of the same client that is past its login.
+    fn sibling(&self) -> Option<Box<dyn Database>>;
+    /// Forgets the calls in progress, if the client's bytes look like the start of a new one.
+    fn resume(&mut self, bytes: &[u8]) -> bool;
     fn memory_bytes(&self) -> usize;
 }
 
@@ -76,25 +85,68 @@ enum State {
 }
 
 /// Follows one connection. Times are microseconds on any monotonic clock.
-pub struct Parser(State);
+pub struct Parser {
+    state: State,
+    /// Whether it has missed bytes, and waits for [`Parser::resume`].
+    is_lost: bool,
+    /// Whether its position is a guess, so that unreadable bytes do not show an unknown protocol.
+    has_resumed: bool,
+}
 
 impl Default for Parser {
     fn default() -> Parser {
-        Parser(State::Unknown { has_server_spoken: false })
+        Parser::with(State::Unknown { has_server_spoken: false })
     }
 }
 
 impl Parser {
+    fn with(state: State) -> Parser {
+        Parser { state, is_lost: false, has_resumed: false }
+    }
+
     /// Returns a parser for a connection whose position in its protocol is unknown.
     pub fn opaque() -> Parser {
-        Parser(State::Opaque { is_pending: false })
+        Parser::with(State::Opaque { is_pending: false })
+    }
+
+    /// Returns a parser for another connection to the same server, whose start was missed.
+    pub(crate) fn sibling(&self) -> Option<Parser> {
+        let state = match &self.state {
+            State::Database(database) => State::Database(database.sibling()?),
+            State::Http { .. } => State::Http { pending_since_us: None },
+            _ => return None,
+        };
+        Some(Parser { is_lost: true, ..Parser::with(state) })
+    }
+
+    /// Continues after missed bytes, if these bytes of the client look like the start of a call.
+    pub(crate) fn resume(&mut self, bytes: &[u8]) {
+        self.has_resumed = true;
+        self.is_lost = !match &mut self.state {
+            State::Database(database) => database.resume(bytes),
+            State::Http { pending_since_us } => {
+                *pending_since_us = None;
+                http::is_request(bytes)
+            }
+            _ => true,
+        };
+    }
+
+    /// Returns the start of the oldest timed call that awaits its response.
+    pub(crate) fn pending_since_us(&self) -> Option<u64> {
+        match &self.state {
+            _ if self.is_lost => None,
+            State::Database(database) => Some(database.unanswered()?.1),
+            State::Http { pending_since_us } => *pending_since_us,
+            _ => None,
+        }
     }
 
     /// Takes the next bytes from a side, and appends the calls that they end.
     pub fn feed(&mut self, side: Side, bytes: &[u8], now_us: u64, calls: &mut Vec<Call>) {
-        let Some(first) = bytes.first() else { return };
-        if let State::Unknown { has_server_spoken } = self.0 {
-            self.0 = match (side, first) {
+        let Some(first) = bytes.first().filter(|_| !self.is_lost) else { return };
+        if let State::Unknown { has_server_spoken } = self.state {
+            self.state = match (side, first) {
                 (Side::Server, _) if has_server_spoken => return,
                 (Side::Server, _) => State::Database(Box::<MySql>::default()),
                 (_, 0) => State::Database(Box::<Postgres>::default()),
@@ -103,7 +155,7 @@ impl Parser {
                 _ => State::Opaque { is_pending: false },
             };
         }
-        match (&mut self.0, side) {
+        match (&mut self.state, side) {
             (State::Database(database), _) => {
                 let mut cx = Context { protocol: database.name(), now_us, calls };
                 let parsed = match side {
@@ -111,7 +163,8 @@ impl Parser {
                     Side::Server => database.received(bytes, &mut cx),
                 };
                 let Err(stop) = parsed else { return };
-                self.0 = match stop {
+                self.state = match stop {
+                    Stop::Unreadable if self.has_resumed => return self.is_lost = true,
                     Stop::Unreadable => State::Opaque { is_pending: side == Side::Client },
                     Stop::Stream => State::Stream,
                     Stop::NoGreeting => State::Unknown { has_server_spoken: true },
@@ -125,7 +178,7 @@ impl Parser {
                 let call = |since_us| Call::plain(Outcome::timed(status, since_us, now_us));
                 calls.extend(pending_since_us.take().map(call));
                 if status == 101 {
-                    self.0 = State::Stream;
+                    self.state = State::Stream;
                 }
             }
             _ => self.skip(side, bytes.len(), now_us, calls),
@@ -135,7 +188,7 @@ impl Parser {
     /// Returns how many of a side's next bytes may go to [`Parser::skip`] instead of
     /// [`Parser::feed`]. `usize::MAX` means that the side is never parsed again.
     pub fn skippable(&mut self, side: Side) -> usize {
-        match (&mut self.0, side) {
+        match (&mut self.state, side) {
             (State::Unknown { .. }, _) | (State::Http { .. }, Side::Server) => 0,
             // A payload's last byte may end a call.
             (State::Database(database), _) => {
@@ -151,7 +204,7 @@ impl Parser {
         if count > self.skippable(side) {
             *self = Parser::opaque();
         }
-        match (&mut self.0, side) {
+        match (&mut self.state, side) {
             _ if count == 0 => {}
             (State::Database(database), _) => {
                 if let Some(left) = database.payload(side) {
@@ -175,7 +228,8 @@ impl Parser {
             Side::Client => (499, "(abandoned)"),
             Side::Server => (502, "(disconnected)"),
         };
-        match std::mem::replace(&mut self.0, State::Stream) {
+        match std::mem::replace(&mut self.state, State::Stream) {
+            _ if self.is_lost => None,
             State::Http { pending_since_us } => {
                 Some(Call::plain(Outcome::timed(status, pending_since_us?, now_us)))
             }
@@ -194,6 +248,6 @@ impl Parser {
 
     /// Returns an upper estimate of the memory that the parser holds.
     pub fn memory_bytes(&self) -> usize {
-        if let State::Database(database) = &self.0 { database.memory_bytes() } else { 0 }
+        if let State::Database(database) = &self.state { database.memory_bytes() } else { 0 }
     }
 }

@@ -376,6 +376,22 @@ impl Database for MySql {
         self.queue.front().map(|call| (call.statement.clone(), call.since_us))
     }
 
+    fn sibling(&self) -> Option<Box<dyn Database>> {
+        let MySql { phase, capabilities, .. } = *self;
+        let parser = MySql { phase, capabilities, ..MySql::default() };
+        (phase == Phase::Commands).then(|| Box::new(parser) as _)
+    }
+
+    fn resume(&mut self, bytes: &[u8]) -> bool {
+        if matches!(self.phase, Phase::Greeting | Phase::Handshake) {
+            return false;
+        }
+        let (capabilities, prepared) = (self.capabilities, std::mem::take(&mut self.prepared));
+        *self = MySql { phase: Phase::Commands, capabilities, prepared, ..MySql::default() };
+        let header = bytes.first_chunk().filter(|header: &&[u8; 4]| header[3] == 0);
+        header.is_some_and(|header| packet_len(*header) + header.len() == bytes.len())
+    }
+
     fn memory_bytes(&self) -> usize {
         let buffers = self.client.body.capacity() + self.server.body.capacity();
         size_of::<Self>() + buffers + self.queue.memory_bytes() + self.prepared.memory_bytes()

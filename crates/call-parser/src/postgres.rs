@@ -218,6 +218,18 @@ impl Database for Postgres {
         self.recovers_at.is_none().then(|| (statement.clone(), *since_us))
     }
 
+    fn sibling(&self) -> Option<Box<dyn Database>> {
+        let parser = Postgres { phase: Phase::Messages, ..Postgres::default() };
+        (self.phase == Phase::Messages).then(|| Box::new(parser) as _)
+    }
+
+    fn resume(&mut self, bytes: &[u8]) -> bool {
+        let prepared = std::mem::take(&mut self.prepared);
+        *self = Postgres { phase: Phase::Messages, prepared, ..Postgres::default() };
+        // The two zeros begin a length below 64 KiB, and are rare in other places.
+        matches!(bytes, [b'Q' | b'P' | b'B', 0, 0, ..])
+    }
+
     fn memory_bytes(&self) -> usize {
         let buffers = self.client.body.capacity() + self.server.body.capacity();
         size_of::<Self>() + buffers + self.queue.memory_bytes() + self.prepared.memory_bytes()

@@ -209,6 +209,15 @@ impl Database for Redis {
         Some((call.statement.clone(), call.since_us.max(self.unblocked_us)))
     }
 
+    fn sibling(&self) -> Option<Box<dyn Database>> {
+        Some(Box::<Redis>::default())
+    }
+
+    fn resume(&mut self, bytes: &[u8]) -> bool {
+        *self = Redis::default();
+        matches!(bytes, [b'*', b'1'..=b'9', ..])
+    }
+
     fn memory_bytes(&self) -> usize {
         let buffers = self.client.head.capacity() + self.server.head.capacity();
         size_of::<Self>() + buffers + self.queue.memory_bytes()

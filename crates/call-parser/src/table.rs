@@ -30,12 +30,12 @@ pub struct StatementCounts {
 }
 
 impl StatementCounts {
-    fn add(&mut self, latency_us: u64, error: Option<&str>) {
-        (self.calls, self.sum_us) = (self.calls + 1, self.sum_us.saturating_add(latency_us));
+    fn add(&mut self, count: u64, sum_us: u64, error: Option<&str>) {
+        (self.calls, self.sum_us) = (self.calls + count, self.sum_us.saturating_add(sum_us));
         if let Some(code) = error {
             let has_room = self.errors.len() < CODES_MAX || self.errors.contains_key(code);
             let code = if has_room { code.to_owned() } else { OTHER.to_string() };
-            *self.errors.entry(code).or_default() += 1;
+            *self.errors.entry(code).or_default() += count;
         }
     }
 }
@@ -53,24 +53,24 @@ pub struct StatementTable {
 }
 
 impl StatementTable {
-    /// Counts a call, if it has a statement.
-    pub fn record(&mut self, call: &Call) {
+    /// Counts a call `count` times, if it has a statement.
+    pub fn record(&mut self, call: &Call, count: u64) {
         let Some(shape) = call.statement.as_deref() else { return };
-        let latency_us = match call.outcome {
-            Outcome::Timed { latency_us, .. } => latency_us,
+        let sum_us = match call.outcome {
+            Outcome::Timed { latency_us, .. } => latency_us.saturating_mul(count),
             Outcome::Untimed => 0,
         };
-        let (error, added) = (call.error.as_deref(), latency_us.saturating_add(CALL_WEIGHT_US));
+        let (error, added) = (call.error.as_deref(), sum_us.saturating_add(count * CALL_WEIGHT_US));
         if let Some((counts, weight)) = self.rows.get_mut(shape) {
-            counts.add(latency_us, error);
+            counts.add(count, sum_us, error);
             *weight = weight.saturating_add(added);
         } else if shape == &*OTHER {
-            self.other.add(latency_us, error);
+            self.other.add(count, sum_us, error);
         } else if self.rows.len() < SHAPES_MAX {
             self.rows.insert(shape.to_owned(), Default::default());
-            self.record(call);
+            self.record(call, count);
         } else {
-            self.other.add(latency_us, error);
+            self.other.add(count, sum_us, error);
             if let Some(weight) = self.candidates.get_mut(shape) {
                 *weight = weight.saturating_add(added);
             } else if self.candidates.len() < CANDIDATES_MAX {

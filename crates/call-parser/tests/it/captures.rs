@@ -8,7 +8,7 @@ use synod_base::Rng;
 const MUTANTS: usize = 20_000;
 
 /// Returns each capture's name, bytes and expected calls.
-fn captures() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
+pub fn captures() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let read = |section: &'static str| {
         let mut lines = section.trim_end().lines();
         let name = lines.next().unwrap().trim_start_matches("# ");

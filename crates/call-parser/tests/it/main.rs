@@ -4,6 +4,7 @@ mod captures;
 #[path = "../../../../fuzz/src/calls.rs"]
 mod entry;
 mod protocols;
+mod sampler;
 mod shapes;
 mod table;
 

@@ -10,9 +10,9 @@ fn call(shape: &str, error: Option<&str>) -> Call {
 #[test]
 fn shape_in_use_replaces_one_of_a_finished_migration() {
     let mut table = StatementTable::default();
-    (0..2 * SHAPES_MAX).for_each(|i| table.record(&call(&format!("migration {i}"), None)));
+    (0..2 * SHAPES_MAX).for_each(|i| table.record(&call(&format!("migration {i}"), None), 1));
     for period in 1..=2 {
-        (0..10).for_each(|_| table.record(&call("query", None)));
+        (0..10).for_each(|_| table.record(&call("query", None), 1));
         table.tick(period * PERIOD_US);
     }
     let calls = |wanted| table.rows().find(|(shape, _)| *shape == wanted).map(|row| row.1.calls);
@@ -25,8 +25,8 @@ fn endless_shapes_and_codes_make_few_series_and_displace_no_busy_shape() {
     let (mut table, mut seen) = (StatementTable::default(), std::collections::BTreeSet::new());
     for period in 1..=360 {
         for i in 0..300 {
-            table.record(&call("busy", Some(&i.to_string())));
-            (0..2).for_each(|_| table.record(&call(&format!("{period} {}", i % 150), None)));
+            table.record(&call("busy", Some(&i.to_string())), 1);
+            (0..2).for_each(|_| table.record(&call(&format!("{period} {}", i % 150), None), 1));
         }
         seen.extend(table.rows().map(|(shape, _)| shape.to_owned()));
         table.tick(period * PERIOD_US);
