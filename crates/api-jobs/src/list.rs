@@ -2,7 +2,7 @@
 
 use crate::access::Permissions;
 use crate::output;
-use crate::status::{JOBS_PATH, read_snapshot, requested_job};
+use crate::status::{JOBS_PATH, network_status, read_snapshot, requested_job};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -27,7 +27,13 @@ pub fn route(router: &mut Router, handle: MemberHandle) {
             let permissions = Permissions { users: published.users(), principal: &caller.identity };
             let page = permissions.with_visibility(|visibility| match job {
                 Some(job) => Ok(detail(&view, visibility, &job)),
-                None => Ok(Some(report(&view, visibility, &find, &state).to_string())),
+                None => {
+                    let mut report = report(&view, visibility, &find, &state);
+                    if matches!(visibility, Visibility::All) {
+                        report["network"] = json!(network_status(&handle, &view));
+                    }
+                    Ok(Some(report.to_string()))
+                }
             });
             Ok(page.ok().flatten())
         };

@@ -11,10 +11,12 @@ use synod_diagnose::{FailingInstance, FullVolume, JobSignals, WaitingVolume};
 use synod_http::{InProcess, Request};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
+use synod_jobs::model::services::network::machines;
 use synod_jobs::{
     JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY,
     VolumeCopies, VolumeUsage, now_ms, volume_label,
 };
+use synod_jobs_network::{NetworkStatus, Path, RECORD_KEY};
 use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind, format_bytes};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
@@ -98,6 +100,11 @@ pub const METRICS: &[Family] = &[
         "synod_release_unfinished",
         "On a leader: number of the release that has left an application between two versions.",
     ),
+    gauge(
+        "synod_network_nodes",
+        "On a leader: nodes by the path of their containers' calls to other nodes.",
+    ),
+    gauge("synod_network_problems", "On a leader: problems that `synod network` lists."),
     gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
     gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
 ];
@@ -116,6 +123,7 @@ struct Scan {
     failed_schedules: Vec<String>,
     unreadable: Vec<String>,
     unfinished_releases: Vec<UnfinishedRelease>,
+    network: Option<NetworkStatus>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
@@ -162,6 +170,13 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
         }
     });
     lost.collect()
+}
+
+pub(crate) fn network_status(handle: &MemberHandle, view: &JobSnapshot) -> Option<NetworkStatus> {
+    let stored =
+        handle.published().page(&prefix_range(RECORD_KEY.as_bytes()), 1, usize::MAX).ok()?.pop()?;
+    let nodes = view.nodes.iter().map(|(name, node)| (name, Some(&node.record)));
+    Some(NetworkStatus::new(&serde_json::from_slice(&stored.value).ok()?, &machines(nodes)))
 }
 
 /// Lists the services that are down until a dump is loaded, each with the volume.
@@ -217,6 +232,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     let (volumes, lost_volumes) = (view.volume_usages(), lost_volumes(handle, &view));
     Some((
         Scan {
+            network: network_status(handle, &view),
             unloaded: unloaded(&view, &totals),
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
@@ -316,7 +332,9 @@ impl JobScanner {
             failed_schedules,
             unreadable,
             unfinished_releases,
+            network,
         } = self.last_scan();
+        let problems = network.iter().flat_map(NetworkStatus::problems).take(SIGNALLED_MAX);
         let absent =
             nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));
         let is_stuck = |name: &&String| {
@@ -352,6 +370,9 @@ impl JobScanner {
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,
             recovering: totals.recovering.into_iter().take(SIGNALLED_MAX).collect(),
+            network_problems: problems
+                .map(|one| (one.summary.clone(), one.remedy.clone()))
+                .collect(),
             unreadable,
             unfinished_releases: unfinished_releases.iter().map(release_signal).collect(),
             overdue_write,
@@ -361,7 +382,7 @@ impl JobScanner {
 
     /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let Scan { totals, has_scheduler, nodes, volumes, unfinished_releases, .. } =
+        let Scan { totals, has_scheduler, nodes, volumes, unfinished_releases, network, .. } =
             self.last_scan();
         if nodes.is_empty() && totals.waiting == 0 {
             return;
@@ -378,6 +399,12 @@ impl JobScanner {
         page.scalar("synod_job_waits_seconds", pending_s(&totals));
         page.scalar("synod_job_hopeless_tasks", totals.unschedulable_tasks);
         page.scalar("synod_job_delayed_tasks", totals.delayed);
+        if let Some(network) = network {
+            let count = |path| network.nodes.iter().filter(|node| node.path == path).count();
+            let paths = Path::ALL.map(|path| (format!("path=\"{}\"", path.name()), count(path)));
+            page.samples("synod_network_nodes", paths);
+            page.scalar("synod_network_problems", network.problems().count());
+        }
         let release =
             |one: &UnfinishedRelease| (format!("application=\"{}\"", one.application), one.number);
         page.samples("synod_release_unfinished", unfinished_releases.iter().map(release));

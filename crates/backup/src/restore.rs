@@ -136,8 +136,8 @@ fn restore_objects(
 
 /// Cuts a restored cluster's ties to the original, which may still be running. The copy forgets the
 /// original's backups, so it gets an identity of its own and cannot prune them. It also ends the
-/// sessions of the original's workers and instances, and forgets the addresses of its storage nodes,
-/// so it sends them no command and no request.
+/// sessions of the original's workers and instances, and forgets the addresses of its storage nodes and
+/// of its WireGuard, so it sends them no command and no request.
 pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     editor.delete_prefix(ROOT.as_bytes())?;
     editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
@@ -154,6 +154,13 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         Some((mark.key.into(), serde_json::to_vec(&fields).ok()?))
     });
     editor.put_all(restored.collect())?;
+    let records = editor.pairs(prefix_range(format!("{JOBS}node/").as_bytes()))?.into_iter();
+    let without_network = records.filter_map(|node| {
+        let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&node.value).ok()?;
+        fields.remove("network")?;
+        Some((node.key.into(), serde_json::to_vec(&fields).ok()?))
+    });
+    editor.put_all(without_network.collect())?;
     for prefix in node_prefixes() {
         let nodes = editor.pairs(prefix_range(&prefix))?.into_iter();
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));

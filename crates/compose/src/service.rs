@@ -416,7 +416,15 @@ fn apply_deploy(
     limits.finish(&[], findings);
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
-    deploy.finish(&["endpoint_mode", "labels", "rollback_config"], findings);
+    let dns_round_robin = deploy.parse("endpoint_mode", findings, |mode| match mode.as_str() {
+        Some("dnsrr") => Ok(true),
+        Some("vip") => Ok(false),
+        _ => Err("expected vip or dnsrr".into()),
+    });
+    if dns_round_robin == Some(true) {
+        job.isolation.get_or_insert_default().dns_round_robin = true;
+    }
+    deploy.finish(&["labels", "rollback_config"], findings);
     reserved
 }
 

@@ -13,7 +13,8 @@ import { machines } from "./workers.js";
  *   running: number, unwell?: number, done: number, failed: number, why: string}} Job
  * @typedef {import("./workers.js").NodeStatus} NodeStatus
  * @typedef {{nodes: {node: string, whole: Amounts, free: Amounts}[], queues: {queue: string, share: number}[],
- *   jobs: Job[], states: Record<string, number>, drained: string[], node_states: NodeStatus[], own_jobs_only?: boolean}} Report
+ *   jobs: Job[], states: Record<string, number>, drained: string[], node_states: NodeStatus[],
+ *   network?: import("./workers.js").Network | null, own_jobs_only?: boolean}} Report
  */
 
 /** @param {Job} job */

@@ -7,12 +7,15 @@ import { bad, choice, format_time, good, link_to, make, paginate, search, sectio
 /**
  * @typedef {import("./jobs.js").Report} Report
  * @typedef {{node: string, state: string, since_ms: number | null, zone?: string}} NodeStatus
+ * @typedef {{range: string, nodes: {node: string, path: string, subnet: string | null, containers: number, problems: {summary: string}[]}[]}} Network
  */
 
 /** The states, the most urgent first. */
 const STATES = ["lost", "full", "recovering", "reloading", "stopped", "ready"];
 /** The name for nodes without the attribute `zone`. */
 const NO_ZONE = "-";
+/** The paths of calls between the containers of two nodes. @type {Record<string, string>} */
+const PATHS = { kernel: "WireGuard", userspace: "WireGuard in user space", relay: "relay" };
 /** Rows on the page Jobs. */
 const BRIEF_ROWS = 8;
 
@@ -96,6 +99,24 @@ function zones(all) {
 }
 
 /**
+ * The containers' network on the workers that are shown.
+ * @param {Report} report
+ * @param {NodeStatus[]} shown
+ */
+function network({ network }, shown) {
+  if (!network) return "";
+  const listed = network.nodes.filter(({ node }) => shown.some((status) => status.node === node));
+  const rows = listed.map(({ node, path, subnet, containers, problems }) => [
+    link_to("nodes", node),
+    subnet ?? "",
+    String(containers),
+    PATHS[path] ?? "",
+    problems.length ? warn(problems.map(({ summary }) => summary).join(". ")) : "",
+  ]);
+  return section(`Containers' network ${network.range}`, table(["Node", "Subnet", "Containers", "Calls to other nodes", "Problems"], rows, "No matching workers."));
+}
+
+/**
  * The workers on the page Machines.
  * @param {import("./base.js").Route} route
  * @param {Report} report
@@ -112,5 +133,6 @@ export function workers_parts(route, report) {
     zones(all),
     has_filter ? search(route, "Search workers by name", choice(route, "state", [["", "All"], ...states]), zone_choice) : "",
     make("section.workers", make("h2", "Workers"), list(report, shown, all.length ? "No matching workers." : "No node accepts jobs."), pages),
+    network(report, shown),
   ];
 }

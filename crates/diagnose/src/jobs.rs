@@ -259,7 +259,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         ),
     });
     let waiting = overflow.into_iter().chain(unschedulable).chain(long_pending);
-    waiting.chain(crashing).chain(schedules).collect()
+    let network = jobs.network_problems.iter().cloned();
+    let network = network.map(|(summary, remedy)| Warning { summary, remedy });
+    network.chain(waiting).chain(crashing).chain(schedules).collect()
 }
 
 #[cfg(test)]

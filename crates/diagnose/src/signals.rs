@@ -316,6 +316,9 @@ pub struct JobSignals {
     /// Services that are down while they start again after a fault, each with a description.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub recovering: Vec<(String, String)>,
+    /// The first few problems of the containers' network, each with its remedy.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub network_problems: Vec<(String, String)>,
     /// Instances of any service that answer most requests with errors.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingInstance>,

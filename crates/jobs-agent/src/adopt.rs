@@ -95,6 +95,16 @@ fn is_shim(pid: i32) -> io::Result<bool> {
     }
 }
 
+/// Returns whether the run in `dir` has a shim, or that cannot be ruled out.
+pub(crate) fn may_have_shim(dir: &Path) -> bool {
+    match fs::read(dir.join(MANIFEST_FILE)).map(|text| serde_json::from_slice::<RunManifest>(&text))
+    {
+        Ok(Ok(manifest)) => is_shim(manifest.shim_pid).unwrap_or(true),
+        Err(e) => e.kind() != NotFound,
+        Ok(Err(_)) => !dir.join(FINAL_REPORT).exists(),
+    }
+}
+
 /// Removes everything but the output from a task's directory.
 pub(crate) fn clean_run_dir(dir: &Path) {
     let _ = fs::remove_dir_all(dir.join(WORK_DIR));

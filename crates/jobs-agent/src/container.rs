@@ -1,20 +1,22 @@
 //! Tasks that run in container images.
 
 use crate::cgroups::{Cgroup, ParentCgroup};
-use crate::directory::Directory;
+use crate::directory::{Directory, Peers};
 use crate::gateway::GatewayWriter;
 use crate::isolated::IsolatedTask;
-use crate::load_gate;
+use crate::network::{AddressGuard, NetworkHandle};
 use crate::shim::{LaunchSpec, Stdin};
 use crate::task_runner::{AgentContext, TaskCommand};
 use crate::volumes::DATA_DIR;
+use crate::{NodeSettings, load_gate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use synod_client::Client;
 use synod_jobs::model::state::run_outcome::RunOutcome;
-use synod_jobs::{Job, RunEnd, StopReason};
+use synod_jobs::{Isolation, Job, RunEnd, StopReason};
 use synod_jobs_containers::{
-    ContainerRuntime, ContainerTask, Image, ImageCache, Network, NetworkSpec,
+    ContainerRuntime, ContainerTask, Image, ImageCache, Membership, Network,
 };
 use synod_jobs_images::Registry;
 use synod_jobs_output::WORK_DIR;
@@ -39,6 +41,10 @@ pub(crate) fn bundle_dir(run_dir: &Path) -> PathBuf {
     run_dir.join(WORK_DIR).join(LAYER_DIR)
 }
 
+fn run_name(run_dir: &Path) -> String {
+    run_dir.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
 /// A node's image cache and container runtime.
 #[derive(Clone)]
 pub(crate) struct ContainerSupport {
@@ -47,6 +53,8 @@ pub(crate) struct ContainerSupport {
     /// The tasks' parent cgroup, as the runtime names it.
     parent_cgroup: PathBuf,
     directory: Directory,
+    /// `None` if the node cannot isolate containers.
+    pub network: Option<NetworkHandle>,
 }
 
 impl ContainerSupport {
@@ -67,26 +75,65 @@ impl ContainerSupport {
         let runtime =
             ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &parent_cgroup, adopted).await?;
         let (images, directory) = (Arc::new(images), Directory::default());
-        Ok(ContainerSupport { images, runtime, parent_cgroup, directory })
+        Ok(ContainerSupport { images, runtime, parent_cgroup, directory, network: None })
     }
 
-    /// Checks that a node that can run containers can also isolate them.
-    pub async fn detect_isolation(dir: &Path) -> std::io::Result<()> {
-        Network::probe(&dir.join(RUNTIME_DIR)).await
+    /// Checks that the node can also isolate containers, and starts its part of their network.
+    pub async fn start_network(
+        &mut self,
+        client: &Client,
+        settings: &NodeSettings,
+    ) -> std::io::Result<()> {
+        if !NetworkHandle::has_run(settings) {
+            Network::probe(&settings.dir.join(RUNTIME_DIR)).await?;
+        }
+        self.network = Some(NetworkHandle::start(client, settings, self.directory.clone()).await?);
+        Ok(())
+    }
+
+    /// Derives the settings of a new isolated container, and gives it an address unless it uses the
+    /// machine's network. Rewrites `env` with the in-container values.
+    async fn isolate(
+        &self,
+        shared: &AgentContext,
+        (job, isolation): (&Job, &Isolation),
+        (image, run_dir): (&Image, &Path),
+        env: &mut BTreeMap<String, String>,
+    ) -> Result<(IsolatedTask, Peers, Option<AddressGuard>), String> {
+        let (peers, bundle) = (self.directory.peers(&shared.client).await?, bundle_dir(run_dir));
+        let (image, node) = (&image.config, &shared.settings);
+        let task = IsolatedTask::new(job, isolation, image, &bundle, node, &peers.secret, env);
+        let mut task = task.map_err(|e| e.to_string())?;
+        if job.has_host_network() {
+            return Ok((task, peers, None));
+        }
+        let network = self.network.as_ref().ok_or("this node cannot isolate containers")?;
+        let number = env.get("SYNOD_TASK").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let lease = task.lease(job, isolation, &run_name(run_dir), number);
+        let (networks, apis) = (lease.networks.clone(), crate::gateway::names(isolation));
+        let apis = apis.map(str::to_owned).collect();
+        let (attachment, guard) = network.lease(lease).await?;
+        let resolves_directly = job.is_sentinel();
+        task.network.membership =
+            Some(Membership { attachment, networks, apis, resolves_directly });
+        // The instances of a replicated service need each other's ports to become ready.
+        task.network.closed_while = load_gate::closed_marker(run_dir).filter(|_| job.count == 1);
+        Ok((task, peers, Some(guard)))
     }
 
     pub fn runtime(&self) -> &ContainerRuntime {
         &self.runtime
     }
 
-    /// Keeps what an isolated container's names lead to current, until the result is dropped.
+    /// Keeps an isolated container's keys and its way to the cluster's APIs current, until the result is dropped.
     fn publish_names(
         &self,
         shared: &AgentContext,
         job: &Job,
         bundle: &Path,
     ) -> Option<JoinSet<()>> {
-        let mut tasks = self.directory.publish(&shared.client, job.isolation.as_ref()?, bundle);
+        let isolation = job.isolation.as_ref().filter(|_| !job.has_host_network())?;
+        let mut tasks = self.directory.publish(&shared.client, isolation, bundle);
         if let Some(gateway) = GatewayWriter::new(shared, job, bundle) {
             tasks.spawn(gateway.refresh());
         }
@@ -150,6 +197,14 @@ async fn read_mounted_files(
     Ok(files)
 }
 
+fn stdin_of(options: &ContainerOptions) -> Stdin {
+    match options {
+        ContainerOptions { tty: true, .. } => Stdin::Terminal,
+        ContainerOptions { stdin_open: true, .. } => Stdin::Pipe,
+        _ => Stdin::Null,
+    }
+}
+
 /// A task's container.
 pub(crate) struct Container {
     runtime: ContainerRuntime,
@@ -157,9 +212,10 @@ pub(crate) struct Container {
     image: String,
     dir: PathBuf,
     /// Pins the image while the task runs.
-    _pinned_image: Option<Arc<Image>>,
-    /// Updates the service names of an isolated container.
+    _image: Option<Arc<Image>>,
+    /// Updates the keys of an isolated container.
     _names: Option<JoinSet<()>>,
+    _address: Option<AddressGuard>,
 }
 
 impl Container {
@@ -183,29 +239,23 @@ impl Container {
         let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
         let registry = async move { Registry::discover(&client, &local_node).await };
         let cached_image = containers.images.get(digest, registry).await.map_err(failed)?;
-        let name = spec.dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let dir = bundle_dir(&spec.dir);
+        let (name, dir) = (run_name(&spec.dir), bundle_dir(&spec.dir));
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
         let is_explicit =
             |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
         let mounts = spec.volumes.iter().zip(&job.volumes);
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
-        let mut isolated = None;
+        let (mut isolated, mut _address) = (None, None);
         if let Some(isolation) = &job.isolation {
-            let peers = containers.directory.peers(&shared.client, isolation).await?;
-            let (node, image) = (&shared.settings, &cached_image.config);
-            let task =
-                IsolatedTask::new(job, isolation, image, &dir, node, &peers.secret, &mut env);
-            isolated = Some((task.map_err(|e| e.to_string())?, peers));
+            let run = (&*cached_image, &*spec.dir);
+            let (task, peers, guard) =
+                containers.isolate(shared, (job, isolation), run, &mut env).await?;
+            (isolated, _address) = (Some((task, peers)), guard);
         }
         let options = job.isolation.as_ref().map(|isolation| isolation.container.clone());
         let options = options.unwrap_or_default();
-        spec.stdin = match options {
-            ContainerOptions { tty: true, .. } => Stdin::Terminal,
-            ContainerOptions { stdin_open: true, .. } => Stdin::Pipe,
-            _ => Stdin::Null,
-        };
+        spec.stdin = stdin_of(&options);
         let mut registry = None;
         if options.mounts.iter().any(|mount| mount.content().is_some()) {
             registry = Some(Registry::discover(&shared.client, &shared.settings.name).await?);
@@ -232,10 +282,7 @@ impl Container {
         if let Some(((isolated, peers), isolation)) = isolated.zip(job.isolation.as_ref()) {
             let saved = isolated.save(isolation, &peers);
             saved.map_err(|e| format!("{}: {e}", dir.display()))?;
-            // The instances of a replicated service need each other's ports to become ready.
-            let closed_while = load_gate::closed_marker(&spec.dir).filter(|_| job.count == 1);
-            let network = NetworkSpec { closed_while, ..isolated.network };
-            spec.network = (!job.has_host_network()).then(|| Box::new(network));
+            spec.network = (!job.has_host_network()).then(|| Box::new(isolated.network));
         }
         if let Some(gateway) = GatewayWriter::new(shared, job, &dir) {
             gateway.prepare().await?;
@@ -253,7 +300,15 @@ impl Container {
         spec.container_exec = containers.runtime.exec_args(&name);
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(cached_image), _names }))
+        Ok(Some(Container {
+            runtime,
+            name,
+            image,
+            dir,
+            _image: Some(cached_image),
+            _names,
+            _address,
+        }))
     }
 
     /// Returns the container of an adopted task, if its job has an image.
@@ -263,10 +318,10 @@ impl Container {
         let registry = async move { Registry::discover(&client, &local_node).await };
         let cached_image = containers.images.get(image.digest.as_ref()?, registry).await.ok();
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        let name = run_dir.file_name()?.to_string_lossy().into_owned();
-        let dir = bundle_dir(run_dir);
+        let (name, dir) = (run_name(run_dir), bundle_dir(run_dir));
         let _names = containers.publish_names(shared, job, &dir);
-        Some(Container { runtime, name, image, dir, _pinned_image: cached_image, _names })
+        let _address = containers.network.as_ref().map(|network| network.guard(&name));
+        Some(Container { runtime, name, image, dir, _image: cached_image, _names, _address })
     }
 
     /// Translates the runtime's exit status into that of the contained program.

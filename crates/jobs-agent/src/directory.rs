@@ -1,5 +1,4 @@
-//! Watches the services of all applications, and keeps each isolated container's names and keys up
-//! to date.
+//! Watches the services of all applications, and keeps each isolated container's keys up to date.
 
 use crate::isolated::IsolatedTask;
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use synod_jobs::model::services::applications::{
 use synod_jobs::model::state::keys::{self, OFFERS};
 use synod_jobs::model::state::records::decode;
 use synod_jobs::{Entries, Isolation, Job, JobRecord, NodeOffer};
-use synod_jobs_containers::Services;
+use synod_jobs_containers::{NameTable, Services};
 use synod_kv_coordination::{JOB_RECORDS, JOBS, SERVICES, instance_key};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -25,9 +24,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time a new container waits for the node's first list of services.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-const BATCH_INTERVAL_PER_NAME: Duration = Duration::from_micros(100);
-/// Well below the time for which a draining instance waits for its callers to learn of it.
-const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// The time for which changes are batched.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// The same for a container that release 0.3 started, which has a table of all names for itself. It is
+/// well below the time for which a draining instance waits for its callers to learn of it.
+const TABLE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Lets one container at a time update its names, so that the runtime can renew sessions in between.
 static UPDATE_TURN: Mutex<()> = Mutex::const_new(());
@@ -39,15 +40,22 @@ const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// offer while it restarts, but its containers keep running.
 const CLEAR_TEXT_GRACE: Duration = Duration::from_secs(60);
 
-/// The relay secret, the services, and whether the cluster has relays without TLS.
-type Listing = (String, Applications, bool);
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Listing {
+    secret: String,
+    pub applications: Arc<Applications>,
+    /// Whether the cluster has relays without TLS.
+    has_old_relays: bool,
+}
+
 /// The latest listing, or `None` until all of it has been read.
-type Updates = watch::Receiver<Option<Listing>>;
+pub(crate) type Updates = watch::Receiver<Option<Listing>>;
 
 /// The data that a container needs to call the services of its application, and to be called.
 #[derive(PartialEq, Eq)]
 pub(crate) struct Peers {
     pub secret: String,
+    /// Empty, unless release 0.3 has started the container.
     pub services: Services,
     /// Whether relays of release 0.2 may call it.
     pub has_old_relays: bool,
@@ -59,7 +67,7 @@ pub(crate) struct Peers {
 pub(crate) struct Directory(Arc<OnceLock<Updates>>);
 
 impl Directory {
-    fn subscribe(&self, client: &Client) -> Updates {
+    pub fn subscribe(&self, client: &Client) -> Updates {
         let start = || {
             let (sender, updates) = watch::channel(None);
             let client = client.clone();
@@ -74,12 +82,12 @@ impl Directory {
         self.0.get_or_init(start).clone()
     }
 
-    /// Returns the services that a container reaches, and the relay secret.
-    pub async fn peers(&self, client: &Client, isolation: &Isolation) -> Result<Peers, String> {
+    /// Returns what a new container needs.
+    pub async fn peers(&self, client: &Client) -> Result<Peers, String> {
         let mut updates = self.subscribe(client);
         let loaded = async { updates.wait_for(Option::is_some).await.is_ok() };
         let _ = tokio::time::timeout(LOAD_TIMEOUT, loaded).await;
-        peers_of(&mut updates, isolation).ok_or_else(|| {
+        peers_of(&mut updates, None).ok_or_else(|| {
             format!(
                 "this node cannot list the application's services; it needs read access to \
                  {SERVICES} and write access to {JOBS}"
@@ -87,20 +95,23 @@ impl Directory {
         })
     }
 
-    /// Keeps the names in a container's bundle current until the result is dropped.
+    /// Keeps the keys in a container's bundle current until the result is dropped.
     pub fn publish(&self, client: &Client, isolation: &Isolation, bundle: &Path) -> JoinSet<()> {
         let mut task = JoinSet::new();
-        task.spawn(publish(self.subscribe(client), isolation.clone(), bundle.to_owned()));
+        let has_own_table = NameTable::load(bundle).is_ok_and(|table| table.membership.is_none());
+        let isolation = has_own_table.then(|| isolation.clone());
+        task.spawn(publish(self.subscribe(client), isolation, bundle.to_owned()));
         task
     }
 }
 
-fn peers_of(updates: &mut Updates, isolation: &Isolation) -> Option<Peers> {
-    let latest = updates.borrow_and_update();
-    let (secret, applications, has_old_relays) = latest.as_ref()?;
-    let mut services = reachable(applications, isolation);
-    services.extend(crate::gateway::names(isolation).map(|name| (name.to_owned(), Vec::new())));
-    Some(Peers { secret: secret.clone(), services, has_old_relays: *has_old_relays })
+/// `isolation` is that of a container with a table of its own.
+fn peers_of(updates: &mut Updates, isolation: Option<&Isolation>) -> Option<Peers> {
+    let Listing { secret, applications, has_old_relays } = updates.borrow_and_update().clone()?;
+    let mut services = isolation.map(|one| reachable(&applications, one)).unwrap_or_default();
+    let apis = isolation.into_iter().flat_map(crate::gateway::names);
+    services.extend(apis.map(|name| (name.to_owned(), Vec::new())));
+    Some(Peers { secret, services, has_old_relays })
 }
 
 /// Polls the relay secret. It is not stored in a key, so it cannot be watched.
@@ -184,19 +195,14 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
                 jobs = isolated_jobs(records.entries(), &jobs);
             }
             let by_application = applications(&jobs, &secret, |job| instances_of(&instances, job));
-            let latest = Some((secret, by_application, has_old_relays));
+            let latest =
+                Some(Listing { secret, applications: by_application.into(), has_old_relays });
             if *sender.borrow() != latest {
                 sender.send_replace(latest);
             }
-            due = Instant::now() + batch_interval(sender.receiver_count(), jobs.len());
+            due = Instant::now() + BATCH_INTERVAL;
         }
     }
-}
-
-/// Returns how long further changes are batched. A listing costs each container time for each service.
-fn batch_interval(containers: usize, services: usize) -> Duration {
-    let pairs = u32::try_from(containers.saturating_mul(services)).unwrap_or(u32::MAX);
-    BATCH_INTERVAL_PER_NAME.saturating_mul(pairs).min(BATCH_INTERVAL_MAX)
 }
 
 /// A job whose record cannot be read keeps its `known` spec, so that its callers still reach it.
@@ -218,12 +224,12 @@ fn instances_of(instances: &Mirror, job: &str) -> Vec<(String, InstanceRecord)> 
         .collect()
 }
 
-async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
+async fn publish(mut updates: Updates, isolation: Option<Isolation>, bundle: PathBuf) {
     let (mut written, mut has_warned) = (None, false);
     loop {
         let turn = UPDATE_TURN.lock().await;
         tokio::task::yield_now().await;
-        let peers = peers_of(&mut updates, &isolation);
+        let peers = peers_of(&mut updates, isolation.as_ref());
         let new = peers.as_ref().filter(|_| peers != written);
         let result = new.map_or(Ok(()), |new| IsolatedTask::update(&bundle, new));
         drop(turn);
@@ -236,6 +242,7 @@ async fn publish(mut updates: Updates, isolation: Isolation, bundle: PathBuf) {
             continue;
         }
         (written, has_warned) = (peers, false);
+        tokio::time::sleep(TABLE_INTERVAL).await;
         if updates.changed().await.is_err() {
             return;
         }

@@ -18,7 +18,8 @@ use synod_jobs::model::spec::container_check::{CheckHistory, ContainerCheck};
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{Isolation, Job, PrimaryCheck, RELAY_PORT};
 use synod_jobs_containers::{Admission, ContainerRuntime, Endpoint, NameTable, NetworkSpec};
-use synod_jobs_relay::{RelayKeys, TlsSupport, derive_key};
+use synod_jobs_network::Lease;
+use synod_jobs_relay::{ADDRESS_TAG, RelayKeys, TlsSupport, derive_key};
 use synod_oci::ImageConfig;
 use tokio::sync::mpsc;
 
@@ -123,12 +124,29 @@ impl IsolatedTask {
         })
     }
 
+    /// Describes the container to the node's network.
+    pub fn lease(&self, job: &Job, isolation: &Isolation, run: &str, task: u32) -> Lease {
+        Lease {
+            run: run.to_owned(),
+            application: isolation.application.clone(),
+            job: job.name.clone(),
+            task,
+            hostname: self.hostname.clone(),
+            networks: isolation.network_order(),
+            is_internal: isolation.internal,
+            // The instances of a replicated service need each other's ports to become ready.
+            is_gated: job.count == 1,
+            released_ms: None,
+        }
+    }
+
     /// Writes the settings and the name resolution files into the bundle.
     pub fn save(&self, isolation: &Isolation, peers: &Peers) -> io::Result<()> {
         let bundle = &self.network.dir;
         let names: Vec<String> = isolation.all_names().cloned().collect();
         let extra = isolation.extra_hosts.iter().map(|(name, ip)| (name.clone(), ip.to_string()));
-        let table = NameTable::create(bundle, &self.hostname, &names, &extra.collect::<Vec<_>>())?;
+        let (extra, membership) = (Vec::from_iter(extra), self.network.membership.clone());
+        let table = NameTable::create(bundle, &self.hostname, &names, &extra, membership)?;
         self.save_peers(&table, peers)?;
         std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
     }
@@ -265,7 +283,7 @@ impl IsolatedTask {
 
 /// Returns the relay's listen address: the node's address, which callers use. If that is a host
 /// name or belongs to a NAT gateway, the relay listens on all addresses.
-fn relay_ip(node_address: &str) -> IpAddr {
+pub(crate) fn relay_ip(node_address: &str) -> IpAddr {
     let host = host_of(node_address);
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) if ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok() => ip,
@@ -284,8 +302,8 @@ pub(crate) struct IsolatedInstance {
     pub check_results: Option<mpsc::Receiver<CheckResult>>,
     /// The results of the primary check, if it has one.
     pub roles: Option<mpsc::Receiver<bool>>,
-    /// Whether the other instances must reach it before it is healthy.
-    pub is_replica: bool,
+    /// Whether other containers reach it before it is healthy.
+    pub is_listed_early: bool,
 }
 
 impl IsolatedInstance {
@@ -299,13 +317,15 @@ impl IsolatedInstance {
     ) -> Option<IsolatedInstance> {
         let task = Arc::new(IsolatedTask::load(&bundle_dir(run_dir)).ok()?);
         let tag = relay_tag(task.network.relay?.port(), &task.relay_id);
-        let tags = [tag].into_iter().chain(task.tls_support().tag());
+        let address = task.network.membership.as_ref().map(|one| one.attachment.address);
+        let address_tag = address.map(|address| format!("{ADDRESS_TAG}{address}"));
+        let tags = [tag].into_iter().chain(task.tls_support().tag()).chain(address_tag);
         let tags = tags.filter(|_| !task.has_host_network).collect();
         let runtime = shared.containers.as_ref()?.runtime().clone();
         let name = run_dir.file_name()?.to_string_lossy().into_owned();
         let roles = task.clone().watch_role(runtime.clone(), name.clone());
-        let instance =
-            IsolatedInstance { tags, check_results: None, roles, is_replica: task.is_replica };
+        let is_listed_early = task.is_replica || address.is_some();
+        let instance = IsolatedInstance { tags, check_results: None, roles, is_listed_early };
         let Some(check) = task.check.clone().or(instead_of_http) else { return Some(instance) };
         let (sender, verdicts) = mpsc::channel(1);
         // A check is never cancelled, since that would leave its process in the container.

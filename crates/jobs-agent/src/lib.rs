@@ -36,6 +36,8 @@ mod load_gate;
 mod machine_settings;
 mod main_process;
 mod memory_pressure;
+mod mirrored;
+mod network;
 mod node;
 mod peers;
 mod process_stats;
@@ -62,4 +64,5 @@ pub use node::{
 };
 pub use shutdown::stop_unsupervised;
 pub use synod_jobs_containers::exec_in_rootfs;
+pub use synod_jobs_router::run_holder as keep_network;
 pub use task_usage::{TaskResources, TaskSample, TaskStatements, TaskUsage};

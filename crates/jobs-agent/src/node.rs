@@ -4,6 +4,7 @@ use crate::adopt::{AdoptableRuns, Leftovers};
 use crate::cgroups::{Enforcement, ParentCgroup};
 use crate::container::ContainerSupport;
 use crate::health::{RECOVERY_TIME, record_stop};
+use crate::network::{NetworkHandle, allocator};
 use crate::reconciler::Agent;
 use crate::scheduler::leader;
 use crate::shim::ShimCommand;
@@ -103,14 +104,15 @@ pub async fn run_node(
     let groups = Arc::new(ParentCgroup::prepare(&settings.dir));
     groups.kill_leftovers(&alive);
     log_enforcement(groups.enforcement());
-    let mut machine = None;
-    let mut lost_session = false;
+    let _allocator = settings.schedules.then(|| spawn_allocator(&client));
+    let (mut machine, mut network, mut lost_session) = (None, None, false);
     let stopped = loop {
         let opened = async {
             let found = match machine.take() {
                 Some(found) => found,
-                None => detect_machine(&settings, &groups, &alive).await,
+                None => detect_machine(&client, &settings, &groups, &alive).await,
             };
+            network = found.1.as_ref().and_then(|containers| containers.network.clone());
             (found, open_with_retry(&client, &settings, &runs).await)
         };
         let ((offer, containers), (session, granted)) = tokio::select! {
@@ -174,17 +176,26 @@ pub async fn run_node(
         lost_session = true;
         tracing::warn!(node = settings.name, "the job agent's session expired; opening a new one");
     };
-    stop_unadopted(&settings.dir, stopped).await;
+    clean_up(&settings.dir, network, stopped).await;
     Ok(())
 }
 
-/// Stops the tasks that were found but never adopted, unless another agent follows.
-async fn stop_unadopted(dir: &Path, stop: AgentStop) {
-    if matches!(stop, AgentStop::Shutdown | AgentStop::MachineShutdown)
-        && let Err(e) = crate::stop_unsupervised(dir).await
-    {
-        tracing::warn!(error = %e, "cannot stop all tasks");
+/// Stops the tasks that were found but never adopted, and removes their network, unless another agent
+/// follows.
+async fn clean_up(dir: &Path, network: Option<NetworkHandle>, stop: AgentStop) {
+    if !matches!(stop, AgentStop::Shutdown | AgentStop::MachineShutdown) {
+        return;
     }
+    match (crate::stop_unsupervised(dir).await, network) {
+        (Err(e), _) => tracing::warn!(error = %e, "cannot stop all tasks"),
+        (Ok(()), Some(network)) => network.remove().await,
+        (Ok(()), None) => {}
+    }
+}
+
+/// Assigns the addresses of the containers' network until the result is dropped.
+fn spawn_allocator(client: &Client) -> JoinSet<()> {
+    JoinSet::from_iter([allocator::run(client.clone())])
 }
 
 /// Returns the tasks to adopt, and the names of all runs that must not be cleaned up. Retries until
@@ -211,7 +222,7 @@ pub async fn run_scheduler(
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let client = Client::connect_as(&settings.endpoints, &settings.access).await?;
-    let no_runs = BTreeSet::new();
+    let (no_runs, _allocator) = (BTreeSet::new(), spawn_allocator(&client));
     tokio::pin!(stop);
     loop {
         let (session, _) = tokio::select! {
@@ -232,26 +243,28 @@ pub async fn run_scheduler(
 
 /// Detects the machine's resources and container runtime.
 async fn detect_machine(
+    client: &Client,
     settings: &NodeSettings,
     groups: &ParentCgroup,
     runs: &BTreeSet<String>,
 ) -> (NodeOffer, Option<ContainerSupport>) {
     let NodeSettings { name, address, dir, overrides, .. } = settings;
     let offer = fingerprint::build_offer(name, address, groups, dir, overrides);
-    let (mut offer, containers) = tokio::join!(offer, ContainerSupport::detect(dir, groups, runs));
+    let (mut offer, mut containers) =
+        tokio::join!(offer, ContainerSupport::detect(dir, groups, runs));
     let mut advertise = |(name, value): (&str, &str)| {
         offer.attributes.insert(name.into(), value.into());
     };
     if overrides.private_ports {
         advertise(PRIVATE_PORTS_ATTRIBUTE);
     }
-    match &containers {
-        Ok(_) => {
+    match &mut containers {
+        Ok(containers) => {
             advertise(IMAGES_ATTRIBUTE);
             if synod_jobs_containers::find_init().is_some() {
                 advertise(INIT_ATTRIBUTE);
             }
-            match ContainerSupport::detect_isolation(dir).await {
+            match containers.start_network(client, settings).await {
                 Ok(()) => advertise(ISOLATION_ATTRIBUTE),
                 Err(e) => {
                     tracing::info!(error = %e, "this node cannot isolate containers");

@@ -17,6 +17,7 @@ use synod_jobs::model::state::keys;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{JobEvent, JobSnapshot, NodeRecord, Stored, now_ms};
+use synod_jobs_network::NodeNetwork;
 use synod_jobs_output::files::may_be_running;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -43,6 +44,8 @@ pub(crate) struct Agent {
     runners: JoinSet<Option<Handover>>,
     /// The bundles of the adopted runs whose relays may lack TLS.
     old_bundles: Vec<PathBuf>,
+    /// What the node's record says about the containers' network, once this agent has written it.
+    reported: Option<NodeNetwork>,
 }
 
 impl Agent {
@@ -55,8 +58,13 @@ impl Agent {
     ) -> Agent {
         let bundles = adoptable.keys().map(|run| bundle_dir(&shared.settings.dir.join(run)));
         let old_bundles = bundles.collect();
-        let mut agent =
-            Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new(), old_bundles };
+        let mut agent = Agent {
+            shared,
+            commands: BTreeMap::new(),
+            runners: JoinSet::new(),
+            old_bundles,
+            reported: None,
+        };
         agent.advertise_relay_tls();
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
             let (shared, name) = (agent.shared.clone(), job.name.clone());
@@ -103,6 +111,7 @@ impl Agent {
         let (client, settings, users) =
             (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
         background.spawn(disk_pressure::guard(client, settings, users, scans.clone(), sender));
+        let mut reports = shared.network_reports();
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
         let mut since_ms: Option<u64> = None;
@@ -139,6 +148,10 @@ impl Agent {
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }
+                Some(()) = async { reports.as_mut()?.changed().await.ok() } => {
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
                 result = offers.changed(), if since_ms.is_some() => match result {
                     Ok(()) => {
                         let view = JobSnapshot::from_entries(offers.entries());
@@ -163,22 +176,28 @@ impl Agent {
         }
     }
 
-    /// Publishes the node's offer and record if the stored offer is missing or out of date.
-    async fn publish_offer(&self, view: &JobSnapshot, since_ms: u64) -> Result<(), Error> {
-        let session = self.shared.session.id();
+    /// Publishes the node's offer and record if either is missing or out of date.
+    async fn publish_offer(&mut self, view: &JobSnapshot, since_ms: u64) -> Result<(), Error> {
+        let (session, offer) = (self.shared.session.id(), self.shared.offer());
         let name = &self.shared.settings.name;
-        let is_current =
-            |stored: &Stored<_>| stored.session == session && stored.record == self.shared.offer();
-        if view.offers.get(name).is_some_and(is_current) {
+        let is_current = |stored: &Stored<_>| stored.session == session && stored.record == offer;
+        let is_offered = view.offers.get(name).is_some_and(is_current);
+        let network = self.shared.network_reports().map(|reports| reports.borrow().clone());
+        if is_offered {
             self.shared.settings.offered.store(true, Ordering::Release);
-            return Ok(());
+            if network == self.reported {
+                return Ok(());
+            }
         }
-        let offer = self.shared.offer();
-        let changes = vec![
-            Change::Put(keys::offer(name), encode(&offer), session),
-            Change::Put(keys::node(name), encode(&NodeRecord::new(&offer, session, since_ms)), 0),
-        ];
-        self.shared.client.write_if(Vec::new(), changes, None).await.map(drop)
+        let record = NodeRecord { network, ..NodeRecord::new(&offer, session, since_ms) };
+        let mut changes = vec![Change::Put(keys::node(name), encode(&record), 0)];
+        // A write of the offer would make the scheduler's placements on this node fail.
+        changes
+            .extend((!is_offered).then(|| Change::Put(keys::offer(name), encode(&offer), session)));
+        self.reported = None;
+        self.shared.client.write_if(Vec::new(), changes, None).await?;
+        self.reported = record.network;
+        Ok(())
     }
 
     /// Starts tasks newly granted to this session, and forwards stop requests to running ones.

@@ -151,7 +151,7 @@ impl Registration {
         was_healthy: bool,
         isolated: Option<IsolatedInstance>,
     ) -> Registration {
-        let IsolatedInstance { tags, check_results, roles, is_replica } =
+        let IsolatedInstance { tags, check_results, roles, is_listed_early } =
             isolated.unwrap_or_default();
         let (port, address, is_tcp) = (spec.port, spec.address(), spec.is_tcp);
         let bundle = spec.bundle.clone();
@@ -164,11 +164,11 @@ impl Registration {
         let registrar = Registrar {
             client,
             spec,
-            should_resume: was_healthy,
+            should_resume: was_healthy || is_listed_early,
             record,
             results,
             roles,
-            is_replica,
+            is_listed_early,
             health: checked,
             status,
             directives: stopped,
@@ -265,7 +265,7 @@ struct Registrar {
     results: mpsc::Receiver<CheckResult>,
     /// The results of the primary check. With one, only the primary is registered as active.
     roles: Option<mpsc::Receiver<bool>>,
-    is_replica: bool,
+    is_listed_early: bool,
     health: HealthTracker,
     status: watch::Sender<InstanceStatus>,
     directives: watch::Receiver<Directive>,
@@ -277,9 +277,12 @@ impl Registrar {
         let options = session_options(&format!("{service}/{instance}"));
         if self.should_resume {
             let instances = self.client.instances(Some(service)).await?.into_iter();
-            let mut same_address =
-                instances.filter(|known| known.record.address == self.record.address);
-            if let Some(previous) = same_address.find(|known| known.instance == *instance) {
+            // A container's first tag has the ID of its run.
+            let mut same_run = instances.filter(|known| {
+                known.record.address == self.record.address
+                    && known.record.tags.first() == self.record.tags.first()
+            });
+            if let Some(previous) = same_run.find(|known| known.instance == *instance) {
                 match resume_session(&self.client, previous.session, options.clone()).await {
                     Ok(session) => {
                         (self.should_resume, self.record) = (false, previous.record);
@@ -332,9 +335,9 @@ impl Registrar {
     }
 
     /// Returns whether the record belongs in the registry. A starting instance is not failing, so
-    /// it is left out, unless its peers need it.
+    /// it is left out, unless other containers need it.
     fn is_listed(&self) -> bool {
-        self.record.healthy.is_some() || self.is_replica
+        self.record.healthy.is_some() || self.is_listed_early
     }
 
     /// Writes the record. Returns `false` if the session has ended.

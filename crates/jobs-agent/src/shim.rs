@@ -416,8 +416,7 @@ async fn run_task(
     Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
 }
 
-/// Cleans up after a container's main process. Returns only if the network fails before that, because
-/// the cleanup also ends slirp4netns.
+/// Cleans up after a container's main process. Returns only if the network fails before that.
 pub(crate) async fn watch_container(
     program: &Supervised<'_>,
     network: &mut Option<Network>,

@@ -24,8 +24,9 @@ use synod_jobs::{
     Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, RunEnd, S3_URL_VARIABLE, StopReason,
     TaskRecord, TaskState, now_ms,
 };
+use synod_jobs_network::NodeNetwork;
 use synod_jobs_output::WORK_DIR;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Delay before retrying a failed read or write.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -75,6 +76,11 @@ impl AgentContext {
     /// Returns the node's current offer.
     pub fn offer(&self) -> NodeOffer {
         self.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns what the node reports about the containers' network, if it can isolate containers.
+    pub fn network_reports(&self) -> Option<watch::Receiver<NodeNetwork>> {
+        Some(self.containers.as_ref()?.network.as_ref()?.reports.clone())
     }
 
     /// Removes the ports up to and including `port` from the offer, and returns the offer.

@@ -6,8 +6,7 @@
 //! **Invariants**
 //! - An image's directory is complete or absent, and exists as long as a task uses it.
 //! - A task's mounts disappear when its last process exits, for whatever reason.
-//! - An isolated task's network lives in its shim, and changes no route or firewall rule of the
-//!   machine.
+//! - An isolated task's network needs only its shim and its node's router, and not the agent.
 //!
 //! **Must not know**: jobs, the scheduler.
 
@@ -27,7 +26,7 @@ pub use network::{
     Admission, Calls, ETCD_HOSTS, Endpoint, NameTable, Network, NetworkSpec, S3_HOST, Services,
     Upstreams, has_balancer_connections, load_statements,
 };
-pub use network::{Destination, PeerNames};
+pub use network::{Destination, Member, Membership, PeerNames, ServiceName, Zone};
 pub use rootfs::{exec_in_rootfs, has_written};
 pub use runtime::{ContainerRuntime, ContainerTask, find_init};
 pub use unpack::read_in_image;

@@ -14,13 +14,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use synod_jobs_images::Registry;
+use synod_jobs_router::search_path;
 use synod_oci::{ContainerOptions, Namespaces, RuntimeMount, RuntimeSpec, User};
 use tokio::process::Command;
 
 /// The runtimes to try, in order.
 const RUNTIMES: [&str; 2] = ["runc", "crun"];
-/// Standard directories that are appended to `PATH`.
-const EXTRA_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin";
 /// The timeout for runtime commands that probe or delete a container.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The host's name resolution files, which are mounted into each container.
@@ -68,11 +67,6 @@ pub struct ContainerTask {
     pub files: BTreeMap<String, Vec<u8>>,
     /// The registry, if `options` mounts content.
     pub registry: Option<Registry>,
-}
-
-pub(crate) fn search_path() -> String {
-    let own_path = std::env::var("PATH").unwrap_or_default();
-    if own_path.is_empty() { EXTRA_PATH.into() } else { format!("{own_path}:{EXTRA_PATH}") }
 }
 
 /// Returns the program for containers that ask for an init process, if the machine has one.

@@ -446,7 +446,7 @@ impl fmt::Display for RejectReason {
             RejectReason::Violates(constraint)
                 if (&*constraint.attribute, &*constraint.value) == ISOLATION_ATTRIBUTE =>
             {
-                write!(f, "that cannot isolate containers (apt install runc slirp4netns nftables)")
+                write!(f, "that cannot isolate containers (apt install runc nftables)")
             }
             RejectReason::Violates(constraint) if constraint.operator != crate::Operator::Is => {
                 write!(f, "excluded by {constraint}")

@@ -1,6 +1,11 @@
 //! The tags by which a service instance announces its relay.
 
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use synod_jobs_network::{Subnet, Uplink};
 use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
+
+/// The prefix of the tag that holds a container's own address.
+pub const ADDRESS_TAG: &str = "synod-address=";
 
 /// The callers that a relay accepts by TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,6 +46,8 @@ pub struct Announcement {
     /// The public ID from which its keys are derived.
     pub id: String,
     pub tls: TlsSupport,
+    /// The container's own address. One that release 0.3 started has none.
+    pub container: Option<Ipv4Addr>,
 }
 
 impl Announcement {
@@ -51,6 +58,23 @@ impl Announcement {
         let (port, id) = tag.split_once('/')?;
         let found = TAGS.iter().find(|(_, tag)| instance.tags.iter().any(|own| own == tag));
         let tls = found.map_or(TlsSupport::None, |(support, _)| *support);
-        Some(Announcement { address: format!("{host}:{port}"), id: id.to_owned(), tls })
+        let container =
+            instance.tags.iter().find_map(|tag| tag.strip_prefix(ADDRESS_TAG)?.parse().ok());
+        Some(Announcement { address: format!("{host}:{port}"), id: id.to_owned(), tls, container })
+    }
+
+    /// Returns the `HOST:PORT` at which this machine reaches the relay: in the containers' network if a
+    /// router here leads there, and otherwise on the relay's machine.
+    pub fn nearest_address(&self) -> String {
+        let inside = || {
+            let (gateway, port) =
+                (Subnet::of(self.container?).gateway(), self.address.rsplit(':').next()?);
+            // Connecting a UDP socket looks up the route, and sends nothing.
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+            socket.connect((gateway, port.parse().ok()?)).ok()?;
+            let IpAddr::V4(source) = socket.local_addr().ok()?.ip() else { return None };
+            Uplink::has_address(source).then(|| format!("{gateway}:{port}"))
+        };
+        inside().unwrap_or_else(|| self.address.clone())
     }
 }

@@ -4,6 +4,7 @@ use crate::read_reply;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
@@ -15,7 +16,7 @@ pub type Services = BTreeMap<String, Vec<Endpoint>>;
 pub struct Endpoint {
     /// The relay's `HOST:PORT`.
     pub address: String,
-    /// The relay's secret key for a handoff, and for a connection without TLS.
+    /// The relay's secret key for a connection without TLS.
     pub key: String,
     /// The relay's secret key for TLS. A relay of release 0.2 has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -28,6 +29,15 @@ pub struct Endpoint {
     pub instance: String,
     #[serde(default)]
     pub route: Route,
+    /// The container's own address. One that release 0.3 started has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container: Option<Ipv4Addr>,
+    /// Whether it has yet to pass its first health check.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_starting: bool,
+    /// Whether names resolve to `container` instead of a virtual address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_direct: bool,
 }
 
 /// Why a name leads to an instance.
@@ -50,12 +60,7 @@ impl Endpoint {
     /// relay.
     pub async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(self.address.as_str()).await?;
-        stream.write_all(&self.request(port)).await?;
+        stream.write_all(&[self.key.as_bytes(), &port.to_be_bytes()[..]].concat()).await?;
         read_reply(&mut stream, Some(port)).await.map(|()| stream)
-    }
-
-    /// Returns the request for a port, on a connection without TLS.
-    pub fn request(&self, port: u16) -> Vec<u8> {
-        [self.key.as_bytes(), &port.to_be_bytes()[..]].concat()
     }
 }

@@ -14,6 +14,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 use synod_client::address_of;
+use synod_jobs::NodeRecord;
+use synod_jobs::model::state::{keys, records::encode};
 use synod_jobs::now_ms;
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
@@ -275,8 +277,24 @@ impl JoinService {
         } else if revision == 0 {
             return Err(Refusal::Invalid(format!("no worker {name:?} has joined with a token")));
         }
+        self.revoke_tunnel(name).await?;
         let unchanged = mod_revision_eq(key.clone(), revision);
         self.commit(change_if(vec![unchanged], vec![delete(single_key(key))])).await
+    }
+
+    /// Removes the WireGuard key from the record of a node that can no longer write it. The other nodes
+    /// then drop its packets.
+    async fn revoke_tunnel(&self, name: &str) -> Result<(), Refusal> {
+        let key = keys::node(name);
+        let Some(stored) = self.page(&single_key(key.clone()))?.pop() else { return Ok(()) };
+        // A worker must not keep its key by writing a record that cannot be read.
+        let node = serde_json::from_slice::<NodeRecord>(&stored.value).ok();
+        let unchanged = mod_revision_eq(key.clone(), stored.mod_revision);
+        let change = match node {
+            Some(node) => put(key, encode(&NodeRecord { network: None, ..node }), 0),
+            None => delete(single_key(key)),
+        };
+        self.commit(change_if(vec![unchanged], vec![change])).await
     }
 
     /// Returns a worker's record unless it is revoked, and the revision of the record's key.

@@ -22,7 +22,8 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
         Some((metrics_path(&job)?, job.application_name().to_owned()))
     };
     let (mut paths, mut targets) = (BTreeMap::new(), Vec::new());
-    for instance in registry::list_local(handle, "").unwrap_or_default() {
+    let instances = registry::list_local(handle, "").unwrap_or_default();
+    for instance in instances.into_iter().filter(|one| !one.record.is_starting_replica()) {
         let Some((path, application)) =
             paths.entry(instance.service.clone()).or_insert_with(|| path_of(&instance.service))
         else {
@@ -44,7 +45,7 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
 pub(crate) fn with_relay(labels: Labels, instance: &InstanceRecord) -> Labels {
     match Announcement::of(instance).filter(|relay| relay.tls.serves_balancers()) {
         Some(relay) => {
-            labels.with(synod_monitor::RELAY, &format!("{}/{}", relay.address, relay.id))
+            labels.with(synod_monitor::RELAY, &format!("{}/{}", relay.nearest_address(), relay.id))
         }
         None => labels,
     }

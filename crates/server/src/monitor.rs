@@ -320,7 +320,8 @@ fn instances(handle: &MemberHandle, service: &str) -> Result<Vec<Labels>, String
         ]);
         crate::deployed_targets::with_relay(labels, &record)
     };
-    Ok(found.into_iter().filter(|i| !i.record.address.is_empty()).map(labels).collect())
+    let is_ready = |i: &Instance| !i.record.address.is_empty() && !i.record.is_starting_replica();
+    Ok(found.into_iter().filter(is_ready).map(labels).collect())
 }
 
 /// Returns the client with which the console's actions reach other members.

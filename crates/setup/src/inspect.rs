@@ -15,8 +15,7 @@ use std::path::Path;
 use synod_join::identity::{self, Holder, Identity};
 
 /// The packages that a container worker needs, each with the programs that satisfy the need.
-const PROGRAMS: [(&str, &[&str]); 3] =
-    [("runc", &["runc", "crun"]), ("slirp4netns", &["slirp4netns"]), ("nftables", &["nft"])];
+const PROGRAMS: [(&str, &[&str]); 2] = [("runc", &["runc", "crun"]), ("nftables", &["nft"])];
 /// The package for Compose's `init: true`, with its programs. Containers run without it.
 const INIT_PROGRAMS: (&str, &[&str]) = ("tini", &["tini-static", "catatonit", "docker-init"]);
 /// The places of the system's CA certificates, with which the balancer verifies an ACME server.

@@ -52,7 +52,10 @@ const GROUPS: [(&str, &[&str]); 10] = [
         ],
     ),
     ("Get started", &["demo", "up", "init", "join", "login", "logout", "context", "status"]),
-    ("Manage jobs and their resources", &["job", "application", "volume", "route", "service"]),
+    (
+        "Manage jobs and their resources",
+        &["job", "application", "volume", "network", "route", "service"],
+    ),
     (
         "Find out what is wrong",
         &[

@@ -103,6 +103,8 @@ enum Command {
     /// List applications, and set their quotas and privileges
     #[command(aliases = ["applications", "app", "apps"])]
     Application(job::ApplicationArgs),
+    /// Show the containers' network, and change its address range
+    Network(job::network::NetworkArgs),
     /// List, move, copy and recover the volumes that store service data
     #[command(alias = "volumes")]
     Volume(Box<backup::VolumeArgs>),
@@ -252,6 +254,7 @@ fn run_command() -> ExitCode {
             None => job::run(*args),
         },
         Command::Application(args) => job::run_application(args),
+        Command::Network(args) => job::network::run(args),
         Command::Volume(args) => args.run(),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: argv } => hadoop::run(&argv),

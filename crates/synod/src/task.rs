@@ -3,7 +3,7 @@
 use clap::{FromArgMatches, Subcommand};
 use std::ffi::OsString;
 use synod_cli::job::InternalCommand;
-use synod_jobs_agent::{builtins, exec_in_rootfs, shim};
+use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, shim};
 use synod_supervisor::{CliResult, note};
 
 /// Parses these commands alone. The definitions of all commands take megabytes, which each task's
@@ -20,7 +20,7 @@ pub fn parse(argv: &[OsString]) -> Option<InternalCommand> {
 pub fn run(command: &InternalCommand) -> CliResult {
     // A task must not inherit this binary's preference for small pages.
     #[cfg(target_os = "linux")]
-    if !matches!(command, InternalCommand::Keep) {
+    if !matches!(command, InternalCommand::Keep | InternalCommand::KeepNetwork { .. }) {
         let _ = rustix::thread::disable_transparent_huge_pages(false);
     }
     let runtime = || {
@@ -30,6 +30,9 @@ pub fn run(command: &InternalCommand) -> CliResult {
     let (code, reason) = match command {
         InternalCommand::Keep => {
             return runtime()?.block_on(shim::run_shim(&["job".to_owned(), "enter".to_owned()]));
+        }
+        InternalCommand::KeepNetwork { dir } => {
+            return runtime()?.block_on(keep_network(dir)).map_err(|e| e.to_string());
         }
         InternalCommand::StopRemaining { data_dir } => {
             return runtime()?.block_on(synod_server::stop_remaining_tasks(data_dir));

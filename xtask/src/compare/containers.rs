@@ -15,6 +15,11 @@ pub fn containers(root: &Path) -> Result<(), String> {
     run(root, "containers", "benchmarks.latency")
 }
 
+/// `cargo xtask compare machines`.
+pub fn machines(root: &Path) -> Result<(), String> {
+    run(root, "machines", "benchmarks.machines")
+}
+
 /// `cargo xtask compare footprint`.
 pub fn footprint(root: &Path) -> Result<(), String> {
     run(root, "footprint", "benchmarks.footprint")

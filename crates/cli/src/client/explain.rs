@@ -238,6 +238,9 @@ impl DoctorArgs {
             OutputFormat::Text => {
                 print!("{}", format_diagnosis(&view, usize::MAX));
                 print!("{}", super::zones::format(&zones.unwrap_or_default()));
+                if let Some(note) = crate::job::network::fallback_note(&self.connect).await {
+                    println!("\n{note}");
+                }
             }
         }
         if !view.incidents.is_empty() || !view.warnings.is_empty() {

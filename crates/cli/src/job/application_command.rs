@@ -113,6 +113,9 @@ struct SetArgs {
     /// Ports that its team may publish on the machines, such as dynamic,8080-8089; or none [default: any]
     #[arg(long, value_name = "LIST")]
     host_ports: Option<String>,
+    /// Let its containers reach link-local addresses, such as a cloud's metadata service [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    link_local: Option<bool>,
 }
 
 fn parse_size(text: &str) -> CliResult<u64> {
@@ -188,6 +191,7 @@ impl SetArgs {
         if let Some(text) = &self.host_ports {
             record.host_ports = parse_host_ports(text)?;
         }
+        record.link_local = self.link_local.unwrap_or(record.link_local);
         record.dump_time_s = self.dump_time.or(record.dump_time_s);
         record.dump_bytes = self.dump_size.or(record.dump_bytes);
         Ok(record)
@@ -335,6 +339,7 @@ fn show(connect: &ConnectArgs, status: &ApplicationStatus) {
         ("dumps".into(), format!("at most {time} and {} in a backup", format_bytes(bytes))),
         ("capabilities".into(), join(&record.capabilities)),
         ("host ports".into(), host_ports.map_or("any".into(), join)),
+        ("link-local".into(), if record.link_local { "allowed" } else { "blocked" }.into()),
     ]);
     connect.print_lines(
         json!(status),

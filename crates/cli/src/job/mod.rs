@@ -15,6 +15,7 @@ mod lifecycle_args;
 mod locality;
 mod log_search;
 mod logs;
+pub mod network;
 mod node_list;
 mod nodes;
 pub(crate) mod output;
@@ -188,6 +189,9 @@ pub enum InternalCommand {
     /// Supervise a task on this node
     #[command(hide = true)]
     Keep,
+    /// Keep this node's router for containers alive
+    #[command(hide = true)]
+    KeepNetwork { dir: PathBuf },
     /// Wait for a worker to exit, and stop the tasks that it has left running
     #[command(hide = true)]
     StopRemaining { data_dir: PathBuf },

@@ -1,18 +1,18 @@
-//! Counts the requests that a container sends to services, from the bytes that its relay carries.
+//! Counts the requests that a container sends to services.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 use synod_call_parser::{Call, Outcome, Parser, Side, StatementCalls, StatementTable};
 use synod_metrics::requests::{BOUNDS_US, CLASSES, Tally};
 use tokio::sync::Notify;
 
-/// The files in the bundle through which the relay passes its counts to the agent.
+/// The files in the bundle through which the keeper passes its counts to the agent.
 const CALLS_FILE: &str = "calls.json";
 const STATEMENTS_FILE: &str = "statements.json";
 /// The maximum number of instances for which a container's calls are counted.
@@ -21,8 +21,8 @@ const ROWS_MAX: usize = 100;
 const ROW_RETENTION: Duration = Duration::from_secs(600);
 /// The maximum number of databases for which a container's statements are counted.
 const DATABASES_MAX: usize = 10;
-/// The calls that a connection collects before it locks the relay's counts.
-const BATCH_CALLS: usize = 32;
+/// How often the counts are passed to the agent.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The requests from a container to one instance. Later releases must be able to read it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -83,7 +83,7 @@ pub(super) fn now_us() -> u64 {
 }
 
 /// A job and one of its instances.
-pub(super) type Callee = (String, String);
+pub(super) type Callee = Arc<(String, String)>;
 
 /// Values with the time of their last call.
 type Rows<K, V> = BTreeMap<K, (V, Instant)>;
@@ -111,23 +111,14 @@ struct Counts {
     statements: Rows<String, StatementTable>,
 }
 
-/// The calls of one connection that are not yet counted. Only the relay's periodic save competes
-/// with the connection for them.
-struct Batch {
-    callee: Callee,
-    calls: Mutex<Vec<Call>>,
-}
-
-/// What a relay has written into its bundle.
+/// What a keeper has written into its bundle.
 #[derive(Default)]
-pub(super) struct Saved(Vec<Calls>, Vec<StatementCalls>);
+struct Saved(Vec<Calls>, Vec<StatementCalls>);
 
-/// A relay's counts.
+/// A container's counts.
 #[derive(Default)]
 pub(super) struct CallLog {
     counts: Mutex<Counts>,
-    batches: Mutex<Vec<Weak<Batch>>>,
-    /// Signals a new connection, whether or not it has reached an instance.
     used: Notify,
 }
 
@@ -136,51 +127,51 @@ impl CallLog {
     pub fn record_unreached(&self, service: String, status: u16, latency_us: u64) {
         let outcome = Outcome::Timed { status, latency_us };
         let call = Call { protocol: "", outcome, statement: None, error: None };
-        self.count(&(service, String::new()), &mut vec![call]);
+        self.count(&Arc::new((service, String::new())), &call, 1);
+    }
+
+    /// Counts a call `weight` times. Skips a callee without a job name.
+    pub fn count(&self, callee: &Callee, call: &Call, weight: u64) {
+        if callee.0.is_empty() {
+            return;
+        }
+        let mut counts = lock(&self.counts);
+        if let Some(tallies) = row(&mut counts.requests, callee, ROWS_MAX) {
+            let mut one = Tally::default();
+            match call.outcome {
+                Outcome::Timed { status, latency_us } => one.record(status, latency_us),
+                Outcome::Untimed => one.record_opaque(),
+            }
+            let Tally { classes, buckets, sum_us } = tallies.entry(call.protocol).or_default();
+            let totals = classes.iter_mut().chain(buckets).chain([sum_us]);
+            let added = one.classes.into_iter().chain(one.buckets).chain([one.sum_us]);
+            for (total, added) in totals.zip(added) {
+                *total = total.saturating_add(added.saturating_mul(weight));
+            }
+        }
+        if call.statement.is_some()
+            && let Some(table) = row(&mut counts.statements, &callee.0, DATABASES_MAX)
+        {
+            table.record(call, weight);
+        }
         self.used.notify_one();
     }
 
-    /// Returns once there may be something to save or to evict.
-    pub async fn wait_for_use(&self) {
-        if lock(&self.batches).is_empty() {
-            let _ = tokio::time::timeout(ROW_RETENTION / 10, self.used.notified()).await;
-        }
-    }
-
-    /// Counts and removes the calls. Skips a callee without a job name, which agents of older
-    /// releases omit.
-    fn count(&self, callee: &Callee, calls: &mut Vec<Call>) {
-        if !calls.is_empty() && !callee.0.is_empty() {
-            let mut counts = lock(&self.counts);
-            if let Some(tallies) = row(&mut counts.requests, callee, ROWS_MAX) {
-                for call in calls.iter() {
-                    let tally = tallies.entry(call.protocol).or_default();
-                    match call.outcome {
-                        Outcome::Timed { status, latency_us } => tally.record(status, latency_us),
-                        Outcome::Untimed => tally.record_opaque(),
-                    }
-                }
-            }
-            if calls.iter().any(|call| call.statement.is_some())
-                && let Some(table) = row(&mut counts.statements, &callee.0, DATABASES_MAX)
-            {
-                calls.iter().for_each(|call| table.record(call));
-            }
-        }
-        calls.clear();
-        calls.shrink_to(2 * BATCH_CALLS);
-    }
-
     /// Evicts idle rows, and writes the rest into a bundle if they have changed.
-    pub fn save(&self, dir: &Path, saved: &mut Saved) {
-        let mut open = Vec::new();
-        lock(&self.batches).retain(|batch| batch.upgrade().map(|batch| open.push(batch)).is_some());
-        for batch in open {
-            self.count(&batch.callee, &mut lock(&batch.calls));
-        }
+    fn save(&self, dir: &Path, saved: &mut Saved) {
         let (calls, statements) = lock(&self.counts).snapshot();
         save(&dir.join(CALLS_FILE), calls, &mut saved.0);
         save(&dir.join(STATEMENTS_FILE), statements, &mut saved.1);
+    }
+
+    /// Keeps the files in a bundle current.
+    pub async fn keep_saved(self: Arc<CallLog>, dir: PathBuf) {
+        let mut saved = Saved::default();
+        loop {
+            let _ = tokio::time::timeout(ROW_RETENTION / 10, self.used.notified()).await;
+            tokio::time::sleep(SAVE_INTERVAL).await;
+            self.save(&dir, &mut saved);
+        }
     }
 }
 
@@ -189,7 +180,8 @@ impl Counts {
         self.requests.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
         self.statements.retain(|_, (_, used)| used.elapsed() <= ROW_RETENTION);
         let (mut calls, mut statements) = (Vec::new(), Vec::new());
-        for ((service, instance), (tallies, _)) in &self.requests {
+        for (callee, (tallies, _)) in &self.requests {
+            let (service, instance) = &**callee;
             for (protocol, &Tally { classes, buckets, sum_us }) in tallies {
                 let [service, instance, protocol] =
                     [&service[..], instance, protocol].map(String::from);
@@ -210,10 +202,10 @@ impl Counts {
     }
 }
 
-/// Times the requests of one connection.
+/// Times the requests of a connection that a relay carries.
 pub(super) struct Meter<'a> {
     log: &'a CallLog,
-    batch: Arc<Batch>,
+    callee: Callee,
     parser: Parser,
     /// The side that is to blame for a request that gets no response.
     closer: Side,
@@ -221,10 +213,7 @@ pub(super) struct Meter<'a> {
 
 impl<'a> Meter<'a> {
     pub fn new(log: &'a CallLog, callee: Callee) -> Meter<'a> {
-        let batch = Arc::new(Batch { callee, calls: Mutex::default() });
-        lock(&log.batches).push(Arc::downgrade(&batch));
-        log.used.notify_one();
-        Meter { log, batch, parser: Parser::default(), closer: Side::Client }
+        Meter { log, callee, parser: Parser::default(), closer: Side::Client }
     }
 
     pub fn observe(&mut self, side: Side, bytes: &[u8], arrived_us: u64) {
@@ -249,22 +238,19 @@ impl<'a> Meter<'a> {
     }
 
     fn parse(&mut self, step: impl FnOnce(&mut Parser, &mut Vec<Call>)) {
-        let mut calls = lock(&self.batch.calls);
+        let mut calls = Vec::new();
         // A bug in a parser must not end the connection.
         if catch_unwind(AssertUnwindSafe(|| step(&mut self.parser, &mut calls))).is_err() {
             self.parser = Parser::opaque();
         }
-        if calls.len() >= BATCH_CALLS {
-            self.log.count(&self.batch.callee, &mut calls);
-        }
+        calls.iter().for_each(|call| self.log.count(&self.callee, call, 1));
     }
 }
 
 impl Drop for Meter<'_> {
     fn drop(&mut self) {
-        let mut calls = lock(&self.batch.calls);
-        calls.extend(self.parser.close(self.closer, now_us()));
-        self.log.count(&self.batch.callee, &mut calls);
+        let closer = self.closer;
+        self.parse(|parser, calls| calls.extend(parser.close(closer, now_us())));
     }
 }
 
@@ -275,7 +261,7 @@ mod tests {
     /// Replays a connection, in which `>` marks what the container sends, and returns the counts.
     fn classes(script: &[&str]) -> [u64; CLASSES.len()] {
         let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
-        let callee = ("db".to_owned(), "0@n1".to_owned());
+        let callee = Arc::new(("db".to_owned(), "0@n1".to_owned()));
         let mut meter = Meter::new(&log, callee);
         for step in script {
             match step.strip_prefix('>') {
@@ -308,17 +294,16 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_an_idle_connection_are_saved() {
+    fn sampled_call_counts_with_its_weight() {
         let (log, dir) = (CallLog::default(), tempfile::tempdir().unwrap());
-        let mut meter = Meter::new(&log, ("cache".to_owned(), "0@n1".to_owned()));
-        for _ in 0..=BATCH_CALLS {
-            meter.observe(Side::Client, b"*2\r\n$4\r\nincr\r\n$3\r\nkey\r\n", 0);
-            meter.observe(Side::Server, b"-OOM no room\r\n", 0);
-        }
+        let (mut parser, mut calls) = (Parser::default(), Vec::new());
+        parser.feed(Side::Client, b"*2\r\n$4\r\nincr\r\n$3\r\nkey\r\n", 0, &mut calls);
+        parser.feed(Side::Server, b"-OOM no room\r\n", 5, &mut calls);
+        log.count(&Arc::new(("cache".to_owned(), "0@n1".to_owned())), &calls[0], 30);
         log.save(dir.path(), &mut Saved::default());
         let [row] = &load_statements(dir.path())[..] else { panic!("not one row") };
-        let count = BATCH_CALLS as u64 + 1;
-        assert_eq!((&*row.statement, row.calls, row.errors["OOM"]), ("INCR", count, count));
-        assert_eq!(Calls::load(dir.path())[0].tally().classes, [0, 0, 0, 0, count, 0]);
+        assert_eq!((&*row.statement, row.calls, row.errors["OOM"]), ("INCR", 30, 30));
+        let tally = Calls::load(dir.path())[0].tally();
+        assert_eq!((tally.classes, tally.sum_us), ([0, 0, 0, 0, 30, 0], 150));
     }
 }

@@ -1,9 +1,9 @@
 //! A container's name server. It answers for the names of services, and forwards all other queries
 //! to the machine's name servers.
 
-use super::namespace::Namespace;
 use super::peers::Answers;
-use super::{DNS_ADDRESS, NameTable, NetworkSpec};
+use super::zones::Zones;
+use super::{DNS_ADDRESS, Endpoint, Membership, NameTable, NetworkSpec};
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -13,14 +13,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use synod_jobs_relay::Route;
+use synod_jobs_router::Namespace;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-/// Docker's TTL, in seconds. A name keeps its address for as long as the container runs.
+/// Docker's TTL, in seconds. A service's name keeps its address.
 const TTL: u32 = 600;
+/// The TTL of a container's own address, which changes when it moves.
+const CONTAINER_TTL: u32 = 5;
+/// The most addresses in an answer, so that it fits in a datagram of 512 bytes.
+const ADDRESSES_MAX: usize = 24;
+/// How long a query waits for a container that has just started on another node.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(1_500);
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of queries and connections in progress.
 const IN_FLIGHT_MAX: usize = 256;
 /// Maximum number of the machine's name servers that are used.
@@ -31,8 +40,8 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MESSAGE_MAX: usize = 65_535;
-/// The reverse zone of the addresses in a container's network.
-const REVERSE_ZONE: &str = ".19.198.in-addr.arpa";
+/// The domain in which each container's host name has that container's own address.
+const CONTAINER_DOMAIN: &str = ".synod.internal";
 
 /// The ports to which port 53 is redirected. The container may run a name server of its own there.
 #[derive(Clone, Copy)]
@@ -48,12 +57,16 @@ enum Transport {
 }
 
 struct Server {
-    /// The container's bundle, which holds its [`NameTable`].
+    /// The container's bundle.
     dir: PathBuf,
+    own_names: Vec<String>,
+    membership: Membership,
     /// Whether the container may reach only services. Queries would carry data out.
     is_internal: bool,
     /// The position of the name server that answered last.
     preferred: AtomicUsize,
+    /// The number of answers with several addresses.
+    turn: AtomicUsize,
     in_flight: Arc<Semaphore>,
     answers: Answers,
 }
@@ -67,8 +80,11 @@ pub(super) fn start(namespace: &Namespace, spec: &NetworkSpec) -> io::Result<Por
     tcp.set_nonblocking(true)?;
     let server = Arc::new(Server {
         dir: spec.dir.clone(),
+        own_names: NameTable::load(&spec.dir)?.own_names,
+        membership: spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?,
         is_internal: spec.is_internal,
         preferred: AtomicUsize::new(0),
+        turn: AtomicUsize::new(0),
         in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         answers: Answers::default(),
     });
@@ -120,22 +136,40 @@ impl Server {
         response.metadata = Metadata::response_from_request(&query.metadata);
         response.metadata.recursion_available = true;
         response.add_queries(query.queries.iter().cloned());
-        let answer = match (&query.queries[..], NameTable::load(&self.dir)) {
+        let answer = match &query.queries[..] {
             // The machine's name servers may accept updates from its address.
-            _ if query.metadata.op_code != OpCode::Query => (ResponseCode::NotImp, None),
-            ([question], Ok(table)) => match look_up(&table, question) {
+            _ if query.metadata.op_code != OpCode::Query => (ResponseCode::NotImp, Vec::new()),
+            [question] => match self.resolve(question).await {
                 Some(answer) => answer,
                 None => match self.forward(bytes, transport).await {
                     Some(forwarded) => return Some(forwarded),
-                    None => (ResponseCode::ServFail, None),
+                    None => (ResponseCode::ServFail, Vec::new()),
                 },
             },
-            ([_], Err(_)) => (ResponseCode::ServFail, None),
-            _ => (ResponseCode::FormErr, None),
+            _ => (ResponseCode::FormErr, Vec::new()),
         };
-        response.metadata.response_code = answer.0;
-        response.answers.extend(answer.1);
+        (response.metadata.response_code, response.answers) = answer;
+        // Programs use the first address.
+        if let count @ 2.. = response.answers.len() {
+            response.answers.rotate_left(self.turn.fetch_add(1, Ordering::Relaxed) % count);
+            response.answers.truncate(ADDRESSES_MAX);
+        }
         response.to_vec().ok()
+    }
+
+    /// Calls [`look_up`], and waits briefly for an answer that is not known yet.
+    async fn resolve(&self, question: &Query) -> Option<(ResponseCode, Vec<Record>)> {
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        loop {
+            let answer = match self.membership.zones() {
+                Ok(zones) => look_up(&self.own_names, &self.membership, &zones, question)?,
+                Err(_) => (ResponseCode::ServFail, Vec::new()),
+            };
+            if answer.0 != ResponseCode::ServFail || Instant::now() >= deadline {
+                return Some(answer);
+            }
+            sleep(PROPAGATION_POLL_INTERVAL).await;
+        }
     }
 
     async fn forward(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
@@ -151,23 +185,62 @@ impl Server {
 }
 
 /// Answers a question about the container's network. Returns `None` for other names.
-fn look_up(table: &NameTable, question: &Query) -> Option<(ResponseCode, Option<Record>)> {
+fn look_up(
+    own_names: &[String],
+    membership: &Membership,
+    zones: &Zones,
+    question: &Query,
+) -> Option<(ResponseCode, Vec<Record>)> {
     let name = question.name().to_ascii().to_ascii_lowercase();
     let (name, kind) = (name.trim_end_matches('.'), question.query_type());
-    let data = if name.ends_with(REVERSE_ZONE) {
-        let reverse = |address: Ipv4Addr| Name::from(address) == *question.name();
-        let Some((_, host)) = table.addresses().find(|(address, _)| reverse(*address)) else {
-            return Some((ResponseCode::NXDomain, None));
-        };
-        let host = Name::from_ascii(format!("{host}.")).ok();
-        host.filter(|_| kind == RecordType::PTR).map(|host| RData::PTR(PTR(host)))
-    } else {
-        let mut current = table.addresses().filter(|(_, host)| !table.is_retired(host));
-        let (address, _) = current.find(|(_, host)| host.eq_ignore_ascii_case(name))?;
-        matches!(kind, RecordType::A | RecordType::ANY).then_some(RData::A(A(address)))
+    let own = own_names.iter().map(|name| (&**name, membership.attachment.address));
+    let apis = membership.api_addresses().map(|(name, _, address)| (name, address));
+    let services = zones.names().map(|(name, found)| (&**name, found.address));
+    let mut names = own.chain(apis).chain(services);
+    let record = |data, ttl| Record::from_rdata(question.name().clone(), ttl, data);
+    let unknown = (ResponseCode::NXDomain, Vec::new());
+    if let Some(address) = reversed(name).filter(|a| membership.attachment.range.net().contains(a))
+    {
+        // Servers check that the name leads back to the address, which a service's name does not.
+        let member = || Some(zones.member(address)?.hostname.clone()? + CONTAINER_DOMAIN);
+        let named = names.find(|(_, known)| *known == address).map(|(name, _)| name.to_owned());
+        let Some(host) = named.or_else(member) else { return Some(unknown) };
+        let host = Name::from_ascii(host + ".").ok().filter(|_| kind == RecordType::PTR);
+        let found = host.map(|host| record(RData::PTR(PTR(host)), CONTAINER_TTL));
+        return Some((ResponseCode::NoError, Vec::from_iter(found)));
+    }
+    let hostname = name.strip_suffix(CONTAINER_DOMAIN);
+    let is_member = |host: &str| host.eq_ignore_ascii_case(hostname.unwrap_or(name));
+    let (addresses, ttl) = match names.find(|(known, _)| known.eq_ignore_ascii_case(name)) {
+        Some((_, address)) => zones
+            .endpoints(address)
+            .and_then(|endpoints| own_addresses(endpoints, membership.resolves_directly))
+            .map_or((vec![address], TTL), |own| (own, CONTAINER_TTL)),
+        None => match zones
+            .members()
+            .find(|(_, member)| member.hostname.as_deref().is_some_and(is_member))
+        {
+            Some((address, _)) => (vec![*address], CONTAINER_TTL),
+            None => return hostname.map(|_| unknown),
+        },
     };
-    let record = data.map(|data| Record::from_rdata(question.name().clone(), TTL, data));
-    Some((ResponseCode::NoError, record))
+    let code = if addresses.is_empty() { ResponseCode::ServFail } else { ResponseCode::NoError };
+    let wanted = addresses.into_iter().filter(|_| matches!(kind, RecordType::A | RecordType::ANY));
+    Some((code, wanted.map(|address| record(RData::A(A(address)), ttl)).collect()))
+}
+
+/// Returns the addresses of a name's containers, if they take the place of its virtual address.
+fn own_addresses(endpoints: &[Endpoint], is_wanted: bool) -> Option<Vec<Ipv4Addr>> {
+    // Only a virtual address follows a primary.
+    let own = |one: &Endpoint| one.container.filter(|_| one.route != Route::Primary);
+    let is_direct = is_wanted || endpoints.iter().any(|one| one.is_direct);
+    is_direct.then(|| endpoints.iter().filter(|one| !one.address.is_empty()).map(own).collect())?
+}
+
+/// Returns the address that a reverse lookup asks for.
+fn reversed(name: &str) -> Option<Ipv4Addr> {
+    let address: Ipv4Addr = name.strip_suffix(".in-addr.arpa")?.parse().ok()?;
+    Some(address.to_bits().swap_bytes().into())
 }
 
 /// Returns the name servers in a `resolv.conf`. Without any, resolvers use the local machine.
@@ -245,28 +318,57 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Services;
+    use crate::{Member, ServiceName, Zone};
+    use synod_jobs_network::Range;
+    use synod_jobs_router::Attachment;
 
     #[test]
     fn services_resolve_in_both_directions_and_other_names_are_forwarded() {
-        let dir = tempfile::tempdir().unwrap();
-        let table = NameTable::create(dir.path(), "web-0", &[], &[]).unwrap();
-        let only = |name: &str| Services::from([(name.into(), Vec::new())]);
-        let table = table.with_services(&only("my_db")).with_services(&only("gone"));
-        let table = table.with_services(&only("my_db"));
+        let (range, address) = (Range::avoiding(&[]), Ipv4Addr::new(10, 72, 0, 3));
+        let attachment = Attachment { dir: PathBuf::new(), range, address, has_ipv6: false };
+        let (networks, apis) = (vec![], vec!["synod-s3".into()]);
+        let membership = Membership { attachment, networks, apis, resolves_directly: false };
+        let zone = |last: u8| {
+            let name = ServiceName { address: [10, 79, 0, last].into(), endpoints: Vec::new() };
+            let member =
+                Member { job: "db".into(), instance: "0@n".into(), hostname: Some("pg".into()) };
+            let members = [([10, 72, 2, last].into(), member)].into();
+            Arc::new(Zone { names: [("my_db".into(), name)].into(), members })
+        };
+        let zones = Zones(vec![zone(20), zone(30)]);
         let answer = |name: &str, kind: RecordType| {
             let question = Query::query(Name::from_ascii(name).unwrap(), kind);
-            let (code, record) = look_up(&table, &question)?;
-            Some((code, record.map(|record| record.data.to_string()).unwrap_or_default()))
+            let (code, record) = look_up(&["web-0".into()], &membership, &zones, &question)?;
+            Some((code, record.iter().map(|record| record.data.to_string()).collect::<String>()))
         };
         let found = |data: &str| Some((ResponseCode::NoError, data.to_owned()));
-        assert_eq!(answer("MY_db.", RecordType::A), found("198.19.0.1"));
+        assert_eq!(answer("MY_db.", RecordType::A), found("10.79.0.20"));
         assert_eq!(answer("my_db.", RecordType::AAAA), found(""));
-        assert_eq!(answer("100.255.19.198.in-addr.arpa.", RecordType::PTR), found("web-0."));
-        let unknown = answer("3.0.19.198.in-addr.arpa.", RecordType::PTR);
+        assert_eq!(answer("synod-s3.", RecordType::A), found("10.79.0.4"));
+        assert_eq!(answer("synod-etcd-0.", RecordType::A), None);
+        assert_eq!(answer("3.0.72.10.in-addr.arpa.", RecordType::PTR), found("web-0."));
+        assert_eq!(
+            answer("20.2.72.10.in-addr.arpa.", RecordType::PTR),
+            found("pg.synod.internal.")
+        );
+        assert_eq!(answer("pg.synod.internal.", RecordType::A), found("10.72.2.20"));
+        let unknown = answer("4.0.72.10.in-addr.arpa.", RecordType::PTR);
         assert_eq!(unknown, Some((ResponseCode::NXDomain, String::new())));
         assert_eq!(answer("gone.", RecordType::A), None);
         assert_eq!(answer("my_db.example.com.", RecordType::A), None);
+    }
+
+    #[test]
+    fn name_resolves_to_containers_only_on_request_and_never_for_a_primary() {
+        let own = Ipv4Addr::new(10, 72, 2, 3);
+        let plain = Endpoint { address: "b:1".into(), container: Some(own), ..Endpoint::default() };
+        let answer = |endpoint: Endpoint, is_wanted| own_addresses(&[endpoint], is_wanted);
+        assert_eq!(answer(plain.clone(), false), None);
+        assert_eq!(answer(plain.clone(), true), Some(vec![own]));
+        assert_eq!(answer(Endpoint { is_direct: true, ..plain.clone() }, false), Some(vec![own]));
+        assert_eq!(answer(Endpoint { route: Route::Primary, ..plain.clone() }, true), None);
+        assert_eq!(answer(Endpoint { container: None, ..plain }, true), None);
+        assert_eq!(own_addresses(&[], true), Some(vec![]));
     }
 
     #[tokio::test]

@@ -5,13 +5,13 @@
 //! is replaced or the certificate is renewed, and never sees the certificate's key.
 
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use synod_client::Access;
+use synod_jobs_router::replace_file;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -39,23 +39,11 @@ pub struct Upstreams {
     pub ca: Option<PathBuf>,
 }
 
-fn replace(path: PathBuf, contents: &[u8]) -> io::Result<()> {
-    let new = path.with_added_extension("new");
-    File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?
-        .write_all(contents)?;
-    fs::rename(new, path)
-}
-
 impl Upstreams {
     /// Writes the settings into a bundle. `identity` is the certificate and key for etcd's API.
     pub fn save(&self, dir: &Path, identity: &str) -> io::Result<()> {
-        replace(dir.join(IDENTITY), identity.as_bytes())?;
-        replace(dir.join(SETTINGS), &serde_json::to_vec(self)?)
+        replace_file(&dir.join(IDENTITY), identity.as_bytes())?;
+        replace_file(&dir.join(SETTINGS), &serde_json::to_vec(self)?)
     }
 }
 

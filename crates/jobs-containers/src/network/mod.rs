@@ -1,30 +1,27 @@
 //! The network of an isolated container.
 //!
-//! The container has a network namespace that is connected to nothing. Its outbound TCP connections
-//! are carried by [`outbound`], and other outbound traffic by slirp4netns.
-//!
-//! Each service name has a virtual address, which an nftables rule in the namespace redirects to the
-//! relay. The relay also brings in the connections to published ports, and those from other
-//! containers' relays. The names are in DNS.
-//!
-//! The task's shim runs the [`Network`], so it keeps working while the agent is down. The agent
-//! passes it the service endpoints through the files of a [`NameTable`].
+//! The container has a network namespace with one interface, which leads to its node's router. The
+//! task's shim runs the [`Network`] beside that path: the name server, the recorder of calls, and the
+//! relay that brings in the connections to published ports. So all of it keeps working while the agent
+//! is down. The agent passes it the names through the files of each [`Zone`].
 
 mod calls;
 mod datagram;
 mod dns;
 mod encryption;
+mod filter;
 mod gateway;
-mod handoff;
 mod liveness;
 mod names;
-mod namespace;
-mod outbound;
 mod peers;
 mod pump;
+mod recorder;
+mod redirect;
 mod relay;
-mod syn;
+mod relayed_calls;
+mod tap;
 mod udp;
+mod zones;
 
 pub use calls::{Calls, load_statements};
 pub use encryption::{Admission, has_balancer_connections};
@@ -32,10 +29,12 @@ pub use gateway::{ETCD_HOSTS, S3_HOST, Upstreams};
 pub use names::NameTable;
 pub use peers::{Destination, PeerNames};
 pub use synod_jobs_relay::{Endpoint, Services};
+pub use zones::{Member, Membership, ServiceName, Zone};
 
-use namespace::Namespace;
-use outbound::Outbound;
+use calls::CallLog;
+use recorder::Recorder;
 use relay::Relay;
+use relayed_calls::RelayedCalls;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -45,6 +44,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_jobs_relay::RelayKeys;
+use synod_jobs_router::{Namespace, Router};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -53,21 +53,8 @@ pub(crate) const NAMESPACE_LINK: &str = "netns";
 /// The files in the bundle that are mounted in the container's `/etc`.
 pub(crate) const ETC_FILES: [&str; 3] = [names::HOSTS, names::HOSTNAME, names::RESOLV_CONF];
 
-/// The container's subnet, and the address that slirp4netns gives it. Like the virtual
-/// addresses, they are in the benchmarking range (RFC 2544), so they shadow no private network.
-const LINK_RANGE: &str = "198.19.255.0/24";
-const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 100);
 /// The address of Docker's embedded name server, which configuration files often name.
 const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The virtual addresses of service names.
-const VIRTUAL_RANGE: &str = "198.19.0.0/17";
-const FIRST_VIRTUAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
-/// The loopback port in the container to which virtual addresses are redirected. It belongs to the
-/// obsolete TCPMUX protocol.
-const REDIRECT_PORT: u16 = 1;
-
-/// The packet mark of the relay's connections to published ports. See [`Namespace::aim`].
-const CLIENT_MARK: u32 = 0x5359_4e44;
 
 /// Maximum connections that one container's relay carries at once.
 const CONNECTIONS_MAX: u32 = 8_192;
@@ -75,6 +62,7 @@ const CONNECTIONS_MAX: u32 = 8_192;
 const OPEN_FILES_LIMIT: u64 = 65_536;
 /// The file in the bundle that holds the relay's key after a rotation.
 const KEY_FILE: &str = "relay-key";
+const DOWNGRADE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time connections get to deliver their last bytes after the container has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -108,6 +96,9 @@ pub struct NetworkSpec {
     /// A file whose existence makes the published TCP ports refuse connections.
     #[serde(default)]
     pub closed_while: Option<PathBuf>,
+    /// Its address and its networks. A container that release 0.3 started has none.
+    #[serde(default)]
+    pub membership: Option<Membership>,
 }
 
 impl NetworkSpec {
@@ -148,9 +139,9 @@ impl NetworkSpec {
 
 /// A running network. Its dedicated thread exits when this is dropped.
 pub struct Network {
-    /// One permit for each connection that may still be opened: with services and through published
-    /// ports, and outbound.
-    connections: [Arc<Semaphore>; 2],
+    container: Arc<Namespace>,
+    /// One permit for each connection that the relay may still carry.
+    connections: Arc<Semaphore>,
     failure: oneshot::Receiver<io::Error>,
 }
 
@@ -161,8 +152,7 @@ impl Network {
             let message = "runc cannot isolate containers in a directory whose path has a comma";
             return Err(io::Error::other(format!("{message}: rename the data directory")));
         }
-        Network::spawn(NetworkSpec::new(dir)?).await?;
-        std::fs::remove_file(dir.join(NAMESPACE_LINK))
+        tokio::task::spawn_blocking(Router::probe).await?
     }
 
     /// Sets up the network for a container to join. Raises this process's limit on open files.
@@ -176,10 +166,11 @@ impl Network {
     }
 
     async fn spawn(spec: NetworkSpec) -> io::Result<Network> {
-        let connections = [(); 2].map(|()| Arc::new(Semaphore::new(CONNECTIONS_MAX as usize)));
+        let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
+        let container = Arc::new(Namespace::create()?);
         let (ready, is_ready) = oneshot::channel();
         let (mut failed, failure) = oneshot::channel();
-        let permits = connections.clone();
+        let (namespace, permits) = (container.clone(), connections.clone());
         // A dedicated thread can switch namespaces, and keeps traffic from delaying the shim's
         // deadline handling.
         std::thread::Builder::new().name("network".into()).spawn(move || {
@@ -187,7 +178,7 @@ impl Network {
             let ended = runtime.and_then(|runtime| {
                 runtime.block_on(async {
                     tokio::select! {
-                        ended = run(spec, permits, ready) => ended,
+                        ended = run(spec, namespace, permits, ready) => ended,
                         () = failed.closed() => Ok(()),
                     }
                 })
@@ -196,7 +187,7 @@ impl Network {
                 let _ = failed.send(e);
             }
         })?;
-        let mut network = Network { connections, failure };
+        let mut network = Network { container, connections, failure };
         match timeout(START_TIMEOUT, is_ready).await {
             Ok(Ok(())) => Ok(network),
             Ok(Err(_)) => Err(network.wait_for_failure().await),
@@ -213,48 +204,59 @@ impl Network {
 
     /// Waits briefly for open connections to finish, after the container has ended.
     pub async fn flush(&self) {
-        let [relayed, outbound] =
-            self.connections.each_ref().map(|permits| permits.acquire_many(CONNECTIONS_MAX));
-        let _ = timeout(FLUSH_TIMEOUT, async { tokio::join!(relayed, outbound) }).await;
+        let flushed = async {
+            let _relayed = self.connections.acquire_many(CONNECTIONS_MAX).await;
+            while self.container.enter(is_sending).unwrap_or(false) {
+                tokio::time::sleep(FLUSH_TIMEOUT / 20).await;
+            }
+        };
+        let _ = timeout(FLUSH_TIMEOUT, flushed).await;
     }
+}
+
+/// Returns whether a closed connection in this thread's namespace has data that is not acknowledged.
+fn is_sending() -> io::Result<bool> {
+    // The kernel's codes of FIN_WAIT1, LAST_ACK and CLOSING.
+    let is_closing =
+        |line: &str| matches!(line.split_whitespace().nth(3), Some("04" | "09" | "0B"));
+    let table = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}"));
+    Ok((table("tcp")? + &table("tcp6").unwrap_or_default()).lines().any(is_closing))
 }
 
 /// Sets up the network, and runs it until it fails.
 async fn run(
     spec: NetworkSpec,
-    [connections, outbound_connections]: [Arc<Semaphore>; 2],
+    container: Arc<Namespace>,
+    connections: Arc<Semaphore>,
     ready: oneshot::Sender<()>,
 ) -> io::Result<()> {
-    let namespace = Namespace::create()?;
-    let mut uplink = namespace.connect_uplink().await?;
-    let dns_ports = dns::start(&namespace, &spec)?;
-    if spec.is_internal {
-        namespace.redirect_services(true, dns_ports, "").await?;
-    } else if let Err(e) = Outbound::start(
-        &namespace,
-        dns_ports,
-        outbound_connections,
-        peers::Failures::new(&spec.dir),
-    )
-    .await
-    {
-        namespace.redirect_services(false, dns_ports, "").await?;
-        tracing::warn!(
-            error = %e,
-            "containers' outbound TCP is slower without the kernel modules nfnetlink_log and nft_log"
-        );
-    }
-    let link = spec.dir.join(NAMESPACE_LINK);
-    let _ = std::fs::remove_file(&link);
-    std::os::unix::fs::symlink(namespace.path(), link)?;
-    let namespace = Arc::new(namespace);
+    let membership = spec.membership.clone().ok_or(io::ErrorKind::InvalidInput)?;
+    let attachment = membership.attachment.clone();
+    let router = Arc::new(attachment.open_router()?);
+    attachment.attach(&container, &router)?;
+    redirect::install(&container, attachment.address, dns::start(&container, &spec)?)?;
+    container.link_at(&spec.dir.join(NAMESPACE_LINK))?;
     for &(port, target) in &spec.published_udp {
-        udp::publish(namespace.clone(), spec.host_address(port), target)?;
+        udp::publish(container.clone(), attachment.clone(), spec.host_address(port), target)?;
     }
-    Relay::start(namespace, spec, connections)?;
+    let calls = Arc::new(CallLog::default());
+    tokio::spawn(calls.clone().keep_saved(spec.dir.clone()));
+    let recorder =
+        Recorder::open([&container, &router], membership.clone(), &spec.dir, calls.clone())?;
+    RelayedCalls::start(&router, &spec.dir, membership, calls, connections.clone())?;
+    let bundle = spec.dir.clone();
+    Relay::start([container, router.clone()], attachment, spec, connections)?;
     let _ = ready.send(());
-    let error = uplink.wait_for_exit().await;
-    // The shim also kills slirp4netns when the container exits, and the relay may still have data.
-    tokio::time::sleep(2 * FLUSH_TIMEOUT).await;
-    Err(error)
+    tokio::select! {
+        error = recorder.run() => Err(error),
+        () = until_downgraded(&bundle) => Err(io::Error::other("the node's release has no router for it")),
+    }
+}
+
+/// Returns once an agent of release 0.3 has rewritten the container's table. The other nodes no longer
+/// know the router then, so the container has to start again.
+async fn until_downgraded(bundle: &Path) {
+    while !NameTable::load(bundle).is_ok_and(|table| table.membership.is_none()) {
+        tokio::time::sleep(DOWNGRADE_POLL_INTERVAL).await;
+    }
 }

@@ -1,14 +1,13 @@
-//! The names that a container resolves, and the instances behind them.
+//! A container's own names, and the files through which it resolves others.
 
-use super::{Admission, DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS, Services};
+use super::{Admission, DNS_ADDRESS, Endpoint, Membership, Services};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// Files in the bundle.
 pub(super) const HOSTS: &str = "hosts";
@@ -18,16 +17,22 @@ const TABLE: &str = "names.json";
 const NEW_TABLE: &str = "names.json.new";
 /// The maximum number of service names in a container's table over its lifetime.
 const NAMES_MAX: usize = 4_096;
+/// The addresses in a container that release 0.3 started: its own, and that of its first name.
+const OLD_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 100);
+const FIRST_VIRTUAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
 
-/// The names that one container can resolve. The agent writes the table, and the relay reads it.
+/// The names of one container. The agent writes the table, and the keeper reads it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct NameTable {
     /// The names that resolve to the container itself, so that it can listen on them and check
     /// them before it is healthy.
     #[serde(rename = "own")]
-    own_names: Vec<String>,
-    /// The other names. The position determines the virtual address. Programs cache addresses, so
-    /// entries are only ever appended.
+    pub(super) own_names: Vec<String>,
+    /// Its address, and the networks whose names it resolves.
+    #[serde(default)]
+    pub membership: Option<Membership>,
+    /// The other names of a container without a `membership`, which release 0.3 started. The position
+    /// determines the virtual address. Programs cache addresses, so entries are only ever appended.
     services: Vec<(String, Vec<Endpoint>)>,
     /// The entries of `services` that no longer resolve.
     #[serde(default)]
@@ -51,13 +56,15 @@ impl NameTable {
         hostname: &str,
         names: &[String],
         extra_hosts: &[(String, String)],
+        membership: Option<Membership>,
     ) -> io::Result<NameTable> {
         let host_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
         write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&host_conf))?;
         write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
         let own_names = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
         let extra_hosts = extra_hosts.to_vec();
-        let table = NameTable { own_names, extra_hosts, has_dns: true, ..NameTable::default() };
+        let table =
+            NameTable { own_names, membership, extra_hosts, has_dns: true, ..NameTable::default() };
         write_in_place(dir.join(HOSTS), &table.hosts())?;
         table.save(dir)?;
         Ok(table)
@@ -87,7 +94,8 @@ impl NameTable {
         let retired =
             existing_names().filter(|name| !services.contains_key(*name)).cloned().collect();
         let (services, admission) = (names.map(entry).collect(), self.admission.clone());
-        NameTable { own_names, services, retired, extra_hosts, admission, ..*self }
+        let membership = self.membership.clone();
+        NameTable { own_names, membership, services, retired, extra_hosts, admission, ..*self }
     }
 
     /// Returns the name that has a virtual address, and the healthy instances behind it.
@@ -97,15 +105,11 @@ impl NameTable {
     }
 
     /// Returns each name of the container or of a service, with its address.
-    pub(super) fn addresses(&self) -> impl Iterator<Item = (Ipv4Addr, &String)> {
-        let own_entries = self.own_names.iter().map(|name| (OWN_ADDRESS, name));
+    fn addresses(&self) -> impl Iterator<Item = (Ipv4Addr, &String)> {
+        let own = self.membership.as_ref().map_or(OLD_ADDRESS, |one| one.attachment.address);
+        let own_entries = self.own_names.iter().map(move |name| (own, name));
         let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
         own_entries.chain(addresses.zip(self.services.iter().map(|(name, _)| name)))
-    }
-
-    /// Returns whether a name belonged to a service or an instance that has been removed.
-    pub(super) fn is_retired(&self, name: &str) -> bool {
-        self.retired.contains(name)
     }
 
     fn hosts(&self) -> String {
@@ -119,33 +123,6 @@ impl NameTable {
 /// Formats pairs of name and address as lines of `/etc/hosts`.
 pub(super) fn host_lines(hosts: &[(String, String)]) -> String {
     hosts.iter().map(|(name, address)| format!("{address} {name}\n")).collect()
-}
-
-/// The latest [`NameTable`] of a bundle, which is parsed only when the agent has replaced it.
-#[derive(Default)]
-pub(super) struct NameCache(Mutex<Option<CachedTable>>);
-
-struct CachedTable {
-    table: Arc<NameTable>,
-    inode: u64,
-    /// Keeps a later table from getting the same inode.
-    _file: File,
-}
-
-impl NameCache {
-    pub fn load(&self, dir: &Path) -> io::Result<Arc<NameTable>> {
-        let path = dir.join(TABLE);
-        let inode = fs::metadata(&path)?.ino();
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(current) = cached.as_ref().filter(|cached| cached.inode == inode) {
-            return Ok(current.table.clone());
-        }
-        let file = File::open(path)?;
-        let table = Arc::new(serde_json::from_str::<NameTable>(&io::read_to_string(&file)?)?);
-        *cached =
-            Some(CachedTable { table: table.clone(), inode: file.metadata()?.ino(), _file: file });
-        Ok(table)
-    }
 }
 
 /// Overwrites a file in place, because the container's mount would not see a replacement. `text`
@@ -182,7 +159,7 @@ mod tests {
     #[test]
     fn name_keeps_its_address_when_others_are_added_or_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[]).unwrap();
+        let table = NameTable::create(dir.path(), "web-0", &["web".into()], &[], None).unwrap();
         let first = NameTable { has_dns: false, ..table }.with_services(&services(&["db", "web"]));
         first.with_services(&services(&["cache"])).save(dir.path()).unwrap();
         let second = NameTable::load(dir.path()).unwrap();
@@ -199,7 +176,7 @@ mod tests {
     #[test]
     fn container_with_a_name_server_keeps_its_own_hosts_file() {
         let dir = tempfile::tempdir().unwrap();
-        let table = NameTable::create(dir.path(), "web-0", &[], &[]).unwrap();
+        let table = NameTable::create(dir.path(), "web-0", &[], &[], None).unwrap();
         fs::write(dir.path().join(HOSTS), "edited").unwrap();
         table.with_services(&services(&["db"])).save(dir.path()).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join(HOSTS)).unwrap(), "edited");

@@ -1,5 +1,6 @@
 //! Names the addresses to which a container connects.
 
+use super::zones::Zones;
 use super::{NameTable, names};
 use hickory_proto::op::Message;
 use hickory_proto::rr::RData;
@@ -85,6 +86,7 @@ pub enum Destination<'a> {
 /// An isolated container's view of the network.
 pub struct PeerNames {
     table: NameTable,
+    zones: Zones,
     /// Lines in the format of `/etc/hosts`.
     pub hosts: String,
 }
@@ -106,13 +108,18 @@ impl PeerNames {
     pub fn load(bundle: &Path) -> PeerNames {
         let table = NameTable::load(bundle).unwrap_or_default();
         let resolved = fs::read_to_string(bundle.join(RESOLVED)).unwrap_or_default();
-        PeerNames { hosts: names::host_lines(&table.extra_hosts) + &resolved, table }
+        let zones = table.membership.as_ref().and_then(|one| one.zones().ok()).unwrap_or_default();
+        PeerNames { hosts: names::host_lines(&table.extra_hosts) + &resolved, table, zones }
     }
 
     /// Returns what is behind an address.
     pub fn destination(&self, address: IpAddr) -> Destination<'_> {
+        let range = self.table.membership.as_ref().map(|one| one.attachment.range.net());
         match address {
-            IpAddr::V4(address) if matches!(address.octets(), [198, 19, ..]) => {
+            IpAddr::V4(address) if range.is_some_and(|range| range.contains(&address)) => {
+                self.zones.job(address).map_or(Destination::Internal, Destination::Service)
+            }
+            IpAddr::V4(address) if range.is_none() && matches!(address.octets(), [198, 19, ..]) => {
                 let instance = self.table.service(address).and_then(|(_, all)| all.first());
                 instance.map_or(Destination::Internal, |one| Destination::Service(&one.service))
             }

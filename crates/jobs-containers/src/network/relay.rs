@@ -1,56 +1,35 @@
-//! Carries TCP connections into a container, and from it to the services of its application.
+//! Carries TCP connections into a container: those to its published ports, and those from balancers,
+//! monitors, health checks and the relays of other containers.
 //!
 //! Callers on other machines use TLS, as [`synod_jobs_relay`] describes. A caller without TLS sends
 //! the relay's key before the port, and gets the same reply. Relays of release 0.2 do that, so it must
 //! not change.
 
-use super::calls::{CallLog, Callee, Meter, Saved};
+use super::calls::Meter;
 use super::encryption::{BalancerLock, TlsCache};
-use super::gateway::Gateway;
-use super::handoff::{self, Borrowed, NAMESPACE_PORT};
 use super::liveness::{Peer, until_stale};
-use super::names::NameCache;
-use super::namespace::Namespace;
 use super::pump::{Socket, pump};
-use super::{NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
+use super::{NameTable, NetworkSpec, redirect};
 use rustix::net::sockopt;
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
-use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
-use synod_jobs_relay::{Endpoint, Request, Route, send_reply};
-use synod_tls::{HANDSHAKE_BYTE, Stream};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use synod_jobs_relay::{Request, send_reply};
+use synod_jobs_router::{Attachment, Namespace};
+use synod_tls::HANDSHAKE_BYTE;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
 
 /// The time limit for a request to arrive, and for one attempt to reach an instance.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection waits for an instance that accepts it. The caller's `connect` has already
-/// succeeded, so a script that waits for the port has moved on.
-const INSTANCE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The idle time before a keepalive probe, and between probes.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
 const BACKLOG: u32 = 4_096;
-/// How often the counts of calls are passed to the agent.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a relay checks whether its key was rotated.
-const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The status under which a connection that reached no instance is counted.
-const UNAVAILABLE: u16 = 503;
-
-struct ServiceConnection {
-    stream: Stream,
-    is_local: bool,
-    /// The channel that passed the socket. The instance's relay counts the connection until this closes.
-    _handoff: Option<UnixStream>,
-}
 
 /// Reads another relay's request, and returns the container port.
 async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::Result<u16> {
@@ -65,173 +44,76 @@ async fn read_request(stream: &mut (impl AsyncRead + Unpin), key: &str) -> io::R
     stream.read_u16().await
 }
 
-/// Where a listener's connections come from.
-#[derive(Clone, Copy)]
-enum Source {
-    /// The container, connecting to a virtual address.
-    Container,
-    /// Another container's relay, a balancer or a monitor, or the agent's health check.
-    Relay,
-    /// A client of the published port that maps to this container port.
-    Published(u16),
+/// Accepts connections on the current runtime, and serves each that gets a permit. A connection is reset
+/// if `serve` returns it, so that a failure does not look like the end of the data.
+pub(super) fn accept<F: Future<Output = Option<TcpStream>> + Send + 'static>(
+    listener: TcpListener,
+    connections: Arc<Semaphore>,
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) {
+    tokio::spawn(async move {
+        loop {
+            let Ok((client, _)) = listener.accept().await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let Ok(permit) = connections.clone().try_acquire_owned() else {
+                let _ = client.set_zero_linger();
+                continue;
+            };
+            let serving = serve(client);
+            tokio::spawn(async move {
+                let _ = serving.await.map(|failed| failed.set_zero_linger());
+                drop(permit);
+            });
+        }
+    });
 }
 
 /// One container's relay.
 pub(super) struct Relay {
-    namespace: Arc<Namespace>,
+    container: Arc<Namespace>,
+    attachment: Attachment,
     spec: NetworkSpec,
-    connections: Arc<Semaphore>,
-    /// The round-robin counter that spreads calls over a service's instances.
-    round_robin: AtomicUsize,
-    calls: CallLog,
-    names: NameCache,
-    gateway: Gateway,
     tls: TlsCache,
     balancers: BalancerLock,
-    borrowed: Borrowed,
-    /// The job that each virtual address last resolved to, used to attribute calls while it has no
-    /// instance.
-    last_called: Mutex<BTreeMap<Ipv4Addr, String>>,
 }
 
 impl Relay {
     /// Opens all listeners, and serves them on the current runtime.
     pub fn start(
-        namespace: Arc<Namespace>,
+        [container, router]: [Arc<Namespace>; 2],
+        attachment: Attachment,
         spec: NetworkSpec,
         connections: Arc<Semaphore>,
     ) -> io::Result<()> {
-        let redirected = namespace.enter(|| listen((Ipv4Addr::LOCALHOST, REDIRECT_PORT).into()))?;
-        let mut listeners = vec![(redirected, Source::Container)];
+        let mut listeners = Vec::new();
         if let Some(address) = spec.relay {
-            listeners.push((listen_on_host(address)?, Source::Relay));
+            listeners.push((listen_on_host(address)?, None));
+            // Balancers and monitors come here through WireGuard, so no firewall needs to know the port.
+            let inside = SocketAddr::from((attachment.gateway(), address.port()));
+            listeners.push((router.enter(|| listen(inside))?, None));
         }
         for &(port, target) in &spec.published {
-            listeners.push((listen_on_host(spec.host_address(port))?, Source::Published(target)));
+            listeners.push((listen_on_host(spec.host_address(port))?, Some(target)));
         }
-        let (round_robin, calls, names, gateway, tls, balancers, last_called) = Default::default();
-        let relay = Arc::new(Relay {
-            namespace,
-            spec,
-            connections,
-            round_robin,
-            calls,
-            names,
-            gateway,
-            tls,
-            balancers,
-            borrowed: Borrowed::default(),
-            last_called,
-        });
-        tokio::spawn(relay.clone().save_calls());
-        if relay.spec.relay.is_some() {
-            tokio::spawn(relay.clone().offer_handoffs());
-        }
-        for (listener, source) in listeners {
-            tokio::spawn(relay.clone().accept(listener, source));
+        let (tls, balancers) = Default::default();
+        let relay = Arc::new(Relay { container, attachment, spec, tls, balancers });
+        for (listener, target) in listeners {
+            let relay = relay.clone();
+            accept(listener, connections.clone(), move |mut client| {
+                let relay = relay.clone();
+                async move { relay.serve(&mut client, target).await.err().map(|_| client) }
+            });
         }
         Ok(())
     }
 
-    async fn save_calls(self: Arc<Relay>) {
-        let mut saved = Saved::default();
-        loop {
-            self.calls.wait_for_use().await;
-            sleep(SAVE_INTERVAL).await;
-            self.calls.save(&self.spec.dir, &mut saved);
-        }
-    }
-
-    /// Listens for local relays under the current key. They fall back to TCP while no listener is
-    /// open.
-    async fn offer_handoffs(self: Arc<Relay>) {
-        loop {
-            let key = self.spec.current_key();
-            let Ok(listener) = handoff::listen(&key) else {
-                sleep(KEY_POLL_INTERVAL).await;
-                continue;
-            };
-            let rotated = async {
-                while self.spec.current_key() == key {
-                    sleep(KEY_POLL_INTERVAL).await;
-                }
-            };
-            tokio::select! {
-                () = rotated => {}
-                () = self.accept_handoffs(listener) => {}
-            }
-        }
-    }
-
-    async fn accept_handoffs(self: &Arc<Relay>, listener: UnixListener) {
-        // Dropped with the listener, when the key is rotated.
-        let offer = watch::Sender::new(());
-        loop {
-            let Ok((channel, _)) = listener.accept().await else {
-                sleep(RETRY_DELAY).await;
-                continue;
-            };
-            let Ok(permit) = self.connections.clone().try_acquire_owned() else { continue };
-            let (relay, offer) = (self.clone(), offer.subscribe());
-            tokio::spawn(async move {
-                // The caller treats a closed channel as a refusal.
-                let _ = relay.hand_off(channel, permit, offer).await;
-            });
-        }
-    }
-
-    /// Passes the container's namespace to the caller, or a connection to the container. Returns when
-    /// the caller is done with it, or may no longer use the namespace.
-    async fn hand_off(
-        &self,
-        mut channel: UnixStream,
-        permit: OwnedSemaphorePermit,
-        mut offer: watch::Receiver<()>,
-    ) -> io::Result<()> {
-        let key = self.spec.current_key();
-        let port = timeout(CONNECT_TIMEOUT, read_request(&mut channel, &key)).await??;
-        if port != NAMESPACE_PORT {
-            handoff::send(&channel, self.connect_to_container(port).await?).await?;
-            return channel.read_u8().await.map(drop);
-        }
-        drop(permit);
-        handoff::send(&channel, &self.namespace.container).await?;
-        tokio::select! {
-            closed = channel.read_u8() => closed.map(drop),
-            _ = offer.changed() => Ok(()),
-        }
-    }
-
-    async fn accept(self: Arc<Relay>, listener: TcpListener, source: Source) {
-        loop {
-            let Ok((mut client, _)) = listener.accept().await else {
-                sleep(RETRY_DELAY).await;
-                continue;
-            };
-            let Ok(permit) = self.connections.clone().try_acquire_owned() else {
-                let _ = client.set_zero_linger();
-                continue;
-            };
-            let relay = self.clone();
-            tokio::spawn(async move {
-                if relay.serve(&mut client, source).await.is_err() {
-                    // A reset, so that a failure does not look like the end of the data.
-                    let _ = client.set_zero_linger();
-                }
-                drop(permit);
-            });
-        }
-    }
-
-    async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
-        match source {
-            Source::Container => self.call(client).await,
-            Source::Relay => self.admit(client).await,
-            Source::Published(port) => {
-                let server = self.connect_published(client.peer_addr()?.ip(), port).await?;
-                carry_in(client, server, None).await
-            }
-        }
+    /// Serves a client of the published port that maps to `target`, or else of the relay's own port.
+    async fn serve(&self, client: &mut TcpStream, target: Option<u16>) -> io::Result<()> {
+        let Some(port) = target else { return self.admit(client).await };
+        let server = self.connect_published(client.peer_addr()?.ip(), port).await?;
+        carry_in(client, server, None).await
     }
 
     /// Authenticates a caller at the relay's port, and carries its connection.
@@ -239,7 +121,7 @@ impl Relay {
         let (from, peer) = (client.peer_addr()?.ip().to_canonical(), Peer::watch(client)?);
         let mut first = [0];
         timeout(CONNECT_TIMEOUT, client.peek(&mut first)).await??;
-        let admission = self.names.load(&self.spec.dir)?.admission.clone();
+        let admission = NameTable::load(&self.spec.dir)?.admission;
         if first == [HANDSHAKE_BYTE] {
             let keys = admission.as_ref().map(|now| &now.keys).or(self.spec.tls_keys.as_ref());
             let acceptor = self.tls.acceptor(keys.ok_or(ErrorKind::Unsupported)?)?;
@@ -264,7 +146,9 @@ impl Relay {
     ) -> io::Result<()> {
         let (server, _lock) = match (request, self.spec.served_port) {
             (Request::Port(0), _) => return send_reply(client, true).await,
-            (Request::Port(port), _) => (self.connect_to_container(port).await, None),
+            (Request::Port(port), _) => {
+                (self.connect_for(self.attachment.gateway().into(), port).await, None)
+            }
             (Request::Served, None) => return send_reply(client, false).await,
             (Request::Served, Some(port)) => {
                 let lock = self.balancers.share(&self.spec.dir);
@@ -274,43 +158,6 @@ impl Relay {
         send_reply(client, server.is_ok()).await?;
         let Ok(server) = server else { return Ok(()) };
         carry_in(client, server, Some(peer)).await
-    }
-
-    /// Carries a connection that the container has opened to a virtual address.
-    async fn call(&self, client: &mut TcpStream) -> io::Result<()> {
-        let destination = sockopt::ip_original_dst(&*client)?;
-        let table = self.names.load(&self.spec.dir)?;
-        if let Some((name, [])) = table.service(*destination.ip())
-            && let Some(position) = Gateway::position(name)
-        {
-            return self.gateway.serve(&self.spec.dir, position, client).await;
-        }
-        drop(table);
-        let (ServiceConnection { stream: mut server, is_local, _handoff }, instance) =
-            self.connect_to_service(destination).await?;
-        server.tcp().map(|server| server.set_nodelay(true)).transpose()?;
-        let peer = server.tcp().filter(|_| !is_local).map(Peer::watch).transpose()?;
-        let is_primary = instance.route == Route::Primary;
-        let is_replaced = || is_primary && self.has_other_primary(*destination.ip(), &instance);
-        let stale = (peer.is_some() || is_primary).then(|| until_stale(peer, is_replaced));
-        let callee: Callee = (instance.service.clone(), instance.instance.clone());
-        let meter = Meter::new(&self.calls, callee);
-        let copied = copy(client, &mut server, Some(meter), stale).await;
-        copied.inspect_err(|_| drop(server.tcp().map(TcpStream::set_zero_linger)))
-    }
-
-    /// Returns whether a name has moved on from its primary. A name that leads nowhere has not,
-    /// because one slow check must not end every connection.
-    fn has_other_primary(&self, address: Ipv4Addr, primary: &Endpoint) -> bool {
-        let Ok(table) = self.names.load(&self.spec.dir) else { return false };
-        let now = table.service(address).map_or(&[][..], |(_, instances)| instances);
-        !now.is_empty() && now.iter().all(|instance| instance.address != primary.address)
-    }
-
-    /// Connects to the container's own address. Its loopback address stays private, since servers
-    /// such as PostgreSQL trust the clients there.
-    async fn connect_to_container(&self, port: u16) -> io::Result<TcpStream> {
-        self.connect_for(OWN_ADDRESS.into(), port).await
     }
 
     /// Connects a client of a published port, unless those ports are closed.
@@ -323,74 +170,9 @@ impl Relay {
 
     /// Connects to the container, which sees `client` as the connection's source.
     async fn connect_for(&self, client: IpAddr, port: u16) -> io::Result<TcpStream> {
-        let socket = self.namespace.enter(TcpSocket::new_v4)?;
-        let address = Namespace::aim(&socket, client)?;
+        let socket = self.container.enter(TcpSocket::new_v4)?;
+        let address = redirect::aim(&socket, client, &self.attachment)?;
         timeout(CONNECT_TIMEOUT, socket.connect((address, port).into())).await?
-    }
-
-    /// Connects by a [`handoff`] if the instance runs on this machine, and otherwise by TLS if its
-    /// relay has that. A failed handshake never leads to clear text.
-    async fn connect_to_instance(&self, to: &Endpoint, port: u16) -> io::Result<ServiceConnection> {
-        let local = |stream, _handoff| ServiceConnection {
-            stream: Stream::Plain(stream),
-            is_local: true,
-            _handoff,
-        };
-        if let Some(namespace) = self.borrowed.get(&to.key) {
-            return Ok(local(self.connect_in(&namespace, port).await?, None));
-        }
-        let Ok(mut channel) = handoff::connect(&to.key).await else {
-            let stream = match &to.tls_key {
-                Some(key) => self.tls.dialer(key)?.connect(&to.address, port).await?,
-                None => Stream::Plain(to.connect(port).await?),
-            };
-            return Ok(ServiceConnection { stream, is_local: false, _handoff: None });
-        };
-        channel.write_all(&to.request(NAMESPACE_PORT)).await?;
-        if let Ok(namespace) = handoff::receive(&channel).await.map(Arc::new) {
-            self.borrowed.keep(&to.key, &namespace, channel);
-            return Ok(local(self.connect_in(&namespace, port).await?, None));
-        }
-        let mut channel = handoff::connect(&to.key).await?;
-        channel.write_all(&to.request(port)).await?;
-        Ok(local(handoff::receive_socket(&channel).await?, Some(channel)))
-    }
-
-    /// Connects to the container in another relay's namespace.
-    async fn connect_in(&self, namespace: &OwnedFd, port: u16) -> io::Result<TcpStream> {
-        let socket = self.namespace.enter_other(namespace, TcpSocket::new_v4)?;
-        socket.connect((OWN_ADDRESS, port).into()).await
-    }
-
-    /// Connects to a healthy instance of the service that the container called.
-    async fn connect_to_service(
-        &self,
-        destination: SocketAddrV4,
-    ) -> io::Result<(ServiceConnection, Endpoint)> {
-        let last_called = || self.last_called.lock().unwrap_or_else(PoisonError::into_inner);
-        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let deadline = Instant::now() + INSTANCE_TIMEOUT;
-        while Instant::now() < deadline {
-            let table = self.names.load(&self.spec.dir)?;
-            let (_, instances) =
-                table.service(*destination.ip()).ok_or(ErrorKind::HostUnreachable)?;
-            let (last, first) = instances.split_at(turn % instances.len().max(1));
-            for instance in first.iter().chain(last) {
-                last_called().insert(*destination.ip(), instance.service.clone());
-                let connecting = self.connect_to_instance(instance, destination.port());
-                if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, connecting).await {
-                    return Ok((connection, instance.clone()));
-                }
-            }
-            if instances.iter().any(|instance| instance.route == Route::Replica) {
-                return Err(ErrorKind::ConnectionRefused.into());
-            }
-            sleep(RETRY_DELAY).await;
-        }
-        let service = last_called().get(destination.ip()).cloned().unwrap_or_default();
-        let waited_us = INSTANCE_TIMEOUT.as_micros() as u64;
-        self.calls.record_unreached(service, UNAVAILABLE, waited_us);
-        Err(ErrorKind::TimedOut.into())
     }
 }
 
@@ -407,7 +189,7 @@ async fn carry_in(
 }
 
 /// Copies in both directions until both have ended, or `stale` completes.
-async fn copy(
+pub(super) async fn copy(
     client: &mut impl Socket,
     server: &mut impl Socket,
     meter: Option<Meter<'_>>,
@@ -432,7 +214,7 @@ fn set_socket_options(stream: &TcpSocket) -> io::Result<()> {
     stream.set_nodelay(true)
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     if address.is_ipv6() {
         sockopt::set_ipv6_v6only(&socket, false)?;
@@ -457,6 +239,7 @@ fn listen_on_host(address: SocketAddr) -> io::Result<TcpListener> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use synod_jobs_relay::Endpoint;
 
     #[tokio::test]
     async fn request_requires_the_correct_key() {

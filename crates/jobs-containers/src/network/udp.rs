@@ -1,12 +1,13 @@
 //! Carries the datagrams of a published UDP port into a container, and its replies back.
 
 use super::datagram::{self, Route};
-use super::namespace::Namespace;
+use super::redirect;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_jobs_router::{Attachment, Namespace};
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 
@@ -35,6 +36,7 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 /// Binds a host port and serves it on the current runtime.
 pub(super) fn publish(
     namespace: Arc<Namespace>,
+    attachment: Attachment,
     address: SocketAddr,
     target: u16,
 ) -> io::Result<()> {
@@ -42,11 +44,16 @@ pub(super) fn publish(
     let host_socket =
         host_socket.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
     datagram::report_destinations(&host_socket)?;
-    tokio::spawn(serve(namespace, Arc::new(host_socket), target));
+    tokio::spawn(serve(namespace, attachment, Arc::new(host_socket), target));
     Ok(())
 }
 
-async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u16) {
+async fn serve(
+    namespace: Arc<Namespace>,
+    to: Attachment,
+    host_socket: Arc<UdpSocket>,
+    target: u16,
+) {
     let (mut flows, mut buffer) = (BTreeMap::<Route, Flow>::new(), vec![0; DATAGRAM_MAX]);
     let mut sweeps = tokio::time::interval(IDLE_TIMEOUT);
     loop {
@@ -59,7 +66,7 @@ async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u
         };
         let Ok((length, route)) = received else { continue };
         let Some(flow) =
-            flows.remove(&route).or_else(|| open_flow(&namespace, &host_socket, route).ok())
+            flows.remove(&route).or_else(|| open_flow(&namespace, &to, &host_socket, route).ok())
         else {
             continue;
         };
@@ -75,11 +82,12 @@ async fn serve(namespace: Arc<Namespace>, host_socket: Arc<UdpSocket>, target: u
 
 fn open_flow(
     namespace: &Namespace,
+    to: &Attachment,
     host_socket: &Arc<UdpSocket>,
     route: Route,
 ) -> io::Result<Flow> {
     let socket = Arc::new(namespace.enter(|| bind((Ipv4Addr::UNSPECIFIED, 0).into()))?);
-    let container = Namespace::aim(&*socket, route.client.ip())?;
+    let container = redirect::aim(&*socket, route.client.ip(), to)?;
     let (inside, host_socket) = (socket.clone(), host_socket.clone());
     let mut replies = tokio::task::JoinSet::new();
     replies.spawn(async move {

@@ -115,7 +115,7 @@ impl RelayRoute {
     }
 
     async fn try_secrets(&self, secrets: Secrets) -> io::Result<Option<Stream>> {
-        let Announcement { address, id, tls } = &self.relay;
+        let (Announcement { id, tls, .. }, address) = (&self.relay, &self.relay.nearest_address());
         let current = match secrets.current.unwrap_or(Err(String::new())) {
             Ok(secret) => secret,
             Err(_) if *tls != TlsSupport::Required => return Ok(None),

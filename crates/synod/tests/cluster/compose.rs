@@ -194,7 +194,6 @@ fn compose_file_runs_with_names_volumes_and_updates() {
     require_root("run containers");
     require_program("ip", "apt-get install iproute2");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     // A published port listens on all of the node's addresses.
     crate::container_network::in_own_network(deploy_and_update);
 }

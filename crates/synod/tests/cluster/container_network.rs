@@ -1,4 +1,4 @@
-//! Isolated containers under real runc, slirp4netns and nftables. The whole cluster runs in a
+//! Isolated containers under real runc and nftables. The whole cluster runs in a
 //! network namespace of its own.
 
 use crate::common::http::try_http;
@@ -203,7 +203,6 @@ fn isolated_services_find_each_other_by_name() {
     require_root("run containers");
     require_program("ip", "apt-get install iproute2");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
     in_own_network(move || {
         run_ok(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
@@ -214,7 +213,6 @@ fn isolated_services_find_each_other_by_name() {
 #[test]
 fn output_of_a_health_check_reaches_the_diagnosis_but_not_the_registry() {
     require_root("run containers");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
     in_own_network(move || {
         let cluster = start_cluster(&runc, &busybox);

@@ -25,7 +25,8 @@ fn worker(number: usize) -> Vec<Change> {
         offer.attributes.insert("synod.disk-full".into(), "1".into());
     }
     let (machine, attributes) = (name.clone(), offer.attributes.clone());
-    let record = NodeRecord { state, since_ms: now_ms(), session: 0, machine, attributes };
+    let record =
+        NodeRecord { state, since_ms: now_ms(), session: 0, machine, attributes, network: None };
     let put = |kind: &str, value: Value| {
         Change::Put(format!("synod/job/{kind}/{name}"), value.to_string().into(), 0)
     };

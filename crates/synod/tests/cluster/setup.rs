@@ -10,7 +10,6 @@ fn run_on_machines(script: &str, needs: &[&str]) {
 fn run_case_on_machines(script: &str, needs: &[&str], args: &[String]) {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
     run(script, &[&["deb/runc", "deb/tini", "deb/busybox-static"], needs].concat(), args);
 }

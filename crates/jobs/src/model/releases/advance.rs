@@ -168,8 +168,24 @@ impl Round<'_> {
     /// Begins a step if its dependencies are ready. Returns whether it is due, but has to wait.
     fn begin(&mut self, run: &mut Run, index: usize) -> Result<bool, JobError> {
         let view = self.cluster.jobs;
+        // A service that runs is changed, and a migration is repeated, only once its dependencies
+        // cannot be rolled back.
+        let is_start = matches!(run.steps[index].action, Action::Start | Action::Retry)
+            && view.record(&run.steps[index].job).is_none_or(|record| record.job.is_service);
+        let has_started = |other: &Step| {
+            other.state == StepState::Submitted
+                && other.action != Action::Stop
+                && view.record(&other.job).is_some_and(|record| {
+                    record.job.is_service
+                        && record.rollout.version == other.version
+                        && view.has_started(record)
+                })
+        };
         for (other, needs_health) in run.steps[index].after.clone() {
-            let Some(other) = run.steps.get(other).filter(|other| other.state.is_ready()) else {
+            let is_ready = |other: &&Step| {
+                other.state.is_ready() || is_start && !needs_health && has_started(other)
+            };
+            let Some(other) = run.steps.get(other).filter(is_ready) else {
                 return Ok(false);
             };
             let is_service = view.record(&other.job).is_some_and(|record| record.job.is_service);

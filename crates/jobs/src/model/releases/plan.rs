@@ -22,13 +22,13 @@ pub(super) fn order<Spec>(
 ) -> Order<'_> {
     let mut order = Order::new();
     for service in services {
-        let mut after = BTreeMap::new();
+        let mut after = BTreeMap::<&str, bool>::new();
         for dependency in &service.depends_on {
             if is_included(&dependency.job) {
-                after.insert(dependency.job.as_str(), dependency.needs_health);
+                *after.entry(dependency.job.as_str()).or_default() |= dependency.needs_health;
             } else {
-                for job in order.get(&*dependency.job).into_iter().flat_map(BTreeMap::keys) {
-                    after.entry(*job).or_insert(false);
+                for (job, needs_health) in order.get(&*dependency.job).into_iter().flatten() {
+                    *after.entry(*job).or_default() |= *needs_health;
                 }
             }
         }

@@ -31,7 +31,7 @@ pub fn calls_in_clear_text(NodeOffer { attributes, .. }: &NodeOffer) -> bool {
 
 /// Returns an instance's relay, if it has one.
 fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> Option<Endpoint> {
-    let Announcement { address, id, tls } = Announcement::of(instance)?;
+    let Announcement { address, id, tls, container } = Announcement::of(instance)?;
     Some(Endpoint {
         address,
         key: derive_key(secret, &id),
@@ -39,6 +39,9 @@ fn endpoint(job: &str, name: &str, instance: &InstanceRecord, secret: &str) -> O
         service: job.to_owned(),
         instance: name.to_owned(),
         route: Route::Any,
+        container,
+        is_starting: instance.is_starting_replica(),
+        is_direct: false,
     })
 }
 
@@ -78,19 +81,19 @@ pub fn applications(
     let mut last_resorts = Vec::new();
     for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
-        let (mut healthy, mut failing, mut all) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut healthy, mut all) = (Vec::new(), Vec::new());
         for (name, instance) in instances(&job.name) {
-            let found = endpoint(&job.name, &name, &instance, secret);
-            let list = if instance.active { &mut healthy } else { &mut failing };
-            let has_started = instance.active || instance.healthy.is_some();
-            list.extend(found.clone().filter(|_| has_started && instance.weight != Some(0)));
+            let found = endpoint(&job.name, &name, &instance, secret)
+                .map(|found| Endpoint { is_direct: isolation.dns_round_robin, ..found });
+            healthy.extend(found.clone().filter(|_| instance.active && instance.weight != Some(0)));
             all.extend(found);
         }
+        let mut running = all.clone();
         if job.primary_check().is_some() {
             // Of two instances that claim to be the primary, either may be the stale one.
             healthy.truncate(usize::from(healthy.len() == 1));
             healthy.iter_mut().for_each(|primary| primary.route = Route::Primary);
-            failing.clear();
+            running.clear();
         }
         let by_instance = instance_names(job, all);
         for (network, aliases) in isolation.network_ids() {
@@ -98,19 +101,17 @@ pub fn applications(
             let services = by_network.entry(network.clone()).or_default();
             for name in isolation.names.iter().chain(aliases) {
                 services.entry(name.clone()).or_default().extend_from_slice(&healthy);
-                if job.count == 1 && !failing.is_empty() {
-                    last_resorts.push((network.clone(), name, failing.clone()));
+                if healthy.is_empty() {
+                    last_resorts.push((network.clone(), name, running.clone()));
                 }
             }
         }
     }
-    // An only instance that fails its check may still serve. One whose volumes are unloaded is not
-    // registered at all.
-    for (network, name, failing) in last_resorts {
-        let endpoints = by_network.entry(network).or_default().entry(name.clone()).or_default();
-        if endpoints.is_empty() {
-            *endpoints = failing;
-        }
+    // An instance that starts, drains or fails its check may still serve. One whose volumes are unloaded
+    // is not registered at all.
+    last_resorts.retain(|(network, name, _)| by_network[network][*name].is_empty());
+    for (network, name, running) in last_resorts {
+        by_network.entry(network).or_default().entry(name.clone()).or_default().extend(running);
     }
     // A name that a service has chosen takes precedence over an instance's.
     for (network, services) in by_network {
@@ -321,22 +322,24 @@ mod tests {
     }
 
     #[test]
-    fn only_instance_stays_reachable_while_its_check_fails() {
-        let reached = |count: u32, weight: Option<u32>| {
+    fn name_leads_to_the_instances_that_run_only_while_none_is_healthy() {
+        let reached = |states: &[Option<bool>]| {
             let isolation = Isolation { names: vec!["db".into()], ..Isolation::default() };
-            let job = Job { count, isolation: Some(isolation), ..Job::service("db") };
-            let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
-            let failing = InstanceRecord {
-                address,
-                tags,
-                weight,
-                healthy: Some(false),
-                ..Default::default()
+            let job = Job { count: 3, isolation: Some(isolation), ..Job::service("db") };
+            let instance = |(task, healthy): (usize, &Option<bool>)| {
+                let (address, tags) = ("a:1".to_owned(), vec![relay_tag(2, "id")]);
+                let (healthy, active) = (*healthy, *healthy == Some(true));
+                (
+                    task.to_string(),
+                    InstanceRecord { address, tags, healthy, active, ..Default::default() },
+                )
             };
-            applications(&[job], "", |_| vec![("0@n1".into(), failing.clone())])["/default"]["db"]
-                .len()
+            let names =
+                applications(&[job], "", |_| states.iter().enumerate().map(instance).collect());
+            String::from_iter(names["/default"]["db"].iter().map(|one| &*one.instance))
         };
-        assert_eq!([reached(1, None), reached(1, Some(0)), reached(2, None)], [1, 0, 0]);
+        assert_eq!(reached(&[None, Some(false)]), "01");
+        assert_eq!(reached(&[None, Some(false), Some(true)]), "2");
     }
 
     #[test]
@@ -406,10 +409,9 @@ mod tests {
         let healthy = Endpoint {
             address: "[::1]:3".into(),
             key,
-            tls_key: None,
             service: "shop-db".into(),
             instance: "0@n1".into(),
-            route: Route::Any,
+            ..Endpoint::default()
         };
         let (shop, blog) = (&summaries["shop/default"], &summaries["blog/default"]);
         assert_eq!(shop["db"], [healthy]);

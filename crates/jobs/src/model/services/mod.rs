@@ -5,6 +5,7 @@ pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod canary;
 pub(crate) mod custom_metric;
+pub mod network;
 mod primary;
 pub(crate) mod release;
 pub mod rollout;

@@ -206,6 +206,23 @@ impl JobSnapshot {
         job_instances.filter(healthy).count()
     }
 
+    /// Returns whether all instances of a service's current version run, and none is known to be unfit.
+    pub(crate) fn has_started(&self, record: &JobRecord) -> bool {
+        let runs = |task: &TaskRecord| {
+            matches!(task.state, TaskState::Running { .. }) && task.health_error.is_empty()
+        };
+        let (job, desired) = (&record.job, self.desired_count(&record.job));
+        let mut volumes = (0..job.count).flat_map(|number| job.volume_keys(number));
+        let is_unloaded = volumes.any(|key| self.pending_loads.contains_key(&key));
+        let tasks = (0..job.count).filter_map(|number| self.task(&job.name, number));
+        // The exact count takes a pass over all grants.
+        tasks.filter(|task| runs(task)).count() >= desired && !is_unloaded && {
+            let instances = self.instances().remove(&*job.name).unwrap_or_default();
+            let current = instances.iter().filter(|instance| is_current(record, instance));
+            current.filter(|instance| instance.record.is_some_and(runs)).count() >= desired
+        }
+    }
+
     /// Returns the evidence that a service's current version has failed, if any.
     pub fn failure(&self, job: &JobRecord, now_ms: u64) -> Option<RolloutFailure> {
         if let Some(step) = job.rollout.release {

@@ -24,6 +24,9 @@ pub struct Application {
     pub dump_time_s: Option<u64>,
     /// The size that all its dumps may have in one backup.
     pub dump_bytes: Option<u64>,
+    /// Whether its containers may reach link-local addresses, such as a cloud's metadata service.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub link_local: bool,
 }
 
 /// Quotas, or usage. A resource that is absent has no quota.

@@ -57,6 +57,9 @@ pub struct Isolation {
     /// them. If empty, it joins the application's default network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkMembership>,
+    /// Whether its names resolve to its containers' own addresses, as with `endpoint_mode: dnsrr`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dns_round_robin: bool,
     /// Whether the container may connect only to services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub internal: bool,
@@ -156,6 +159,19 @@ pub(crate) fn instance_host(job: &str, task: &str) -> String {
 }
 
 impl Job {
+    /// Returns whether the job runs Redis Sentinel, which identifies a server by its address. It would
+    /// count a virtual address as a further server, and make that a replica of itself.
+    pub fn is_sentinel(&self) -> bool {
+        let Some(isolation) = &self.isolation else { return false };
+        let entrypoint = isolation.container.entrypoint.iter().flatten();
+        let mut words = entrypoint.chain(&self.command).flat_map(|text| text.split_whitespace());
+        let image = self.image.iter().filter_map(|image| image.name.rsplit('/').next());
+        let mut names = isolation.names.iter().map(String::as_str).chain(image);
+        let programs = ["redis-sentinel", "valkey-sentinel", "keydb-sentinel", "--sentinel"];
+        names.any(|name| name.contains("sentinel"))
+            || words.any(|word| programs.iter().any(|program| word.ends_with(program)))
+    }
+
     /// Returns the port of an isolated service that exists only so that balancers can reach it.
     pub fn balancer_port(&self) -> Option<&Port> {
         let isolation = self.isolation.as_ref().filter(|_| self.is_service)?;
@@ -182,6 +198,14 @@ impl Isolation {
                 )
             })
             .collect()
+    }
+
+    /// Returns the IDs of its networks. The application's own come first, so that their names shadow those
+    /// on a shared network, where any member can claim a name.
+    pub fn network_order(&self) -> Vec<String> {
+        let mut ids = Vec::from_iter(self.network_ids().into_iter().map(|(id, _)| id));
+        ids.sort_by_key(|id| id.starts_with('/'));
+        ids
     }
 
     /// Returns the service's names and its aliases on all networks.

@@ -15,7 +15,8 @@ pub const QUERY_RESULTS: &str = "synod/job/measured";
 
 /// The prefix of the nodes' offers.
 pub const OFFERS: &str = "synod/job/offer/";
-const NODES: &str = "synod/job/node/";
+/// The prefix of the nodes' records.
+pub const NODES: &str = "synod/job/node/";
 pub(crate) const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
 pub(crate) const TASKS: &str = "synod/job/task/";
 pub(crate) const GRANTS: &str = "synod/job/grant/";

@@ -101,13 +101,16 @@ pub struct NodeRecord {
     pub machine: String,
     /// The attributes of its last offer.
     pub attributes: BTreeMap<String, String>,
+    /// Its part of the containers' network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<synod_jobs_network::NodeNetwork>,
 }
 
 impl NodeRecord {
     /// Builds the record that accompanies an offer.
     pub fn new(offer: &NodeOffer, session: i64, since_ms: u64) -> NodeRecord {
         let (machine, attributes) = (offer.machine.clone(), offer.attributes.clone());
-        NodeRecord { state: offer.state(), since_ms, session, machine, attributes }
+        NodeRecord { state: offer.state(), since_ms, session, machine, attributes, network: None }
     }
 
     /// Returns the time at which this state times out or the record's retention ends.
@@ -147,7 +150,7 @@ pub struct NodeStatus {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum RecordChange {
     /// Replace it with this record of the loss.
-    MarkLost(NodeRecord),
+    MarkLost(Box<NodeRecord>),
     /// Delete it, for this reason.
     Forget(&'static str),
 }
@@ -206,7 +209,7 @@ impl JobSnapshot {
                 Some(_) => RecordChange::Forget("the node runs an older release"),
                 None if state != record.state => {
                     let since_ms = since_ms.unwrap_or(now_ms);
-                    RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() })
+                    RecordChange::MarkLost(NodeRecord { state, since_ms, ..record.clone() }.into())
                 }
                 None if now_ms >= record.deadline_ms() => {
                     RecordChange::Forget("the node has been offline for too long")

@@ -6,8 +6,8 @@
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::{decode, encode};
 use crate::{
-    BalancerLoad, Job, JobError, JobRecord, JobSnapshot, NodeOffer, PendingLoad, TaskRecord,
-    TaskState, VolumeRecord, is_named_after,
+    BalancerLoad, Job, JobError, JobRecord, JobSnapshot, NodeOffer, NodeRecord, PendingLoad,
+    TaskRecord, TaskState, VolumeRecord, is_named_after,
 };
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -186,7 +186,7 @@ impl Selection<'_> {
     /// Adds the records that belong to no job: nodes, settings, volumes and the services' load.
     fn add_context(&mut self, scope: &Scope) -> Result<(), JobError> {
         let (mut context, mut from) = (Entries::new(), Bytes::from(keys::ROOT));
-        for skipped in [keys::GRANTS, keys::JOBS, keys::TASKS] {
+        for skipped in [keys::GRANTS, keys::JOBS, synod_jobs_network::PREFIX, keys::TASKS] {
             context.extend((self.read)(from, skipped.into(), 0)?);
             from = prefix_end(skipped);
         }
@@ -220,7 +220,14 @@ impl Selection<'_> {
                     }
                     true
                 }
-                Some(Key::Offer(_) | Key::Node(_) | Key::Drain(_)) => true,
+                // It lists the containers of all applications.
+                Some(Key::Node(_)) => {
+                    if let Some(node @ NodeRecord { network: Some(_), .. }) = decode(&entry.value) {
+                        entry.value = encode(&NodeRecord { network: None, ..node });
+                    }
+                    true
+                }
+                Some(Key::Offer(_) | Key::Drain(_)) => true,
                 Some(Key::Application(name)) => visibility.includes(&name),
                 Some(Key::Target(name)) => scope.covers(&name) && visibility.includes(&name),
                 Some(Key::Licences(_) | Key::Queue(_)) => true,

@@ -4,7 +4,7 @@ mod removal;
 mod simulation;
 mod world;
 
-use crate::model::releases::{Action, Deployment, Intent, RunState, Service};
+use crate::model::releases::{Action, Dependency, Deployment, Intent, RunState, Service};
 use crate::model::state::keys;
 use crate::{Job, JobChange};
 use std::collections::BTreeSet;
@@ -300,6 +300,21 @@ fn large_release_fits_the_limits_of_transactions() {
     world.submit(Intent::Deploy(deployment.into()));
     world.settle();
     assert_eq!((states(&world), world.view.grants.len()), (vec![RunState::Succeeded], 153));
+}
+
+#[test]
+fn service_waits_for_the_health_of_its_dependency_only_if_it_asks_for_that() {
+    let mut world = World::new();
+    let mut deployment = file(1).deployment(&world.view);
+    deployment.services.retain(|one| ["shop-db", "shop-web", "shop-worker"].contains(&&*one.job));
+    let [db, web, worker] = &mut deployment.services[..] else { panic!("other services") };
+    db.spec.iter_mut().for_each(|spec| spec.command[0] = "boot".into());
+    web.depends_on = vec![Dependency { job: db.job.clone(), needs_health: false }];
+    worker.depends_on = vec![Dependency { job: db.job.clone(), needs_health: true }];
+    world.submit(Intent::Deploy(deployment.into()));
+    let until = world.now + 30_000;
+    world.run_until(|world| world.now >= until);
+    assert_eq!(world.running(), commands("db 0, web 1"));
 }
 
 #[test]

@@ -328,6 +328,8 @@ impl World {
             let code = match &*command[0] {
                 _ if stop_reason.is_some() => Some(143),
                 "work" => (self.now >= since_ms + WORK_MS).then_some(0),
+                // It runs, but never passes its health check.
+                "boot" => None,
                 "serve" if name != crashing && password.is_none_or(|value| value != TYPO) => None,
                 _ => Some(1),
             };

@@ -1,0 +1,58 @@
+//! The rules inside a container's namespace, which lead to its keeper and back.
+
+use super::DNS_ADDRESS;
+use super::dns::Ports;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+use synod_jobs_network::Uplink;
+use synod_jobs_router::{Attachment, Namespace, nft};
+
+/// The packet mark of the keeper's connections to the container. See [`aim`].
+const CLIENT_MARK: u32 = 0x5359_4e44;
+
+/// Redirects DNS queries to the name server, and swaps the addresses of marked packets.
+pub(super) fn install(container: &Namespace, own: Ipv4Addr, dns: Ports) -> io::Result<()> {
+    let Ports { udp, tcp } = dns;
+    let rules = format!(
+        "table ip synod {{ \
+         chain services {{ type nat hook output priority -100; \
+         meta mark {CLIENT_MARK} dnat to {own}; \
+         ip daddr {DNS_ADDRESS} udp dport 53 dnat to {DNS_ADDRESS}:{udp}; \
+         ip daddr {DNS_ADDRESS} tcp dport 53 dnat to {DNS_ADDRESS}:{tcp}; }}; \
+         chain clients {{ type nat hook postrouting priority 100; \
+         meta mark {CLIENT_MARK} snat to ct original ip daddr; }}; }}\n"
+    );
+    container.enter(|| nft(&rules)).map(drop)
+}
+
+/// Prepares a socket in the container's namespace to reach the container on behalf of a client, and
+/// returns the address to send to. That is the client's own address: a rule swaps it with the
+/// container's in marked packets, so the container sees the client as their source.
+pub(super) fn aim(socket: &impl AsFd, client: IpAddr, to: &Attachment) -> io::Result<Ipv4Addr> {
+    socket2::SockRef::from(socket).set_mark(CLIENT_MARK)?;
+    Ok(visible_address(client).unwrap_or(to.gateway()))
+}
+
+/// Returns a client's address, if the container can be shown it. Servers such as PostgreSQL trust
+/// loopback addresses, and the uplink's address means nothing to a container.
+fn visible_address(client: IpAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V4(address) = client.to_canonical() else { return None };
+    let is_hidden =
+        matches!(address.octets(), [0 | 127 | 224.., ..]) || Uplink::has_address(address);
+    (!is_hidden).then_some(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_client_appears_to_be_inside_the_container() {
+        let visible = |text: &str| visible_address(text.parse().unwrap());
+        assert_eq!(visible("::ffff:203.0.113.9"), Some(Ipv4Addr::new(203, 0, 113, 9)));
+        for hidden in ["127.0.0.2", "::ffff:127.0.0.1", "0.0.0.0", "::1", "224.0.0.1"] {
+            assert_eq!(visible(hidden), None, "{hidden}");
+        }
+    }
+}

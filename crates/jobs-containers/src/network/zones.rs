@@ -1,0 +1,141 @@
+//! The names and the containers of each network, as the agent passes them to the keepers of a node.
+
+use super::Endpoint;
+use super::gateway::Gateway;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use synod_jobs_router::{Attachment, replace_file};
+
+const ZONES_DIR: &str = "zones";
+/// The most zones that a process keeps parsed.
+const CACHED_MAX: usize = 256;
+
+/// One network's names and containers. Keepers of earlier releases must be able to read it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Zone {
+    pub names: BTreeMap<String, ServiceName>,
+    pub members: BTreeMap<Ipv4Addr, Member>,
+}
+
+/// A name's virtual address, and the instances behind it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct ServiceName {
+    pub address: Ipv4Addr,
+    pub endpoints: Vec<Endpoint>,
+}
+
+/// A container on a network.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Member {
+    pub job: String,
+    /// Its name in the service registry.
+    pub instance: String,
+    /// `None` if its node is down, because its replacement has the same name.
+    pub hostname: Option<String>,
+}
+
+/// The parsed zones, each with its file. That keeps a later version from getting the same inode.
+static CACHE: Mutex<BTreeMap<PathBuf, (File, Arc<Zone>)>> = Mutex::new(BTreeMap::new());
+
+impl Zone {
+    fn path(router_dir: &Path, network: &str) -> PathBuf {
+        let hash = digest(&SHA256, network.as_bytes());
+        let name = String::from_iter(hash.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")));
+        router_dir.join(ZONES_DIR).join(name)
+    }
+
+    pub fn save(&self, router_dir: &Path, network: &str) -> io::Result<()> {
+        fs::create_dir_all(router_dir.join(ZONES_DIR))?;
+        replace_file(&Zone::path(router_dir, network), &serde_json::to_vec(self)?)
+    }
+
+    /// Removes the zones of all other networks.
+    pub fn keep_only<'a>(router_dir: &Path, networks: impl Iterator<Item = &'a String>) {
+        let kept = Vec::from_iter(networks.map(|network| Zone::path(router_dir, network)));
+        let files = fs::read_dir(router_dir.join(ZONES_DIR)).into_iter().flatten().flatten();
+        for file in files.map(|entry| entry.path()).filter(|file| !kept.contains(file)) {
+            let _ = fs::remove_file(file);
+        }
+    }
+
+    fn load(path: PathBuf) -> io::Result<Arc<Zone>> {
+        let inode = fs::metadata(&path)?.ino();
+        let mut cache = CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((file, zone)) = cache.get(&path)
+            && file.metadata()?.ino() == inode
+        {
+            return Ok(zone.clone());
+        }
+        let file = File::open(&path)?;
+        let zone = Arc::new(serde_json::from_str::<Zone>(&io::read_to_string(&file)?)?);
+        if cache.len() >= CACHED_MAX {
+            cache.clear();
+        }
+        cache.insert(path, (file, zone.clone()));
+        Ok(zone)
+    }
+}
+
+/// A container's address and networks. Later releases must be able to read it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Membership {
+    pub attachment: Attachment,
+    /// The IDs of its networks. A name on an earlier one shadows the same name on a later one.
+    pub networks: Vec<String>,
+    /// Its names for the cluster's own APIs.
+    pub apis: Vec<String>,
+    /// Whether all names resolve to the containers' own addresses for it.
+    #[serde(default)]
+    pub resolves_directly: bool,
+}
+
+impl Membership {
+    pub(super) fn zones(&self) -> io::Result<Zones> {
+        let load = |network: &String| Zone::load(Zone::path(&self.attachment.dir, network));
+        self.networks.iter().map(load).collect::<io::Result<_>>().map(Zones)
+    }
+
+    /// Returns each name of the cluster's APIs, with its position at the gateway and its address.
+    pub(super) fn api_addresses(&self) -> impl Iterator<Item = (&str, usize, Ipv4Addr)> {
+        self.apis.iter().filter_map(|name| {
+            let position = Gateway::position(name)?;
+            Some((&**name, position, self.attachment.range.virtual_address(position as u32)?))
+        })
+    }
+}
+
+/// The zones of one container.
+#[derive(Default)]
+pub(super) struct Zones(pub Vec<Arc<Zone>>);
+
+impl Zones {
+    pub fn names(&self) -> impl Iterator<Item = (&String, &ServiceName)> {
+        self.0.iter().flat_map(|zone| &zone.names)
+    }
+
+    pub fn members(&self) -> impl Iterator<Item = (&Ipv4Addr, &Member)> {
+        self.0.iter().flat_map(|zone| &zone.members)
+    }
+
+    /// Returns the instances behind a virtual address.
+    pub fn endpoints(&self, address: Ipv4Addr) -> Option<&[Endpoint]> {
+        self.names().find(|(_, name)| name.address == address).map(|(_, name)| &*name.endpoints)
+    }
+
+    pub fn member(&self, address: Ipv4Addr) -> Option<&Member> {
+        self.0.iter().find_map(|zone| zone.members.get(&address))
+    }
+
+    /// Returns the job behind a virtual address or a container's.
+    pub fn job(&self, address: Ipv4Addr) -> Option<&str> {
+        let named = || Some(&*self.endpoints(address)?.first()?.service);
+        self.member(address).map(|member| &*member.job).or_else(named)
+    }
+}
