@@ -13,9 +13,10 @@ PACKAGES = [
     "linux-image-cloud-amd64", "initramfs-tools", "systemd-sysv", "udev", "dbus", "libpam-systemd",
     "login",
     # What Synod's package depends on, recommends and suggests.
-    "passwd", "ca-certificates", "nftables", "runc", "slirp4netns", "tini",
+    "passwd", "ca-certificates", "nftables", "runc", "tini",
     # What the scenarios use.
     "busybox-static", "curl", "docker-cli", "docker-compose", "docker.io", "iproute2", "jq", "procps",
+    "tcpdump",
 ]
 
 FILES = {

@@ -46,6 +46,11 @@ fn reference_application_runs_from_a_root_shell() {
 }
 
 #[test]
+fn kernel_wireguard_carries_calls_between_nodes() {
+    play("wireguard");
+}
+
+#[test]
 fn reference_application_runs_under_the_units() {
     play("reference-units");
 }

@@ -51,9 +51,11 @@ def pack(deb: Path, scenario: str, scratch: Path, images: Path) -> Path:
     shutil.copy(deb, files / "synod.deb")
     if scenario.startswith("reference-"):
         add_reference(files / "reference", images)
+    busybox = images.parent / "peers/deb/busybox-static/bin/busybox"
+    if scenario == "wireguard":
+        shutil.copy(busybox, files)
     if scenario == "probes":
         shutil.copytree(PROBES, files / "probes")
-        busybox = images.parent / "peers/deb/busybox-static/bin/busybox"
         subprocess.run([PROBES / "image.sh", busybox, files / "probes/image"], check=True)
     disk.make_ext4(files, image, 4 << 30)
     return image

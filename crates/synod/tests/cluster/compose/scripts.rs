@@ -31,7 +31,6 @@ fn files_are_read_as_docker_compose_reads_them() {
 fn applications_answer_as_under_docker_and_survive_faults() {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     crate::common::postgres::programs();
     package_file("docker.io", "usr/sbin/dockerd");
     run(
@@ -44,15 +43,40 @@ fn applications_answer_as_under_docker_and_survive_faults() {
 #[test]
 fn connections_of_containers_behave_as_tcp_does() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("containers.streams", &["deb/busybox-static"], &[]);
+}
+
+fn network(cases: &str) {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("curl", "apt-get install curl");
+    let cases = Vec::from_iter(cases.split(' ').map(str::to_owned));
+    run("containers.network", &["deb/runc", "deb/busybox-static"], &cases);
+}
+
+#[test]
+fn containers_have_addresses_and_reach_only_what_they_may() {
+    network("addresses round_robin isolation outbound firewalls");
+}
+
+#[test]
+fn containers_network_survives_faults_and_leaves_nothing_behind() {
+    network("blocked_port restarts demotion leftovers new_range lost_machine");
+}
+
+#[test]
+fn containers_work_beside_ufw_firewalld_and_docker() {
+    require_program("ufw", "apt-get install ufw");
+    require_program("firewalld", "apt-get install firewalld");
+    require_program("curl", "apt-get install curl");
+    let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
+    run("containers.firewalls", &needs, &[]);
 }
 
 /// Plays a scenario of `shop.py` with the reference application, under Docker and under Synod.
 fn compare_with_docker(scenario: &str) {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let needs = [COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc"];
     run("compose.shop", &needs, &[scenario.to_owned()]);
 }
@@ -76,7 +100,6 @@ fn reference_application_sees_its_limits_and_names_as_under_docker() {
 fn containers_see_what_they_see_under_docker() {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
     require_program("jlink", "apt-get install default-jdk-headless");
     run(
@@ -90,7 +113,6 @@ fn containers_see_what_they_see_under_docker() {
 fn compare_lifecycle(scenarios: &str) {
     require_program("iptables", "apt-get install iptables");
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let needs = [
         COMPOSE,
         "deb/docker.io",
@@ -124,7 +146,6 @@ fn seed_without_a_restart_policy_runs_once() {
 
 fn releases(cases: &str) {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let needs = ["deb/runc", "deb/busybox-static", "deb/pebble"];
     run("compose.releases", &needs, &Vec::from_iter(cases.split(' ').map(str::to_owned)));
 }
@@ -146,7 +167,6 @@ fn team_manages_releases_and_previews_without_root() {
 
 fn keep_data(lookalike: &str) {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("data.lookalikes", &["deb/runc", "deb/busybox-static"], &[lookalike.to_owned()]);
 }
 
@@ -163,21 +183,18 @@ fn lookalike_of_airflow_keeps_its_data() {
 #[test]
 fn keeper_sees_to_the_streams_and_the_end_of_its_container() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("containers.endings", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
 #[test]
 fn images_share_layers_and_are_pulled_by_deploy() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("containers.layers", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
 }
 
 #[test]
 fn shared_volumes_survive_updates_moves_and_a_lost_machine() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("data.sharing", &["deb/runc"], &[]);
 }
 
@@ -233,7 +250,6 @@ fn node_that_cannot_read_the_backup_key_admits_no_member() {
 }
 
 fn replicas(case: &str) {
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
 }
 
@@ -264,7 +280,6 @@ fn lagging_standby_is_reported_and_copied_anew() {
 
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
     run("data.drill", &["deb/runc"], &[name.to_owned()]);
 }
@@ -282,7 +297,6 @@ fn reference_application_keeps_its_rows_through_mistakes() {
 #[test]
 fn reference_application_is_unharmed_by_a_careless_team() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("mkfs.ext4", "apt-get install e2fsprogs");
     run("teams.careless", &["deb/runc"], &[]);
 }
@@ -290,28 +304,24 @@ fn reference_application_is_unharmed_by_a_careless_team() {
 #[test]
 fn verdict_names_the_database_and_quotes_the_exception_and_the_release() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("incidents.causes", &["deb/runc"], &[]);
 }
 
 #[test]
 fn verdict_names_a_slow_dependency_that_only_sockets_reveal() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("incidents.peers", &["deb/runc", "deb/busybox-static", "deb/redis-tools"], &[]);
 }
 
 #[test]
 fn statements_are_listed_and_quoted_without_their_values() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("incidents.statements", &["deb/runc"], &[]);
 }
 
 #[test]
 fn ci_builds_and_deploys_previews_without_root() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
     run("teams.previews", &needs, &[]);
 }
@@ -319,14 +329,12 @@ fn ci_builds_and_deploys_previews_without_root() {
 #[test]
 fn files_that_docker_runs_on_a_small_machine_run() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("compose.small", &["deb/runc", "deb/busybox-static", "deb/docker-registry"], &[]);
 }
 
 #[test]
 fn team_uses_the_everyday_commands_for_two_days() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("teams.everyday", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
@@ -348,7 +356,6 @@ fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
 #[test]
 fn relays_accept_clear_text_only_while_an_old_container_runs() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     run("containers.old_relays", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
@@ -404,7 +411,6 @@ fn certificates_follow_the_directory_its_advice_and_its_rate_limits() {
 #[test]
 fn three_machines_serve_an_application_as_the_manual_says() {
     require_program("nft", "apt-get install nftables");
-    require_program("slirp4netns", "apt-get install slirp4netns");
     require_program("curl", "apt-get install curl");
     run("machines.manual", &["deb/pebble", "deb/docker.io"], &[]);
 }
@@ -412,4 +418,34 @@ fn three_machines_serve_an_application_as_the_manual_says() {
 #[test]
 fn registry_passes_the_oci_conformance_suite() {
     run("containers.conformance", &["go/conformance"], &[]);
+}
+
+/// Plays cases of `programs.py` under Docker, and under Synod on one machine and across three.
+fn compare_programs(cases: &str, more_needs: &[&str]) {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("zstd", "apt-get install zstd");
+    let needs = [&[COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc"], more_needs].concat();
+    run("containers.programs", &needs, &Vec::from_iter(cases.split(' ').map(str::to_owned)));
+}
+
+#[test]
+fn closed_ports_callers_and_datagrams_appear_as_under_docker() {
+    compare_programs("wait_for_it require_local statsd", &[]);
+}
+
+#[test]
+fn redis_sentinel_fails_over_as_under_docker() {
+    compare_programs("sentinel", &[]);
+}
+
+#[test]
+fn rabbitmq_pair_is_whole_after_an_update_as_under_docker() {
+    compare_programs("rabbitmq", &[]);
+}
+
+#[test]
+fn kafka_is_reached_at_its_advertised_address_as_under_docker() {
+    compare_programs("kafka", &["kafka/lib"]);
 }

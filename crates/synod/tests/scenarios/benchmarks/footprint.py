@@ -1,8 +1,9 @@
-"""footprint.py SYNOD PEERS: measures what Synod's processes use on a machine with ten idle containers."""
+"""footprint.py SYNOD PEERS [COUNT]: measures what Synod's processes use on a machine with idle containers, ten by default."""
 
 import json
 import os
 import re
+import sys
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 from scenarios.harness.base import key_pair, main, start_cluster, synod
 from scenarios.harness.boxes import box, push_box, serve
 
-CONTAINERS = 10
+CONTAINERS = int(sys.argv[3]) if sys.argv[3:] else 10
 SETTLE_S, MEASURE_S = 35, 60
 
 
@@ -42,7 +43,7 @@ def mebibytes(pid: int, field: str) -> float:
 def deploy() -> int:
     """Returns the node's process ID."""
     # The harness sets the same timings as `synod init`.
-    [machine] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)
+    [machine] = start_cluster(1, "--jobs", "--job-offer=cores=64,memory=64GiB", is_apart=True)
     push_box(f"{machine.address}:9000", key_pair())
     service = box(serve("/www"), image="box:1", pull_policy="never", expose=[80])
     services = {f"web{number}": service for number in range(CONTAINERS)}

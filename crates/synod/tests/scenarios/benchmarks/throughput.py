@@ -49,7 +49,7 @@ services:
 RATES: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
 # The CPU time on Synod's machine, by page and by what used it.
 TICKS: dict[str, Counter[str]] = defaultdict(Counter)
-NODE, KEEPERS, FORWARDING = "node", "keepers, user space", "keepers in the kernel, and slirp4netns"
+NODE, KEEPERS, FORWARDING = "node", "keepers, user space", "keepers in the kernel"
 
 
 def selected(group: str, loads: dict[str, str]) -> list[tuple[str, str]]:
@@ -66,8 +66,6 @@ def cpu_ticks() -> Counter[str]:
             program = (process / "exe").readlink()
             if os.readlink(process / "ns/pid") != os.readlink("/proc/self/ns/pid"):
                 ticks["containers"] += user + kernel + sum(children)
-            elif program.name == "slirp4netns":
-                ticks[FORWARDING] += user + kernel
             elif program == SYNOD and b"\0server\0" in (process / "cmdline").read_bytes():
                 ticks[NODE] += user + kernel
             elif program == SYNOD:
@@ -146,4 +144,5 @@ def test() -> None:
         print_cpu_shares()
 
 
-main(test)
+if __name__ == "__main__":
+    main(test)

@@ -7,13 +7,10 @@ import json
 import os
 import stat
 import sys
-from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from scenarios.harness.base import (
-    COMPOSE,
     Machine,
     get,
     main,
@@ -26,86 +23,9 @@ from scenarios.harness.base import (
     wait_for,
 )
 from scenarios.harness.boxes import IDLE, Service, after, box, check, push_box, serve
+from scenarios.harness.engines import ORIGIN, Docker, Engine, Synod
 
-ORIGIN = "127.0.0.1:5000"
 WGET = packaged("busybox-static", "bin/busybox"), "wget", "-qO-"
-
-
-class Engine(ABC):
-    """One application. `home` is the machine that its file names."""
-
-    def __init__(self, name: str, machines: list[Machine], home: Machine) -> None:
-        self.name, self.machines, self.home = name, machines, home
-        self.directory = Path(type(self).__name__, name).resolve()
-        self.outside = self.directory.with_suffix(".host")
-        for directory in (self.directory, self.outside):
-            directory.mkdir(parents=True)
-
-    def up(self, services: dict[str, Service], *only: str, top: Service | None = None, **options: Any) -> str:
-        services = {name: {"image": f"{ORIGIN}/box:1"} | one for name, one in services.items()}
-        project: Service = {"services": services, **(top or {})}
-        project["x-synod"] = {"node": self.home.name} | project.get("x-synod", {})
-        (self.directory / "compose.yaml").write_text(json.dumps(project))
-        return self.apply(*only, cwd=self.directory, **options)
-
-    def answers(self, port: int) -> dict[str, str]:
-        """Returns what each machine that has the port open to others serves."""
-        found = {}
-        for machine in self.machines:
-            try:
-                found[machine.name] = get(f"{machine.address}:{port}", "/")
-            except ConnectionError:
-                continue
-        return found
-
-    @abstractmethod
-    def apply(self, *only: str, **options: Any) -> str:
-        """Starts or updates the services that are named, or else all."""
-
-    @abstractmethod
-    def exec(self, service: str, script: str) -> str: ...
-
-    @abstractmethod
-    def state(self, service: str) -> str:
-        """Returns `absent`, `exited`, `unhealthy`, or another word."""
-
-    @abstractmethod
-    def down(self) -> None: ...
-
-
-class Docker(Engine):
-    def compose(self, *args: str) -> str:
-        return run(COMPOSE, *args, cwd=self.directory)
-
-    def apply(self, *only: str, **options: Any) -> str:
-        return run(COMPOSE, "up", "--detach", *only, **options)
-
-    def exec(self, service: str, script: str) -> str:
-        return self.compose("exec", "-T", service, "sh", "-c", script)
-
-    def state(self, service: str) -> str:
-        row = json.loads(self.compose("ps", "--all", "--format=json", service).strip() or "{}")
-        return str(row.get("Health") or row.get("State", "absent"))
-
-    def down(self) -> None:
-        self.compose("down")
-
-
-class Synod(Engine):
-    def apply(self, *only: str, **options: Any) -> str:
-        flags = [word if word.startswith("--") else f"--service={word}" for word in only]
-        return synod("deploy", "--min-healthy-time=1s", *flags, **options)
-
-    def exec(self, service: str, script: str) -> str:
-        return synod("job", "exec", f"{self.name}-{service}", "--", "sh", "-c", script, input="")
-
-    def state(self, service: str) -> str:
-        rows = map(json.loads, synod("ps", "--output=json", cwd=self.directory).splitlines())
-        state = next((str(row["state"]) for row in rows if row["service"] == service), "absent")
-        return "exited" if state in ("done", "failed") else state
-
-    def down(self) -> None:
-        synod("deploy", "--down", cwd=self.directory)
 
 
 def upstream(app: Engine) -> Iterator[object]:
@@ -259,6 +179,8 @@ def test() -> None:
     push_box(ORIGIN)
     machines = start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", is_apart=True)
     start_docker()
+    # With `br_netfilter` loaded, Docker's policy would drop the packets between the machines.
+    run("iptables", "--append", "FORWARD", "--in-interface", "lan", "--out-interface", "lan", "--jump", "ACCEPT")
     local = Machine(1, is_apart=False)
     for name in sys.argv[3:]:
         seen = []

@@ -37,6 +37,9 @@ def test() -> None:
     record = json.loads(synod("get", "synod/service/shop-web/", "--prefix", "--print-value-only"))
     assert PAGE in get(record["address"], "/")
 
+    # Without WireGuard's port, calls take the relays.
+    run(*first.enter, "nft", "table ip test { chain input { type filter hook input priority 0; udp dport 2380 drop; }; }")
+    wait_for("the fallback", lambda: synod("network").count("cannot reach") == 2, 60)
     capture = Capture()
     start("proxy", *second.enter, SYNOD, "proxy")
     fetch = f"wget -qO- http://web/ | grep -c {PAGE[:6]}"

@@ -89,7 +89,9 @@ def instance(member: Booted, service: str) -> tuple[int, int]:
 def send_markers(a: Booted, c: Booted) -> None:
     page = wait_for("the route", lambda: a.run(f"{CURL}/cgi-bin/order?{MARKERS['request']}"))
     page += a.run(f"{CURL}/")
-    assert a.address in page, f"the container does not see the balancer's address: {page}"
+    subnets = {node["node"]: node["subnet"] for node in json.loads(a.run("synod network --output json"))["nodes"]}
+    router = subnets["a"].replace(".0/23", ".1")
+    assert router in page, f"the container does not see the address of the balancer's router: {page}"
     upload = f"{MARKERS['upload']}\n" * 100_000
     Path("share/data").write_text(upload)
     echoed = a.run(f"{CURL}/cgi-bin/upload --header Expect: --data-binary @/mnt/data")
@@ -101,15 +103,15 @@ def send_markers(a: Booted, c: Booted) -> None:
     assert a.run(f"curl --silent {c.address}:{PUBLISHED_PORT}") == CONTROL
 
 
-def check_capture(capture: Capture, a: Booted, b: Booted, c: Booted, relays: dict[str, int]) -> None:
+def check_capture(capture: Capture, a: Booted, c: Booted) -> None:
     encrypted, clear = capture.servers(is_tls=True), capture.servers(is_tls=False)
     print(f"{sum(map(len, capture.frames))} bytes in {len(capture.opened)} connections")
     assert capture.has(CONTROL), "the capture does not see clear text"
     seen = [kind for kind in KINDS if capture.has(MARKERS[kind])]
     assert not seen, seen
     assert clear == {(a.address, (c.address, PUBLISHED_PORT))}, clear
-    assert (a.address, (b.address, relays["b"])) in encrypted, encrypted
-    assert (b.address, (c.address, relays["c"])) in encrypted, encrypted
+    # Nothing needs a port of a relay.
+    assert {port for _, (_, port) in encrypted} <= SYNOD_PORTS, encrypted
 
 
 def answer_to_request(machine: Booted, port: int) -> bytes | None:
@@ -156,7 +158,7 @@ def check_tasks(a: Booted) -> None:
 
 
 def check_rotation(a: Booted, b: Booted) -> None:
-    """Each request needs new connections to both relays, and none fails."""
+    """Each request needs a new connection to the relay of web, and none fails."""
     a.run("synod secrets rotate")
     deadline, remaining = time.monotonic() + 60 * SCALE, 20
     while remaining:
@@ -181,7 +183,7 @@ def test() -> None:
         capture.stop()
         (private_port, web), (_, db) = instance(a, "shop-web"), instance(a, "shop-db")
         relays = {"b": web, "c": db}
-        check_capture(capture, a, b, c, relays)
+        check_capture(capture, a, c)
         check_ports(cluster, relays, private_port)
         check_tasks(a)
         check_rotation(a, b)

@@ -82,8 +82,11 @@ def test() -> None:
     for service in SCRIPTS:
         assert synod("exec", "-T", service, "cat", "/data/starts", input="") == "started\n"
 
+    # A container on the new network calls one of the older release, and later the other way round.
+    wait_for("the switch", lambda: all(node["path"] != "relay" for node in json.loads(synod("network", "-ojson"))["nodes"]))
     deploy(SYNOD, web="2", db="1")
     write(front, "2 secret 1")
+    assert synod("exec", "-T", "db", "wget", "-qO-", "http://web/cgi-bin/note?back", input="") == "2 secret 1"
     # Back to a version that the older release has stored.
     synod("rollback", "web")
     write(front, "1 secret 1")

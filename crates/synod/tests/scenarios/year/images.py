@@ -46,6 +46,8 @@ class Image:
     script: str = ""
     #: A package of conda-forge, whose program of the same name is copied.
     conda: str = ""
+    #: A directory in `target/peers`, which is copied to `/opt`.
+    peer: str = ""
     volume: str = ""
     workdir: str = "/"
     stop_signal: str = "SIGTERM"
@@ -178,14 +180,16 @@ def upload(registry: Registry, name: str, layer: bytes) -> dict[str, object]:
     return UPLOADED[digest][1]
 
 
-def push(image: Image, registry: Registry) -> None:
-    name, tag = image.tag.split(":")
+def assemble(image: Image) -> tuple[bytes, list[bytes]]:
+    """Returns the image's configuration and its layers."""
     layers = [layer.read_bytes() for layer in build(image)]
     entrypoint = Path(__file__).with_name("entrypoints") / f"{image.name}.sh"
-    if entrypoint.exists():
+    files = {"usr/local/bin/docker-entrypoint.sh": entrypoint} if entrypoint.exists() else {}
+    files |= {"opt": PEERS / image.peer} if image.peer else {}
+    for inside, source in files.items():
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w") as tar:
-            tar.add(entrypoint, "usr/local/bin/docker-entrypoint.sh")
+            tar.add(source, inside)
         layers.append(subprocess.check_output(["zstd"], input=archive.getvalue()))
     digests = [hashlib.sha256(subprocess.check_output(["unzstd"], input=layer)).hexdigest() for layer in layers]
     config = {
@@ -202,11 +206,29 @@ def push(image: Image, registry: Registry) -> None:
         },
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}" for digest in digests]},
     }
+    return json.dumps(config).encode(), layers
+
+
+def load(image: Image) -> None:
+    """Gives the image to Docker, uncompressed because version 20.10 does not read zstd."""
+    config, layers = assemble(image)
+    files = {f"{n}.tar": subprocess.check_output(["unzstd"], input=layer) for n, layer in enumerate(layers)}
+    manifest = [{"Config": "config.json", "RepoTags": [image.tag], "Layers": list(files)}]
+    files |= {"config.json": config, "manifest.json": json.dumps(manifest).encode()}
+    with tempfile.TemporaryDirectory(dir=".") as work:
+        for name, content in files.items():
+            Path(work, name).write_bytes(content)
+        run("sh", "-c", "tar --create * | docker load", cwd=work)
+
+
+def push(image: Image, registry: Registry) -> None:
+    name, tag = image.tag.split(":")
+    config, layers = assemble(image)
     media_type = f"{MEDIA_TYPE}.manifest.v1+json"
     manifest = {
         "schemaVersion": 2,
         "mediaType": media_type,
-        "config": registry.upload(name, json.dumps(config).encode(), "config.v1+json"),
+        "config": registry.upload(name, config, "config.v1+json"),
         "layers": [upload(registry, name, layer) for layer in layers],
     }
     registry.send("PUT", f"/v2/{name}/manifests/{tag}", json.dumps(manifest).encode(), media_type)

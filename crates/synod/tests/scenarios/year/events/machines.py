@@ -56,6 +56,20 @@ def partition(world: World, target: str) -> None:
         run(*member.enter, "nft", "delete table ip partition")
 
 
+@event(no_target, 60, is_fault=False)
+def reloaded_firewalls(world: World, _: str) -> None:
+    """Each machine loads rules that admit only the ports of the manual, as `systemctl restart nftables` does."""
+    admitted = "iifname lo accept; ct state established,related accept; udp dport 2380 accept;"
+    admitted += " tcp dport { 22, 80, 443, 2378, 2379, 2380, 9000 } accept;"
+    chains = (f"chain {hook} {{ type filter hook {hook} priority 0; policy drop; {admitted} }};" for hook in ("input", "forward"))
+    rules = f"flush ruleset; table inet filter {{ {' '.join(chains)} }}"
+    for member in world.cluster.members:
+        run(*member.enter, "nft", rules)
+    world.endure()
+    for member in world.cluster.members:
+        run(*member.enter, "nft", "flush ruleset")
+
+
 @event(a_machine, 150)
 def full_disk(world: World, target: str) -> None:
     disk = choose(world, target).disk
