@@ -121,6 +121,7 @@ fn planted(profile: &str, package: &str, targets: &[&str]) -> Result<(), String>
 
 fn planted_services() -> Result<(), String> {
     planted("test", "synod-kv-twophase", &["--test", "it"])?;
+    planted("test", "synod-notify", &["--lib"])?;
     // The simulation of a thousand workers is ignored at the other levels.
     planted("test", "synod-jobs", &["--lib", "--", "--include-ignored"])
 }

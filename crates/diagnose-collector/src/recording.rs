@@ -33,6 +33,8 @@ const SCAN_DELAY_FACTOR: u32 = 200;
 const SCAN_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Interval for saving the incidents while any is open.
 const INCIDENT_SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The age at which the signals of the last round no longer describe the present.
+const ROUND_AGE_MAX: Duration = Duration::from_secs(15);
 /// Timeout for writing the final record at shutdown.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The recording uses at most the disk size divided by this value. It is created only if
@@ -54,7 +56,7 @@ pub struct Recording(Arc<Shared>);
 /// A message to the writer thread.
 enum WriterMessage {
     /// A record, and optionally a channel to notify once it is written.
-    Record(ClusterRecord, Option<SyncSender<()>>),
+    Record(Arc<ClusterRecord>, Option<SyncSender<()>>),
     Timeline(Timeline),
     /// The incidents and the current time.
     Incidents(Vec<Value>, u64),
@@ -65,6 +67,8 @@ struct Shared {
     members: SignalCollector,
     dir: PathBuf,
     history: Mutex<IncidentHistory>,
+    /// The signals of the last round, and its end.
+    latest: Mutex<Option<(Arc<ClusterRecord>, Instant)>>,
     /// Incidents from earlier runs.
     prior_incidents: Vec<Value>,
     timeline: Mutex<Timeline>,
@@ -145,6 +149,7 @@ impl Recording {
             members: collector,
             dir,
             history,
+            latest: Mutex::default(),
             prior_incidents,
             timeline,
             registry,
@@ -216,7 +221,7 @@ impl Recording {
                 transferred_at = transfer.as_ref().map(|_| Instant::now()).or(transferred_at);
                 events.extend(transfer.map(|description| (unix_ms(now), description)));
             }
-            let record = ClusterRecord {
+            let record = Arc::new(ClusterRecord {
                 at_ms: unix_ms(now),
                 recorded_by: self.0.name.clone(),
                 nodes: diagnosis.nodes,
@@ -224,7 +229,8 @@ impl Recording {
                 findings,
                 events,
                 exit_reason: String::new(),
-            };
+            });
+            *self.latest() = Some((record.clone(), Instant::now()));
             self.enqueue(|| WriterMessage::Record(record, None));
         }
     }
@@ -301,6 +307,10 @@ impl Recording {
         self.0.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn latest(&self) -> std::sync::MutexGuard<'_, Option<(Arc<ClusterRecord>, Instant)>> {
+        self.0.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn timeline(&self) -> std::sync::MutexGuard<'_, Timeline> {
         self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -351,7 +361,7 @@ impl Recording {
             ..ClusterRecord::default()
         };
         let (done, written) = sync_channel(1);
-        if writer.try_send(WriterMessage::Record(record, Some(done))).is_ok() {
+        if writer.try_send(WriterMessage::Record(Arc::new(record), Some(done))).is_ok() {
             let _ = written.recv_timeout(FINAL_WRITE_TIMEOUT);
         }
     }
@@ -390,8 +400,19 @@ impl Recording {
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
     pub async fn diagnose_now(&self, audience: &Audience) -> Diagnosis {
         let nodes = self.0.members.nodes().await;
-        let mut diagnosis =
-            audience.diagnose(nodes, self.0.registry.services(), (self.0.findings)());
+        self.add_history(audience.diagnose(nodes, self.0.registry.services(), (self.0.findings)()))
+    }
+
+    /// Like [`Recording::diagnose_now`], from the signals of the last round. Returns `None` if those
+    /// are stale.
+    pub fn diagnose_latest(&self, audience: &Audience) -> Option<Diagnosis> {
+        let (record, _) = self.latest().clone().filter(|(_, at)| at.elapsed() < ROUND_AGE_MAX)?;
+        let services = record.services.iter().filter(|one| audience.sees_service(&one.name));
+        let (nodes, findings) = (record.nodes.clone(), record.findings.clone());
+        Some(self.add_history(audience.diagnose(nodes, services.cloned().collect(), findings)))
+    }
+
+    fn add_history(&self, mut diagnosis: Diagnosis) -> Diagnosis {
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
         for incident in &mut diagnosis.incidents {
             incident.since_ms = incident.since_ms.or(history.since(incident));
@@ -487,9 +508,12 @@ fn write_loop(
             WriterMessage::Record(mut record, done) => {
                 // Recording continues while clients drain, so repeat the shutdown reason to keep it
                 // in the last record.
-                end = if record.exit_reason.is_empty() { end } else { record.exit_reason };
-                record.exit_reason = end.clone();
-                let Ok(text) = serde_json::to_vec(&record) else { continue };
+                if !record.exit_reason.is_empty() {
+                    end.clone_from(&record.exit_reason);
+                } else if !end.is_empty() {
+                    Arc::make_mut(&mut record).exit_reason.clone_from(&end);
+                }
+                let Ok(text) = serde_json::to_vec(&*record) else { continue };
                 (recorder.write(record.at_ms, &text), done)
             }
         };

@@ -3,12 +3,13 @@
 use crate::conclusion::{Harm, HarmKind};
 use crate::ranking::Reader;
 use crate::service_signals::{LOGGED_ERRORS, REQUESTS, SERVICE};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{ERROR_SIGNAL, MonitorFindings};
 use synod_diagnose_ranker::CallGraph;
+use synod_jobs::logs::ErrorExample;
 use synod_promql::{Matcher, NAME, Sample, SeriesSource};
 
-/// The past that is examined. A burst that has lasted this long is the new normal, ms.
+/// The past that is examined, ms.
 const HISTORY_MS: i64 = 3_600_000;
 /// A longer gap in a counter means that it has begun again at zero, ms.
 const GAP_MS_MAX: i64 = 60_000;
@@ -49,6 +50,9 @@ const KILLS: Rule =
     Rule { count_min: 2.0, span_ms: 1, pause_ms: 300_000, quiet_ms: 60_000, may_be_routine: false };
 const RESTARTS: Rule =
     Rule { count_min: 3.0, span_ms: 20_000, quiet_ms: 45_000, pause_ms: 60_000, ..KILLS };
+
+/// The start of each burst of the last round, by its kind, its service and its label's value.
+pub(crate) type Bursts = BTreeMap<(HarmKind, String, String), u64>;
 
 /// The time and the size of a counter's increase.
 type Event = (i64, f64);
@@ -112,9 +116,14 @@ fn read_burst(
     Ok(rule.burst(&all, firsts.min().unwrap_or(now_ms), now_ms))
 }
 
-/// Returns the bursts of OOM kills, restarts, logged errors and 5xx responses.
-pub(crate) fn find(reader: &mut Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> {
-    let mut harms = Vec::new();
+/// Returns the bursts of OOM kills, restarts, 5xx responses, and logged errors other than `refusals`.
+pub(crate) fn find(
+    reader: &mut Reader<'_>,
+    graph: &CallGraph<'_>,
+    refusals: &[ErrorExample],
+    bursts: &mut Bursts,
+) -> Vec<Harm> {
+    let (mut harms, known) = (Vec::new(), std::mem::take(bursts));
     for (kind, metric, label, matchers, rule) in [
         (HarmKind::Kills, "synod_task_oom_kills_total", "task", "", &KILLS),
         (HarmKind::Restarts, "synod_task_restarts_total", "task", "", &RESTARTS),
@@ -130,15 +139,24 @@ pub(crate) fn find(reader: &mut Reader<'_>, graph: &CallGraph<'_>) -> Vec<Harm> 
             let service = labels.get(SERVICE);
             // A database logs its callers' mistakes, such as duplicate keys. If they matter, the callers log them too.
             let is_leaf = graph.callees(service).is_empty() && !graph.callers(service).is_empty();
-            if kind == HarmKind::Errors && is_leaf || harmed.contains(service) {
+            let value = labels.get(label);
+            let is_refusal =
+                || refusals.iter().any(|one| one.service == service && one.id == value);
+            if kind == HarmKind::Errors && (is_leaf || is_refusal()) || harmed.contains(service) {
                 continue;
             }
-            let selector = [(SERVICE, service), (label, labels.get(label))];
-            match read_burst(reader.source, (metric, &selector), rule, reader.at_ms as i64) {
+            let key = (kind, service.to_owned(), value.to_owned());
+            // A burst that has filled the history has not become routine by that.
+            let may_be_routine = rule.may_be_routine && !known.contains_key(&key);
+            let (selector, rule) =
+                ([(SERVICE, service), (label, value)], Rule { may_be_routine, ..*rule });
+            match read_burst(reader.source, (metric, &selector), &rule, reader.at_ms as i64) {
                 Ok(Some((since_ms, count))) => {
                     harmed.insert(service);
                     let description = describe(kind, service, count, reader);
-                    let (service, since_ms) = (service.to_owned(), since_ms as u64);
+                    let since_ms = known.get(&key).copied().unwrap_or(since_ms as u64);
+                    let service = service.to_owned();
+                    bursts.insert(key, since_ms);
                     harms.push(Harm { kind, service, since_ms, description });
                 }
                 Ok(None) => {}

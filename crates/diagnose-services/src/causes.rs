@@ -32,6 +32,8 @@ pub struct JobFacts {
     pub(crate) began_ms: Option<u64>,
     /// Whether that release has gone back to a spec that had run well, as a rollback does.
     pub(crate) is_return: bool,
+    /// Whether its latest version was rolled back, and the earlier one has not exited since.
+    pub(crate) is_repaired: bool,
     /// The starts of the service's earlier releases, except for its first.
     pub(crate) earlier_ms: Vec<u64>,
     /// What the latest release has changed. It has the names of variables, but no values.
@@ -60,7 +62,11 @@ pub fn job_facts(view: &JobSnapshot, now_ms: u64) -> BTreeMap<String, JobFacts> 
         let schedule = name.rsplit_once('.').and_then(|(schedule, _)| view.jobs.get(schedule));
         let earlier = record.rollout.previous.as_deref().into_iter().chain(&record.rollout.past);
         let earlier = earlier.filter(|version| version.number > 1);
+        let version = record.rollout.version;
+        let mut exits = (0..=job.count).filter_map(|n| view.task(name, n)?.backoff.as_ref());
         JobFacts {
+            is_repaired: record.rollout.failed.as_ref().is_some_and(|one| one.version > version)
+                && exits.all(|exit| exit.version != version),
             application: job.application_name().into(),
             is_service: job.is_service,
             is_stopped: record.stopped,

@@ -6,7 +6,7 @@ use crate::peers::PeerUsage;
 use crate::placement::Facts;
 use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
-use crate::{errors, statements};
+use crate::{errors, noise, statements};
 use std::collections::BTreeSet;
 use synod_diagnose::{MonitorFindings, ServiceVerdict, Suspect};
 use synod_jobs::DEFAULT_APPLICATION;
@@ -73,6 +73,7 @@ impl Harm {
         let Harm { service, description, .. } = self;
         let separator = if verdict.impact.is_empty() { "" } else { "; " };
         verdict.impact += &format!("{separator}{description}");
+        verdict.also_harmed.remove(service);
         if !verdict.affected.contains(service) {
             verdict.affected.push(service.clone());
         }
@@ -144,6 +145,8 @@ fn add_harms(verdicts: &mut Vec<ServiceVerdict>, harms: &mut [Harm], facts: &Fac
         };
         if !is_told && verdict.affected.len() < AFFECTED_MAX {
             harm.add_to(verdict);
+        } else if !verdict.affected.contains(service) {
+            verdict.also_harmed.insert(service.clone());
         }
     }
 }
@@ -158,6 +161,10 @@ pub(crate) fn conclude(
 ) {
     let (source, now_ms) = (reader.source, facts.now_ms as i64);
     found.verdicts.retain(|verdict| {
+        if noise::is_scan(verdict, reader) {
+            found.anomalies.push(format!("{}, but successful requests continue", verdict.impact));
+            return false;
+        }
         let release = interrupting_release(verdict, facts, || is_ongoing(verdict, reader));
         let note =
             release.map(|name| format!("while {name} was being released, {}", verdict.impact));
@@ -166,7 +173,10 @@ pub(crate) fn conclude(
     });
     let ranked = found.verdicts.len();
     harms.retain(|harm| {
-        facts.jobs.get(&harm.service).is_none_or(|job| job.is_service && !job.is_stopped)
+        facts.jobs.get(&harm.service).is_none_or(|job| {
+            let is_over = harm.kind == HarmKind::Restarts && job.is_repaired;
+            job.is_service && !job.is_stopped && !is_over
+        })
     });
     add_harms(&mut found.verdicts, &mut harms, facts);
     for (index, verdict) in found.verdicts.iter_mut().enumerate() {
@@ -184,7 +194,11 @@ pub(crate) fn conclude(
             involved().find_map(|name| facts.jobs.get(name)).map(|job| &job.application);
         let siblings = facts.jobs.iter().filter(|(_, job)| Some(&job.application) == application);
         let siblings: BTreeSet<String> = siblings.map(|(name, _)| name.clone()).collect();
-        match errors::quote(source, examples, verdict, &siblings, now_ms) {
+        let is_telling = |one: &&ErrorExample| {
+            verdict.impact.contains("4xx") || !noise::is_refusal(&one.message)
+        };
+        let examples: Vec<ErrorExample> = examples.iter().filter(is_telling).cloned().collect();
+        match errors::quote(source, &examples, verdict, &siblings, now_ms) {
             Ok(errors) => verdict.errors = errors,
             Err(e) => found.problem = Some(format!("cannot read the logged errors: {e}")),
         }
@@ -260,6 +274,16 @@ mod tests {
             let facts = Facts { activity: &activity, ..*facts };
             assert!(interrupting_release(&verdict, &facts, || false).is_none());
         });
+    }
+
+    #[test]
+    fn harm_that_a_verdict_does_not_describe_still_counts() {
+        let (origin, affected) = ("worker".to_owned(), vec!["web".to_owned()]);
+        let mut verdicts = vec![ServiceVerdict { origin, affected, ..Default::default() }];
+        let (kind, service) = (HarmKind::Errors, "worker".to_owned());
+        let mut harms = [Harm { kind, service, since_ms: 0, description: String::new() }];
+        at(500, |facts| add_harms(&mut verdicts, &mut harms, facts));
+        assert_eq!(verdicts[0].also_harmed, ["worker".to_owned()].into());
     }
 
     #[test]

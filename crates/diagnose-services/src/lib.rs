@@ -8,6 +8,7 @@ mod bursts;
 mod causes;
 mod conclusion;
 mod errors;
+mod noise;
 pub mod peers;
 mod placement;
 mod program_signals;

@@ -5,7 +5,7 @@ use crate::causes::Jobs;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
-use crate::{bursts, conclusion, program_signals};
+use crate::{bursts, conclusion, noise, program_signals};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -51,6 +51,7 @@ type Calls = Vec<(String, String)>;
 struct State {
     tracker: Tracker,
     activity: Activity,
+    bursts: bursts::Bursts,
     /// The connections of the last round.
     connections: Vec<PeerUsage>,
 }
@@ -63,7 +64,7 @@ pub fn watch(
     read_jobs: fn(&MemberHandle) -> Jobs,
 ) -> FindingsFn {
     let Some(monitor) = monitor else { return Arc::new(MonitorFindings::default) };
-    let latest = Arc::<Mutex<MonitorFindings>>::default();
+    let latest = Arc::new(Mutex::new(MonitorFindings { is_pending: true, ..Default::default() }));
     let weak_latest = Arc::downgrade(&latest);
     tokio::spawn(async move {
         let mut state: Option<(State, IncidentMemory)> = None;
@@ -83,8 +84,8 @@ pub fn watch(
                     (replay(&monitor, now_ms, Some(&handle)), IncidentMemory::default())
                 });
                 let mut found = run_round(&mut state, &monitor, now_ms, Some(&handle));
-                let context = || (read_jobs(&handle), error_examples(&monitor));
-                complete(&mut found, &mut state, Reader::new(&monitor, now_ms), context);
+                let (reader, examples) = (Reader::new(&monitor, now_ms), error_examples(&monitor));
+                complete(&mut found, &mut state, reader, &examples, || read_jobs(&handle));
                 for verdict in &mut found.verdicts {
                     let notes = notes(&handle, &verdict.origin);
                     memory.recognise(verdict, &notes);
@@ -113,17 +114,20 @@ fn complete(
     found: &mut MonitorFindings,
     state: &mut State,
     mut reader: Reader<'_>,
-    context: impl FnOnce() -> (Jobs, Vec<ErrorExample>),
+    examples: &[ErrorExample],
+    read_jobs: impl FnOnce() -> Jobs,
 ) {
-    let State { tracker, activity, connections } = state;
+    let State { tracker, activity, bursts, connections } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
     let graph = CallGraph::new(calls.iter().map(|(from, to)| (&from[..], &to[..])));
-    let mut harms = bursts::find(&mut reader, &graph);
+    let refusals =
+        Vec::from_iter(examples.iter().filter(|one| noise::is_refusal(&one.message)).cloned());
+    let mut harms = bursts::find(&mut reader, &graph, &refusals, bursts);
     harms.extend(activity.silences(&graph, now_ms));
     if !harms.is_empty() || !found.verdicts.is_empty() {
-        let ((jobs, examples), deviations) = (context(), tracker.deviations());
+        let (jobs, deviations) = (read_jobs(), tracker.deviations());
         let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
-        conclusion::conclude(found, harms, &facts, (&examples, connections), &mut reader);
+        conclusion::conclude(found, harms, &facts, (examples, connections), &mut reader);
     }
     found.anomalies.extend(bursts::steady_errors(&mut reader, found));
     activity.held.clear();
@@ -188,7 +192,8 @@ fn declared_calls(handle: &MemberHandle) -> Calls {
 /// Returns a state warmed up with the stored series, so that a restart does not lose their history.
 fn replay(source: &dyn SeriesSource, now_ms: u64, handle: Option<&MemberHandle>) -> State {
     let tracker = Tracker::new(service_signals::all());
-    let mut state = State { tracker, activity: Activity::default(), connections: Vec::new() };
+    let (activity, bursts, connections) = Default::default();
+    let mut state = State { tracker, activity, bursts, connections };
     if !Reader::new(source, now_ms).values(&state.tracker).is_empty() {
         for rounds_ago in (1..=PAST_ROUNDS as u64).rev() {
             run_round(&mut state, source, now_ms.saturating_sub(rounds_ago * ROUND_MS), handle);
@@ -290,6 +295,7 @@ fn run_round(
         calls: report.calls,
         alerts: alerts.into_iter().collect(),
         problem: reader.problem.or(over_limit),
+        is_pending: false,
     }
 }
 
@@ -348,7 +354,7 @@ mod tests {
         let source = Counters(counters);
         let mut state = replay(&source, NOW_MS, None);
         let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), Default::default);
+        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
         found
     }
 
@@ -407,7 +413,7 @@ mod tests {
         let source = Recent(Counters(always), Counters(recent));
         let mut state = replay(&source, NOW_MS, None);
         let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), Default::default);
+        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
         assert_eq!(found.problem, None);
         found.verdicts.iter().map(|one| format!("{}: {}", one.summary, one.impact)).collect()
     }
@@ -436,6 +442,33 @@ mod tests {
             found[0].starts_with("Requests to web are slow") && !found[0].contains("4xx"),
             "{found:?}"
         );
+    }
+
+    #[test]
+    fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
+        let [good, refused] = ["2xx", "4xx"].map(|class| requests("", "web", class, 2.0));
+        assert_eq!(summaries(vec![good.clone()], vec![refused.clone()]), [""; 0]);
+        let source = Recent(Counters(vec![good.clone()]), Counters(vec![refused]));
+        let source = Frozen(source, good.0);
+        let mut state = replay(&source, NOW_MS, None);
+        let mut found = run_round(&mut state, &source, NOW_MS, None);
+        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+        assert!(found.verdicts[0].impact.starts_with("the 4xx share of web"), "{found:?}");
+    }
+
+    /// A source of which one counter stops a minute before [`NOW_MS`].
+    struct Frozen(Recent, Labels);
+
+    impl SeriesSource for Frozen {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+            let mut all = self.0.select(matchers, from, to)?;
+            let frozen = all.iter_mut().filter(|one| one.labels == self.1);
+            for sample in frozen.flat_map(|one| &mut one.samples) {
+                let share = (NOW_MS - 60_000) as f64 / sample.timestamp_ms.max(1) as f64;
+                sample.value *= share.min(1.0);
+            }
+            Ok(all)
+        }
     }
 
     #[test]
@@ -502,6 +535,19 @@ mod tests {
             "{during}"
         );
         assert_eq!(impacts(NOW_MS - 20_000), "");
+    }
+
+    #[test]
+    fn slow_spell_is_no_incident_once_the_requests_have_stopped() {
+        let seconds = |name: &str, rate| {
+            counter(&format!("synod_service_request_seconds_{name}"), ("task", "0"), rate)
+        };
+        let source =
+            Past(Counters(Vec::new()), Counters(vec![seconds("count", 5.0), seconds("sum", 9.0)]));
+        let signals = service_signals::all();
+        let latency = signals.iter().find(|one| one.name == "the mean latency").unwrap();
+        let samples = |ago_ms| Reader::new(&source, NOW_MS - ago_ms).query(&latency.query).len();
+        assert_eq!([80_000, 30_000].map(samples), [1, 0]);
     }
 
     #[test]

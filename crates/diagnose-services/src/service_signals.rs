@@ -89,8 +89,9 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
             format!("({sum} / ({count} >= {count_min}))")
         };
         let [short, long] = WINDOWS.map(|window| mean(window, LATENCY_REQUESTS_MIN));
-        // A few fast requests are enough to show that the slow ones of the long window are past.
-        [short, format!("{} < {long} or {long}", mean(WINDOWS[0], PAGE_REQUESTS_MIN))]
+        // Without a recent request that is as slow, the slow ones of the long window are past.
+        let recent = mean(WINDOWS[0], 1);
+        [short, format!("{recent} < {long} or ({long} and {recent})")]
     };
     let signal = |name, [short, long]: [String; 2], kind, unit, thresholds| Signal {
         name,

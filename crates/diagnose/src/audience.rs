@@ -170,6 +170,7 @@ impl Audience {
             verdicts: findings.verdicts,
             nodes: Vec::new(),
             own_services_only: true,
+            blind_to: Vec::new(),
         }
     }
 
@@ -233,6 +234,7 @@ impl Audience {
         let base = ServiceVerdict {
             origin: origin.clone(),
             since_ms: verdict.since_ms,
+            also_harmed: verdict.also_harmed.iter().filter(|s| is_own(s)).cloned().collect(),
             errors: self.limit_errors(&verdict.errors),
             related: verdict.related.iter().filter(|s| is_own(s)).cloned().collect(),
             ..ServiceVerdict::default()
@@ -296,11 +298,12 @@ impl Audience {
     pub fn limit_past_incident(&self, mut incident: Incident) -> Option<Incident> {
         let service = incident.node.clone();
         let is_ranked = incident.cause == Cause::ClientsSuffer;
-        let IncidentContext { change, changes, errors } = incident.context;
+        let IncidentContext { change, changes, errors, harmed } = incident.context;
         incident.context = IncidentContext {
             change: change.and_then(|change| self.limit_change(change)),
             changes: changes.into_iter().filter_map(|change| self.limit_change(change)).collect(),
             errors: self.limit_errors(&errors),
+            harmed: harmed.into_iter().filter(|name| self.sees_service(name)).collect(),
         };
         if self.sees_cluster {
             if is_ranked {
@@ -316,10 +319,7 @@ impl Audience {
         self.own_jobs.contains(&service).then(|| Incident {
             impact: String::new(),
             evidence: Vec::new(),
-            remedy: format!(
-                "{} shows the evidence",
-                synod_advice::explain_service_at(service, "TIME")
-            ),
+            remedy: "`synod incidents` shows the evidence".into(),
             ..incident
         })
     }

@@ -88,6 +88,19 @@ pub struct IncidentContext {
     /// The errors that services have logged since it began, those of the origin first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<QuotedError>,
+    /// The services that are harmed, unless that is only the incident's location.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub harmed: Vec<String>,
+}
+
+impl Incident {
+    /// Returns the services that an incident of a service harms. Unlike its location, they are no guess.
+    pub fn harmed(&self) -> Vec<&str> {
+        match &self.context.harmed[..] {
+            [] => vec![&self.node],
+            all => all.iter().map(String::as_str).collect(),
+        }
+    }
 }
 
 impl IncidentContext {
@@ -129,6 +142,9 @@ pub struct Diagnosis {
     /// Whether it covers only the caller's services, and not the cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub own_services_only: bool,
+    /// The causes whose signals could not be read, so that their absence means nothing.
+    #[serde(skip)]
+    pub blind_to: Vec<Cause>,
 }
 
 /// Diagnoses a cluster from its members' signals and its registered services.
@@ -198,6 +214,8 @@ pub fn analyze_with(
     warnings.extend(suffering::warning(findings));
     let (unusual, alerts) = (suffering::anomalies(findings), findings.alerts.clone());
     let verdicts = findings.verdicts.clone();
+    let lacks_series = findings.is_pending || findings.problem.is_some();
+    let blind_to = Vec::from_iter(lacks_series.then_some(Cause::ClientsSuffer));
     Diagnosis {
         summary,
         incidents,
@@ -207,6 +225,7 @@ pub fn analyze_with(
         verdicts,
         nodes,
         own_services_only: false,
+        blind_to,
     }
 }
 
@@ -395,7 +414,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
 }
 
 /// Reports a nearly full disk. A node stops when it cannot write its log.
-fn full_disk(node: &Node) -> Option<Incident> {
+pub(crate) fn full_disk(node: &Node) -> Option<Incident> {
     let (free, total) = node.signals.as_ref()?.disk?;
     if total == 0 || free >= FREE_BYTES_MIN && free as f64 >= total as f64 * FREE_RATIO_MIN {
         return None;

@@ -2,7 +2,7 @@
 //! replicas.
 
 use crate::cause::Cause;
-use crate::diagnosis::{Certainty, Incident, Warning, reporting};
+use crate::diagnosis::{Certainty, Incident, Warning, full_disk, reporting};
 use crate::signals::{Node, Signals};
 
 /// The fraction of the quota that counts as nearly full.
@@ -66,7 +66,9 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
 
 /// Reports objects whose replica a node could not repair, and which may be lost.
 pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
-    let lost = reporting(nodes).filter(|(_, signals)| signals.lost_copies > 0);
+    // A node without room cannot store the copies that others have.
+    let has_room = |node| full_disk(node).is_none() && inodes(node).is_none();
+    let lost = reporting(nodes).filter(|(node, signals)| signals.lost_copies > 0 && has_room(node));
     let to_incident = |(node, signals): (&Node, &Signals)| {
         let objects = match signals.lost_copies {
             1 => "an object".to_owned(),

@@ -125,7 +125,7 @@ pub(crate) fn incidents(services: &[ServiceSummary]) -> Vec<Incident> {
     let graph = DependencyGraph::new(services);
     let mut found: Vec<_> = graph
         .missing()
-        .map(|(name, callers)| (callers.len(), missing_incident(name, &callers)))
+        .map(|(name, callers)| (callers.len(), harming(missing_incident(name, &callers), &callers)))
         .collect();
     for service in services.iter().filter(|service| graph.is_root_cause(service)) {
         let dependents = graph.failing_dependents(&service.name);
@@ -134,10 +134,19 @@ pub(crate) fn incidents(services: &[ServiceSummary]) -> Vec<Incident> {
             true => Some(down_incident(service, &dependents)),
             false => bad_release(service),
         };
-        found.extend(incident.map(|incident| (dependents.len(), incident)));
+        let victims = if service.is_down() { dependents.clone() } else { Vec::new() };
+        found.extend(incident.map(|incident| (dependents.len(), harming(incident, &victims))));
     }
     found.sort_by_key(|(dependents, _)| std::cmp::Reverse(*dependents));
     found.into_iter().map(|(_, incident)| incident).collect()
+}
+
+fn harming(mut incident: Incident, dependents: &[&str]) -> Incident {
+    if !dependents.is_empty() {
+        let names = dependents.iter().map(|name| (*name).to_owned());
+        incident.context.harmed = [incident.node.clone()].into_iter().chain(names).collect();
+    }
+    incident
 }
 
 fn incident(cause: Cause, service: &str, summary: String, impact: String) -> Incident {
@@ -319,6 +328,7 @@ mod tests {
         assert!(
             incidents(&services)[0].impact.ends_with("api and web, which depend on it, also fail")
         );
+        assert_eq!(incidents(&services)[0].harmed(), ["db", "api", "web"]);
         // A service without instances is not listed at all.
         let without_db = [services[0].clone(), services[2].clone()];
         assert_eq!(causes(&without_db), [(Cause::ServiceDown, "db".into())]);

@@ -31,6 +31,9 @@ pub struct MonitorFindings {
     pub alerts: Vec<String>,
     /// The reason why some signals could not be evaluated, if any.
     pub problem: Option<String>,
+    /// Whether the monitor is still starting, so that nothing has been evaluated.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_pending: bool,
 }
 
 impl MonitorFindings {
@@ -51,6 +54,9 @@ pub struct ServiceVerdict {
     /// The services whose clients are affected.
     #[serde(rename = "suffering")]
     pub affected: Vec<String>,
+    /// The other services that are harmed, which the texts leave out for brevity.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub also_harmed: BTreeSet<String>,
     /// The time at which the impact was first seen; Unix time, ms.
     pub since_ms: u64,
     /// One sentence that names the impact and the origin.
@@ -208,7 +214,11 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
             None => log_hint,
         },
         since_ms: Some(verdict.since_ms),
-        context: IncidentContext { errors: verdict.errors.clone(), ..IncidentContext::default() },
+        context: IncidentContext {
+            errors: verdict.errors.clone(),
+            harmed: verdict.affected.iter().chain(&verdict.also_harmed).cloned().collect(),
+            ..IncidentContext::default()
+        },
     }
 }
 

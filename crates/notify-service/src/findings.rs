@@ -1,16 +1,16 @@
-//! Turns jobs, certificates, incidents and alerts into the findings that a receiver may see. It does no I/O.
+//! Turns jobs, certificates and alerts into symptoms. It does no I/O.
 
 use crate::secrets::KnownSecrets;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_diagnose::{Audience, Cause, CertificateRecord, Incident};
-use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
+use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
     TaskState, VolumeUsage,
 };
 use synod_jobs_placement::format_bytes;
-use synod_notify::{Finding, Receiver, Silence};
+use synod_notify::{Finding, Silence, Symptom};
 
 /// The number of consecutive exits that make a crash loop, as in a rollout.
 const CRASHES_MIN: u32 = 3;
@@ -19,8 +19,8 @@ const CRASH_WINDOW_MS: (u64, u64) = (20_000, 600_000);
 /// How long a job's failure must last. A new version that crashes is rolled back sooner, and then
 /// makes only the message about the rollback.
 const JOB_DELAY_MS: u64 = 10_000;
-/// How long an incident must last, so that restarting a node wakes nobody.
-const INCIDENT_DELAY_MS: u64 = 30_000;
+/// The weight of a crash loop, whose output says more than any measurement.
+pub(crate) const OUTAGE_WEIGHT: u32 = u32::MAX;
 /// How long an event stays a finding. A sender that starts later does not report it.
 const OOM_WINDOW_MS: u64 = 3_600_000;
 const ROLLBACK_WINDOW_MS: u64 = 24 * 3_600_000;
@@ -40,11 +40,13 @@ const FORWARDED_ALERTS: [&str; 4] =
     ["SynodBackup", "SynodCertificate", "SynodDiskNearlyFull", "SynodDiskFillsUp"];
 
 /// The state of the cluster at one time.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Observation {
     pub jobs: Arc<JobSnapshot>,
-    /// The open incidents, with nothing hidden.
-    pub incidents: Vec<Incident>,
+    /// The diagnosis with nothing hidden, if this node has current signals.
+    pub diagnosis: Option<Diagnosis>,
+    /// The incidents of each application that it harms, as their team sees them.
+    pub team_incidents: BTreeMap<String, Vec<Incident>>,
     /// The pending and firing alerts, as in Prometheus's API.
     pub alerts: Arc<Vec<Value>>,
     /// Whether the last attempt to read the alerts has failed.
@@ -58,10 +60,10 @@ pub(crate) struct Observation {
 }
 
 /// An instance's last exit in the service's current version.
-struct Exit<'a> {
+pub(crate) struct Exit<'a> {
     instance: u32,
-    task: &'a TaskRecord,
-    backoff: &'a RestartBackoff,
+    pub task: &'a TaskRecord,
+    pub backoff: &'a RestartBackoff,
     run: &'a Attempt,
 }
 
@@ -87,7 +89,7 @@ impl Exit<'_> {
         now_ms < self.run.at_ms.max(self.backoff.not_before_ms).saturating_add(window_ms)
     }
 
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         format!("instance {} on {}: {}", self.instance, self.run.node, self.run.end)
     }
 }
@@ -118,106 +120,85 @@ fn about(job: &Job, cause: &str, predicate: &str) -> Finding {
         title: format!("{label} {predicate}"),
         remedy: format!("{} prints the whole output", synod_advice::logs(target(job))),
         page: format!("jobs/{}", job.name),
-        delay_ms: JOB_DELAY_MS,
         ..Finding::default()
     }
 }
 
+/// Returns the symptom of a finding that quotes nothing but its own application.
+fn symptom(finding: Finding, delay_ms: u64) -> Symptom {
+    let team_view = (!finding.application.is_empty()).then(|| finding.clone());
+    Symptom { finding, team_view, delay_ms, ..Symptom::default() }
+}
+
 impl Observation {
-    /// Returns the findings of the receiver `name`. Those that quote a program come first, so that
-    /// they speak for the incidents of the same service.
-    pub fn findings(&self, name: &str, receiver: &Receiver) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        for record in self.jobs_of(receiver).filter(|record| !record.stopped) {
+    /// Returns all symptoms. Those that quote a program come first, so that they speak for the other
+    /// symptoms of their incident.
+    pub fn symptoms(&self) -> Vec<Symptom> {
+        let mut symptoms = Vec::new();
+        for record in self.running_jobs() {
             if record.job.is_service {
-                findings.extend(self.crashes(record, receiver.added_ms));
-                findings.extend(self.rollback(record, receiver.added_ms));
+                let crashes = self.crashes(record).map(|one| symptom(one, JOB_DELAY_MS));
+                symptoms.extend(crashes.map(|one| Symptom { weight: OUTAGE_WEIGHT, ..one }));
+                // The next deployment ends this finding, and may follow at once.
+                symptoms.extend(self.rollback(record).map(|one| symptom(one, 0)));
             } else if record.job.schedule.is_some() {
-                findings.extend(self.failed_run(&record.job));
-                findings.extend(self.missed_run(record, receiver.added_ms));
+                symptoms.extend(self.failed_run(&record.job).map(|one| symptom(one, 0)));
+                symptoms.extend(self.missed_run(record));
             }
         }
-        findings.extend(self.full_volumes(receiver));
-        if receiver.application.is_none() {
-            findings.extend(self.certificates.iter().filter_map(|one| self.certificate(one)));
-            let others = self.failing_receivers.iter().filter(|other| *other != name);
-            findings.extend(others.map(|other| Finding {
-                key: format!("receiver/{other}"),
-                cause: "failing receiver".into(),
-                title: format!("Notifications to the receiver {other} keep failing"),
-                remedy: "`synod notify list` shows the error".into(),
-                page: "alerts".into(),
-                ..Finding::default()
-            }));
-        }
-        findings.extend(self.live_findings(receiver));
-        self.prepare(findings, receiver)
+        symptoms.extend(self.full_volumes().into_iter().map(|one| symptom(one, JOB_DELAY_MS)));
+        let certificates = self.certificates.iter().filter_map(|one| self.certificate(one));
+        let receivers = self.failing_receivers.iter().map(|name| Finding {
+            key: format!("receiver/{name}"),
+            cause: "failing receiver".into(),
+            title: format!("Notifications to the receiver {name} keep failing"),
+            remedy: "`synod notify list` shows the error".into(),
+            page: "alerts".into(),
+            ..Finding::default()
+        });
+        symptoms.extend(certificates.chain(receivers).map(|one| symptom(one, 0)));
+        [self.masked(symptoms), self.live_symptoms()].concat()
     }
 
-    /// Returns whether the finding with this key may be missing because its source cannot be read.
-    pub fn is_unknown(&self, key: &str) -> bool {
-        match key.split_once('/') {
-            Some(("job" | "late", job)) => self.jobs.is_frozen(job),
+    /// Returns the symptoms in the diagnosis and the alerts. Unlike the records of jobs, those stay
+    /// current without a quorum.
+    pub fn live_symptoms(&self) -> Vec<Symptom> {
+        let mut symptoms = self.diagnosed();
+        symptoms.extend(self.alerts.iter().filter_map(|alert| self.alert(alert)));
+        // A service that waits for its volume is best described by the incident that has the recovery.
+        symptoms.sort_by_key(|Symptom { finding, .. }| {
+            finding.cause == Cause::ClientsSuffer.as_str() && !finding.machine.is_empty()
+        });
+        self.masked(symptoms)
+    }
+
+    /// Returns whether the harm with this key and cause may lack a symptom because its source cannot
+    /// be read.
+    pub fn is_unknown(&self, key: &str, cause: &str) -> bool {
+        let lacks_source = match key.split_once('/') {
+            Some(("job" | "late" | "unfinished", job)) => self.jobs.is_frozen(job),
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
-                kind == "alert" || kind == Cause::DiskNearlyFull.to_string()
+                kind == "alert" || kind == Cause::DiskNearlyFull.as_str()
             }
             _ => false,
-        }
-    }
-
-    /// Masks the secrets in a receiver's findings, and marks those to which a silence applies.
-    pub fn prepare(&self, mut findings: Vec<Finding>, receiver: &Receiver) -> Vec<Finding> {
-        for finding in &mut findings {
-            self.secrets.mask(finding, receiver);
-            finding.is_silenced = self.silences.iter().any(|silence| {
-                (!silence.team_only || receiver.application.is_some())
-                    && silence.applies_to(finding, self.now_ms)
-            });
-        }
-        findings
-    }
-
-    fn jobs_of<'a>(&'a self, receiver: &'a Receiver) -> impl Iterator<Item = &'a JobRecord> {
-        self.jobs.jobs.values().map(|stored| &stored.record).filter(|record| {
-            receiver.application.as_deref().is_none_or(|name| name == record.job.application_name())
-        })
-    }
-
-    /// Returns the incidents and the alerts. Unlike the records of jobs, they stay current without a
-    /// quorum.
-    pub fn live_findings(&self, receiver: &Receiver) -> Vec<Finding> {
-        let mut findings = Vec::new();
-        let team = receiver.application.as_ref().map(|_| Audience {
-            own_jobs: self.jobs_of(receiver).map(|record| record.job.name.clone()).collect(),
-            ..Audience::default()
-        });
-        for incident in &self.incidents {
-            let visible = match &team {
-                None => Some(incident.clone()),
-                Some(team) if incident.cause.is_about_service() => {
-                    team.limit_past_incident(incident.clone())
-                }
-                Some(_) => None,
-            };
-            findings.extend(visible.and_then(|incident| self.incident(incident)));
-        }
-        let is_visible = |alert: &&Value| {
-            let service = alert["labels"]["service"].as_str().unwrap_or_default();
-            team.as_ref().is_none_or(|team| team.sees_service(service))
         };
-        findings
-            .extend(self.alerts.iter().filter(is_visible).filter_map(|alert| self.alert(alert)));
-        // Of the findings with one key, the first speaks. That must not be a pending alert. A service
-        // that waits for its volume is best described by the incident that has the recovery.
-        let is_verdict = |finding: &Finding| finding.cause == Cause::ClientsSuffer.to_string();
-        findings.sort_by_key(|finding| {
-            (finding.delay_ms == u64::MAX, is_verdict(finding) && !finding.machine.is_empty())
-        });
-        findings
+        lacks_source || self.cannot_diagnose(key, cause)
     }
 
-    fn exits<'a>(&'a self, record: &'a JobRecord) -> impl Iterator<Item = Exit<'a>> {
+    fn masked(&self, mut symptoms: Vec<Symptom>) -> Vec<Symptom> {
+        for Symptom { finding, team_view, .. } in &mut symptoms {
+            self.secrets.mask(finding, false);
+            team_view.iter_mut().for_each(|view| self.secrets.mask(view, true));
+        }
+        symptoms
+    }
+
+    fn running_jobs(&self) -> impl Iterator<Item = &JobRecord> {
+        self.jobs.jobs.values().map(|stored| &stored.record).filter(|record| !record.stopped)
+    }
+
+    pub fn exits<'a>(&'a self, record: &'a JobRecord) -> impl Iterator<Item = Exit<'a>> {
         (0..=record.job.count).filter_map(|instance| {
             let task = self.jobs.task(&record.job.name, instance)?;
             let backoff =
@@ -228,7 +209,7 @@ impl Observation {
     }
 
     /// Reports a crash loop, or else a recent kill for lack of memory.
-    fn crashes(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
+    fn crashes(&self, record: &JobRecord) -> Option<Finding> {
         let is_loop = |exit: &Exit<'_>| exit.crashes() >= CRASHES_MIN;
         if let Some(exit) =
             self.exits(record).find(|exit| is_loop(exit) && exit.may_recur(self.now_ms))
@@ -251,7 +232,7 @@ impl Observation {
             }
             return Some(finding);
         }
-        let since_ms = added_ms.max(self.now_ms.saturating_sub(OOM_WINDOW_MS));
+        let since_ms = self.now_ms.saturating_sub(OOM_WINDOW_MS);
         let recent = || self.exits(record).filter(|exit| exit.run.at_ms >= since_ms);
         // The kills of a crash loop that has ended were reported with it.
         let exit = recent().find(|exit| matches!(exit.run.end, RunEnd::OutOfMemory { .. }));
@@ -262,14 +243,15 @@ impl Observation {
             machine: exit.run.node.clone(),
             output: exit.backoff.stderr.clone(),
             is_event: true,
+            since_ms: exit.run.at_ms,
             ..about(&record.job, "out of memory", "ran out of memory, and was restarted")
         })
     }
 
-    fn rollback(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
+    fn rollback(&self, record: &JobRecord) -> Option<Finding> {
         let JobRecord { job, rollout, submitted_ms, .. } = record;
         let failed = rollout.failed.as_ref()?;
-        if *submitted_ms < added_ms.max(self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS)) {
+        if *submitted_ms < self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS) {
             return None;
         }
         let predicate = match failed.version.cmp(&rollout.version) {
@@ -283,8 +265,7 @@ impl Observation {
             key: format!("release/{}/{}", job.name, failed.version),
             details: vec![failed.describe(&job.name)],
             output: failed.stderr.clone(),
-            // The next deployment ends this finding, and may follow at once.
-            delay_ms: 0,
+            since_ms: *submitted_ms,
             is_event: true,
             ..about(job, "failed release", &predicate)
         })
@@ -300,7 +281,6 @@ impl Observation {
                 details: vec![format!("{} on {node}: {end}", last.name)],
                 machine: node.clone(),
                 output: stderr.clone(),
-                delay_ms: 0,
                 ..about(job, "failed schedule", "failed in its last scheduled run")
             }),
             _ => None,
@@ -308,7 +288,7 @@ impl Observation {
     }
 
     /// Reports a run that is overdue, or else one that was skipped recently.
-    fn missed_run(&self, record: &JobRecord, added_ms: u64) -> Option<Finding> {
+    fn missed_run(&self, record: &JobRecord) -> Option<Symptom> {
         let JobRecord { job, schedule, .. } = record;
         let finding = |kind: &str, predicate: &str, detail: String| Finding {
             key: format!("{kind}/{}", job.name),
@@ -322,19 +302,21 @@ impl Observation {
         };
         if schedule.next_ms.is_some_and(|due_ms| self.now_ms > due_ms.saturating_add(LATE_MS)) {
             let detail = "no scheduler has started it".to_owned();
-            return Some(finding("late", "is late for its scheduled run", detail));
+            return Some(symptom(
+                finding("late", "is late for its scheduled run", detail),
+                JOB_DELAY_MS,
+            ));
         }
-        let since_ms = added_ms.max(self.now_ms.saturating_sub(SKIP_WINDOW_MS));
-        let (_, reason) = schedule.last_skipped.filter(|(due_ms, _)| *due_ms >= since_ms)?;
+        let oldest_ms = self.now_ms.saturating_sub(SKIP_WINDOW_MS);
+        let (since_ms, reason) = schedule.last_skipped.filter(|(ms, _)| *ms >= oldest_ms)?;
         let skipped = finding("skipped", "has missed a scheduled run", reason.to_string());
-        Some(Finding { is_event: true, delay_ms: 0, ..skipped })
+        Some(symptom(Finding { is_event: true, since_ms, ..skipped }, 0))
     }
 
-    fn full_volumes(&self, receiver: &Receiver) -> Vec<Finding> {
+    fn full_volumes(&self) -> Vec<Finding> {
         let finding = |VolumeUsage { volume, services, bytes, limit }| {
             let limit = limit.filter(|limit| bytes >= limit / 100 * VOLUME_FULL_PERCENT)?;
-            let mut own = self.jobs_of(receiver).filter(|record| !record.stopped);
-            let job = &own.find(|record| services.contains(&record.job.name))?.job;
+            let job = &self.running_jobs().find(|record| services.contains(&record.job.name))?.job;
             let [used, limit] = [bytes, limit].map(format_bytes);
             Some(Finding {
                 key: format!("volume/{volume}"),
@@ -366,87 +348,7 @@ impl Observation {
         })
     }
 
-    /// Returns whether a service's application still runs, and so may need it.
-    fn has_running_sibling(&self, record: &JobRecord) -> bool {
-        let application = record.job.application_name();
-        let mut records = self.jobs.jobs.values().map(|stored| &stored.record);
-        application != DEFAULT_APPLICATION
-            && records.any(|other| {
-                other.job.is_service
-                    && !other.stopped
-                    && other.job.application_name() == application
-            })
-    }
-
-    fn incident(&self, incident: Incident) -> Option<Finding> {
-        let Incident { cause, node, summary, impact, evidence, remedy, context, .. } = incident;
-        let key = match cause {
-            // A stand-in reports the first cell's quorum.
-            Cause::NoQuorum | Cause::NoLeader if node.is_empty() => return None,
-            _ if cause.is_about_service() => format!("job/{node}"),
-            // One outage of a node goes through several of these.
-            Cause::NodeDown
-            | Cause::LeaderDown
-            | Cause::NodeEnded
-            | Cause::NodeStartsSlowly
-            | Cause::NodeStandsStill
-            | Cause::NodeCutOff
-            | Cause::WorkerLost => format!("node/{node}"),
-            _ => format!("{cause}/{node}"),
-        };
-        let changes = context.all_changes().map(|change| format!("after: {}", change.summary));
-        // A chat cuts a long message, which must keep both the first error and the changes.
-        let mut errors = context.errors.iter().map(ToString::to_string);
-        let details = Some(impact).filter(|text| !text.is_empty()).into_iter();
-        let mut finding = Finding {
-            key,
-            cause: cause.to_string(),
-            title: summary,
-            details: details
-                .chain(errors.next())
-                .chain(changes)
-                .chain(errors)
-                .chain(evidence)
-                .collect(),
-            remedy,
-            page: "incidents".into(),
-            delay_ms: INCIDENT_DELAY_MS,
-            ..Finding::default()
-        };
-        *if cause.is_about_service() { &mut finding.service } else { &mut finding.machine } =
-            node.clone();
-        // An unfinished release does not end with the state of that job.
-        let is_about_job = cause.is_about_service() && cause != Cause::ReleaseUnfinished;
-        let stored = self.jobs.jobs.get(&node).filter(|_| is_about_job);
-        if let Some(record) = stored.map(|stored| &stored.record) {
-            if record.stopped
-                && !(cause == Cause::ClientsSuffer && self.has_running_sibling(record))
-            {
-                return None;
-            }
-            // A new version may take this long to become healthy.
-            if record.rollout.in_progress {
-                finding.delay_ms += HEALTHY_DEADLINE_MS;
-            }
-            if let Some(exit) = self.exits(record).find(|exit| exit.task.healthy_ms.is_none()) {
-                finding.details.push(exit.describe());
-                finding.output.clone_from(&exit.backoff.stderr);
-            }
-            // A silence for a machine's maintenance covers the services that wait for it.
-            let mut volumes =
-                self.jobs.volumes.iter().map(|(key, stored)| (key, &stored.record.node));
-            let lost = volumes.find(|(key, machine)| {
-                !self.jobs.offers.contains_key(*machine)
-                    && self.jobs.volume_users(key).contains(&&*node)
-            });
-            finding.machine = lost.map(|(_, machine)| machine.clone()).unwrap_or_default();
-            finding.application = record.job.application_name().to_owned();
-            finding.page = format!("jobs/{node}");
-        }
-        Some(finding)
-    }
-
-    fn alert(&self, alert: &Value) -> Option<Finding> {
+    fn alert(&self, alert: &Value) -> Option<Symptom> {
         let (labels, annotations) = (alert["labels"].as_object()?, &alert["annotations"]);
         let name = labels.get("alertname")?.as_str()?;
         if name.starts_with("Synod")
@@ -462,8 +364,7 @@ impl Observation {
         let (service, machine) = (value("service"), value("node"));
         let job = self.jobs.jobs.get(&service);
         let hash = synod_base::hash64(&[name.as_bytes(), others.join(",").as_bytes()]);
-        let is_firing = alert["state"] == "firing";
-        Some(Finding {
+        let finding = Finding {
             // One filling disk goes through two alerts and an incident.
             key: match name.starts_with("SynodDisk") {
                 true => format!("{}/{machine}", Cause::DiskNearlyFull),
@@ -482,10 +383,10 @@ impl Observation {
                 .map_or(name.to_owned(), |text| format!("{name}: {text}")),
             details: description.into_iter().chain([others.join(" ")]).collect(),
             page: "alerts".into(),
-            // After a restart, an alert that has fired is pending again, which must not resolve it.
-            delay_ms: if is_firing { 0 } else { u64::MAX },
             ..Finding::default()
-        })
+        };
+        // After a restart, an alert that has fired is pending again, which must not resolve it.
+        Some(symptom(finding, if alert["state"] == "firing" { 0 } else { u64::MAX }))
     }
 }
 

@@ -1,17 +1,21 @@
-//! A node's part in notifications: it stores receivers and silences (`store.rs`), serves their APIs
-//! (`routes.rs`, `silences.rs`), and sends what is wrong (`findings.rs`): while it leads
-//! (`sender.rs`), or in place of a leader (`stand_in.rs`).
+//! A node's part in incidents and notifications. It finds symptoms (`findings.rs`, `harms.rs`), stores
+//! incidents (`records.rs`), receivers and silences (`store.rs`), serves their APIs (`routes.rs`,
+//! `silences.rs`), and sends what is wrong: while it leads (`sender.rs`), or in place of a leader
+//! (`stand_in.rs`).
 //!
 //! **Invariants**
 //! - With a quorum, only the leader of the first cell sends.
 //! - A team's silence mutes only the receivers of its application.
-//! - Passwords and known secrets are masked before a finding reaches an outbox (`secrets.rs`).
+//! - Passwords and known secrets are masked before a finding is stored or sent (`secrets.rs`).
 //! - A receiver that is limited to an application gets only what that application's team may see.
 //!
 //! **Must not know**: the node's settings, or how an incident is diagnosed.
 
 mod findings;
+mod harms;
 mod mail;
+mod records;
+mod round;
 mod routes;
 mod secrets;
 mod sender;
@@ -20,11 +24,13 @@ mod stand_in;
 mod store;
 mod transport;
 
+pub use records::METRICS as INCIDENT_METRICS;
 pub use transport::METRICS;
 
 use bytes::Bytes;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use synod_diagnose::{Audience, Diagnosis};
 use synod_http::Router;
 use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_runtime::MemberHandle;
@@ -33,6 +39,9 @@ use synod_notify::NodeReport;
 
 /// Resolves to the body of a response, or to `None` if there is none.
 pub type BodyFuture = Pin<Box<dyn Future<Output = Option<Bytes>> + Send>>;
+
+/// Returns the diagnosis for an audience, or `None` if this node has no current signals.
+pub type DiagnoseFn = Box<dyn Fn(&Audience) -> Option<Diagnosis> + Send + Sync>;
 
 /// The names of the receivers that keep failing, while this node leads.
 #[derive(Clone, Default)]
@@ -54,8 +63,7 @@ pub struct Config {
     pub console_url: Option<String>,
     /// Reads the jobs from this node's replica.
     pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
-    /// Returns the open and the recent incidents, with nothing hidden.
-    pub incidents: Box<dyn Fn() -> Vec<serde_json::Value> + Send + Sync>,
+    pub diagnose: DiagnoseFn,
     /// The URL of this node's alerts, if it has a monitor.
     pub alerts_url: Option<String>,
     /// Gets a member's URL with this member's credentials, within a timeout.
@@ -68,6 +76,7 @@ struct Service {
     config: Config,
     store: store::Store,
     transport: transport::Transport,
+    metrics: records::IncidentMetrics,
     report: Mutex<NodeReport>,
     /// The notes that are on the disk. Its lock orders the writes.
     saved_notes: tokio::sync::Mutex<synod_notify::Notes>,
@@ -82,11 +91,15 @@ pub fn start(router: &mut Router, keyspace: &Keyspace, config: Config) {
         config,
         store: store::Store(keyspace.clone()),
         transport,
+        metrics: Default::default(),
         report: report.into(),
         saved_notes: notes.into(),
     });
     let counted = service.clone();
-    router.register_metrics(move |page| counted.transport.write_metrics(page));
+    router.register_metrics(move |page| {
+        counted.transport.write_metrics(page);
+        counted.metrics.write(page, counted.store.0.handle().is_leader());
+    });
     routes::route(router, service.clone());
     synod_kv_services::access::spawn_as_member(stand_in::watch(service.clone()));
     keyspace.jobs().add(sender::Sender(service));

@@ -1,5 +1,6 @@
 //! The HTTP routes of `synod notify`. Only root may use them, because a receiver gets the output of
-//! programs, and makes a node connect to any address. `silences.rs` handles the routes of silences.
+//! programs, and makes a node connect to any address. `silences.rs` and `records.rs` handle the routes
+//! of silences and of incidents.
 
 use crate::store::StoredReceiver;
 use crate::{Service, lock, silences};
@@ -12,8 +13,8 @@ use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_coordination::{Principal, RequiredAccess};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_notify::api::{
-    ADD_PATH, AddRequest, AddResponse, NameRequest, RECEIVERS_PATH, REMOVE_PATH, REPORT_PATH,
-    ReceiverInfo, SILENCE_ADD_PATH, SILENCE_REMOVE_PATH, SILENCES_PATH, TEST_PATH,
+    ADD_PATH, AddRequest, AddResponse, INCIDENTS_PATH, NameRequest, RECEIVERS_PATH, REMOVE_PATH,
+    REPORT_PATH, ReceiverInfo, SILENCE_ADD_PATH, SILENCE_REMOVE_PATH, SILENCES_PATH, TEST_PATH,
 };
 use synod_notify::{Format, Message, Receiver, validate_name};
 use synod_tls::audit::Entry;
@@ -45,6 +46,7 @@ pub(crate) fn route(router: &mut Router, service: Arc<Service>) {
         run_as_caller(member, async move { to_response(service.handle(request, &caller).await) })
     };
     router.route(RECEIVERS_PATH, |_| RequiredAccess::Root, api.clone());
+    router.route(INCIDENTS_PATH, |_| RequiredAccess::READ_OWN_DIAGNOSIS, api.clone());
     router.route(SILENCES_PATH, silences::permission, api);
 }
 
@@ -70,7 +72,7 @@ pub(crate) fn audit(caller: &Caller, method: &str, name: &str) {
 }
 
 impl Service {
-    async fn handle(&self, request: Request, caller: &Caller) -> Result<Value, Refusal> {
+    async fn handle(self: Arc<Self>, request: Request, caller: &Caller) -> Result<Value, Refusal> {
         let (path, method) = (request.uri().path().to_owned(), request.method().clone());
         match (path.as_str(), method) {
             (RECEIVERS_PATH, Method::GET) => {
@@ -104,6 +106,7 @@ impl Service {
                 Ok(json!({ "name": stored.name, "removed": true }))
             }
             (REPORT_PATH, Method::GET) => Ok(json!(*lock(&self.report))),
+            (INCIDENTS_PATH, Method::GET) => self.list_incidents(request, caller).await,
             (SILENCES_PATH, Method::GET) => self.list_silences(caller).await,
             (SILENCE_ADD_PATH, Method::POST) => self.add_silence(request, caller).await,
             (SILENCE_REMOVE_PATH, Method::POST) => self.remove_silence(request, caller).await,

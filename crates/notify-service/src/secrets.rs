@@ -7,7 +7,7 @@ use synod_kv_coordination::file::{FILES, FilePath, Node};
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_services::{Error, Keyspace, Result};
-use synod_notify::{Finding, Receiver, Secrets, mask};
+use synod_notify::{Finding, Secrets, mask};
 
 /// The most files, and bytes, that are listed at each depth of an application's directory.
 const LISTED_MAX: (usize, usize) = (1_000, 4 << 20);
@@ -93,8 +93,8 @@ impl KnownSecrets {
         known
     }
 
-    /// Masks a finding for a receiver.
-    pub fn mask(&self, finding: &mut Finding, receiver: &Receiver) {
+    /// Masks a finding for its team, or for those who may see everything.
+    pub fn mask(&self, finding: &mut Finding, is_for_team: bool) {
         if self.incomplete.contains(&finding.application) {
             finding.output.clear();
             finding.details = vec![
@@ -104,9 +104,9 @@ impl KnownSecrets {
         let own = Vec::from_iter(self.by_application.get(&finding.application));
         // An incident may quote several applications. But a team must not be able to test guesses at
         // its neighbours' secrets.
-        let quoted = match receiver.application {
-            Some(_) => own.clone(),
-            None => self.by_application.values().collect(),
+        let quoted = match is_for_team {
+            true => own.clone(),
+            false => self.by_application.values().collect(),
         };
         for text in [&mut finding.title, &mut finding.output, &mut finding.remedy] {
             *text = mask(text, &own);

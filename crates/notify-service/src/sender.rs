@@ -1,14 +1,16 @@
-//! The leader's loop, which observes the cluster, and one task for each receiver, so that a slow
-//! receiver delays no other.
+//! The leader's loop, which observes the cluster and stores its incidents, and one task for each
+//! receiver, so that a slow receiver delays no other.
 
 use crate::findings::Observation;
+use crate::records::Archive;
+use crate::round::Round;
 use crate::secrets::{KnownSecrets, list_files, read_file};
 use crate::store::StoredReceiver;
 use crate::{Service, lock};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_diagnose::CertificateRecord;
+use synod_diagnose::{Audience, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_coordination::Principal;
 use synod_kv_runtime::MemberHandle;
@@ -16,7 +18,7 @@ use synod_kv_services::LeaderJob;
 use synod_kv_services::access::{run_as, spawn_as_member};
 use synod_metrics::progress::Progress;
 use synod_notify::api::SEND_TIMEOUT_S;
-use synod_notify::{Heartbeat, Ledger, Message, Outbox, Receiver};
+use synod_notify::{Heartbeat, Ledger, Message, Outbox, Receiver, Tracker};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -29,6 +31,8 @@ const READ_DELAY_MAX: Duration = Duration::from_secs(5);
 const ALERTS_INTERVAL: Duration = Duration::from_secs(5);
 /// The time that a previous leader gets to record a message that it had in flight.
 const HANDOVER_DELAY: Duration = Duration::from_secs(SEND_TIMEOUT_S);
+/// The time that a write of incidents may hold up the next round.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time without a round after which the loop counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(300);
 
@@ -111,10 +115,12 @@ impl Observer {
                 self.lacks_alerts = false;
             }
         }
-        let open = (config.incidents)().into_iter().filter(|past| past["until_ms"].is_null());
+        let jobs = self.jobs.as_ref()?.0.clone();
+        let diagnosis = (config.diagnose)(&Audience::unrestricted());
         Some(Observation {
-            jobs: self.jobs.as_ref()?.0.clone(),
-            incidents: open.filter_map(|incident| serde_json::from_value(incident).ok()).collect(),
+            team_incidents: diagnose_teams(service, &jobs, diagnosis.as_ref()),
+            jobs,
+            diagnosis,
             alerts: self.alerts.clone(),
             lacks_alerts: self.lacks_alerts,
             secrets: self.secrets.clone(),
@@ -126,9 +132,28 @@ impl Observer {
     }
 }
 
+/// Returns the incidents of each harmed application, as its team sees them.
+fn diagnose_teams(
+    service: &Service,
+    jobs: &JobSnapshot,
+    diagnosis: Option<&Diagnosis>,
+) -> BTreeMap<String, Vec<Incident>> {
+    let incidents = diagnosis.iter().flat_map(|all| &all.incidents);
+    let harmed = incidents.filter(|one| one.cause.is_about_service()).flat_map(Incident::harmed);
+    let owners = harmed.filter_map(|name| Some(jobs.jobs.get(name)?.record.job.application_name()));
+    let diagnose = |application: &str| {
+        let own =
+            jobs.jobs.iter().filter(|(_, one)| one.record.job.application_name() == application);
+        let own_jobs = own.map(|(name, _)| name.clone()).collect();
+        let team = (service.config.diagnose)(&Audience { own_jobs, ..Audience::default() })?;
+        Some((application.to_owned(), team.incidents))
+    };
+    BTreeSet::from_iter(owners).into_iter().filter_map(diagnose).collect()
+}
+
 async fn observe_loop(service: &Arc<Service>) {
-    let mut observer = Observer::new();
-    let observations = watch::Sender::new(Arc::<Observation>::default());
+    let (mut observer, mut tracker, mut archive) = (Observer::new(), Tracker::default(), None);
+    let observations = watch::Sender::new(Arc::<Round>::default());
     // Dropping the set ends the tasks when the leadership ends.
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, i64), AbortHandle>::new());
     let progress = Progress::new("the sender of notifications");
@@ -149,10 +174,18 @@ async fn observe_loop(service: &Arc<Service>) {
             }
             exists && !task.is_finished()
         });
-        // A leader that was cut off or paused may have a successor.
-        if receivers.is_empty() || service.store.0.barrier().await.is_err() {
+        if receivers.is_empty() && !service.store.keeps_incidents() {
             continue;
         }
+        // A leader that was cut off or paused may have a successor. Writes need no barrier, because
+        // they are fenced.
+        let keyspace = &service.store.0;
+        if (archive.is_none() || !receivers.is_empty())
+            && !(keyspace.barrier().await.is_ok() && keyspace.handle().is_leader())
+        {
+            continue;
+        }
+        archive = archive.or_else(|| Archive::load(&service.store, &mut tracker).ok());
         for stored in receivers {
             let Ok(receiver) = stored.receiver.clone() else { continue };
             if !stored.is_sealed && service.store.seals() {
@@ -164,8 +197,17 @@ async fn observe_loop(service: &Arc<Service>) {
                 tasks.spawn(run_as(Principal::Member, channel.run(observations.subscribe())))
             });
         }
-        if let Some(observation) = observer.observe(service).await {
-            observations.send_replace(Arc::new(observation));
+        let Some(observation) = observer.observe(service).await else { continue };
+        let round = Round::lead(&mut tracker, observation);
+        let open = round.incidents.iter().filter(|one| !one.finding.is_event);
+        service.metrics.open.set(open.count() as i64);
+        // Records that cannot be stored hold up no message, because a full disk is worth one.
+        observations.send_replace(Arc::new(round));
+        let Some(loaded) = &mut archive else { continue };
+        match tokio::time::timeout(WRITE_TIMEOUT, loaded.save(&service.store, &mut tracker)).await {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false)) => archive = None,
+            Ok(Err(_)) | Err(_) => service.metrics.failed_writes.inc(),
         }
     }
 }
@@ -178,7 +220,7 @@ struct Channel {
 }
 
 impl Channel {
-    async fn run(self: Arc<Self>, mut observations: watch::Receiver<Arc<Observation>>) {
+    async fn run(self: Arc<Self>, mut observations: watch::Receiver<Arc<Round>>) {
         let (Service { store, transport, report, .. }, name) = (&*self.service, &self.stored.name);
         let Ok(mut saved) = store.ledger(name) else { return };
         if let Some(period_s) = self.receiver.heartbeat_s() {
@@ -187,10 +229,11 @@ impl Channel {
         let clock = steady_clock();
         let mut outbox = Outbox::new(saved.clone(), clock());
         while observations.changed().await.is_ok() {
-            let observation = observations.borrow_and_update().clone();
+            let round = observations.borrow_and_update().clone();
             outbox.absorb(&lock(report).notes, self.stored.created, clock());
-            outbox.keep_open(|key| observation.is_unknown(key), clock());
-            let silenced = outbox.observe(&observation.findings(name, &self.receiver), clock());
+            let findings = round.silence(round.findings(name, &self.receiver), &self.receiver);
+            let silenced = outbox.observe(&findings, clock());
+            outbox.resolve(|key, cause| round.continues(key, cause), clock());
             transport.count_silenced(name, &self.receiver, silenced);
             // A ledger that cannot be stored holds up nothing, because a full disk is worth a
             // message. But the attempt may have taken long enough for a successor to start.
@@ -218,7 +261,7 @@ impl Channel {
         &self,
         mut saved: Ledger,
         period_s: u64,
-        mut observations: watch::Receiver<Arc<Observation>>,
+        mut observations: watch::Receiver<Arc<Round>>,
     ) {
         let (mut heartbeat, name) = (Heartbeat::new(saved.clone(), period_s), &self.stored.name);
         while observations.changed().await.is_ok() {

@@ -57,12 +57,17 @@ fn complete(mut matchers: Matchers, jobs: &JobSnapshot) -> Result<Matchers, Stri
 }
 
 impl Service {
-    fn allows(&self, caller: &Caller, action: AuthAction<'_>) -> bool {
+    pub(crate) fn allows(&self, caller: &Caller, action: AuthAction<'_>) -> bool {
         let users = self.store.0.users();
         check_access(&users, &caller.identity, action, ResourcePolicy::Abstains).is_ok()
     }
 
-    fn is_team(&self, caller: &Caller, application: &str, permission: KeyPermission) -> bool {
+    pub(crate) fn is_team(
+        &self,
+        caller: &Caller,
+        application: &str,
+        permission: KeyPermission,
+    ) -> bool {
         let key = single_key(jobs_key(application));
         application != DEFAULT_APPLICATION
             && self.allows(caller, AuthAction::Keys(&key, permission))

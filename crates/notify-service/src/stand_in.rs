@@ -1,7 +1,7 @@
 //! Every member's loop, which watches the quorum, exchanges notes with the other members, and sends
 //! in place of a leader when `synod_notify::StandIn` says so.
 
-use crate::findings::Observation;
+use crate::round::Round;
 use crate::sender::{Observer, steady_clock};
 use crate::store::StoredReceiver;
 use crate::{Service, lock};
@@ -14,7 +14,7 @@ use std::time::Duration;
 use synod_kv_runtime::DialFailure;
 use synod_kv_state::MemberInfo;
 use synod_notify::api::REPORT_PATH;
-use synod_notify::{Ledger, Mandate, NodeReport, Notes, Outbox, Peer, PeerState, StandIn};
+use synod_notify::{Ledger, Mandate, NodeReport, Notes, Outbox, Peer, PeerState, StandIn, Tracker};
 
 /// The file in the data directory that has the notes. It holds no URL and no program output.
 const NOTES_FILE: &str = "notifications.json";
@@ -38,7 +38,7 @@ fn write_notes(path: &Path, notes: &Notes) -> io::Result<()> {
 
 pub(crate) async fn watch(service: Arc<Service>) {
     let (handle, clock) = (service.store.0.handle(), steady_clock());
-    let (mut stand_in, mut observer) = (StandIn::default(), Observer::new());
+    let (mut stand_in, mut observer, mut tracker) = (StandIn::default(), Observer::new(), None);
     let (mut outboxes, mut interval) = (BTreeMap::<i64, Outbox>::new(), ACTIVE_INTERVAL);
     loop {
         tokio::time::sleep(std::mem::replace(&mut interval, IDLE_INTERVAL)).await;
@@ -62,21 +62,28 @@ pub(crate) async fn watch(service: Arc<Service>) {
         let wanted = if wants_ledgers { &receivers[..] } else { &[] };
         let Some(ledgers) = service.review_ledgers(wanted, has_quorum).await else { continue };
         if has_quorum || !is_needed {
-            (stand_in, outboxes) = Default::default();
+            (stand_in, outboxes, tracker) = Default::default();
             continue;
         }
         interval = ACTIVE_INTERVAL;
         let Some(mandate) = stand_in.decide(handle.id().0, &members, clock()) else {
-            outboxes.clear();
+            (outboxes, tracker) = Default::default();
             continue;
         };
         let Some(observation) = observer.observe(&service).await else { continue };
+        let tracker = tracker.get_or_insert_with(|| {
+            // Without the records, the ledgers still keep most messages from being repeated.
+            let mut tracker = Tracker::default();
+            tracker.adopt(service.store.open_incidents().unwrap_or_default(), observation.now_ms);
+            tracker
+        });
+        let round = Round::stand_in(tracker, observation);
         for (created, ledger) in ledgers {
             outboxes.entry(created).or_insert_with(|| Outbox::new(ledger, clock()));
         }
         let rounds = outboxes.iter_mut().filter_map(|(created, outbox)| {
             let stored = receivers.iter().find(|stored| stored.created == *created)?;
-            Some(service.stand_in(stored, outbox, (&mandate, &observation), clock))
+            Some(service.stand_in(stored, outbox, (&mandate, &round), clock))
         });
         join_all(Vec::from_iter(rounds)).await;
     }
@@ -157,7 +164,7 @@ impl Service {
         &self,
         stored: &StoredReceiver,
         outbox: &mut Outbox,
-        (mandate, observation): (&Mandate, &Observation),
+        (mandate, round): (&Mandate, &Round),
         clock: impl Fn() -> u64,
     ) {
         let StoredReceiver { name, created, receiver, .. } = stored;
@@ -167,10 +174,9 @@ impl Service {
             return;
         };
         outbox.absorb(&lock(&self.report).notes, *created, clock());
-        let live = observation.live_findings(receiver);
-        let findings =
-            observation.prepare(mandate.select(live, receiver.application.is_some()), receiver);
-        self.transport.count_silenced(name, receiver, outbox.observe_some(&findings, clock()));
+        let live = mandate.select(round.findings(name, receiver), receiver.application.is_some());
+        let findings = round.silence(live, receiver);
+        self.transport.count_silenced(name, receiver, outbox.observe(&findings, clock()));
         let Some(message) = outbox.due(clock()).cloned() else { return };
         let result = self.transport.deliver(name, receiver, &message).await;
         let is_done = !result.as_ref().is_err_and(|failure| !failure.is_rejected);

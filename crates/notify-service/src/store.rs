@@ -47,7 +47,7 @@ impl StoredReceiver {
 pub(crate) struct Store(pub Keyspace);
 
 impl Store {
-    fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>> {
+    pub fn page(&self, range: &KeyRange) -> Result<Vec<KeyValue>> {
         Ok(self.0.handle().published().page(range, usize::MAX, usize::MAX)?)
     }
 

@@ -1,4 +1,5 @@
-//! The paths and messages of `synod notify`, which needs the role `root`, and of `synod silence`.
+//! The paths and messages of `synod notify`, which needs the role `root`, of `synod silence` and of
+//! `synod incidents`.
 
 use crate::{Format, Matchers, Silence};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ pub const SILENCES_PATH: &str = "/synod/silences";
 pub const SILENCE_ADD_PATH: &str = "/synod/silences/add";
 /// Takes an [`IdRequest`].
 pub const SILENCE_REMOVE_PATH: &str = "/synod/silences/remove";
+/// `GET` returns the [`IncidentInfo`]s that the caller may see, newest first. With `?since=MS`, it
+/// leaves out those that had ended before that time.
+pub const INCIDENTS_PATH: &str = "/synod/incident-records";
 /// How long a node waits for a receiver's response, s.
 pub const SEND_TIMEOUT_S: u64 = 10;
 
@@ -95,4 +99,38 @@ pub struct ReceiverInfo {
     pub firing: Vec<String>,
     /// Why the last message was not delivered.
     pub error: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum IncidentState {
+    Open,
+    Resolved,
+    /// It happened at one moment, as a rollback does.
+    Event,
+    /// It is open, and the source of its symptoms cannot be read.
+    #[serde(other)]
+    Unknown,
+}
+
+/// An incident in its worst state, as the caller may see it.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct IncidentInfo {
+    pub id: String,
+    pub state: IncidentState,
+    /// Its start and its end; Unix time, ms.
+    pub since_ms: u64,
+    pub until_ms: Option<u64>,
+    /// The keys of all its harms. The first is the `subject` of its notifications.
+    pub harms: Vec<String>,
+    pub cause: String,
+    pub application: String,
+    pub service: String,
+    pub machine: String,
+    /// The latest guess at the origin.
+    pub origin: String,
+    pub title: String,
+    pub details: Vec<String>,
+    pub output: String,
+    pub remedy: String,
 }

@@ -14,12 +14,15 @@ const FAILURES_MAX: u32 = 6;
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
 pub(crate) struct Reported {
-    cause: String,
+    pub cause: String,
     application: String,
     title: String,
     page: String,
     pub since_ms: u64,
     pub is_event: bool,
+    pub lacks_cause: bool,
+    /// Whether its resolution is due, and so may have been delivered.
+    pub is_ending: bool,
 }
 
 impl Reported {
@@ -31,6 +34,8 @@ impl Reported {
             page: finding.page.clone(),
             since_ms,
             is_event: finding.is_event,
+            lacks_cause: finding.lacks_cause,
+            is_ending: false,
         }
     }
 
@@ -84,7 +89,10 @@ impl Ledger {
             if note.number > self.last_absorbed(note.node) {
                 self.absorbed.insert(note.node, note.number);
                 let reported = self.reported.entry(note.key.clone());
-                new.push((note.key.clone(), reported.or_insert(note.reported.clone()).clone()));
+                let reported = reported.or_insert(note.reported.clone());
+                reported.lacks_cause &= note.reported.lacks_cause;
+                reported.is_ending = false;
+                new.push((note.key.clone(), reported.clone()));
             }
         }
         new

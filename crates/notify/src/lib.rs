@@ -1,6 +1,6 @@
-//! Notifications for chats, pagers and mail: what to send and when (`outbox.rs`, `silence.rs`), who
-//! sends without a quorum (`stand_in.rs`), in which format (`payload.rs`, `mail.rs`), and what a
-//! receiver's response means (`response.rs`).
+//! Incidents (`incident`), and their notifications for chats, pagers and mail: what to send and when
+//! (`outbox.rs`, `silence.rs`), who sends without a quorum (`stand_in.rs`), in which format
+//! (`payload.rs`, `mail.rs`), and what a receiver's response means (`response.rs`).
 //!
 //! **Invariants**
 //! - A receiver's URL is a secret. Only its host appears in listings, errors and logs.
@@ -11,6 +11,7 @@
 
 pub mod api;
 mod heartbeat;
+mod incident;
 mod ledger;
 mod mail;
 mod message;
@@ -24,9 +25,12 @@ mod stand_in;
 mod text;
 
 pub use heartbeat::Heartbeat;
+pub use incident::{
+    IncidentRecord, OpenIncident, PastIncident, RETENTION_DAYS, Symptom, Tracker, expired,
+};
 pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};
-pub use message::{Finding, Message, MessageKind};
+pub use message::{Finding, Message, MessageKind, format_duration};
 pub use outbox::Outbox;
 pub use payload::Post;
 pub use receiver::{Format, Receiver, validate_name};

@@ -37,7 +37,7 @@ pub struct Mail {
     pub body: String,
     /// The `Message-ID`. A repeated message has the same, so mail programs show it once.
     pub id: String,
-    /// The `Message-ID` of the message that it resolves.
+    /// The `Message-ID` of the message that it follows.
     pub in_reply_to: Option<String>,
 }
 
@@ -108,7 +108,12 @@ impl Receiver {
     /// Returns the texts of a mail. `console` is the default URL of the web console.
     pub fn mail(&self, server: &MailServer, message: &Message, console: Option<&str>) -> Mail {
         let (body, link) = message.body_and_link(BODY_BYTES_MAX, self.console(console));
-        let (title, is_resolution) = (message.title(), message.kind == MessageKind::Resolved);
+        let title = message.title();
+        let kind = match message.kind {
+            MessageKind::Firing | MessageKind::Test => "firing",
+            MessageKind::Update => "update",
+            MessageKind::Resolved => "resolved",
+        };
         let domain = server.from.rsplit('@').next().unwrap_or_default();
         let id = |kind| format!("<{}.{}.{kind}@{domain}>", self.id_of(message), message.since_ms);
         let parts = [&*title, &body, &link].into_iter().filter(|part| !part.is_empty());
@@ -116,8 +121,8 @@ impl Receiver {
             // A reader would decode `=?utf-8?q?...?=` to any text, with line breaks too.
             subject: format!("[Synod] {}", title.replace("=?", "= ?").replace('\t', " ")),
             body: parts.collect::<Vec<_>>().join("\n\n") + "\n",
-            id: id(if is_resolution { "resolved" } else { "firing" }),
-            in_reply_to: is_resolution.then(|| id("firing")),
+            id: id(kind),
+            in_reply_to: (kind != "firing").then(|| id("firing")),
         }
     }
 }

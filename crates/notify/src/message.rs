@@ -1,15 +1,17 @@
 //! Findings, and the messages about them.
 
 use crate::text::{head, plain, tail};
+use serde::{Deserialize, Serialize};
 
 /// The limits on a title and on a remedy, bytes.
 const TITLE_BYTES_MAX: usize = 200;
 const REMEDY_BYTES_MAX: usize = 250;
 
 /// Something that is wrong now, or that has happened recently.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
 pub struct Finding {
-    /// Its identity. Symptoms of one fault share a key, so that they make one message.
+    /// The harm, such as `job/shop-web`. All symptoms of one harm have the same key.
     pub key: String,
     /// Its machine-readable kind, such as `crash loop`.
     pub cause: String,
@@ -17,6 +19,8 @@ pub struct Finding {
     pub application: String,
     /// The job or the registered service concerned, if any.
     pub service: String,
+    /// The service or the outside host at which it may have begun, if there is a guess.
+    pub origin: String,
     /// The machine concerned, if any.
     pub machine: String,
     /// One line that says what is wrong.
@@ -27,17 +31,28 @@ pub struct Finding {
     pub remedy: String,
     /// The console's page about it, such as `jobs/shop-web`.
     pub page: String,
-    /// How long it must last before it is reported, ms.
-    pub delay_ms: u64,
+    /// Whether a service fails without a known error. Its message is followed once by that error.
+    pub lacks_cause: bool,
     /// Whether it is a past event, such as a rollback, which has no resolution.
     pub is_event: bool,
     /// Whether a silence holds back its message.
+    #[serde(skip)]
     pub is_silenced: bool,
+    /// The keys of the other harms of its incident.
+    #[serde(skip)]
+    pub companions: Vec<String>,
+    /// When it began, and when it was last seen; Unix time, ms. 0 stands for now.
+    #[serde(skip)]
+    pub since_ms: u64,
+    #[serde(skip)]
+    pub seen_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MessageKind {
     Firing,
+    /// The cause of a finding whose first message lacked it.
+    Update,
     Resolved,
     Test,
 }
@@ -51,6 +66,15 @@ pub struct Message {
     pub since_ms: u64,
     /// When the finding was last seen; Unix time, ms.
     pub until_ms: u64,
+}
+
+/// Formats the duration of an incident.
+pub fn format_duration(ms: u64) -> String {
+    match ms / 1_000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3_600),
+    }
 }
 
 impl Message {
@@ -74,15 +98,17 @@ impl Message {
     /// Returns the first line.
     pub(crate) fn title(&self) -> String {
         let title = head(&plain(&self.finding.title).replace('\n', " "), TITLE_BYTES_MAX);
-        if self.kind != MessageKind::Resolved {
-            return title;
+        let duration = format_duration(self.until_ms.saturating_sub(self.since_ms));
+        match self.kind {
+            MessageKind::Firing | MessageKind::Test => title,
+            MessageKind::Update => format!("Update: {title}"),
+            MessageKind::Resolved => format!("Resolved after {duration}: {title}"),
         }
-        let duration = match self.until_ms.saturating_sub(self.since_ms) / 1_000 {
-            seconds @ ..120 => format!("{seconds} s"),
-            seconds @ ..7_200 => format!("{} min", seconds / 60),
-            seconds => format!("{} h", seconds / 3_600),
-        };
-        format!("Resolved after {duration}: {title}")
+    }
+
+    /// Returns whether it reports a problem, and not its end or a test.
+    pub(crate) fn is_alarm(&self) -> bool {
+        matches!(self.kind, MessageKind::Firing | MessageKind::Update)
     }
 
     /// Returns the body, and the link to the console's page. Without the console's URL, the body says

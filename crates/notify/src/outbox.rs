@@ -1,18 +1,17 @@
 //! Decides what one receiver is told, and when.
 //!
 //! **Invariants**
-//! - A finding makes one message, and then one resolution, in that order.
+//! - An incident makes one message, at most one update with its cause, and one resolution, in that order.
 //! - The [`Ledger`] lists a message before it is sent, and its delivery after the receiver has
 //!   answered. A successor that starts from it repeats at most the message that was in flight, and
 //!   loses none that was due.
 
+use crate::incident::RESOLVE_AFTER_MS;
 use crate::ledger::Reported;
 use crate::{Failure, Finding, Ledger, Message, MessageKind, Notes};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use synod_base::is_planted;
 
-/// How long a finding must be absent before it is resolved. This bridges the gaps in a crash loop,
-/// and the time that a new sender needs to see everything.
-const RESOLVE_AFTER_MS: u64 = 30_000;
 /// The least time between two messages. Slack and Telegram accept about one a second.
 const PACE_MS: u64 = 1_000;
 /// The initial and the maximum backoff after a failure.
@@ -27,16 +26,28 @@ const OPEN_MAX: usize = 500;
 struct Open {
     reported: Reported,
     seen_ms: u64,
-    /// Whether an earlier sender left its message undelivered.
+    /// Whether it needs a message while it continues: an earlier sender has not delivered one, or may
+    /// have delivered its resolution.
     is_owed: bool,
+    /// Whether it is among the findings of this round.
+    is_current: bool,
+    /// The earliest time of its resolution. A harm whose incident this sender has never seen gets the
+    /// time to show.
+    not_before_ms: u64,
+}
+
+impl Open {
+    fn new(reported: Reported, is_owed: bool, now_ms: u64) -> Open {
+        let is_hasty = is_planted("incidents: a successor resolves what it has not seen");
+        let not_before_ms = if is_hasty { 0 } else { now_ms + RESOLVE_AFTER_MS };
+        Open { reported, seen_ms: now_ms, is_owed, is_current: false, not_before_ms }
+    }
 }
 
 /// The messages for one receiver.
 pub struct Outbox {
     ledger: Ledger,
-    /// When each finding that has not made a message yet was first seen.
-    pending: BTreeMap<String, u64>,
-    /// Those of them that a silence has held back.
+    /// The keys of the findings that a silence holds back.
     silenced: BTreeSet<String>,
     open: BTreeMap<String, Open>,
     queue: VecDeque<Message>,
@@ -55,12 +66,11 @@ impl Outbox {
         let mut open = BTreeMap::new();
         for (entries, is_owed) in [(&ledger.unsent, true), (&ledger.reported, false)] {
             open.extend(entries.iter().map(|(key, one)| {
-                (key.clone(), Open { reported: one.clone(), seen_ms: now_ms, is_owed })
+                (key.clone(), Open::new(one.clone(), is_owed || one.is_ending, now_ms))
             }));
         }
         Outbox {
             ledger,
-            pending: BTreeMap::new(),
             silenced: BTreeSet::new(),
             open,
             queue: VecDeque::new(),
@@ -78,21 +88,74 @@ impl Outbox {
     pub fn absorb(&mut self, notes: &Notes, receiver: i64, now_ms: u64) {
         for (key, reported) in self.ledger.absorb(notes, receiver) {
             self.queue.retain(|queued| queued.finding.key != key);
-            self.open.insert(key, Open { reported, seen_ms: now_ms, is_owed: false });
+            self.open.insert(key, Open::new(reported, false, now_ms));
         }
         self.list_unsent();
     }
 
-    /// Takes all current findings, and queues the messages that are due. Of several findings with
-    /// one key, the first counts. Returns the number of messages that a silence begins to hold back.
+    /// Takes the open incidents, and queues the messages that are due. Returns the number of messages
+    /// that a silence begins to hold back.
     pub fn observe(&mut self, findings: &[Finding], now_ms: u64) -> u64 {
-        let silenced = self.observe_some(findings, now_ms);
-        self.open.retain(|key, Open { reported, seen_ms, is_owed }| {
-            if now_ms.saturating_sub(*seen_ms) < RESOLVE_AFTER_MS || self.queue.len() >= QUEUE_MAX {
+        let (was_silenced, mut silenced) = (std::mem::take(&mut self.silenced), 0);
+        for finding in findings {
+            let or_now = |ms| if ms == 0 { now_ms } else { ms };
+            let (since_ms, seen_ms) = (or_now(finding.since_ms), or_now(finding.seen_ms));
+            // Another sender may have named the incident after another of its harms.
+            let mut keys = [&finding.key].into_iter().chain(&finding.companions);
+            let key = keys.find(|key| self.open.contains_key(*key)).unwrap_or(&finding.key);
+            let has_room = self.queue.len() < QUEUE_MAX;
+            if !self.open.contains_key(key) {
+                if finding.is_silenced {
+                    silenced += u64::from(!was_silenced.contains(key));
+                    self.silenced.insert(key.clone());
+                }
+                let must_wait = finding.is_silenced && !finding.is_event;
+                if must_wait || !has_room || self.open.len() >= OPEN_MAX {
+                    continue;
+                }
+                let reported = Reported::new(finding, since_ms);
+                if finding.is_silenced {
+                    // An event does not outlast its silence, although it stays a finding for a while.
+                    self.ledger.reported.insert(key.clone(), reported.clone());
+                }
+                self.open.insert(key.clone(), Open::new(reported, !finding.is_silenced, now_ms));
+            }
+            let Some(open) = self.open.get_mut(key) else { continue };
+            (open.seen_ms, open.is_current, open.not_before_ms) = (seen_ms, true, 0);
+            let is_explained = open.reported.lacks_cause && !finding.lacks_cause;
+            let since_ms = if open.reported.is_ending { since_ms } else { open.reported.since_ms };
+            let mut finding = finding.clone();
+            finding.key.clone_from(key);
+            if has_room && std::mem::take(&mut open.is_owed) {
+                open.reported = Reported::new(&finding, since_ms);
+                self.queue.push_back(firing(finding, since_ms, seen_ms));
+            } else if has_room && is_explained && !finding.is_silenced {
+                open.reported.lacks_cause = false;
+                // A receiver of alerts knows the first message by its labels.
+                finding.cause.clone_from(&open.reported.cause);
+                let kind = MessageKind::Update;
+                self.queue.push_back(Message { kind, finding, since_ms, until_ms: seen_ms });
+            }
+        }
+        self.list_unsent();
+        silenced
+    }
+
+    /// Queues the resolutions of the incidents that the last [`Outbox::observe`] lacked. `continues`
+    /// says whether the harm with a key and a cause is present, or may be.
+    pub fn resolve(&mut self, continues: impl Fn(&str, &str) -> bool, now_ms: u64) {
+        self.open.retain(|key, Open { reported, seen_ms, is_owed, is_current, not_before_ms }| {
+            if std::mem::take(is_current) {
+                return true;
+            }
+            if continues(key, &reported.cause) {
+                *not_before_ms = now_ms + RESOLVE_AFTER_MS;
+            }
+            if now_ms < *not_before_ms || self.queue.len() >= QUEUE_MAX {
                 return true;
             }
             let (finding, since_ms) = (reported.finding(key), reported.since_ms);
-            if *is_owed {
+            if *is_owed && !reported.is_ending {
                 let details = vec!["It ended while another node took over the sending.".into()];
                 let finding = Finding { details, ..finding.clone() };
                 self.queue.push_back(firing(finding, since_ms, *seen_ms));
@@ -105,57 +168,20 @@ impl Outbox {
         });
         self.ledger.reported.retain(|key, one| !one.is_event || self.open.contains_key(key));
         self.list_unsent();
-        silenced
     }
 
-    /// Keeps the findings with these keys from being resolved, because their source cannot be read.
-    pub fn keep_open(&mut self, is_unknown: impl Fn(&str) -> bool, now_ms: u64) {
-        for (key, open) in &mut self.open {
-            if is_unknown(key) {
-                open.seen_ms = now_ms;
-            }
-        }
-    }
-
-    /// Like [`Outbox::observe`], for a sender that cannot see everything, and so resolves nothing.
-    pub fn observe_some(&mut self, findings: &[Finding], now_ms: u64) -> u64 {
-        let (mut was_pending, mut silenced) = (std::mem::take(&mut self.pending), 0);
-        for finding in findings {
-            let (key, has_room) = (&finding.key, self.queue.len() < QUEUE_MAX);
-            if let Some(open) = self.open.get_mut(key) {
-                open.seen_ms = now_ms;
-                if has_room && std::mem::take(&mut open.is_owed) {
-                    self.queue.push_back(firing(finding.clone(), open.reported.since_ms, now_ms));
-                }
-                continue;
-            }
-            if self.pending.contains_key(key) {
-                continue;
-            }
-            let since_ms = was_pending.remove(key).unwrap_or(now_ms);
-            let is_due = now_ms.saturating_sub(since_ms) >= finding.delay_ms;
-            silenced +=
-                u64::from(is_due && finding.is_silenced && self.silenced.insert(key.clone()));
-            let must_wait = finding.is_silenced && !finding.is_event;
-            if !is_due || must_wait || !has_room || self.open.len() >= OPEN_MAX {
-                self.pending.insert(key.clone(), since_ms);
-                continue;
-            }
-            let reported = Reported::new(finding, since_ms);
-            if finding.is_silenced {
-                // An event does not outlast its silence, although it stays a finding for a while.
-                self.ledger.reported.insert(key.clone(), reported.clone());
-            } else {
-                self.queue.push_back(firing(finding.clone(), since_ms, now_ms));
-            }
-            self.open.insert(key.clone(), Open { reported, seen_ms: now_ms, is_owed: false });
-        }
-        self.silenced.retain(|key| self.pending.contains_key(key));
-        self.list_unsent();
-        silenced
+    #[cfg(test)]
+    pub(crate) fn queued(&self) -> impl Iterator<Item = &Message> {
+        self.queue.iter()
     }
 
     fn list_unsent(&mut self) {
+        for message in self.queue.iter().filter(|one| one.kind == MessageKind::Resolved) {
+            self.ledger
+                .reported
+                .entry(message.finding.key.clone())
+                .and_modify(|one| one.is_ending = true);
+        }
         let queued = self.queue.iter().filter(|message| message.kind == MessageKind::Firing);
         let queued =
             queued.map(|one| (one.finding.key.clone(), Reported::new(&one.finding, one.since_ms)));
@@ -184,10 +210,15 @@ impl Outbox {
         let Some(Message { kind, finding, since_ms, .. }) = self.queue.pop_front() else { return };
         match kind {
             MessageKind::Firing => {
-                self.ledger.reported.insert(finding.key.clone(), Reported::new(&finding, since_ms))
+                self.ledger.reported.insert(finding.key.clone(), Reported::new(&finding, since_ms));
             }
-            MessageKind::Resolved | MessageKind::Test => self.ledger.reported.remove(&finding.key),
-        };
+            MessageKind::Update => {
+                self.ledger.reported.entry(finding.key).and_modify(|one| one.lacks_cause = false);
+            }
+            MessageKind::Resolved | MessageKind::Test => {
+                self.ledger.reported.remove(&finding.key);
+            }
+        }
         self.list_unsent();
     }
 }
@@ -198,7 +229,7 @@ mod tests {
     use std::ops::Range;
 
     fn finding(key: &str) -> Finding {
-        Finding { key: key.into(), title: key.into(), delay_ms: 5_000, ..Finding::default() }
+        Finding { key: key.into(), title: key.into(), ..Finding::default() }
     }
 
     fn failure(is_rejected: bool, retry_after_ms: Option<u64>) -> Result<(), Failure> {
@@ -215,6 +246,7 @@ mod tests {
         let mut attempts = Vec::new();
         for second in seconds {
             outbox.observe(findings, second * 1_000);
+            outbox.resolve(|_, _| false, second * 1_000);
             if let Some(message) = outbox.due(second * 1_000) {
                 attempts.push(format!("{second} {}", message.title()));
                 outbox.record(result.clone(), second * 1_000);
@@ -234,35 +266,33 @@ mod tests {
     const NOTHING: [&str; 0] = [];
 
     #[test]
-    fn lasting_finding_makes_one_message_and_one_resolution() {
-        let (outbox, web) = (&mut empty(), [finding("web")]);
-        assert_eq!(deliver(outbox, 0..4, &web), NOTHING);
-        assert_eq!(deliver(outbox, 4..10, &[]), NOTHING);
-        assert_eq!(deliver(outbox, 10..50, &web), ["15 web"]);
-        assert_eq!(deliver(outbox, 50..70, &[]), NOTHING);
-        assert_eq!(deliver(outbox, 70..81, &web), NOTHING);
-        assert_eq!(outbox.ledger().firing(), ["web"]);
-        assert_eq!(deliver(outbox, 81..200, &[]), ["110 Resolved after 70 s: web"]);
-        assert_eq!(*outbox.ledger(), Ledger::default());
-        assert_eq!(deliver(outbox, 200..210, &web), ["205 web"]);
-    }
-
-    #[test]
-    fn first_symptom_of_a_fault_speaks_for_it() {
-        let symptoms =
-            [finding("web"), Finding { title: "other".into(), delay_ms: 0, ..finding("web") }];
-        assert_eq!(deliver(&mut empty(), 0..60, &symptoms), ["5 web"]);
-    }
-
-    #[test]
     fn successor_neither_repeats_nor_forgets() {
         let (mut first, both) = (empty(), [finding("web"), finding("db")]);
-        assert_eq!(deliver(&mut first, 0..6, &both), ["5 web"]);
+        assert_eq!(deliver(&mut first, 5..6, &both), ["5 web"]);
         let stored = serde_json::to_string(first.ledger()).unwrap();
         let second = &mut Outbox::new(serde_json::from_str(&stored).unwrap(), 100_000);
         assert_eq!(deliver(second, 100..120, &[]), NOTHING);
         assert_eq!(deliver(second, 120..130, &both), ["120 db"]);
-        assert_eq!(deliver(second, 130..200, &both[1..]), ["159 Resolved after 2 min: web"]);
+        assert_eq!(deliver(second, 130..200, &both[1..]), ["130 Resolved after 2 min: web"]);
+    }
+
+    #[test]
+    fn harm_that_returns_after_a_resolution_in_flight_is_reported_again() {
+        let (mut first, web) = (empty(), [finding("web")]);
+        deliver(&mut first, 0..5, &web);
+        run(&mut first, 5..6, &[], &failure(false, None));
+        let successor = || Outbox::new(first.ledger().clone(), 10_000);
+        assert_eq!(deliver(&mut successor(), 10..60, &web), ["10 web"]);
+        assert_eq!(deliver(&mut successor(), 10..60, &[]), ["40 Resolved after 10 s: web"]);
+    }
+
+    #[test]
+    fn message_about_a_companion_stands_for_the_incident() {
+        let outbox = &mut empty();
+        assert_eq!(deliver(outbox, 5..10, &[finding("db")]), ["5 db"]);
+        let renamed = [Finding { companions: vec!["db".into()], ..finding("web") }];
+        assert_eq!(deliver(outbox, 10..100, &renamed), NOTHING);
+        assert_eq!(deliver(outbox, 100..110, &[]), ["100 Resolved after 94 s: db"]);
     }
 
     #[test]
@@ -278,13 +308,13 @@ mod tests {
     #[test]
     fn silence_delays_a_problem_and_never_its_resolution() {
         let (outbox, silenced) = (&mut empty(), [Finding { is_silenced: true, ..finding("web") }]);
-        assert_eq!([0, 5_000, 6_000].map(|ms| outbox.observe(&silenced, ms)), [0, 1, 0]);
+        assert_eq!([5_000, 6_000].map(|ms| outbox.observe(&silenced, ms)), [1, 0]);
         assert_eq!(deliver(outbox, 7..20, &silenced), NOTHING);
         assert_eq!(deliver(outbox, 20..60, &[]), NOTHING);
         assert_eq!(deliver(outbox, 60..100, &silenced), NOTHING);
         assert_eq!(deliver(outbox, 100..110, &[finding("web")]), ["100 web"]);
         assert_eq!(deliver(outbox, 110..161, &silenced), NOTHING);
-        assert_eq!(deliver(outbox, 161..200, &[]), ["190 Resolved after 100 s: web"]);
+        assert_eq!(deliver(outbox, 161..200, &[]), ["161 Resolved after 60 s: web"]);
     }
 
     #[test]
@@ -299,7 +329,7 @@ mod tests {
     #[test]
     fn event_has_no_resolution_and_leaves_the_ledger() {
         let (outbox, rollback) = (&mut empty(), [Finding { is_event: true, ..finding("v2") }]);
-        assert_eq!(deliver(outbox, 0..10, &rollback), ["5 v2"]);
+        assert_eq!(deliver(outbox, 5..10, &rollback), ["5 v2"]);
         assert_eq!(
             deliver(&mut Outbox::new(outbox.ledger().clone(), 0), 0..60, &rollback),
             NOTHING
@@ -311,7 +341,7 @@ mod tests {
     #[test]
     fn failures_back_off_and_nothing_is_lost() {
         let outbox = &mut empty();
-        let attempts = run(outbox, 0..190, &[finding("a")], &failure(false, None));
+        let attempts = run(outbox, 5..190, &[finding("a")], &failure(false, None));
         assert_eq!(
             attempts,
             [5, 6, 8, 12, 20, 36, 68, 128, 188].map(|second| format!("{second} a"))
@@ -328,9 +358,9 @@ mod tests {
     #[test]
     fn rate_limit_is_obeyed_within_reason() {
         let a = [finding("a")];
-        assert_eq!(run(&mut empty(), 0..100, &a, &failure(false, Some(90_000))), ["5 a", "95 a"]);
+        assert_eq!(run(&mut empty(), 5..100, &a, &failure(false, Some(90_000))), ["5 a", "95 a"]);
         assert_eq!(
-            run(&mut empty(), 0..4_000, &a, &failure(false, Some(u64::MAX))),
+            run(&mut empty(), 5..4_000, &a, &failure(false, Some(u64::MAX))),
             ["5 a", "3605 a"]
         );
     }
@@ -338,7 +368,7 @@ mod tests {
     #[test]
     fn rejected_message_does_not_hold_up_the_next() {
         let attempts =
-            run(&mut empty(), 0..60, &[finding("a"), finding("b")], &failure(true, None));
+            run(&mut empty(), 5..60, &[finding("a"), finding("b")], &failure(true, None));
         assert_eq!(attempts, ["5 a", "6 b"]);
     }
 

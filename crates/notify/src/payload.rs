@@ -121,7 +121,7 @@ fn discord(Content { title, body, link, .. }: &Content<'_>) -> Value {
 fn teams(Content { message, title, body, link, .. }: &Content<'_>) -> Value {
     let block =
         |run: Value| json!({ "type": "RichTextBlock", "spacing": "None", "inlines": [run] });
-    let colour = if message.kind == MessageKind::Firing { "Attention" } else { "Good" };
+    let colour = if message.is_alarm() { "Attention" } else { "Good" };
     let mut blocks = vec![block(
         json!({ "type": "TextRun", "text": title, "weight": "Bolder", "color": colour }),
     )];
@@ -162,8 +162,7 @@ fn telegram(Content { title, body, link, .. }: &Content<'_>, url: &Url<'_>) -> V
 }
 
 fn ntfy(Content { message, title, body, link, .. }: &Content<'_>, url: &Url<'_>) -> Value {
-    let (priority, tag) =
-        if message.kind == MessageKind::Firing { (4, "warning") } else { (3, "white_check_mark") };
+    let (priority, tag) = if message.is_alarm() { (4, "warning") } else { (3, "white_check_mark") };
     let json = json!({
         "topic": url.topic().map(|(_, topic)| topic),
         "title": title,
@@ -183,7 +182,7 @@ fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url
         }
         MessageKind::Test => "info",
         MessageKind::Firing if finding.is_event => "warning",
-        MessageKind::Firing => "critical",
+        MessageKind::Firing | MessageKind::Update => "critical",
     };
     let json = json!({
         "routing_key": routing_key,
@@ -206,7 +205,7 @@ fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url
 fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &str) -> Value {
     let (status, ends_at) = match message.kind {
         MessageKind::Resolved => ("resolved", format_time(message.until_ms)),
-        MessageKind::Firing | MessageKind::Test => ("firing", NO_TIME.to_owned()),
+        _ => ("firing", NO_TIME.to_owned()),
     };
     let finding = &message.finding;
     let mut labels = json!({ "alertname": finding.cause, "subject": finding.key });

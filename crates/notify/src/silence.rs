@@ -13,7 +13,7 @@ const COMMENT_BYTES_MAX: usize = 500;
 #[serde(default, deny_unknown_fields)]
 pub struct Matchers {
     pub application: Option<String>,
-    /// The full name of a job or of a registered service.
+    /// The full name of a job or of a registered service, which is harmed or is the origin.
     pub service: Option<String>,
     pub machine: Option<String>,
     /// The name of an alert, or a cause such as `crash loop`.
@@ -81,7 +81,7 @@ impl Silence {
             |wanted: &Option<String>, name: &str| wanted.as_ref().is_none_or(|w| w == name);
         self.is_active(now_ms)
             && allows(application, &finding.application)
-            && allows(service, &finding.service)
+            && (allows(service, &finding.service) || allows(service, &finding.origin))
             && allows(machine, &finding.machine)
             && allows(alert, &finding.cause)
     }

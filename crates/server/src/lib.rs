@@ -58,7 +58,7 @@ pub fn is_removal(error: &str) -> bool {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 13] = [
+pub const METRICS: [&[Family]; 14] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -72,4 +72,5 @@ pub const METRICS: [&[Family]; 13] = [
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,
     synod_notify_service::METRICS,
+    synod_notify_service::INCIDENT_METRICS,
 ];

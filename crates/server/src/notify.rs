@@ -1,8 +1,7 @@
-//! Connects the sender of notifications to this node's jobs, incidents and alerts.
+//! Connects the incidents and their notifications to this node's jobs, diagnosis and alerts.
 
 use crate::alerts::ALERTS_PATH;
 use crate::settings::{Settings, split_list};
-use synod_diagnose::Audience;
 use synod_diagnose_collector::{FetchFn, Recording};
 use synod_http::Router;
 use synod_kv_services::Keyspace;
@@ -29,7 +28,7 @@ pub(crate) fn start(
     let config = Config {
         console_url: is_open.then(|| format!("{own_url}/console")),
         jobs: |handle| Some(synod_api_jobs::status::read_snapshot(handle)?.0),
-        incidents: Box::new(move || recording.incidents(&Audience::unrestricted())),
+        diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
         alerts_url: has_monitor.then(|| format!("{own_url}{ALERTS_PATH}")),
         fetch,
         failing,

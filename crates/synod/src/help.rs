@@ -60,6 +60,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
         "Find out what is wrong",
         &[
             "explain",
+            "incidents",
             "errors",
             "console",
             "doctor",

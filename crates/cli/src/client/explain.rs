@@ -2,7 +2,7 @@
 
 use super::diagnosis::{ChangeView, DiagnosisView};
 use super::node_http::{get_body, get_hedged, rejection_message};
-use super::{ConnectArgs, OutputFormat, explain_service};
+use super::{ConnectArgs, OutputFormat, explain_service, incidents};
 use crate::CliResult;
 use clap::Args;
 use futures_util::future::join_all;
@@ -75,7 +75,7 @@ const GAP_MS: u64 = 10_000;
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Parses a timestamp, or a duration before now, into Unix milliseconds.
-fn parse_time(text: &str) -> Result<u64, String> {
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
     let now = SystemTime::now();
     let time = match humantime::parse_duration(text) {
         Ok(ago) => now.checked_sub(ago),
@@ -173,8 +173,7 @@ impl ExplainArgs {
             }
             return match kind.as_str() {
                 "service" => {
-                    // `synod ps` and `synod errors` print the job `shop-web` as `shop/web`.
-                    let service = name("NAME")?.trim_start_matches("default/").replace('/', "-");
+                    let service = crate::job::full_name(name("NAME")?);
                     match &self.note {
                         Some(note) => {
                             explain_service::add_note(connect, &service, self.at, note).await
@@ -194,19 +193,30 @@ impl ExplainArgs {
                 )),
             };
         }
-        let diagnosis = match (&self.data_dir, self.at) {
+        let mut recent = None;
+        let mut diagnosis = match (&self.data_dir, self.at) {
             (Some(dir), _) if self.changes => {
                 serde_json::json!(load_timeline(&recorder_dir(dir)?).all())
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
             (Some(dir), time_ms) => diagnose_records(dir, time_ms.unwrap_or(u64::MAX))?,
-            (None, time_ms) => diagnosis_at(&self.connect, time_ms).await?,
+            (None, Some(time_ms)) => diagnosis_at(&self.connect, Some(time_ms)).await?,
+            (None, None) => {
+                let past = async { Ok(incidents::recent(&self.connect).await) };
+                let diagnosis;
+                (diagnosis, recent) = tokio::try_join!(diagnosis_at(&self.connect, None), past)?;
+                diagnosis
+            }
         };
+        if let Some((fields, recent)) = diagnosis.as_object_mut().zip(recent.as_ref()) {
+            fields.insert("last_day".into(), serde_json::json!(recent));
+        }
         match self.connect.output {
             OutputFormat::Json => println!("{}", scoped_json(diagnosis, "remedy")),
             OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
             OutputFormat::Text => {
-                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE))
+                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE));
+                print!("{}", incidents::format_recent(&recent.unwrap_or_default()));
             }
         }
         Ok(())

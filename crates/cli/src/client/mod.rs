@@ -18,6 +18,7 @@ mod explain;
 mod explain_request;
 mod explain_service;
 mod files;
+mod incidents;
 pub(crate) mod join_tokens;
 mod keys;
 mod leases;
@@ -133,6 +134,8 @@ pub enum ClientCommand {
     Endpoint(endpoint::EndpointArgs),
     /// Diagnose cluster problems: location, cause and remedy
     Explain(explain::ExplainArgs),
+    /// List open and past incidents, or show one with its evidence
+    Incidents(incidents::IncidentsArgs),
     /// Show all incidents and warnings; exit with 1 if action is needed
     Doctor(explain::DoctorArgs),
     /// Discard superseded versions up to a revision
@@ -200,6 +203,7 @@ impl ClientCommand {
                 ClientCommand::Status(a) => a.run().await,
                 ClientCommand::Endpoint(a) => a.run().await,
                 ClientCommand::Explain(a) => a.run().await,
+                ClientCommand::Incidents(a) => a.run().await,
                 ClientCommand::Doctor(a) => a.run().await,
                 ClientCommand::Compact(a) => a.run().await,
                 ClientCommand::Alarm(a) => a.run().await,

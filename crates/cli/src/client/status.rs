@@ -2,7 +2,7 @@
 
 use super::diagnosis::DiagnosisView;
 use super::node_http::get_body;
-use super::{ConnectArgs, endpoint, explain};
+use super::{ConnectArgs, endpoint, explain, explain_service};
 use crate::CliResult;
 use clap::Args;
 use serde_json::{Value, json};
@@ -15,6 +15,9 @@ use synod_supervisor::line;
 /// Arguments of `synod status`.
 #[derive(Args)]
 pub struct StatusArgs {
+    /// Show this service instead of the cluster, as `synod explain service` does
+    #[arg(conflicts_with = "ready")]
+    service: Option<String>,
     /// Check a single node instead: exit with 0 if the first reachable endpoint is ready to serve,
     /// otherwise with 1
     #[arg(long)]
@@ -38,6 +41,10 @@ impl StatusArgs {
     pub(crate) async fn run(self) -> CliResult {
         if self.ready {
             return super::ready::check(&self.connect).await;
+        }
+        if let Some(name) = &self.service {
+            return explain_service::explain(&self.connect, &crate::job::full_name(name), None)
+                .await;
         }
         let mut client = ClusterClient::new(self.connect.open().await?);
         // Not linearizable, so that it works without a quorum.

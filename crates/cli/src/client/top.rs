@@ -49,7 +49,8 @@ pub struct TopArgs {
 }
 
 impl TopArgs {
-    pub(crate) async fn run(self) -> CliResult {
+    pub(crate) async fn run(mut self) -> CliResult {
+        self.service = self.service.as_deref().map(crate::job::full_name);
         if !(0.1..=3_600.0).contains(&self.every) {
             return Err("--every must be between 0.1 and 3600 seconds".into());
         }

@@ -8,22 +8,8 @@ use synod_diagnose_services::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::printable;
 
-/// Fetches a service's usage, now or at a past time in Unix milliseconds. It also takes the names that
-/// the everyday commands take.
+/// Fetches a service's usage, now or at a past time in Unix milliseconds.
 pub(super) async fn fetch(
-    connect: &ConnectArgs,
-    service: &str,
-    at_ms: Option<u64>,
-) -> CliResult<ServiceUsage> {
-    let usage = fetch_exact(connect, service, at_ms).await?;
-    let is_unknown = usage.instances.is_empty() && usage.calls.is_empty();
-    match is_unknown.then(|| crate::job::full_name(service)).flatten() {
-        Some(name) => fetch_exact(connect, &name, at_ms).await,
-        None => Ok(usage),
-    }
-}
-
-async fn fetch_exact(
     connect: &ConnectArgs,
     service: &str,
     at_ms: Option<u64>,

@@ -1,11 +1,12 @@
 use super::*;
+use crate::round::Round;
 use serde_json::json;
-use synod_diagnose::Certainty;
+use synod_diagnose::{Certainty, Node, QuotedError};
 use synod_jobs::{
     Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
 };
 use synod_kv_services::Error;
-use synod_notify::{Ledger, Matchers, Outbox};
+use synod_notify::{Matchers, Receiver, Tracker};
 
 const OOM: RunEnd = RunEnd::OutOfMemory { limit: 1 << 20 };
 const EXIT: RunEnd = RunEnd::Exited { code: 7 };
@@ -43,6 +44,22 @@ fn incident(cause: Cause, node: &str) -> Incident {
         remedy: "see shop-eu-web".into(),
         since_ms: None,
         context: Default::default(),
+    }
+}
+
+fn diagnosis(incidents: Vec<Incident>) -> Option<Diagnosis> {
+    Some(Diagnosis { incidents, ..synod_diagnose::analyze(Vec::new(), &[]) })
+}
+
+impl Observation {
+    /// Returns what a receiver is told once all symptoms have lasted.
+    fn findings(&self, name: &str, receiver: &Receiver) -> Vec<Finding> {
+        let mut tracker = Tracker::default();
+        for second in 0..40 {
+            tracker.observe(&self.symptoms(), |_, _| false, self.now_ms + second * 1_000);
+        }
+        let round = Round::lead(&mut tracker, self.clone());
+        round.silence(round.findings(name, receiver), receiver)
     }
 }
 
@@ -117,11 +134,11 @@ fn team_hears_nothing_of_the_cluster_or_its_neighbours() {
     let alert = |name, service| json!({ "labels": { "alertname": name, "service": service }, "state": "firing" });
     let observation = Observation {
         jobs: Arc::new(jobs),
-        incidents: vec![
+        diagnosis: diagnosis(vec![
             incident(Cause::ClientsSuffer, "shop-web"),
             incident(Cause::ServiceDown, "shop-eu-web"),
             incident(Cause::NodeDown, "shop-web"),
-        ],
+        ]),
         alerts: Arc::new(vec![
             alert("Slow", "shop-web"),
             alert("Slow", "shop-eu-web"),
@@ -131,12 +148,14 @@ fn team_hears_nothing_of_the_cluster_or_its_neighbours() {
         failing_receivers: vec!["ops".into(), "pager".into()],
         ..Observation::default()
     };
-    assert_eq!(observation.findings("ops", &receiver(None, 0)).len(), 8);
+    assert_eq!(observation.findings("ops", &receiver(None, 0)).len(), 6);
     let own = observation.findings("ops", &receiver(Some("shop"), 0));
     let causes: Vec<&str> = own.iter().map(|finding| &*finding.cause).collect();
-    assert_eq!(causes, ["crash loop", "clients suffer", "Slow"]);
-    assert_eq!((&*own[0].output, &own[0].key), ("shop's error", &own[1].key));
-    assert!(!format!("{own:?}").contains("shop-eu"), "{own:?}");
+    assert_eq!(causes, ["Slow", "crash loop"]);
+    assert_eq!(own[1].output, "shop's error");
+    let views = observation.symptoms().into_iter().filter_map(|one| one.team_view);
+    let own: Vec<Finding> = views.filter(|one| one.application == "shop").collect();
+    assert!(own.len() == 3 && !format!("{own:?}").contains("shop-eu"), "{own:?}");
 }
 
 #[test]
@@ -204,9 +223,11 @@ fn alerts_about_one_disk_make_one_message() {
         |name, state| json!({ "labels": { "alertname": name, "node": "n2" }, "state": state });
     let alerts = vec![alert("SynodDiskNearlyFull", "pending"), alert("SynodDiskFillsUp", "firing")];
     let observation = Observation { alerts: Arc::new(alerts), ..Observation::default() };
-    let [first, second] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
-    assert_eq!((first.delay_ms, &*first.machine, &*first.key), (0, "n2", "disk nearly full/n2"));
-    assert_eq!(first.key, second.key);
+    let [one] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
+    assert_eq!(
+        [&one.cause, &one.machine, &one.key],
+        ["SynodDiskFillsUp", "n2", "disk nearly full/n2"]
+    );
 }
 
 /// Returns the causes that are reported when the service `shop-db` is down, and its clients suffer.
@@ -214,7 +235,8 @@ fn causes_for_db(db: JobRecord, mut jobs: JobSnapshot) -> Vec<String> {
     jobs.jobs.insert("shop-db".into(), stored(db));
     let incidents =
         [Cause::ClientsSuffer, Cause::ServiceDown].map(|c| incident(c, "shop-db")).into();
-    let observation = Observation { jobs: Arc::new(jobs), incidents, ..Observation::default() };
+    let (jobs, diagnosis) = (Arc::new(jobs), diagnosis(incidents));
+    let observation = Observation { jobs, diagnosis, ..Observation::default() };
     observation.findings("ops", &receiver(None, 0)).into_iter().map(|one| one.cause).collect()
 }
 
@@ -235,10 +257,10 @@ fn stopped_service_is_reported_only_while_its_application_suffers_from_that() {
 #[test]
 fn lost_volume_speaks_for_the_verdict_on_its_service() {
     let (db, mut jobs) = (shop_db(), JobSnapshot::default());
-    assert_eq!(causes_for_db(db.clone(), jobs.clone()), ["clients suffer", "service down"]);
+    assert_eq!(causes_for_db(db.clone(), jobs.clone()), ["clients suffer"]);
     let lost = VolumeRecord { node: "a".into(), ..VolumeRecord::default() };
     jobs.volumes.insert((db.job.volumes[0].name.clone(), 0), stored(lost));
-    assert_eq!(causes_for_db(db, jobs), ["service down", "clients suffer"]);
+    assert_eq!(causes_for_db(db, jobs), ["service down"]);
 }
 
 /// Returns the state in which `shop-web`, which has a secret, keeps crashing with this output.
@@ -268,7 +290,8 @@ fn passwords_and_secrets_reach_no_receiver() {
     let printed = "postgres://u:pw@db refuses sk_live_1";
     let mut observation = crashing(printed);
     let evidence = vec![printed.into()];
-    observation.incidents.push(Incident { evidence, ..incident(Cause::ServiceDown, "shop-web") });
+    observation.diagnosis =
+        diagnosis(vec![Incident { evidence, ..incident(Cause::ServiceDown, "shop-web") }]);
     for (stored, output) in [(Some("sk_live_1"), "postgres://u:***@db refuses ***"), (None, "")] {
         let read = |_: &str| stored.map(bytes::Bytes::from).ok_or(Error::Denied);
         observation.secrets =
@@ -276,7 +299,7 @@ fn passwords_and_secrets_reach_no_receiver() {
         for owner in [None, Some("shop")] {
             let findings = observation.findings("ops", &receiver(owner, 0));
             assert_eq!(findings[0].output, output);
-            let all = format!("{findings:?}");
+            let all = format!("{:?}", observation.symptoms());
             assert!(!all.contains("sk_live") && !all.contains(":pw@"), "{all}");
         }
     }
@@ -294,17 +317,42 @@ fn secret_of_a_version_that_was_rolled_back_is_masked() {
 }
 
 #[test]
-fn finding_whose_source_cannot_be_read_is_not_resolved() {
+fn harm_whose_source_cannot_be_read_is_unknown() {
     let unreadable = [("synod/job/job/shop-web".to_owned(), 1)].into();
     let jobs = Arc::new(JobSnapshot { unreadable, ..JobSnapshot::default() });
-    let observation = Observation { jobs, lacks_alerts: true, ..Observation::default() };
-    for (key, is_resolved) in [("alert/1", false), ("job/shop-web", false), ("job/blog-web", true)]
-    {
-        let mut outbox = Outbox::new(Ledger::default(), 0);
-        outbox.observe(&[Finding { key: key.into(), ..Finding::default() }], 0);
-        outbox.record(Ok(()), 0);
-        outbox.keep_open(|key| observation.is_unknown(key), 60_000);
-        outbox.observe(&[], 60_000);
-        assert_eq!(outbox.due(60_000).is_some(), is_resolved, "{key}");
+    let nodes = vec![Node { name: "n2".into(), ..Node::default() }];
+    let blind_to = vec![Cause::ClientsSuffer];
+    let diagnosis = diagnosis(Vec::new()).map(|all| Diagnosis { nodes, blind_to, ..all });
+    let observation = Observation { jobs, diagnosis, lacks_alerts: true, ..Observation::default() };
+    for (key, cause, is_unknown) in [
+        ("alert/1", "Slow", true),
+        ("job/shop-web", "crash loop", true),
+        ("job/blog-web", "crash loop", false),
+        ("job/blog-web", "clients suffer", true),
+        ("slow disk/n2", "slow disk", true),
+        ("link cut/n1-n2", "link cut", true),
+        ("slow disk/n1", "slow disk", false),
+        ("node/n2", "node down", false),
+    ] {
+        assert_eq!(observation.is_unknown(key, cause), is_unknown, "{key}");
     }
+    assert!(Observation::default().is_unknown("node/n2", "node down"));
+}
+
+#[test]
+fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_error() {
+    let mut jobs = JobSnapshot::default();
+    for application in ["blog", "shop"] {
+        add_service(&mut jobs, application, Rollout::default());
+    }
+    let mut verdict = incident(Cause::ClientsSuffer, "db");
+    verdict.summary = "Requests to blog-web fail. The problem may begin at db".into();
+    verdict.context.harmed = vec!["shop-web".into(), "blog-web".into()];
+    verdict.context.errors = vec![QuotedError { message: "KeyError".into(), ..Default::default() }];
+    let (jobs, diagnosis) = (Arc::new(jobs), diagnosis(vec![verdict]));
+    let observation = Observation { jobs, diagnosis, ..Observation::default() };
+    let [blog, shop] = &observation.findings("ops", &receiver(None, 0))[..] else { panic!() };
+    assert_eq!([&blog.key, &shop.key], ["job/blog-web", "job/shop-web"]);
+    assert!(blog.title.starts_with("Requests to blog-web") && blog.details[0].contains("KeyError"));
+    assert_eq!(shop.title, "The service shop-web is affected. The problem may begin at db");
 }

@@ -129,10 +129,11 @@ impl Cluster {
         let outbox = process.outbox.get_or_insert_with(|| Outbox::new(replica.clone(), now_ms));
         outbox.absorb(notes, RECEIVER, now_ms);
         match &mandate {
-            Some(mandate) => outbox.observe_some(&mandate.select(findings, false), now_ms),
+            Some(mandate) => outbox.observe(&mandate.select(findings, false), now_ms),
             None => outbox.observe(&findings, now_ms),
         };
         if leads {
+            outbox.resolve(|_, _| false, now_ms);
             self.ledger = outbox.ledger().clone();
         }
         let Some(message) = outbox.due(now_ms).cloned() else { return };

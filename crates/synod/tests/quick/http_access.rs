@@ -49,6 +49,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/leadership", "metrics"),
     ("GET", "/synod/diagnosis", "metrics"),
     ("GET", "/synod/incidents", "metrics"),
+    ("GET", "/synod/incident-records", "metrics"),
     ("GET", "/synod/signals", "metrics"),
     ("GET", "/synod/changes", "metrics"),
     ("GET", "/synod/checks?service=a", "metrics"),

@@ -59,11 +59,12 @@ pub(in crate::job) fn read_project(
     }
 }
 
-/// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here.
-pub(crate) fn full_name(name: &str) -> Option<String> {
+/// Returns the job behind `APPLICATION/SERVICE`, or behind a service of the Compose file here. Any other
+/// name is a full one. It asks no node, so it works without a quorum.
+pub(crate) fn full_name(name: &str) -> String {
     if let Some((application, service)) = name.split_once('/') {
-        return Some(format!("{application}-{service}"));
+        return synod_jobs::qualified_name(application, service);
     }
-    let services = read_project(None, &[]).ok()??.services;
-    services.into_iter().find(|service| service.name == name).map(|service| service.job.name)
+    let mut services = read_project(None, &[]).ok().flatten().into_iter().flat_map(|p| p.services);
+    services.find(|service| service.name == name).map_or(name.into(), |service| service.job.name)
 }

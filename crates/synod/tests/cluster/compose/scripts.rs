@@ -365,6 +365,11 @@ fn crash_loop_is_notified_once_although_the_sender_dies() {
 }
 
 #[test]
+fn each_harm_is_notified_once_and_recorded_through_a_change_of_leader() {
+    run("incidents.records", &[], &[]);
+}
+
+#[test]
 fn twenty_incidents_are_notified_and_resolved_through_five_kills() {
     run("incidents.notify_faults", &[], &["kills".into()]);
 }

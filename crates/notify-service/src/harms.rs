@@ -1,0 +1,206 @@
+//! Turns the diagnosis into one symptom for each harm, whichever service it blames. It does no I/O.
+
+use crate::findings::{OUTAGE_WEIGHT, Observation};
+use synod_diagnose::{Cause, Diagnosis, Incident, is_outside};
+use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
+use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
+use synod_notify::{Finding, Symptom};
+
+/// How long an incident must last, so that restarting a node wakes nobody.
+const INCIDENT_DELAY_MS: u64 = 30_000;
+
+/// Returns a finding with an incident's texts.
+fn describe(incident: &Incident) -> Finding {
+    let Incident { cause, summary, impact, evidence, remedy, context, since_ms, .. } = incident;
+    let changes = context.all_changes().map(|change| format!("after: {}", change.summary));
+    // A chat cuts a long message, which must keep the first error and the changes.
+    let mut errors = context.errors.iter().map(ToString::to_string);
+    let first = errors.next().into_iter().chain(Some(impact.clone()).filter(|one| !one.is_empty()));
+    Finding {
+        cause: cause.to_string(),
+        title: summary.clone(),
+        details: first.chain(changes).chain(errors).chain(evidence.iter().cloned()).collect(),
+        remedy: remedy.clone(),
+        page: "incidents".into(),
+        since_ms: since_ms.unwrap_or(0),
+        ..Finding::default()
+    }
+}
+
+/// Returns whether an incident's first sentence is about this service.
+fn is_subject(incident: &Incident, service: &str) -> bool {
+    let sentence = incident.summary.split(". ").next().unwrap_or_default();
+    match incident.cause {
+        Cause::ClientsSuffer => sentence.split(' ').any(|word| word == service),
+        _ => incident.node == service,
+    }
+}
+
+/// Returns a finding about one of the services that an incident harms.
+fn describe_for(incident: &Incident, service: &str) -> Finding {
+    let mut finding = Finding {
+        origin: incident.node.clone(),
+        lacks_cause: incident.context.errors.is_empty(),
+        ..describe(incident)
+    };
+    if !is_subject(incident, service) {
+        let origin = &incident.node;
+        finding.title =
+            format!("The service {service} is affected. The problem may begin at {origin}");
+    }
+    finding
+}
+
+fn cluster_symptom(incident: &Incident) -> Option<Symptom> {
+    let Incident { cause, node, .. } = incident;
+    let key = match cause {
+        // A stand-in reports the first cell's quorum.
+        Cause::NoQuorum | Cause::NoLeader if node.is_empty() => return None,
+        // One outage of a node goes through several of these.
+        Cause::NodeDown
+        | Cause::LeaderDown
+        | Cause::NodeEnded
+        | Cause::NodeStartsSlowly
+        | Cause::NodeStandsStill
+        | Cause::NodeCutOff
+        | Cause::WorkerLost => format!("node/{node}"),
+        _ => format!("{cause}/{node}"),
+    };
+    let finding = Finding { key, machine: node.clone(), ..describe(incident) };
+    Some(Symptom { finding, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
+}
+
+fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
+    match incident.cause {
+        Cause::ServiceDown => OUTAGE_WEIGHT - 1,
+        Cause::ClientsSuffer => {
+            let verdicts = diagnosis.verdicts.iter().filter(|one| one.origin == incident.node);
+            let points = verdicts.flat_map(|one| one.fingerprint.values());
+            points.map(|one| one.unsigned_abs()).fold(1, u32::saturating_add).min(OUTAGE_WEIGHT - 2)
+        }
+        _ => 0,
+    }
+}
+
+impl Observation {
+    /// Returns the symptoms in the diagnosis.
+    pub(crate) fn diagnosed(&self) -> Vec<Symptom> {
+        let Some(diagnosis) = &self.diagnosis else { return Vec::new() };
+        let mut symptoms = Vec::new();
+        for incident in &diagnosis.incidents {
+            if !incident.cause.is_about_service() {
+                symptoms.extend(cluster_symptom(incident));
+                continue;
+            }
+            let mut harmed = incident.harmed();
+            if !harmed.iter().all(|name| is_outside(name)) {
+                harmed.retain(|name| !is_outside(name));
+            }
+            harmed.sort_by_key(|name| !is_subject(incident, name));
+            let weight = weight(diagnosis, incident);
+            let own = harmed.into_iter().filter_map(|name| self.service_symptom(incident, name));
+            symptoms.extend(own.map(|symptom| Symptom { weight, ..symptom }));
+        }
+        symptoms
+    }
+
+    /// Returns whether the diagnosis cannot show the harm with this key and cause, if it exists.
+    pub(crate) fn cannot_diagnose(&self, key: &str, cause: &str) -> bool {
+        let parse = |name: &str| Cause::ALL.iter().copied().find(|one| one.as_str() == name);
+        let Some(diagnosis) = &self.diagnosis else { return parse(cause).is_some() };
+        match key.split_once('/') {
+            // A node that does not answer reports neither its disk nor its links.
+            Some((kind, place)) if parse(kind).is_some() => {
+                let mut silent = diagnosis.nodes.iter().filter(|node| node.signals.is_none());
+                silent.any(|node| format!("-{place}-").contains(&format!("-{}-", node.name)))
+            }
+            _ => parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause)),
+        }
+    }
+
+    fn record(&self, job: &str) -> Option<&JobRecord> {
+        self.jobs.jobs.get(job).map(|stored| &stored.record)
+    }
+
+    /// Returns whether a service's application still runs, and so may need it.
+    fn has_running_sibling(&self, record: &JobRecord) -> bool {
+        let application = record.job.application_name();
+        let mut records = self.jobs.jobs.values().map(|stored| &stored.record);
+        application != DEFAULT_APPLICATION
+            && records.any(|other| {
+                other.job.is_service
+                    && !other.stopped
+                    && other.job.application_name() == application
+            })
+    }
+
+    /// Describes a harm from the diagnosis that its team gets, which names no other application.
+    fn team_finding(&self, application: &str, cause: Cause, service: &str) -> Finding {
+        let incidents = self.team_incidents.get(application).into_iter().flatten();
+        let own = incidents.filter(|one| one.harmed().contains(&service));
+        match own.min_by_key(|one| one.cause != cause) {
+            Some(incident) => describe_for(incident, service),
+            None => Finding {
+                cause: cause.to_string(),
+                title: format!("The service {service} is affected by a problem elsewhere"),
+                remedy: "`synod explain` shows what is known".into(),
+                lacks_cause: true,
+                ..Finding::default()
+            },
+        }
+    }
+
+    /// Adds what the records of jobs know about a finding's service.
+    fn add_job(&self, finding: &mut Finding, record: &JobRecord) {
+        let name = &record.job.name;
+        if let Some(exit) = self.exits(record).find(|exit| exit.task.healthy_ms.is_none()) {
+            finding.details.push(exit.describe());
+            finding.output.clone_from(&exit.backoff.stderr);
+        }
+        // A silence for a machine's maintenance covers the services that wait for it.
+        let mut volumes = self.jobs.volumes.iter().map(|(key, stored)| (key, &stored.record.node));
+        let lost = volumes.find(|(key, machine)| {
+            !self.jobs.offers.contains_key(*machine)
+                && self
+                    .jobs
+                    .volume_users(key)
+                    .iter()
+                    .any(|user| user == name || *user == finding.origin)
+        });
+        finding.machine = lost.map(|(_, machine)| machine.clone()).unwrap_or_default();
+        finding.lacks_cause &= finding.output.is_empty() && finding.machine.is_empty();
+    }
+
+    fn service_symptom(&self, incident: &Incident, service: &str) -> Option<Symptom> {
+        let (cause, record) = (incident.cause, self.record(service));
+        // An unfinished release does not end with the state of that job.
+        let is_release = cause == Cause::ReleaseUnfinished;
+        let running = record.filter(|_| !is_release);
+        let is_needed = |one| cause == Cause::ClientsSuffer && self.has_running_sibling(one);
+        if running.is_some_and(|one| one.stopped && !is_needed(one)) {
+            return None;
+        }
+        let application = record.map(|one| one.job.application_name());
+        let complete = |mut finding: Finding| {
+            finding.key = format!("{}/{service}", if is_release { "unfinished" } else { "job" });
+            (finding.service, finding.application) =
+                (service.into(), application.unwrap_or_default().into());
+            finding.lacks_cause &= !is_release;
+            if let Some(record) = running {
+                finding.page = format!("jobs/{service}");
+                self.add_job(&mut finding, record);
+            }
+            finding
+        };
+        // A new version may take this long to become healthy.
+        let mut involved = running.into_iter().chain(self.record(&incident.node));
+        let is_deployed = !is_release && involved.any(|one| one.rollout.in_progress);
+        Some(Symptom {
+            finding: complete(describe_for(incident, service)),
+            team_view: application.map(|name| complete(self.team_finding(name, cause, service))),
+            link: format!("job/{}", incident.node),
+            delay_ms: INCIDENT_DELAY_MS + if is_deployed { HEALTHY_DEADLINE_MS } else { 0 },
+            weight: 0,
+        })
+    }
+}

@@ -1,0 +1,277 @@
+//! The records of incidents in the keyspace, which the leader writes and any node lists.
+//!
+//! | key below `synod/keyring/incident/` | content |
+//! |---|---|
+//! | `open/ID` | an open incident |
+//! | `past/END-ID` | one that has ended |
+//! | `fence` | nothing. Each write is conditional on its revision, so a deposed leader overwrites nothing |
+//!
+//! **Invariant**: a record that cannot be decoded is neither overwritten nor deleted.
+
+use crate::Service;
+use crate::routes::{Refusal, invalid};
+use crate::store::Store;
+use http::StatusCode;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use synod_http::{Caller, Request};
+use synod_jobs::now_ms;
+use synod_kv_coordination::txn::{between, change_if, delete, mod_revision_eq, put, single_key};
+use synod_kv_coordination::{
+    AuthAction, JOB_RECORDS, KEYRING, RequiredAccess, SERVICES, prefix_range,
+};
+use synod_kv_services::Result;
+use synod_kv_state::{Command, KeyPermission, KeyRange, Outcome};
+use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
+use synod_notify::api::{IncidentInfo, IncidentState};
+use synod_notify::{Finding, IncidentRecord, PastIncident, Tracker, expired};
+
+/// Maximum expired records that one write deletes.
+const DELETIONS_MAX: usize = 40;
+
+/// The metrics of incidents.
+pub const METRICS: &[Family] = &[
+    gauge("synod_incidents_open", "Number of open incidents. Only the leader reports it."),
+    counter(
+        "synod_incident_writes_failed_total",
+        "Number of this node's failed attempts to store the records of incidents.",
+    ),
+];
+
+#[derive(Default)]
+pub(crate) struct IncidentMetrics {
+    pub open: Gauge,
+    pub failed_writes: Counter,
+}
+
+impl IncidentMetrics {
+    pub fn write(&self, page: &mut MetricsPage, is_leader: bool) {
+        page.describe(METRICS);
+        page.samples(METRICS[0].name, is_leader.then(|| (String::new(), self.open.get())));
+        page.samples(METRICS[1].name, [(String::new(), self.failed_writes.get())]);
+    }
+}
+
+/// Returns a key below the keyring, where clients cannot write.
+fn key(rest: &str) -> String {
+    format!("{KEYRING}/incident/{rest}")
+}
+
+fn open_key(id: &str) -> String {
+    key(&format!("open/{id}"))
+}
+
+fn past_key(until_ms: u64, id: &str) -> String {
+    key(&format!("past/{until_ms:020}-{id}"))
+}
+
+impl Store {
+    fn records(&self, range: &KeyRange) -> Result<Vec<IncidentRecord>> {
+        Ok(self
+            .page(range)?
+            .iter()
+            .filter_map(|kv| serde_json::from_slice(&kv.value).ok())
+            .collect())
+    }
+
+    pub fn open_incidents(&self) -> Result<Vec<IncidentRecord>> {
+        self.records(&prefix_range(open_key("").as_bytes()))
+    }
+
+    fn past_incidents(&self, since_ms: u64) -> Result<Vec<IncidentRecord>> {
+        self.records(&between(past_key(since_ms, ""), prefix_range(key("past/").as_bytes()).end))
+    }
+
+    /// Returns whether the cluster has jobs, services or incidents. The clients of a cluster that only
+    /// stands in for etcd expect no writes but their own.
+    pub fn keeps_incidents(&self) -> bool {
+        let published = self.0.handle().published();
+        [JOB_RECORDS, SERVICES, &key("")].iter().any(|prefix| {
+            published.page(&prefix_range(prefix.as_bytes()), 1, 1).is_ok_and(|kvs| !kvs.is_empty())
+        })
+    }
+}
+
+/// What the leader knows about the stored records.
+pub(crate) struct Archive {
+    fence_revision: i64,
+    past: Vec<PastIncident>,
+}
+
+impl Archive {
+    /// Reads the records, and has the tracker continue the open ones. Call it after a barrier.
+    pub fn load(store: &Store, tracker: &mut Tracker) -> Result<Archive> {
+        // Reading the fence first makes the next write fail if anything changes meanwhile.
+        let fence = store.page(&single_key(key("fence")))?.pop();
+        let past = store.past_incidents(0)?.iter().filter_map(IncidentRecord::as_past).collect();
+        tracker.adopt(store.open_incidents()?, now_ms());
+        Ok(Archive { fence_revision: fence.map_or(0, |kv| kv.mod_revision), past })
+    }
+
+    /// Stores the tracker's changes, and deletes expired records. Returns `false` if the archive is
+    /// out of date, and nothing was written.
+    pub async fn save(&mut self, store: &Store, tracker: &mut Tracker) -> Result<bool> {
+        let records = tracker.unsaved();
+        let mut dropped = expired(&self.past, now_ms());
+        dropped.retain(|one| records.iter().all(|record| record.id != one.id));
+        let dropped: Vec<PastIncident> = dropped.into_iter().take(DELETIONS_MAX).cloned().collect();
+        if records.is_empty() && dropped.is_empty() {
+            return Ok(true);
+        }
+        let mut changes = vec![put(key("fence"), "", 0)];
+        for record in &records {
+            let (id, json) = (&record.id, json!(record).to_string());
+            match record.until_ms {
+                None => changes.push(put(open_key(id), json, 0)),
+                Some(until_ms) => changes.extend([
+                    delete(single_key(open_key(id))),
+                    put(past_key(until_ms, id), json, 0),
+                ]),
+            }
+        }
+        changes
+            .extend(dropped.iter().map(|one| delete(single_key(past_key(one.until_ms, &one.id)))));
+        let txn = change_if(vec![mod_revision_eq(key("fence"), self.fence_revision)], changes);
+        let (outcome, meta) = store.0.commit(&Command::Txn(txn)).await?;
+        if !matches!(outcome, Outcome::Txn(result) if result.succeeded) {
+            return Ok(false);
+        }
+        self.fence_revision = meta.revision;
+        let ended: Vec<PastIncident> = records.iter().filter_map(IncidentRecord::as_past).collect();
+        self.past.retain(|one| !dropped.contains(one) && !ended.contains(one));
+        self.past.extend(ended);
+        tracker.mark_saved(records);
+        Ok(true)
+    }
+}
+
+/// The rights of a caller that decide what a record shows.
+#[derive(Clone, Copy)]
+struct Rights {
+    sees_cluster: bool,
+    reads_jobs: bool,
+    reads_series: bool,
+    /// Whether it was granted the record's application.
+    is_team: bool,
+}
+
+/// Returns a record as a caller may see it, or `None` if it may not.
+fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
+    let IncidentRecord { id, harm, harms, former_harms, since_ms, until_ms, worst, .. } = record;
+    let is_alert = harm.starts_with("alert/");
+    let may_read =
+        if is_alert { rights.reads_series } else { rights.reads_jobs || worst.service.is_empty() };
+    let finding = match record.team_view {
+        _ if rights.sees_cluster && may_read => worst,
+        Some(view) if rights.is_team => view,
+        _ if rights.sees_cluster => Finding {
+            title: if is_alert { worst.cause.clone() } else { worst.title },
+            details: vec![synod_diagnose::HIDDEN_OUTPUT.into()],
+            output: String::new(),
+            remedy: String::new(),
+            ..worst
+        },
+        _ => return None,
+    };
+    let (state, until_ms) = match until_ms {
+        _ if finding.is_event => (IncidentState::Event, Some(since_ms)),
+        Some(_) => (IncidentState::Resolved, until_ms),
+        None if record.is_unknown => (IncidentState::Unknown, None),
+        None => (IncidentState::Open, None),
+    };
+    let others = harms.into_keys().chain(former_harms).filter(|key| *key != harm);
+    let Finding {
+        cause,
+        application,
+        service,
+        machine,
+        origin,
+        title,
+        details,
+        output,
+        remedy,
+        ..
+    } = finding;
+    Some(IncidentInfo {
+        id,
+        state,
+        since_ms,
+        until_ms,
+        harms: [harm.clone()].into_iter().chain(others).collect(),
+        cause,
+        application,
+        service,
+        machine,
+        origin,
+        title,
+        details,
+        output,
+        remedy,
+    })
+}
+
+impl Service {
+    /// Lists the incidents in this node's replica, which needs no quorum.
+    pub(crate) async fn list_incidents(
+        self: Arc<Self>,
+        request: Request,
+        caller: &Caller,
+    ) -> std::result::Result<Value, Refusal> {
+        let query = request.uri().query().unwrap_or_default();
+        let since = query.split('&').find_map(|pair| pair.strip_prefix("since=")).unwrap_or("0");
+        let since_ms: u64 = since
+            .parse()
+            .map_err(|_| invalid("since is not a number of milliseconds since 1970".into()))?;
+        let service = self.clone();
+        let read = move || -> Result<_> {
+            Ok([service.store.open_incidents()?, service.store.past_incidents(since_ms)?].concat())
+        };
+        let failed =
+            |e: tokio::task::JoinError| Refusal(StatusCode::SERVICE_UNAVAILABLE, e.to_string());
+        let mut records = tokio::task::spawn_blocking(read).await.map_err(failed)??;
+        // An incident that ends between the two reads is in both.
+        records.sort_by_key(|one| {
+            (std::cmp::Reverse(one.since_ms), one.id.clone(), one.until_ms.is_none())
+        });
+        records.dedup_by(|a, b| a.id == b.id);
+        let [sees_cluster, reads_jobs, reads_series] =
+            [RequiredAccess::READ_NODE, RequiredAccess::READ_JOBS, RequiredAccess::READ_SERIES]
+                .map(|access| self.allows(caller, AuthAction::Call(access)));
+        let shown = records.into_iter().filter_map(|record| {
+            let is_team = self.is_team(caller, &record.worst.application, KeyPermission::Read);
+            show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })
+        });
+        Ok(json!(Vec::from_iter(shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_notify::Symptom;
+
+    #[test]
+    fn each_caller_sees_only_what_its_rights_allow() {
+        let finding = |text: &str| Finding {
+            key: "job/shop-web".into(),
+            service: "shop-web".into(),
+            details: vec![text.into()],
+            output: text.into(),
+            remedy: text.into(),
+            ..Finding::default()
+        };
+        let (finding, team_view) = (finding("all"), Some(finding("own")));
+        let mut tracker = Tracker::default();
+        tracker.observe(&[Symptom { finding, team_view, ..Symptom::default() }], |_, _| false, 1);
+        let seen = |sees_cluster, reads_jobs, is_team| {
+            let rights = Rights { sees_cluster, reads_jobs, reads_series: true, is_team };
+            let info = show(tracker.unsaved().remove(0), rights)?;
+            Some([info.details.concat(), info.output, info.remedy].join(" "))
+        };
+        assert_eq!(seen(true, true, false).unwrap(), "all all all");
+        assert_eq!(seen(true, false, true).unwrap(), "own own own");
+        assert_eq!(seen(false, false, true).unwrap(), "own own own");
+        assert_eq!(seen(true, false, false).unwrap().trim_end(), synod_diagnose::HIDDEN_OUTPUT);
+        assert_eq!(seen(false, false, false), None);
+    }
+}

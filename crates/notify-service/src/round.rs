@@ -1,0 +1,63 @@
+//! The outcome of one round of observation, and each receiver's part of it. It does no I/O.
+
+use crate::findings::Observation;
+use std::collections::BTreeSet;
+use synod_notify::{Finding, OpenIncident, Receiver, Tracker};
+
+#[derive(Default)]
+pub(crate) struct Round {
+    observation: Observation,
+    pub incidents: Vec<OpenIncident>,
+    /// The keys of the harms that have not ended.
+    harms: BTreeSet<String>,
+}
+
+impl Round {
+    /// Advances the incidents.
+    pub fn lead(tracker: &mut Tracker, observation: Observation) -> Round {
+        let is_unknown = |key: &str, cause: &str| observation.is_unknown(key, cause);
+        tracker.observe(&observation.symptoms(), is_unknown, observation.now_ms);
+        Round { incidents: tracker.open(), harms: tracker.harms(), observation }
+    }
+
+    /// Like [`Round::lead`] without a quorum: nothing ends, and only what is seen now counts.
+    pub fn stand_in(tracker: &mut Tracker, observation: Observation) -> Round {
+        tracker.observe(&observation.live_symptoms(), |_, _| true, observation.now_ms);
+        let incidents = tracker.open().into_iter().filter(|one| one.is_seen).collect();
+        Round { incidents, harms: tracker.harms(), observation }
+    }
+
+    /// Returns whether the harm with this key and cause is present, or may be.
+    pub fn continues(&self, key: &str, cause: &str) -> bool {
+        self.harms.contains(key) || self.observation.is_unknown(key, cause)
+    }
+
+    /// Returns the incidents as the receiver `name` may see them.
+    pub fn findings(&self, name: &str, receiver: &Receiver) -> Vec<Finding> {
+        let view = |incident: &OpenIncident| match &receiver.application {
+            Some(own) => incident.team_view.clone().filter(|view| view.application == *own),
+            None => Some(incident.finding.clone()),
+        };
+        let is_news = |finding: &Finding| {
+            finding.key.strip_prefix("receiver/") != Some(name)
+                && (!finding.is_event || finding.since_ms >= receiver.added_ms)
+        };
+        self.incidents
+            .iter()
+            .filter(|one| one.is_confirmed)
+            .filter_map(view)
+            .filter(is_news)
+            .collect()
+    }
+
+    /// Marks the findings to which a silence applies.
+    pub fn silence(&self, mut findings: Vec<Finding>, receiver: &Receiver) -> Vec<Finding> {
+        for finding in &mut findings {
+            finding.is_silenced = self.observation.silences.iter().any(|silence| {
+                (!silence.team_only || receiver.application.is_some())
+                    && silence.applies_to(finding, self.observation.now_ms)
+            });
+        }
+        findings
+    }
+}

@@ -1,0 +1,161 @@
+use super::*;
+use crate::{Finding, Ledger, Outbox};
+use std::ops::Range;
+
+/// Returns a symptom of the service `APPLICATION-NAME`.
+pub(super) fn symptom(service: &str, origin: &str) -> Symptom {
+    let finding = Finding {
+        key: service.into(),
+        application: service.split('-').next().unwrap_or_default().into(),
+        origin: origin.into(),
+        title: service.into(),
+        ..Finding::default()
+    };
+    Symptom { finding, link: origin.into(), delay_ms: 30_000, ..Symptom::default() }
+}
+
+struct Leader {
+    tracker: Tracker,
+    outbox: Outbox,
+    is_blind: bool,
+}
+
+impl Leader {
+    fn new() -> Leader {
+        let outbox = Outbox::new(Ledger::default(), 0);
+        Leader { tracker: Tracker::default(), outbox, is_blind: false }
+    }
+
+    /// Observes the symptoms once a second, and returns each message as `SECOND TITLE`.
+    fn run(&mut self, seconds: Range<u64>, symptoms: &[Symptom]) -> Vec<String> {
+        let (Leader { tracker, outbox, is_blind }, mut messages) = (self, Vec::new());
+        for now_ms in seconds.map(|second| second * 1_000) {
+            tracker.observe(symptoms, |_, _| *is_blind, now_ms);
+            let findings = Vec::from_iter(tracker.open().into_iter().map(|one| one.finding));
+            outbox.observe(&findings, now_ms);
+            outbox.resolve(|key, _| tracker.harms().contains(key), now_ms);
+            if let Some(message) = outbox.due(now_ms) {
+                messages.push(format!("{} {}", now_ms / 1_000, message.title()));
+                outbox.record(Ok(()), now_ms);
+            }
+        }
+        messages
+    }
+}
+
+const NOTHING: [&str; 0] = [];
+
+#[test]
+fn lasting_harm_makes_one_message_and_one_resolution() {
+    let (mut leader, web) = (Leader::new(), [symptom("shop-web", "")]);
+    assert_eq!(leader.run(1..20, &web), NOTHING);
+    assert_eq!(leader.run(20..100, &[]), NOTHING);
+    assert_eq!(leader.run(100..150, &web), ["130 shop-web"]);
+    assert_eq!(leader.run(150..170, &[]), NOTHING);
+    assert_eq!(leader.run(170..181, &web), NOTHING);
+    assert_eq!(leader.run(181..300, &[]), ["210 Resolved after 80 s: shop-web"]);
+    let [record] = &leader.tracker.unsaved()[..] else { panic!() };
+    assert_eq!((record.since_ms, record.until_ms), (100_000, Some(180_000)));
+}
+
+#[test]
+fn later_harm_that_shares_a_database_neither_resolves_the_first_nor_hides_behind_it() {
+    let mut leader = Leader::new();
+    assert_eq!(leader.run(1..300, &[symptom("a-mailer", "a-mailer")]), ["31 a-mailer"]);
+    let both = ["a-blog", "a-mailer"].map(|service| symptom(service, "a-blog"));
+    assert_eq!(leader.run(300..600, &both), ["330 a-blog"]);
+    assert_eq!(leader.run(600..700, &both[1..]), ["629 Resolved after 4 min: a-blog"]);
+}
+
+#[test]
+fn flipping_origin_delays_nothing_and_revises_the_record() {
+    let (mut leader, mut messages) = (Leader::new(), Vec::new());
+    for (round, origin) in (0..10).zip(["a-db", "a-cache"].into_iter().cycle()) {
+        messages.extend(leader.run(round * 10 + 1..round * 10 + 11, &[symptom("a-web", origin)]));
+        assert!(leader.tracker.unsaved().iter().all(|record| record.worst.origin == origin));
+    }
+    assert_eq!(messages, ["31 a-web"]);
+}
+
+#[test]
+fn harms_of_one_fault_share_a_message_within_their_application() {
+    let mut leader = Leader::new();
+    let all = ["a-web", "b-web", "a-db", "a-worker"].map(|service| symptom(service, "a-db"));
+    assert_eq!(leader.run(1..60, &all[..3]), ["31 a-web", "32 b-web"]);
+    assert_eq!(leader.run(60..200, &all), NOTHING);
+    assert_eq!(leader.run(200..260, &all[1..]), NOTHING);
+    assert_eq!(leader.run(260..400, &all[1..2]), ["289 Resolved after 4 min: a-web"]);
+}
+
+#[test]
+fn companion_that_outlasts_the_harm_or_returns_gets_its_own_message() {
+    let both = ["a-web", "a-worker"].map(|service| symptom(service, "a-db"));
+    let mut leader = Leader::new();
+    assert_eq!(leader.run(1..100, &both), ["31 a-web"]);
+    let messages = leader.run(100..400, &both[1..]);
+    assert_eq!(messages, ["219 a-worker", "220 Resolved after 3 min: a-web"]);
+    let mut leader = Leader::new();
+    leader.run(1..100, &both);
+    assert_eq!(leader.run(100..400, &both[..1]), NOTHING);
+    assert_eq!(leader.run(400..500, &both), ["430 a-worker"]);
+}
+
+#[test]
+fn neither_blindness_nor_a_step_of_the_clock_resolves() {
+    let mut leader = Leader::new();
+    leader.run(1..40, &[symptom("a-web", "")]);
+    leader.is_blind = true;
+    assert_eq!(leader.run(40..400, &[]), NOTHING);
+    assert!(leader.tracker.unsaved()[0].is_unknown);
+    leader.is_blind = false;
+    assert_eq!(leader.run(9_000..9_020, &[]), NOTHING);
+    assert_eq!(leader.run(9_020..9_030, &[]).len(), 1);
+}
+
+#[test]
+fn cause_is_told_once_and_the_record_keeps_the_worst_state() {
+    let state = |title: &str, lacks_cause, weight| {
+        let mut symptom = Symptom { weight, ..symptom("a-web", "") };
+        (symptom.finding.title, symptom.finding.lacks_cause) = (title.into(), lacks_cause);
+        symptom.finding.output = "x".repeat(100_000);
+        [symptom]
+    };
+    let mut leader = Leader::new();
+    assert_eq!(leader.run(1..40, &state("fails", true, 9)), ["31 fails"]);
+    assert_eq!(leader.run(40..50, &state("KeyError", false, 3)), ["40 Update: KeyError"]);
+    for (round, later) in (5..).zip([("worst", false, 5), ("vague", true, 9), ("fades", false, 1)])
+    {
+        let symptoms = state(later.0, later.1, later.2);
+        assert_eq!(leader.run(round * 10..round * 10 + 10, &symptoms), NOTHING);
+    }
+    assert_eq!(leader.run(80..200, &[]), ["109 Resolved after 78 s: fails"]);
+    let [record] = &leader.tracker.unsaved()[..] else { panic!() };
+    assert_eq!(record.worst.title, "worst");
+    assert!(serde_json::to_vec(record).unwrap().len() < 3_000);
+}
+
+#[test]
+fn revisions_are_written_ever_more_rarely() {
+    let (mut tracker, mut writes) = (Tracker::default(), 0);
+    for second in 1..86_400 {
+        tracker.observe(&[symptom("a-web", &second.to_string())], |_, _| false, second * 1_000);
+        let records = tracker.unsaved();
+        writes += records.len();
+        tracker.mark_saved(records);
+    }
+    assert!((20..50).contains(&writes), "{writes}");
+}
+
+#[test]
+fn retention_drops_the_old_and_then_the_oldest_of_the_noisiest() {
+    const DAY_MS: u64 = 86_400_000;
+    let past = |application: &str, until_ms: u64| PastIncident {
+        id: until_ms.to_string(),
+        application: application.into(),
+        until_ms,
+    };
+    let mut all = vec![past("quiet", 9 * DAY_MS), past("quiet", 10 * DAY_MS)];
+    all.extend((0..1_000).map(|n| past("noisy", 50 * DAY_MS + n)));
+    assert_eq!(expired(&all[..1_000], 99 * DAY_MS), [&all[0]; 0]);
+    assert_eq!(expired(&all, 100 * DAY_MS), [&all[0], &all[2]]);
+}

@@ -1,0 +1,363 @@
+//! Turns each round of symptoms into incidents.
+
+use super::IncidentRecord;
+use crate::Finding;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use synod_base::is_planted;
+
+/// How long a harm must be absent to have ended. This bridges the gaps in a crash loop.
+pub(crate) const RESOLVE_AFTER_MS: u64 = 30_000;
+/// How long an incident takes new companions. One fault shows in some services later than in others.
+const JOIN_MS: u64 = 120_000;
+/// How long after a harm's end it parts from the others of its incident. The windows of measurements
+/// make the harms of one fault end up to this far apart.
+const PART_AFTER_MS: u64 = 120_000;
+/// The most time that one round counts for, so that neither a pause nor a step of the clock ends a harm.
+const ROUND_MS_MAX: u64 = 5_000;
+/// The least time between two writes of revised evidence. It grows with the incident's age.
+const REVISION_MS_MIN: u64 = 10_000;
+/// Maximum open incidents, and maximum harms of each. Other harms wait for room.
+const OPEN_MAX: usize = 500;
+const HARMS_MAX: usize = 100;
+/// Maximum ended incidents that wait to be stored, and maximum records in one write.
+const UNSAVED_MAX: usize = 500;
+const WRITE_MAX: usize = 20;
+
+/// One sign of the harm that its finding's key names.
+#[derive(Clone, Debug, Default)]
+pub struct Symptom {
+    pub finding: Finding,
+    /// The finding as the team of its application may see it.
+    pub team_view: Option<Finding>,
+    /// The key of the harm from which it may stem, or empty. Linked harms can share an incident.
+    pub link: String,
+    /// How long the harm must last to be an incident. With `u64::MAX`, it only keeps one open.
+    pub delay_ms: u64,
+    /// How bad it is. An incident keeps the evidence of its heaviest symptom.
+    pub weight: u32,
+}
+
+impl Symptom {
+    fn links(&self) -> impl Iterator<Item = &String> {
+        [&self.finding.key, &self.link].into_iter().filter(|key| !key.is_empty())
+    }
+}
+
+/// Returns the symptom that describes the others: the first that has a cause, or else the first.
+fn speaker<'a>(symptoms: impl Iterator<Item = &'a Symptom>) -> Option<&'a Symptom> {
+    symptoms.filter(|one| one.delay_ms != u64::MAX).min_by_key(|one| one.finding.lacks_cause)
+}
+
+/// The current state of an incident.
+#[derive(Clone, Debug)]
+pub struct OpenIncident {
+    pub finding: Finding,
+    pub team_view: Option<Finding>,
+    /// Whether the last round had a symptom of it.
+    pub is_seen: bool,
+    /// Whether any round of this tracker had one. Until then it is not news, because its end may have
+    /// been sent, but not stored.
+    pub is_confirmed: bool,
+}
+
+/// What the rounds have shown of one harm.
+#[derive(Default)]
+struct Sighting {
+    causes: BTreeSet<String>,
+    /// When it began, and when it was last seen; Unix time, ms.
+    since_ms: u64,
+    seen_ms: u64,
+    /// The time for which it was present in all, and for which it has been absent since.
+    present_ms: u64,
+    absent_ms: u64,
+    is_seen: bool,
+    is_unknown: bool,
+}
+
+struct Tracked {
+    record: IncidentRecord,
+    stored: Option<IncidentRecord>,
+    /// The speaker of the last round that had one.
+    latest: Option<Symptom>,
+    /// The keys by which new harms may join. They are those of its first message, because a later
+    /// guess must not hide a new harm behind an old message.
+    links: BTreeSet<String>,
+    age_ms: u64,
+    /// The age from which revised evidence is written.
+    revision_due_ms: u64,
+}
+
+impl Tracked {
+    fn new(record: IncidentRecord, links: BTreeSet<String>) -> Tracked {
+        Tracked { record, stored: None, latest: None, links, age_ms: 0, revision_due_ms: 0 }
+    }
+
+    fn takes(&self, symptom: &Symptom) -> bool {
+        self.age_ms < JOIN_MS
+            && self.record.harms.len() < HARMS_MAX
+            && self.record.worst.application == symptom.finding.application
+            && symptom.links().any(|key| self.links.contains(key))
+    }
+
+    fn revise(&mut self, symptoms: &[Symptom], sightings: &BTreeMap<String, Sighting>) {
+        let record = &mut self.record;
+        let own = || record.harms.keys().filter_map(|key| sightings.get(key));
+        record.is_unknown = own().any(|one| one.is_unknown) && !own().any(|one| one.is_seen);
+        for (key, causes) in &mut record.harms {
+            causes.extend(sightings.get(key).into_iter().flat_map(|one| one.causes.clone()));
+        }
+        // A job of another application may have taken the name.
+        let is_own = |one: &&Symptom| {
+            record.harms.contains_key(&one.finding.key)
+                && one.finding.application == record.worst.application
+        };
+        let Some(symptom) = speaker(symptoms.iter().filter(is_own)) else { return };
+        let Symptom { finding, team_view, weight, .. } = symptom;
+        if (!finding.lacks_cause, *weight) > (!record.worst.lacks_cause, record.weight) {
+            (record.worst, record.weight) = (finding.bounded(), *weight);
+            record.team_view = team_view.as_ref().map(Finding::bounded);
+        }
+        // The last symptoms to fade are often those of a victim, and know no origin.
+        let views = record.team_view.iter_mut().zip(team_view);
+        for (stored, current) in views.chain([(&mut record.worst, finding)]) {
+            if !current.origin.is_empty() {
+                stored.origin.clone_from(&current.origin);
+            }
+        }
+        self.latest = Some(symptom.clone());
+    }
+
+    /// Parts from the companions that have ended, and returns the incident's end if it is over.
+    fn end(&mut self, sightings: &BTreeMap<String, Sighting>) -> Option<u64> {
+        let IncidentRecord { harm, harms, former_harms, .. } = &mut self.record;
+        let all = || harms.keys().filter_map(|key| sightings.get(key));
+        if all().all(|one| one.absent_ms >= RESOLVE_AFTER_MS) {
+            return all().map(|one| one.seen_ms).max();
+        }
+        // The companions then get an incident of their own, whose message names them.
+        let own = sightings.get(harm)?;
+        if own.absent_ms >= PART_AFTER_MS
+            && !all().any(|one| one.is_unknown)
+            && !is_planted("incidents: companions outlast their harm")
+        {
+            return Some(own.seen_ms);
+        }
+        let has_ended = |key: &String, _: &mut BTreeSet<String>| {
+            key != harm && sightings.get(key).is_none_or(|one| one.absent_ms >= PART_AFTER_MS)
+        };
+        former_harms.extend(harms.extract_if(.., has_ended).map(|(key, _)| key));
+        None
+    }
+
+    fn is_unsaved(&self) -> bool {
+        self.stored.as_ref().is_none_or(|stored| {
+            stored.harms != self.record.harms
+                || self.age_ms >= self.revision_due_ms && *stored != self.record
+        })
+    }
+}
+
+/// The open incidents, and the harms that may become one.
+#[derive(Default)]
+pub struct Tracker {
+    sightings: BTreeMap<String, Sighting>,
+    /// Oldest first.
+    open: Vec<Tracked>,
+    /// The incidents whose end is not stored yet.
+    ended: VecDeque<IncidentRecord>,
+    round_ms: Option<u64>,
+}
+
+impl Tracker {
+    /// Continues the stored open incidents that it does not know.
+    pub fn adopt(&mut self, stored: Vec<IncidentRecord>, now_ms: u64) {
+        for record in stored {
+            let mut known = self.open.iter().map(|one| &one.record).chain(&self.ended);
+            if known.any(|one| one.id == record.id) {
+                continue;
+            }
+            let absent_ms = u64::from(is_planted("incidents: a successor trusts its first round"));
+            for (key, causes) in &record.harms {
+                self.sightings.entry(key.clone()).or_insert_with(|| Sighting {
+                    causes: causes.clone(),
+                    since_ms: record.since_ms,
+                    seen_ms: now_ms,
+                    absent_ms: absent_ms * RESOLVE_AFTER_MS,
+                    ..Sighting::default()
+                });
+            }
+            let stored = Some(record.clone());
+            self.open.push(Tracked { stored, ..Tracked::new(record, BTreeSet::new()) });
+        }
+    }
+
+    /// Takes all current symptoms, those that say most first. `is_unknown` says whether the source of
+    /// a key's symptoms with a cause cannot be read.
+    pub fn observe(
+        &mut self,
+        symptoms: &[Symptom],
+        is_unknown: impl Fn(&str, &str) -> bool,
+        now_ms: u64,
+    ) {
+        let last_ms = self.round_ms.replace(now_ms).unwrap_or(now_ms);
+        let step_ms = now_ms.saturating_sub(last_ms).min(ROUND_MS_MAX);
+        self.sight(symptoms, is_unknown, step_ms, now_ms);
+        self.open.retain_mut(|one| {
+            one.age_ms += step_ms;
+            let Some(end_ms) = one.end(&self.sightings) else { return true };
+            let until_ms = Some(end_ms.max(one.record.since_ms));
+            if self.ended.len() < UNSAVED_MAX {
+                let record = one.record.clone();
+                self.ended.push_back(IncidentRecord { until_ms, is_unknown: false, ..record });
+            }
+            false
+        });
+        let mut taken: BTreeSet<String> =
+            self.open.iter().flat_map(|one| one.record.harms.keys().cloned()).collect();
+        self.sightings.retain(|key, one| one.absent_ms < RESOLVE_AFTER_MS || taken.contains(key));
+        for symptom in symptoms {
+            let key = &symptom.finding.key;
+            if taken.contains(key) {
+                continue;
+            }
+            if let Some(incident) = self.open.iter_mut().find(|one| one.takes(symptom)) {
+                incident.record.harms.insert(key.clone(), BTreeSet::new());
+                taken.insert(key.clone());
+            } else if self.sightings[key].present_ms >= symptom.delay_ms
+                && self.open.len() < OPEN_MAX
+            {
+                self.begin(symptom, symptoms, &mut taken, now_ms);
+            }
+        }
+        self.open.iter_mut().for_each(|one| one.revise(symptoms, &self.sightings));
+    }
+
+    fn sight(
+        &mut self,
+        symptoms: &[Symptom],
+        is_unknown: impl Fn(&str, &str) -> bool,
+        step_ms: u64,
+        now_ms: u64,
+    ) {
+        let mut seen = BTreeSet::new();
+        for Symptom { finding, .. } in symptoms {
+            let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0).unwrap_or(now_ms);
+            let new = || Sighting { since_ms: since_ms.min(now_ms), ..Sighting::default() };
+            let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
+            sighting.causes.insert(finding.cause.clone());
+            seen.insert(&finding.key);
+        }
+        for (key, one) in &mut self.sightings {
+            let was_seen = std::mem::replace(&mut one.is_seen, seen.contains(key));
+            one.is_unknown = !one.is_seen
+                && one.causes.iter().any(|cause| is_unknown(key, cause))
+                && !is_planted("incidents: unknown counts as absent");
+            if one.is_seen {
+                one.seen_ms = now_ms;
+                one.present_ms += if was_seen { step_ms } else { 0 };
+            } else if is_planted("incidents: a gap restarts the delay") {
+                one.present_ms = 0;
+            }
+            one.absent_ms = if one.is_seen || one.is_unknown { 0 } else { one.absent_ms + step_ms };
+        }
+    }
+
+    /// Opens an incident for a symptom that is due, and for the harms that are linked to it.
+    fn begin(
+        &mut self,
+        due: &Symptom,
+        symptoms: &[Symptom],
+        taken: &mut BTreeSet<String>,
+        now_ms: u64,
+    ) {
+        let is_free = |one: &&Symptom| {
+            one.finding.application == due.finding.application && !taken.contains(&one.finding.key)
+        };
+        let free: Vec<&Symptom> = symptoms.iter().filter(is_free).collect();
+        let mut keys = BTreeSet::from([&due.finding.key]);
+        let mut links: BTreeSet<String> = due.links().cloned().collect();
+        loop {
+            let before = (keys.len(), links.len());
+            for one in &free {
+                let has_room = keys.len() < HARMS_MAX || keys.contains(&one.finding.key);
+                if has_room && one.links().any(|key| links.contains(key)) {
+                    keys.insert(&one.finding.key);
+                    links.extend(one.links().cloned());
+                }
+            }
+            if (keys.len(), links.len()) == before {
+                break;
+            }
+        }
+        let members = free.iter().copied().filter(|one| keys.contains(&one.finding.key));
+        let Symptom { finding, team_view, weight, link, .. } = speaker(members).unwrap_or(due);
+        let by_origin = is_planted("incidents: the origin is the identity") && !link.is_empty();
+        let hash = synod_base::hash64(&[finding.key.as_bytes(), &now_ms.to_le_bytes()]);
+        let record = IncidentRecord {
+            id: format!("{:010x}", hash >> 24),
+            harm: if by_origin { link.clone() } else { finding.key.clone() },
+            harms: keys.iter().map(|key| ((*key).clone(), BTreeSet::new())).collect(),
+            former_harms: BTreeSet::new(),
+            since_ms: keys.iter().map(|key| self.sightings[*key].since_ms).min().unwrap_or(now_ms),
+            until_ms: None,
+            is_unknown: false,
+            worst: finding.bounded(),
+            team_view: team_view.as_ref().map(Finding::bounded),
+            weight: *weight,
+        };
+        taken.extend(record.harms.keys().cloned());
+        self.open.push(Tracked::new(record, links));
+    }
+
+    /// Returns the open incidents, oldest first. The key of each finding is the incident's harm.
+    pub fn open(&self) -> Vec<OpenIncident> {
+        let describe = |Tracked { record, latest, .. }: &Tracked| {
+            let own = || record.harms.keys().filter_map(|key| self.sightings.get(key));
+            let complete = |finding: &Finding| Finding {
+                key: record.harm.clone(),
+                companions: record
+                    .harms
+                    .keys()
+                    .filter(|key| **key != record.harm)
+                    .cloned()
+                    .collect(),
+                // An event that recurs is news to a receiver that was added meanwhile.
+                since_ms: record.since_ms.max(if finding.is_event { finding.since_ms } else { 0 }),
+                seen_ms: own().map(|one| one.seen_ms).max().unwrap_or(record.since_ms),
+                ..finding.clone()
+            };
+            let (finding, team_view) = match latest {
+                Some(symptom) => (&symptom.finding, &symptom.team_view),
+                None => (&record.worst, &record.team_view),
+            };
+            OpenIncident {
+                finding: complete(finding),
+                team_view: team_view.as_ref().map(complete),
+                is_seen: own().any(|one| one.is_seen),
+                is_confirmed: latest.is_some(),
+            }
+        };
+        self.open.iter().map(describe).collect()
+    }
+
+    /// Returns the keys of the harms that have not ended, with those that are no incident yet.
+    pub fn harms(&self) -> BTreeSet<String> {
+        self.sightings.keys().cloned().collect()
+    }
+
+    /// Returns the records to store next. Pass them to [`Tracker::mark_saved`] afterwards.
+    pub fn unsaved(&self) -> Vec<IncidentRecord> {
+        let open = self.open.iter().filter(|one| one.is_unsaved()).map(|one| &one.record);
+        self.ended.iter().chain(open).take(WRITE_MAX).cloned().collect()
+    }
+
+    pub fn mark_saved(&mut self, records: Vec<IncidentRecord>) {
+        self.ended.retain(|one| !records.contains(one));
+        for record in records {
+            if let Some(one) = self.open.iter_mut().find(|one| one.record.id == record.id) {
+                one.revision_due_ms = one.age_ms + REVISION_MS_MIN.max(one.age_ms / 4);
+                one.stored = Some(record);
+            }
+        }
+    }
+}
