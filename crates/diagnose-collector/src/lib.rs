@@ -75,6 +75,8 @@ pub struct CollectorConfig {
     pub backup_warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// See [`synod_diagnose::Signals::failing_receivers`].
     pub failing_receivers: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// See [`synod_diagnose::Signals::sites`].
+    pub sites: Arc<dyn Fn() -> Option<synod_diagnose::SiteSignals> + Send + Sync>,
     /// See [`synod_diagnose::Signals::open_addresses`].
     pub open_addresses: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
 }

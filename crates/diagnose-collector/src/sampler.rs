@@ -442,6 +442,7 @@ impl SignalSampler {
             open_addresses: (self.config.open_addresses)(),
             image_bucket_roles: crate::image_grants::image_bucket_roles(published.users()),
             exposed_proxies: exposed_proxies(handle),
+            sites: (self.config.sites)(),
             certificate_problems,
             throttled_certificates,
             deadlock: history.deadlock.clone(),

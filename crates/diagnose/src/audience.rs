@@ -11,7 +11,7 @@ use crate::quotes::QuotedError;
 use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict, Suspect};
 use crate::timeline::{ChangeEvent, ChangeKind};
-use crate::{jobs, services};
+use crate::{jobs, services, sites};
 use std::collections::BTreeSet;
 
 /// The name of the signal whose descriptions quote a log line: `NAME of SERVICE (TEMPLATE) is …`.
@@ -149,7 +149,8 @@ impl Audience {
         let services = suffering::with_calls(&services, &findings);
         let mut incidents = services::incidents(&services);
         incidents.extend(jobs::service_incidents(&leader, &services));
-        let incidents = suffering::merge(incidents, &findings);
+        let mut incidents = suffering::merge(incidents, &findings);
+        incidents.extend(sites::route_incidents(&leader, &incidents));
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
         let summary = match (incidents.first(), has_cluster_fault) {
@@ -168,6 +169,7 @@ impl Audience {
             anomalies: Vec::new(),
             alerts: Vec::new(),
             verdicts: findings.verdicts,
+            coverage: Vec::new(),
             nodes: Vec::new(),
             own_services_only: true,
             blind_to: Vec::new(),
@@ -209,7 +211,11 @@ impl Audience {
             ..JobSignals::default()
         };
         let id = String::from("leader");
-        let signals = Signals { leader: id.clone(), jobs, ..Signals::default() };
+        let mut sites = sites::leader_sites(nodes).cloned();
+        if let Some(sites) = &mut sites {
+            sites.failures.retain(|one| self.own_jobs.contains(&one.service));
+        }
+        let signals = Signals { leader: id.clone(), jobs, sites, ..Signals::default() };
         Node { id, signals: Some(signals), ..Node::default() }
     }
 

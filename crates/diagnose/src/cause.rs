@@ -123,6 +123,10 @@ causes! {
     ClientsSuffer = "clients suffer",
     /// An instance answers most requests with errors.
     InstanceFailsRequests = "instance fails requests",
+    /// The probes of a route fail. The location is the route's service.
+    SiteFails = "site fails",
+    /// A machine's load balancer does not run. Without a location, none does.
+    BalancerDown = "balancer down",
     /// Tasks are pending, but no node accepts jobs.
     NoWorkers = "no workers",
     /// Tasks are pending, but no scheduler is active.
@@ -149,6 +153,7 @@ impl Cause {
                 | CheckFlaps
                 | ClientsSuffer
                 | InstanceFailsRequests
+                | SiteFails
         )
     }
 }

@@ -30,6 +30,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         | Cause::ReleaseUnfinished
         | Cause::CheckFlaps
         | Cause::ClientsSuffer
+        | Cause::SiteFails
         | Cause::InstanceFailsRequests => (&[Service, Deployment], &[]),
         Cause::NoQuorum | Cause::NoLeader => (&[], &[Stop, Member, Setting, Version, Certificate]),
         Cause::NodeDown | Cause::LeaderDown => (&[Stop, Member], &[]),
@@ -66,6 +67,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         Cause::WorkerLost => (&[], &[Users, Certificate]),
         Cause::WorkerDiskFull | Cause::LoopStalled | Cause::NoisyNeighbour => (&[], &[Deployment]),
         Cause::NodeStoodStill
+        | Cause::BalancerDown
         | Cause::SlowLink
         | Cause::PacketsLost
         | Cause::LargePacketsLost

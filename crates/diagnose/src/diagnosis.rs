@@ -7,7 +7,7 @@ use crate::suffering::{self, MonitorFindings, ServiceVerdict};
 use crate::timeline::ChangeEvent;
 use crate::{
     addresses, cells, client_errors, exhaustion, jobs, links, load, lost_state, machine, restarts,
-    services, zookeeper,
+    services, sites, zookeeper,
 };
 use serde::{Deserialize, Serialize};
 
@@ -137,6 +137,9 @@ pub struct Diagnosis {
     pub alerts: Vec<String>,
     /// The ranked verdicts behind the incidents that affect clients.
     pub verdicts: Vec<ServiceVerdict>,
+    /// Sentences that say which public hosts were probed, and which were not.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub coverage: Vec<String>,
     /// The member reports that were evaluated.
     pub nodes: Vec<Node>,
     /// Whether it covers only the caller's services, and not the cluster.
@@ -168,6 +171,7 @@ pub fn analyze_with(
     let outages = nodes.iter().filter_map(|node| links::down(node, &nodes));
     incidents
         .extend(outages.map(|one| crate::volumes::add_to_outage(one, jobs::leader_jobs(&nodes))));
+    incidents.extend(sites::balancer_incidents(&nodes));
     incidents.extend(links::mtu_black_holes(&nodes));
     incidents.extend(links::partitions(&nodes));
     let slow = nodes.iter().filter_map(|node| slow_disk(node, &nodes));
@@ -191,6 +195,7 @@ pub fn analyze_with(
     incidents.extend(jobs::incidents(&nodes));
     incidents.extend(crate::progress::incidents(&nodes));
     let mut incidents = suffering::merge(incidents, findings);
+    incidents.extend(sites::route_incidents(&nodes, &incidents));
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);
     incidents.extend(client_errors::incidents(&nodes));
@@ -215,7 +220,8 @@ pub fn analyze_with(
     let (unusual, alerts) = (suffering::anomalies(findings), findings.alerts.clone());
     let verdicts = findings.verdicts.clone();
     let lacks_series = findings.is_pending || findings.problem.is_some();
-    let blind_to = Vec::from_iter(lacks_series.then_some(Cause::ClientsSuffer));
+    let mut blind_to = sites::blind_spots(&nodes);
+    blind_to.extend(lacks_series.then_some(Cause::ClientsSuffer));
     Diagnosis {
         summary,
         incidents,
@@ -223,6 +229,7 @@ pub fn analyze_with(
         anomalies: unusual,
         alerts,
         verdicts,
+        coverage: sites::coverage(&nodes),
         nodes,
         own_services_only: false,
         blind_to,
@@ -256,7 +263,8 @@ fn summarize(nodes: &[Node], incidents: &[Incident], findings: &MonitorFindings)
 fn caveat(nodes: &[Node], findings: &MonitorFindings) -> Option<String> {
     let lacks_certificate = reporting(nodes).any(|(_, one)| !one.certificate_problems.is_empty());
     let certificate = lacks_certificate.then(|| "an HTTPS certificate cannot be obtained".into());
-    suffering::health_caveat(findings).or_else(|| jobs::caveat(nodes)).or(certificate)
+    let own = suffering::health_caveat(findings).or_else(|| jobs::caveat(nodes)).or(certificate);
+    own.or_else(|| sites::caveat(nodes))
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {

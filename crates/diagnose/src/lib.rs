@@ -33,6 +33,7 @@ mod restarts;
 mod sealing;
 mod services;
 mod signals;
+mod sites;
 mod snapshots;
 mod suffering;
 mod timeline;
@@ -63,6 +64,10 @@ pub use signals::{
     CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,
     LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
     Signals, SnapshotTransfer, UnfinishedRelease, ZooKeeperSignals,
+};
+pub use sites::{
+    BALANCER_REPORTS, Balancers, FailingRoute, PROBE_REPORTS, PROBES_MAX, ProbeReport, PublicRoute,
+    SiteSignals,
 };
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};

@@ -57,6 +57,8 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::NoWorkers
         | Cause::LoopStalled
         | Cause::NoisyNeighbour
+        | Cause::SiteFails
+        | Cause::BalancerDown
         | Cause::NoScheduler => false,
     }
 }

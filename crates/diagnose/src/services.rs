@@ -96,7 +96,7 @@ impl<'a> DependencyGraph<'a> {
     }
 }
 
-fn join_names(names: &[&str]) -> String {
+pub(crate) fn join_names(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [one] => (*one).to_owned(),

@@ -150,6 +150,9 @@ pub struct Signals {
     /// Non-loopback addresses at which proxies serve every service by name, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
+    /// The state of the public hosts, if it is the leader and there are routes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sites: Option<crate::SiteSignals>,
     /// A sentence for each certificate that is not being obtained or renewed, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub certificate_problems: Vec<String>,

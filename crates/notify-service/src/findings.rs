@@ -208,6 +208,20 @@ impl Observation {
         })
     }
 
+    /// Names a service's recent change, and the command that undoes it.
+    pub fn suggest_rollback(&self, finding: &mut Finding, record: &JobRecord) {
+        let (version, age_ms) =
+            (record.rollout.version, self.now_ms.saturating_sub(record.submitted_ms));
+        let is_rolled_back =
+            record.rollout.failed.as_ref().is_some_and(|one| one.version >= version);
+        if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && !is_rolled_back {
+            let minutes = age_ms.div_ceil(60_000);
+            finding.details.push(format!("after: a change {minutes} min ago (version {version})"));
+            finding.remedy +=
+                &format!("; {} undoes the change", synod_advice::rollback(target(&record.job)));
+        }
+    }
+
     /// Reports a crash loop, or else a recent kill for lack of memory.
     fn crashes(&self, record: &JobRecord) -> Option<Finding> {
         let is_loop = |exit: &Exit<'_>| exit.crashes() >= CRASHES_MIN;
@@ -220,16 +234,7 @@ impl Observation {
                 output: exit.backoff.stderr.clone(),
                 ..about(&record.job, "crash loop", "keeps crashing")
             };
-            let (version, age_ms) =
-                (record.rollout.version, self.now_ms.saturating_sub(record.submitted_ms));
-            if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && record.rollout.failed.is_none() {
-                let minutes = age_ms.div_ceil(60_000);
-                finding
-                    .details
-                    .push(format!("after: a change {minutes} min ago (version {version})"));
-                finding.remedy +=
-                    &format!("; {} undoes the change", synod_advice::rollback(target(&record.job)));
-            }
+            self.suggest_rollback(&mut finding, record);
             return Some(finding);
         }
         let since_ms = self.now_ms.saturating_sub(OOM_WINDOW_MS);

@@ -39,7 +39,12 @@ fn is_subject(incident: &Incident, service: &str) -> bool {
 /// Returns a finding about one of the services that an incident harms.
 fn describe_for(incident: &Incident, service: &str) -> Finding {
     let mut finding = Finding {
-        origin: incident.node.clone(),
+        // A probe sees only where a failure ends.
+        origin: if incident.cause == Cause::SiteFails {
+            String::new()
+        } else {
+            incident.node.clone()
+        },
         lacks_cause: incident.context.errors.is_empty(),
         ..describe(incident)
     };
@@ -51,7 +56,7 @@ fn describe_for(incident: &Incident, service: &str) -> Finding {
     finding
 }
 
-fn cluster_symptom(incident: &Incident) -> Option<Symptom> {
+fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom> {
     let Incident { cause, node, .. } = incident;
     let key = match cause {
         // A stand-in reports the first cell's quorum.
@@ -67,7 +72,11 @@ fn cluster_symptom(incident: &Incident) -> Option<Symptom> {
         _ => format!("{cause}/{node}"),
     };
     let finding = Finding { key, machine: node.clone(), ..describe(incident) };
-    Some(Symptom { finding, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
+    // The message about all balancers stands for each.
+    let is_total = |one: &Incident| one.cause == Cause::BalancerDown && one.node.is_empty();
+    let is_part = *cause == Cause::BalancerDown && diagnosis.incidents.iter().any(is_total);
+    let link = if is_part { format!("{cause}/") } else { String::new() };
+    Some(Symptom { finding, link, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
@@ -89,7 +98,7 @@ impl Observation {
         let mut symptoms = Vec::new();
         for incident in &diagnosis.incidents {
             if !incident.cause.is_about_service() {
-                symptoms.extend(cluster_symptom(incident));
+                symptoms.extend(cluster_symptom(diagnosis, incident));
                 continue;
             }
             let mut harmed = incident.harmed();
@@ -108,14 +117,13 @@ impl Observation {
     pub(crate) fn cannot_diagnose(&self, key: &str, cause: &str) -> bool {
         let parse = |name: &str| Cause::ALL.iter().copied().find(|one| one.as_str() == name);
         let Some(diagnosis) = &self.diagnosis else { return parse(cause).is_some() };
-        match key.split_once('/') {
-            // A node that does not answer reports neither its disk nor its links.
-            Some((kind, place)) if parse(kind).is_some() => {
-                let mut silent = diagnosis.nodes.iter().filter(|node| node.signals.is_none());
-                silent.any(|node| format!("-{place}-").contains(&format!("-{}-", node.name)))
-            }
-            _ => parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause)),
-        }
+        // A node that does not answer reports neither its disk nor its links.
+        let is_silent = key.split_once('/').is_some_and(|(kind, place)| {
+            let mut silent = diagnosis.nodes.iter().filter(|node| node.signals.is_none());
+            parse(kind).is_some()
+                && silent.any(|node| format!("-{place}-").contains(&format!("-{}-", node.name)))
+        });
+        is_silent || parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause))
     }
 
     fn record(&self, job: &str) -> Option<&JobRecord> {
@@ -189,12 +197,21 @@ impl Observation {
             if let Some(record) = running {
                 finding.page = format!("jobs/{service}");
                 self.add_job(&mut finding, record);
+                if cause == Cause::SiteFails && incident.context.change.is_some() {
+                    self.suggest_rollback(&mut finding, record);
+                }
             }
             finding
         };
         // A new version may take this long to become healthy.
         let mut involved = running.into_iter().chain(self.record(&incident.node));
-        let is_deployed = !is_release && involved.any(|one| one.rollout.in_progress);
+        // A new application passes its health checks long before it has set up its database.
+        let is_new = |one: &JobRecord| {
+            one.rollout.version == 1 && self.now_ms < one.submitted_ms + HEALTHY_DEADLINE_MS
+        };
+        let is_deployed = !is_release
+            && involved
+                .any(|one| one.rollout.in_progress || cause == Cause::SiteFails && is_new(one));
         Some(Symptom {
             finding: complete(describe_for(incident, service)),
             team_view: application.map(|name| complete(self.team_finding(name, cause, service))),

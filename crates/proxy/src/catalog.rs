@@ -80,6 +80,8 @@ pub struct Catalog {
     pub(crate) hosts: HostCache,
     /// Token that this proxy adds to requests to detect loops.
     pub(crate) loop_token: String,
+    /// The request ID of this proxy's probes.
+    pub(crate) probe_id: String,
 }
 
 /// Times of contact with the cluster.
@@ -106,6 +108,7 @@ impl Catalog {
         let loop_token = format!("synod-{:016x}", RandomState::new().hash_one(first_index()));
         Arc::new(Catalog {
             loop_token,
+            probe_id: format!("probe-{:016x}", RandomState::new().hash_one(first_index())),
             contact: Mutex::new(Contact { last: Instant::now(), reconnected: None }),
             latest: Mutex::default(),
             hosts: HostCache::default(),
@@ -358,6 +361,11 @@ impl Catalog {
 
     fn rules(&self) -> Arc<RouteTable> {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the routes, once they have been read.
+    pub(crate) fn loaded_rules(&self) -> Option<Arc<RouteTable>> {
+        self.has_rules.load(Ordering::Acquire).then(|| self.rules())
     }
 
     fn route(

@@ -45,6 +45,8 @@ pub(crate) async fn exchange(
     let grpc = headers::is_grpc(&request);
     let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
     let trace = &mut active_trace.trace;
+    // The series describe what visitors experience.
+    let is_probe = trace.id == catalog.probe_id;
     let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
         Ok(Resolved { service, prefix, route }) => {
             service.name.clone_into(&mut trace.service);
@@ -54,6 +56,9 @@ pub(crate) async fn exchange(
                 Destination { catalog, client, service: &service, prefix, interim_to };
             let caller = catalog.callers.identify(&client.caller).await;
             let mut record = catalog.requests.record(&service.unassigned, caller, &route);
+            if is_probe {
+                record.disable();
+            }
             record.set_path(request.method.as_str(), request.path());
             let result = destination.forward(&mut request, body, trace, &mut record).await;
             record.finish(match &result {
@@ -63,7 +68,7 @@ pub(crate) async fn exchange(
             (Some(service), result)
         }
         Err(error) => {
-            if let Some(service) = &error.unregistered {
+            if let Some(service) = error.unregistered.as_ref().filter(|_| !is_probe) {
                 catalog.requests.record_unregistered(service, error.status);
             }
             (None, Err(error))

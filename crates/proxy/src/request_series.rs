@@ -112,17 +112,23 @@ pub(crate) struct RequestRecord<'a> {
     latency_us: Option<u64>,
     status: u16,
     path: Option<Pattern>,
+    is_enabled: bool,
 }
 
 impl RequestRecord<'_> {
+    /// Leaves the request out of the series. Call it first.
+    pub fn disable(&mut self) {
+        self.is_enabled = false;
+    }
+
     /// Counts the request by its path too, if it reaches an instance.
     pub fn set_path(&mut self, method: &str, path: &str) {
-        self.path = self.series.is_enabled.then(|| Pattern::new(method, path));
+        self.path = self.is_enabled.then(|| Pattern::new(method, path));
     }
 
     /// Attributes the request to this instance.
     pub fn start_attempt(&mut self, instance: &Arc<RequestCounters>, started: Instant) {
-        if self.series.is_enabled {
+        if self.is_enabled {
             self.attempt = Some((instance.clone(), started));
         }
     }
@@ -177,7 +183,7 @@ impl Drop for RequestRecord<'_> {
                     self.unassigned.paths.add(path, status, latency_us, &self.series.patterns);
                 }
             }
-            None if self.series.is_enabled => self.count_in(self.unassigned, None),
+            None if self.is_enabled => self.count_in(self.unassigned, None),
             None => {}
         }
     }
@@ -227,7 +233,16 @@ impl RequestSeries {
         let source = (caller, &route[..route.floor_char_boundary(ROUTE_BYTES_MAX)]);
         let status = CLIENT_CLOSED_REQUEST;
         let (attempt, latency_us, path) = (None, None, None);
-        RequestRecord { series: self, unassigned, source, attempt, latency_us, status, path }
+        RequestRecord {
+            series: self,
+            unassigned,
+            source,
+            attempt,
+            latency_us,
+            status,
+            path,
+            is_enabled: self.is_enabled,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Rows> {

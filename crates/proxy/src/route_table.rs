@@ -20,6 +20,21 @@ pub struct RouteTarget {
     /// Whether to strip the route's path prefix before forwarding.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub strip: bool,
+    /// The path that probes request in place of the route's own, or [`NO_PROBE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<String>,
+}
+
+/// The value of [`RouteTarget::probe`] that turns a route's probes off.
+pub const NO_PROBE: &str = "off";
+
+impl RouteTarget {
+    /// Returns the path that the probes of `route` request, if it has any.
+    pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
+        let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
+        let path = self.probe.as_deref().unwrap_or(path);
+        (host != ANY_HOST && path.starts_with('/')).then_some(path)
+    }
 }
 
 /// Returns the key of the route for `HOST/PATH`, or an error message. `*` matches all hosts. Any
@@ -78,6 +93,10 @@ impl RouteTable {
         (RouteTable(rules), bad)
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &RouteTarget)> {
+        self.0.iter()
+    }
+
     /// Returns the matching route and its pattern. An exact host beats the wildcard; then the
     /// longest path wins.
     pub fn find(&self, host: &str, path: &str) -> Option<(String, RouteMatch)> {
@@ -126,7 +145,8 @@ mod tests {
     #[test]
     fn most_specific_route_wins() {
         let target = |service: &str, strip| {
-            serde_json::to_vec(&RouteTarget { service: service.into(), strip }).unwrap()
+            serde_json::to_vec(&RouteTarget { service: service.into(), strip, probe: None })
+                .unwrap()
         };
         let set = [
             ("shop.example.com", target("shop", false)),

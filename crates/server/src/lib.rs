@@ -25,6 +25,7 @@ mod series_limit;
 mod series_reports;
 mod setting_value;
 pub mod settings;
+mod sites;
 mod timeline;
 mod worker;
 mod worker_storage;

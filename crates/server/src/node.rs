@@ -416,6 +416,7 @@ fn collector_config(
             let failing = failing.clone();
             Arc::new(move || failing.names())
         },
+        sites: crate::sites::watch(handle.clone()),
         open_addresses: {
             let (settings, handle) = (settings.clone(), handle.clone());
             Arc::new(move || {

@@ -1,5 +1,6 @@
 //! `synod proxy`: a load balancer in front of the registered services.
 
+use crate::proxy_load::Balancer;
 use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
 use crate::{CliResult, consul, node, proxy_load, sd_notify};
@@ -11,15 +12,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
+use synod_diagnose::ProbeReport;
 use synod_join::identity::{BALANCER_REVOKED, Holder, Identity, Interruption};
 use synod_proxy::{
-    AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Proxy, Settings, Timeouts,
-    TrustedProxies, maintain_certificates,
+    AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Prober, Proxy, Settings,
+    Timeouts, TrustedProxies, maintain_certificates,
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_supervisor::access::{MembersArgs, access, connect};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
 
 /// Default listen address for clients.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:8080";
@@ -230,16 +233,16 @@ fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
 struct ClusterWork<'a> {
     catalog: &'a Arc<Catalog>,
     acme: Option<AcmeSettings>,
-    /// The value of `--listen`, and the address that it resolved to.
-    listen: (&'a str, SocketAddr),
-    exposed: Option<SocketAddr>,
+    /// The address that `--listen` resolved to.
+    address: SocketAddr,
+    balancer: Balancer<'a>,
 }
 
 impl ClusterWork<'_> {
     /// Follows the services, reports load and orders certificates. If the balancer has an identity,
     /// reconnects when the cluster gains a member, and fails when the identity is revoked.
     async fn run(&self, mut endpoints: Vec<String>, mut identity: Option<Identity>) -> CliResult {
-        let (catalog, (name, address)) = (self.catalog, self.listen);
+        let (catalog, address) = (self.catalog, self.address);
         loop {
             let (client, reporter) =
                 (connect(&endpoints).await?, Reporter::new(&endpoints, access()));
@@ -252,7 +255,7 @@ impl ClusterWork<'_> {
             };
             endpoints = tokio::select! {
                 () = catalog.follow(&client) => return Ok(()),
-                () = proxy_load::report_load(&client, catalog, name, self.exposed) => return Ok(()),
+                () = proxy_load::report_load(&client, catalog, self.balancer) => return Ok(()),
                 () = reporter.report_requests(catalog.clone(), address) => return Ok(()),
                 () = run_acme(self.acme.as_ref(), catalog, &client) => return Ok(()),
                 current = maintain => current?,
@@ -291,6 +294,7 @@ async fn serve(mut args: ProxyArgs) -> CliResult {
         || AcmeSettings::new(args.acme_directory, args.acme_email, args.acme_cacert.as_deref());
     let acme = args.https_listen.is_some().then(acme).transpose()?;
     let https = start_https(args.https_listen.as_deref(), &catalog).await?;
+    let (prober, probes) = prepare_probes(&catalog, identity.as_ref(), [&public, &https])?;
     let exposed = exposed_address(proxy.address(), serves_all);
     if let Some(address) = exposed {
         tracing::warn!(
@@ -301,9 +305,10 @@ async fn serve(mut args: ProxyArgs) -> CliResult {
     }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
     sd_notify::ready();
-    let work =
-        ClusterWork { catalog: &catalog, acme, listen: (&args.listen, proxy.address()), exposed };
+    let balancer = Balancer { name: &args.listen, exposed, probes: &probes };
+    let work = ClusterWork { catalog: &catalog, acme, address: proxy.address(), balancer };
     let result = tokio::select! {
+        () = run_probes(prober, &probes) => Ok(()),
         result = work.run(args.members.endpoints, identity) => result,
         () = sweep => Ok(()),
         _ = terminate.recv() => Ok(()),
@@ -355,6 +360,29 @@ async fn start_https(configured: Option<&str>, catalog: &Arc<Catalog>) -> CliRes
     let https = Proxy::start_https(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %https.address(), "serving routes over HTTPS");
     Ok(Some(https))
+}
+
+/// Returns the prober of the public and the HTTPS listener, if there are any, and its first report.
+fn prepare_probes(
+    catalog: &Arc<Catalog>,
+    identity: Option<&Identity>,
+    listeners: [&Option<Proxy>; 2],
+) -> CliResult<(Option<Prober>, watch::Sender<ProbeReport>)> {
+    let [public, https] = listeners.map(|listener| listener.as_ref().map(Proxy::address));
+    let balancer = identity.map(|own| own.name.clone()).unwrap_or_else(|| {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        public.map_or(host.clone(), |address| format!("{host} ({address})"))
+    });
+    let report = ProbeReport { balancer, is_public: public.is_some(), ..ProbeReport::default() };
+    let prober = public.map(|public| Prober::new(catalog.clone(), public, https)).transpose()?;
+    Ok((prober, watch::Sender::new(report)))
+}
+
+async fn run_probes(prober: Option<Prober>, report: &watch::Sender<ProbeReport>) {
+    match prober {
+        Some(prober) => prober.run(report).await,
+        None => std::future::pending().await,
+    }
 }
 
 async fn run_acme(acme: Option<&AcmeSettings>, catalog: &Catalog, client: &synod_client::Client) {

@@ -1,13 +1,14 @@
 //! Reports a proxy's load to the cluster. Autoscaling uses open requests and latency, and errors
-//! trigger the rollback of a rollout.
+//! trigger the rollback of a rollout. The diagnosis uses the results of its probes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Error, SessionOptions};
-use synod_diagnose::EXPOSED_PROXIES;
+use synod_diagnose::{EXPOSED_PROXIES, PROBE_REPORTS, ProbeReport};
 use synod_jobs::{BalancerLoad, Latency, RequestCounts};
 use synod_proxy::{Catalog, Traffic};
+use tokio::sync::watch;
 
 /// Sampling interval and number of samples kept.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -130,18 +131,22 @@ fn has_changed(old: &BalancerLoad, new: &BalancerLoad) -> bool {
         || old.latency.values().zip(new.latency.values()).any(latency_differs)
 }
 
-/// Reports load for as long as the future is polled. `name` is the proxy's listen address, and
-/// `exposed` an address that `synod doctor` should warn about.
-pub(crate) async fn report_load(
-    client: &Client,
-    catalog: &Catalog,
-    name: &str,
-    exposed: Option<SocketAddr>,
-) {
+/// What a proxy says about itself.
+#[derive(Clone, Copy)]
+pub(crate) struct Balancer<'a> {
+    /// Its listen address.
+    pub name: &'a str,
+    /// An address that `synod doctor` should warn about.
+    pub exposed: Option<SocketAddr>,
+    pub probes: &'a watch::Sender<ProbeReport>,
+}
+
+/// Reports load and probes for as long as the future is polled.
+pub(crate) async fn report_load(client: &Client, catalog: &Catalog, balancer: Balancer<'_>) {
     let mut samples = Samples::default();
     let mut refused = false;
     loop {
-        let delay = match report_in_session(client, catalog, name, exposed, &mut samples).await {
+        let delay = match report_in_session(client, catalog, balancer, &mut samples).await {
             Error::Refused(reason) => {
                 if !std::mem::replace(&mut refused, true) {
                     tracing::warn!(
@@ -158,12 +163,29 @@ pub(crate) async fn report_load(
     }
 }
 
-/// Reports load within one session, and returns the error that ended it.
+/// Stores each new report of the probes, and returns the error that ends that.
+async fn report_probes(
+    client: &Client,
+    probes: &watch::Sender<ProbeReport>,
+    session: i64,
+) -> Error {
+    let mut reports = probes.subscribe();
+    loop {
+        let report = serde_json::json!(*reports.borrow_and_update()).to_string();
+        let put = Change::Put(format!("{PROBE_REPORTS}{session}"), report.into(), session);
+        if let Err(e) = client.write_if(Vec::new(), vec![put], None).await {
+            return e;
+        }
+        // `probes` keeps the channel open.
+        let _ = reports.changed().await;
+    }
+}
+
+/// Reports within one session, and returns the error that ended it.
 async fn report_in_session(
     client: &Client,
     catalog: &Catalog,
-    name: &str,
-    exposed: Option<SocketAddr>,
+    Balancer { name, exposed, probes }: Balancer<'_>,
     samples: &mut Samples,
 ) -> Error {
     let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
@@ -180,31 +202,40 @@ async fn report_in_session(
             Err(e) => return e,
         }
     }
+    tokio::select! {
+        error = report_probes(client, probes, session.id()) => error,
+        error = report_samples(client, catalog, name, session.id(), samples) => error,
+        () = session.over() => Error::SessionOver,
+    }
+}
+
+/// Stores the load whenever it has changed, and returns the error that ends that.
+async fn report_samples(
+    client: &Client,
+    catalog: &Catalog,
+    name: &str,
+    session: i64,
+    samples: &mut Samples,
+) -> Error {
     // Discard traffic counted without a session, since its time span is unknown.
     catalog.traffic();
     let (mut reported, mut counted) = (None, Instant::now());
     loop {
-        let collect_samples = async {
-            for number in 1..=REPORT_EVERY_SAMPLES {
-                tokio::time::sleep(SAMPLE_INTERVAL).await;
-                let last = std::mem::replace(&mut counted, Instant::now());
-                samples.push(counted - last, catalog.traffic());
-                if number >= ERROR_REPORT_SAMPLES && samples.has_errors(number) {
-                    break;
-                }
+        for number in 1..=REPORT_EVERY_SAMPLES {
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            let last = std::mem::replace(&mut counted, Instant::now());
+            samples.push(counted - last, catalog.traffic());
+            if number >= ERROR_REPORT_SAMPLES && samples.has_errors(number) {
+                break;
             }
-        };
-        tokio::select! {
-            () = collect_samples => {}
-            () = session.over() => return Error::SessionOver,
         }
         let load = samples.load();
         if reported.as_ref().is_some_and(|reported| !has_changed(reported, &load)) {
             continue;
         }
         // Proxies in different networks may share a listen address.
-        let name = format!("{name}/{}", session.id());
-        match load.publish(client, &name, session.id()).await {
+        let name = format!("{name}/{session}");
+        match load.publish(client, &name, session).await {
             Ok(()) => reported = Some(load),
             Err(e) => return e,
         }

@@ -19,6 +19,7 @@ pub(super) struct DiagnosisView {
     pub warnings: Vec<WarningView>,
     #[serde(rename = "unusual")]
     pub anomalies: Vec<String>,
+    pub coverage: Vec<String>,
     pub nodes: Vec<NodeView>,
     /// The time of the recording; Unix time, ms.
     pub at_ms: Option<u64>,

@@ -376,6 +376,7 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         out += "\n\n";
     }
     out += &format!("{}\n", printable(&diagnosis.summary));
+    out.extend(diagnosis.coverage.iter().map(|line| printable(line) + "\n"));
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut is_shown = |kind: String| {
         *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= per_cause

@@ -7,9 +7,11 @@ use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use synod_client::{Client, Error};
+use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::JobClient;
-use synod_proxy::{ROUTES, RouteTarget, certificate_key, route_key};
+use synod_proxy::{NO_PROBE, ROUTES, RouteTarget, certificate_key, route_key};
 use synod_supervisor::note;
 
 /// Arguments of `synod route`.
@@ -36,6 +38,9 @@ enum RouteCommand {
         /// Strip the route's path prefix before forwarding requests
         #[arg(long)]
         strip: bool,
+        /// The path that the balancers request to check the route, or `off` [default: the route's path]
+        #[arg(long, value_parser = parse_probe, value_name = "PATH")]
+        probe: Option<String>,
         /// `auto` has the balancers obtain and renew a certificate for the host, for `synod proxy
         /// --https-listen`; `none` deletes it [default: no change]
         #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
@@ -51,6 +56,39 @@ enum RouteCommand {
     },
 }
 
+/// Maximum bytes of a probe's path.
+const PROBE_BYTES_MAX: usize = 1_024;
+
+fn parse_probe(text: &str) -> Result<String, String> {
+    let is_path = text.starts_with('/') && text.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
+    match text == NO_PROBE || is_path && text.len() <= PROBE_BYTES_MAX {
+        true => Ok(text.into()),
+        false => Err(format!("expected a path such as /health, or {NO_PROBE}")),
+    }
+}
+
+/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe.
+async fn check_balancers_probe(client: &Client) -> CliResult {
+    let entries = match client.read_all(BALANCER_REPORTS).await {
+        Ok((_, entries)) => entries,
+        Err(error) if is_denied(&error) => {
+            note(
+                "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
+            );
+            return Ok(());
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+    let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
+    let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
+    let reason = "a balancer runs an older release, which would stop serving a route with --probe: upgrade it first";
+    entries
+        .values()
+        .all(|entry| probing.contains(&entry.session))
+        .then_some(())
+        .ok_or(reason.into())
+}
+
 impl RouteArgs {
     pub(crate) async fn run(self) -> CliResult {
         let client = self.connect.client().await?;
@@ -63,11 +101,16 @@ impl RouteCommand {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
-            RouteCommand::Set { place: route, service, strip, certificate } => {
+            RouteCommand::Set { place: route, service, strip, probe, certificate } => {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                set(client, route, service, *strip).await?;
+                if probe.is_some() {
+                    check_balancers_probe(client).await?;
+                }
+                let target =
+                    RouteTarget { service: service.clone(), strip: *strip, probe: probe.clone() };
+                set(client, route, target).await?;
                 match certificate.as_deref() {
                     Some("auto") => certificates::request(client, route).await?,
                     Some(_) => certificates::remove(client, route).await?,
@@ -105,14 +148,16 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
         Some(RouteTarget { service: other, .. }) => Err(format!(
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
-        None => set(client, route, service, false).await,
+        None => {
+            set(client, route, RouteTarget { service: service.into(), strip: false, probe: None })
+                .await
+        }
     }
 }
 
 /// Routes a host, or a path prefix on it, to a service.
-async fn set(client: &Client, route: &str, service: &str, strip: bool) -> CliResult {
-    synod_kv_coordination::check_service_name("service", service)?;
-    let target = RouteTarget { service: service.into(), strip };
+async fn set(client: &Client, route: &str, target: RouteTarget) -> CliResult {
+    synod_kv_coordination::check_service_name("service", &target.service)?;
     let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
     match client.put(&route_key(route)?, value, 0).await {
         Ok(()) => Ok(()),
@@ -173,17 +218,23 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         (host_path, serde_json::from_slice::<RouteTarget>(value).ok())
     };
     let json = |(route, goal): (String, Option<RouteTarget>)| {
-        let (service, strip) = goal.map(|goal| (goal.service, goal.strip)).unzip();
-        json!({"route": route, "service": service, "strip": strip.unwrap_or(false)})
+        let mut json = json!({"route": route, "service": null, "strip": false});
+        if let Some(RouteTarget { service, strip, probe }) = goal {
+            (json["service"], json["strip"]) = (service.into(), strip.into());
+            probe.into_iter().for_each(|probe| json["probe"] = probe.into());
+        }
+        json
     };
     let row = |(route, goal): (String, Option<RouteTarget>)| {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
             None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
-            Some(goal) if goal.strip && !path.is_empty() => {
-                (goal.service, format!("the prefix {path} is stripped"))
+            Some(RouteTarget { service, strip, probe }) => {
+                let strip =
+                    (strip && !path.is_empty()).then(|| format!("the prefix {path} is stripped"));
+                let notes = strip.into_iter().chain(probe.map(|probe| format!("probe: {probe}")));
+                (service, Vec::from_iter(notes).join("; "))
             }
-            Some(goal) => (goal.service, String::new()),
         };
         [route, service, description]
     };

@@ -134,6 +134,10 @@ impl Certificates {
         self.read().records.clone()
     }
 
+    pub fn has_certificate(&self, host: &str) -> bool {
+        self.read().loaded.contains_key(host)
+    }
+
     /// Reads the certificate that a record describes, if it is loaded.
     fn inspect<T>(
         &self,

@@ -396,6 +396,12 @@ fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
 }
 
 #[test]
+fn site_that_fails_without_visitors_reaches_the_chat() {
+    require_program("openssl", "apt-get install openssl");
+    run("incidents.probes", &[], &[]);
+}
+
+#[test]
 fn containers_run_under_crun_within_their_limits() {
     run("containers.crun", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }

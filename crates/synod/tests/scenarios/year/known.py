@@ -16,14 +16,7 @@ class Fault:
     symptoms: tuple[str, ...]
 
 
-def unreported(application: str) -> tuple[str, str]:
-    return f"explain: all is well, while {application} fails", f"chat: no open message, while {application} fails"
-
-
-KNOWN = (
-    Fault("nothing notices that all balancers are down", "stopped-balancers", unreported(r"\w+")),
-    Fault("nothing notices a redirect loop", "redirecting-release blog", unreported("blog")),
-)
+KNOWN: tuple[Fault, ...] = ()
 
 
 def triage(step: str, findings: list[str], known: Sequence[Fault]) -> tuple[list[str], list[str]]:

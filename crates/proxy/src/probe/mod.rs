@@ -1,0 +1,262 @@
+//! Requests each route through this balancer's own public listeners, as a visitor would, so that a
+//! failure shows without visitors.
+
+mod redirects;
+
+use crate::catalog::Catalog;
+use bytes::Bytes;
+use http::response::Parts;
+use http::{Request, header};
+use http_body_util::Empty;
+use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use redirects::{Page, Site, Step};
+use rustls::ClientConfig;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use synod_diagnose::{PROBES_MAX, ProbeReport};
+use synod_tls::InsecureVerifier;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+
+/// The time between the probes of a route.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The same for the first `RETRIES_MAX` failures, so that a short interruption is known to be short.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const RETRIES_MAX: u32 = 150;
+/// The number of consecutive failures that are reported.
+const FAILURES_MIN: u32 = 2;
+/// The time for a probe with all its redirects.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const REDIRECTS_MAX: usize = 10;
+/// Maximum probes in flight, and the time between two looks for those that are due.
+const IN_FLIGHT_MAX: usize = 64;
+const TICK: Duration = Duration::from_secs(1);
+/// Maximum bytes of a reported reason.
+const REASON_BYTES_MAX: usize = 200;
+const NOT_IN_TARGETS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+
+/// Sends the probes of one balancer.
+pub struct Prober {
+    catalog: Arc<Catalog>,
+    /// The public listeners without and with TLS.
+    listeners: [Option<SocketAddr>; 2],
+    tls: TlsConnector,
+}
+
+/// The probes of one route.
+struct Schedule {
+    path: String,
+    /// `None` while one is in flight.
+    due: Option<Instant>,
+    has_result: bool,
+    /// The number of consecutive failures, and the reason for the last.
+    failures: u32,
+    reason: String,
+}
+
+impl Schedule {
+    fn record(&mut self, result: Result<(), String>, now: Instant) {
+        self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };
+        self.reason = result.err().unwrap_or_default();
+        self.reason.truncate(self.reason.floor_char_boundary(REASON_BYTES_MAX));
+        self.has_result |= !(1..FAILURES_MIN).contains(&self.failures);
+        let is_retry = (1..RETRIES_MAX).contains(&self.failures);
+        self.due = Some(now + if is_retry { RETRY_INTERVAL } else { INTERVAL });
+    }
+}
+
+/// Returns an address at which a listener can be reached from its own machine.
+fn reachable(mut address: SocketAddr) -> SocketAddr {
+    if address.ip().is_unspecified() {
+        address.set_ip(match address {
+            SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+            SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+        });
+    }
+    address
+}
+
+/// Checks a certificate's name and dates. Its issuer may be one that only the visitors trust.
+fn check_certificate(der: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), String> {
+    let parsed = ParsedCertificate::try_from(der).map_err(|e| e.to_string())?;
+    rustls::client::verify_server_name(&parsed, name)
+        .map_err(|_| "gets a certificate for another host")?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|e| e.to_string())?;
+    let is_valid = certificate.validity().is_valid();
+    is_valid.then_some(()).ok_or_else(|| "gets a certificate that has expired".into())
+}
+
+async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Empty<Bytes>>,
+) -> Result<Parts, String> {
+    let failed = |e: hyper::Error| format!("gets no response: {e}");
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(failed)?;
+    let mut response = std::pin::pin!(sender.send_request(request));
+    // The body is left unread, because it may be large or endless.
+    let response = tokio::select! {
+        response = &mut response => response,
+        _ = connection => response.await,
+    };
+    Ok(response.map_err(failed)?.into_parts().0)
+}
+
+impl Prober {
+    /// Takes the addresses of the public listener, and of the one with the certificates from ACME.
+    pub fn new(
+        catalog: Arc<Catalog>,
+        public: SocketAddr,
+        https: Option<SocketAddr>,
+    ) -> Result<Prober, String> {
+        let provider = Arc::new(synod_tls::provider());
+        let mut config = ClientConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(|e| e.to_string())?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
+            .with_no_client_auth();
+        // A resumed session would show the certificate of an earlier one.
+        config.resumption = rustls::client::Resumption::disabled();
+        let listeners = match catalog.settings.tls {
+            Some(_) => [None, Some(public)],
+            None => [Some(public), https],
+        };
+        let listeners = listeners.map(|listener| listener.map(reachable));
+        Ok(Prober { catalog, listeners, tls: Arc::new(config).into() })
+    }
+
+    /// Probes for as long as the future is polled, and keeps the results in `report`.
+    pub async fn run(self, report: &watch::Sender<ProbeReport>) {
+        let (prober, mut probes) = (Arc::new(self), JoinSet::new());
+        let mut schedules = BTreeMap::<String, Schedule>::new();
+        loop {
+            tokio::time::sleep(TICK).await;
+            let (Some(routes), now) = (prober.catalog.loaded_rules(), Instant::now()) else {
+                continue;
+            };
+            let paths =
+                routes.iter().filter_map(|(route, to)| Some((route, to.probe_path(route)?)));
+            let paths: BTreeMap<&String, &str> = paths.take(PROBES_MAX).collect();
+            schedules.retain(|route, _| paths.contains_key(route));
+            while let Some(Ok((route, result))) = probes.try_join_next() {
+                schedules.entry(route).and_modify(|one| one.record(result, now));
+            }
+            for (route, path) in paths {
+                let (due, path, reason) = (Some(now), path.to_owned(), String::new());
+                let new =
+                    Schedule { path: String::new(), due, has_result: false, failures: 0, reason };
+                schedules.entry(route.clone()).or_insert(new).path = path;
+            }
+            // The longest wait goes first, so that routes that hang cannot starve the others.
+            let mut due = Vec::from_iter(
+                schedules.iter_mut().filter(|(_, one)| one.due.is_some_and(|at| at <= now)),
+            );
+            due.sort_by_key(|(_, one)| one.due);
+            for (route, schedule) in
+                due.into_iter().take(IN_FLIGHT_MAX.saturating_sub(probes.len()))
+            {
+                schedule.due = None;
+                let (prober, route, path) = (prober.clone(), route.clone(), schedule.path.clone());
+                probes.spawn(async move {
+                    let result =
+                        prober.probe(route.split('/').next().unwrap_or_default(), path).await;
+                    (route, result)
+                });
+            }
+            let failing = schedules.iter().filter(|(_, one)| one.failures >= FAILURES_MIN);
+            let failures =
+                failing.map(|(route, one)| (route.clone(), one.reason.clone())).collect();
+            report.send_if_modified(|report| {
+                let is_ready = report.is_ready || schedules.values().all(|one| one.has_result);
+                let new = ProbeReport { is_ready, failures, ..report.clone() };
+                std::mem::replace(report, new) != *report
+            });
+        }
+    }
+
+    async fn probe(&self, host: &str, target: String) -> Result<(), String> {
+        let mut ports = self.listeners.map(|listener| listener.map(|address| address.port()));
+        // A load balancer in front serves HTTPS for the hosts that have no certificate here.
+        if ports[0].is_some()
+            && !self.catalog.settings.trusted_proxies.is_empty()
+            && !self.catalog.certificates.has_certificate(host)
+        {
+            ports[1] = None;
+        }
+        let (site, deadline) = (Site { host, ports }, Instant::now() + TIMEOUT);
+        let (mut page, mut cookies) =
+            (Page { is_https: ports[0].is_none(), target }, BTreeMap::new());
+        let describe = |page: &Page, outcome: &str| {
+            let scheme = if page.is_https { "https" } else { "http" };
+            format!("GET {scheme}://{host}{} {outcome}", page.path())
+        };
+        let first = page.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let response = tokio::time::timeout_at(deadline, self.get(host, &page, &cookies)).await;
+            let too_slow = |_| Err(format!("gets no response within {} s", TIMEOUT.as_secs()));
+            let Parts { status, headers, .. } =
+                response.unwrap_or_else(too_slow).map_err(|reason| describe(&page, &reason))?;
+            // Some sites redirect to the same page once they have set a cookie.
+            let set = headers.get_all(header::SET_COOKIE).iter();
+            let pairs =
+                set.filter_map(|value| value.to_str().ok()?.split(';').next()?.split_once('='));
+            cookies.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
+            match site.judge(&page, status, location) {
+                Step::Pass => return Ok(()),
+                Step::Fail => {
+                    return Err(describe(&page, &format!("gets the status {}", status.as_u16())));
+                }
+                Step::Follow(next) => page = next,
+            }
+        }
+        Err(describe(&first, "is redirected in a loop"))
+    }
+
+    async fn get(
+        &self,
+        host: &str,
+        page: &Page,
+        cookies: &BTreeMap<String, String>,
+    ) -> Result<Parts, String> {
+        let mut request =
+            Request::get(utf8_percent_encode(&page.target, NOT_IN_TARGETS).to_string())
+                .header(header::HOST, host)
+                .header(header::USER_AGENT, "synod-probe")
+                .header(header::ACCEPT, "*/*")
+                .header("x-request-id", &self.catalog.probe_id);
+        if !cookies.is_empty() {
+            let pairs =
+                Vec::from_iter(cookies.iter().map(|(name, value)| format!("{name}={value}")));
+            request = request.header(header::COOKIE, pairs.join("; "));
+        }
+        let request =
+            request.body(Empty::new()).map_err(|e| format!("is no valid request: {e}"))?;
+        let listener = self.listeners[usize::from(page.is_https)].ok_or("has no listener")?;
+        let failed = |e: std::io::Error| format!("gets no connection: {e}");
+        let mut stream = TcpStream::connect(listener).await.map_err(failed)?;
+        if self.catalog.settings.expects_proxy_header(stream.local_addr().map_err(failed)?.ip()) {
+            stream.write_all(b"PROXY UNKNOWN\r\n").await.map_err(failed)?;
+        }
+        if !page.is_https {
+            return exchange(stream, request).await;
+        }
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(|e| format!("is no valid request: {e}"))?;
+        let stream = self.tls.connect(name.clone(), stream).await;
+        let stream = stream.map_err(|e| format!("gets no certificate: {e}"))?;
+        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        check_certificate(leaf.ok_or("gets no certificate")?, &name)?;
+        exchange(stream, request).await
+    }
+}

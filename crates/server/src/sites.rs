@@ -1,0 +1,101 @@
+//! Reads the routes and the balancers' probes from this node's replica, for the diagnosis.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use synod_diagnose::{
+    BALANCER_REPORTS, Balancers, PROBE_REPORTS, PROBES_MAX, ProbeReport, PublicRoute, SiteSignals,
+};
+use synod_jobs::JobRecord;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{JOB_RECORDS, prefix_range};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::KeyValue;
+use synod_proxy::{ROUTES, RouteTarget};
+
+/// How long a reading is reused. Every member asks for the signals once a second.
+const REUSE_FOR: Duration = Duration::from_secs(2);
+/// Maximum keys, and maximum bytes, that are read of each kind.
+const READ_MAX: (usize, usize) = (5_000, 8 << 20);
+/// The users of the balancers of joined machines have this prefix before the machine's name.
+const BALANCER_USER: &str = "balancer:";
+
+#[derive(Default)]
+struct Reader {
+    had_public: bool,
+    read_at: Option<Instant>,
+    signals: Option<SiteSignals>,
+}
+
+fn list(handle: &MemberHandle, prefix: &str) -> Option<Vec<KeyValue>> {
+    handle.published().page(&prefix_range(prefix.as_bytes()), READ_MAX.0, READ_MAX.1).ok()
+}
+
+/// Returns whether a user has stopped a service, so that its routes are meant to fail.
+fn is_stopped(handle: &MemberHandle, service: &str) -> bool {
+    let found =
+        handle.published().page(&single_key(format!("{JOB_RECORDS}{service}")), 1, usize::MAX);
+    let record =
+        found.ok().and_then(|kvs| serde_json::from_slice::<JobRecord>(&kvs.first()?.value).ok());
+    record.is_some_and(|record| record.stopped || record.job.count == 0)
+}
+
+fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
+    let (mut routes, mut probes) = (Vec::new(), 0);
+    for kv in list(handle, ROUTES)? {
+        let Ok(target) = serde_json::from_slice::<RouteTarget>(&kv.value) else { continue };
+        let route = String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned();
+        let has_probe = target.probe_path(&route).is_some();
+        probes += usize::from(has_probe);
+        if !is_stopped(handle, &target.service) {
+            let is_probed = has_probe && probes <= PROBES_MAX;
+            routes.push(PublicRoute { route, service: target.service, is_probed });
+        }
+    }
+    Some(routes)
+}
+
+impl Reader {
+    /// Returns the new signals, or `None` if the replica cannot be read.
+    fn read(&mut self, handle: &MemberHandle) -> Option<Option<SiteSignals>> {
+        let parse = |kv: &KeyValue| {
+            Some((kv.lease, serde_json::from_slice::<ProbeReport>(&kv.value).ok()?))
+        };
+        let (sessions, reports): (BTreeSet<i64>, Vec<ProbeReport>) =
+            list(handle, PROBE_REPORTS)?.iter().filter_map(parse).unzip();
+        // A follower keeps watch too, because it may lead when the balancers are gone.
+        self.had_public |= reports.iter().any(|one| one.is_public);
+        let routes = if handle.is_leader() { routes(handle)? } else { Vec::new() };
+        if routes.is_empty() {
+            return Some(None);
+        }
+        let all: BTreeSet<i64> =
+            list(handle, BALANCER_REPORTS)?.iter().map(|kv| kv.lease).collect();
+        let published = handle.published();
+        let machines =
+            published.users().users.keys().filter_map(|name| name.strip_prefix(BALANCER_USER));
+        let balancers = Balancers {
+            reports,
+            outdated: all.difference(&sessions).count(),
+            machines: machines.map(String::from).collect(),
+            had_public: self.had_public,
+        };
+        Some(Some(SiteSignals::new(&routes, &balancers)))
+    }
+}
+
+/// Returns a callback for the signals, which only the leader of a cluster with routes has.
+pub(crate) fn watch(handle: MemberHandle) -> Arc<dyn Fn() -> Option<SiteSignals> + Send + Sync> {
+    let reader = Mutex::new(Reader::default());
+    Arc::new(move || {
+        let mut reader = reader.lock().unwrap_or_else(PoisonError::into_inner);
+        if reader.read_at.is_none_or(|at| at.elapsed() >= REUSE_FOR) {
+            reader.read_at = Some(Instant::now());
+            // A failed read must not end an incident.
+            if let Some(signals) = reader.read(&handle) {
+                reader.signals = signals;
+            }
+        }
+        reader.signals.clone()
+    })
+}
