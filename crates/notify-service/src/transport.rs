@@ -61,13 +61,19 @@ impl Transport {
                 Format::Heartbeat => {
                     return self
                         .request(receiver, Request::get(&receiver.url), String::new())
-                        .await;
+                        .await
+                        .0;
                 }
                 _ => {}
             }
             for post in receiver.requests(message, console) {
-                let head = Request::post(post.url).header(header::CONTENT_TYPE, "application/json");
-                self.request(receiver, head, post.json).await?;
+                let head =
+                    || Request::post(&post.url).header(header::CONTENT_TYPE, "application/json");
+                let (result, response) = self.request(receiver, head(), post.json.clone()).await;
+                match receiver.redirect(&post, &response).filter(|_| result.is_err()) {
+                    Some(json) => self.request(receiver, head(), json).await.0?,
+                    None => result?,
+                }
             }
             Ok(())
         };
@@ -77,22 +83,27 @@ impl Transport {
         })
     }
 
+    /// Returns the result of a request, and the body of its response.
     async fn request(
         &self,
         receiver: &Receiver,
         head: http::request::Builder,
         body: String,
-    ) -> Result<(), Failure> {
+    ) -> (Result<(), Failure>, String) {
         // The default client follows no redirect, which could lead program output elsewhere.
         let client = self.client.get_or_init(|| Client::new(&Default::default()));
-        let client = client.as_ref().map_err(|e| receiver.failure(e))?;
-        let request = head.body(body.into()).map_err(|e| receiver.failure(&e.to_string()))?;
-        let response =
-            client.send(request, RESPONSE_BYTES_MAX).await.map_err(|e| receiver.failure(&e))?;
+        let response = async {
+            let request = head.body(body.into()).map_err(|e| e.to_string())?;
+            client.as_ref().map_err(String::clone)?.send(request, RESPONSE_BYTES_MAX).await
+        };
+        let response = match response.await {
+            Ok(response) => response,
+            Err(reason) => return (Err(receiver.failure(&reason)), String::new()),
+        };
         let retry_after =
             response.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
-        let body = String::from_utf8_lossy(response.body());
-        receiver.check_response(response.status().as_u16(), retry_after, &body)
+        let body = String::from_utf8_lossy(response.body()).into_owned();
+        (receiver.check_response(response.status().as_u16(), retry_after, &body), body)
     }
 
     /// Like [`Transport::send`], and counts and logs the result.

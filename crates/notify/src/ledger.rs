@@ -75,7 +75,12 @@ impl Ledger {
 
     pub(crate) fn record(&mut self, result: &Result<(), Failure>) {
         self.error = result.as_ref().err().map(|failure| failure.reason.clone());
-        self.failures = if result.is_ok() { 0 } else { FAILURES_MAX.min(self.failures + 1) };
+        self.failures = match result {
+            Ok(()) => 0,
+            // That message is lost, which the other receivers must hear at once.
+            Err(failure) if failure.is_rejected => FAILURES_MAX,
+            Err(_) => FAILURES_MAX.min(self.failures + 1),
+        };
     }
 
     fn last_absorbed(&self, node: u64) -> u64 {

@@ -367,9 +367,10 @@ mod tests {
 
     #[test]
     fn rejected_message_does_not_hold_up_the_next() {
-        let attempts =
-            run(&mut empty(), 5..60, &[finding("a"), finding("b")], &failure(true, None));
+        let outbox = &mut empty();
+        let attempts = run(outbox, 5..60, &[finding("a"), finding("b")], &failure(true, None));
         assert_eq!(attempts, ["5 a", "6 b"]);
+        assert!(outbox.ledger().keeps_failing());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Interprets a receiver's response.
 
-use crate::Receiver;
 use crate::text::{head, plain};
+use crate::{Format, Post, Receiver};
 use serde_json::Value;
 
 /// Maximum bytes of a response that an error quotes.
@@ -24,6 +24,15 @@ impl Receiver {
         let reason = head(reason, 10 * QUOTED_BYTES_MAX);
         let reason = head(&plain(&self.redact(&reason)).replace('\n', " "), QUOTED_BYTES_MAX);
         Failure { reason, is_rejected: false, retry_after_ms: None }
+    }
+
+    /// Returns the body with which to repeat a refused request, if Telegram has given its group a new ID.
+    pub fn redirect(&self, post: &Post, response: &str) -> Option<String> {
+        let response: Value =
+            serde_json::from_str(response).ok().filter(|_| self.format == Format::Telegram)?;
+        let mut json: Value = serde_json::from_str(&post.json).ok()?;
+        json["chat_id"] = response["parameters"]["migrate_to_chat_id"].as_i64()?.to_string().into();
+        Some(json.to_string())
     }
 
     /// Checks a response, given its status, its `Retry-After` header and its body.

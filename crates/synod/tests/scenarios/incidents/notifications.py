@@ -52,6 +52,8 @@ def telegram(_: str, body: Any) -> Response:
     tags = re.findall("<[^>]*>?", body.get("text", ""))
     if not body.get("chat_id") or tags not in (["<b>", "</b>"], ["<b>", "</b>", "<pre>", "</pre>"]):
         return 400, '{"ok": false, "description": "Bad Request: can\'t parse entities"}'
+    if body["chat_id"] != "-1005":
+        return 400, '{"ok": false, "parameters": {"migrate_to_chat_id": -1005}}'
     return 200, '{"ok": true}'
 
 

@@ -24,6 +24,7 @@ OUTPUT = "Bcc: thief@example.com\n\n.\nRCPT TO:<thief@example.com>\n..\n<b>\u00e
 TITLE = "a\r\nBcc: thief@example.com =?utf-8?q?=0AX:_y?= \u00e9"
 HEADERS = {"From", "To", "Subject", "Date", "Message-ID", "Auto-Submitted", "MIME-Version", "Content-Type", "Content-Transfer-Encoding"}
 MAILS: list[EmailMessage] = []
+RECIPIENTS: list[str] = []
 #: The port of each login, and whether it had TLS.
 LOGINS: list[tuple[int, bool]] = []
 
@@ -33,8 +34,9 @@ class Mailbox:
         envelope.rcpt_tos.append(address)
         return "550 5.1.1 no such user" if address.startswith("nobody") else "250 OK"
 
-    async def handle_DATA(self, _server: Any, _session: Any, envelope: Any) -> str:
-        assert envelope.rcpt_tos == ["ops@example.com", "dev+1@example.com"], envelope.rcpt_tos
+    async def handle_DATA(self, _server: Any, session: Any, envelope: Any) -> str:
+        assert set(envelope.rcpt_tos) <= {"ops@example.com", "dev+1@example.com"} and session.host_name == "example.com", envelope.rcpt_tos
+        RECIPIENTS.extend(envelope.rcpt_tos)
         MAILS.append(email.message_from_bytes(envelope.content, policy=email.policy.default))
         return "250 OK"
 
@@ -95,7 +97,8 @@ def connect() -> None:
         output = synod("notify", "add", "mail", url, check=False)
         assert outcome in output and "hunter2" not in output, (url, output)
         assert ("removed" in synod("notify", "remove", "mail", check=False)) == (outcome == "was delivered")
-    assert len(MAILS) == 4 and set(LOGINS) == {(587, True), (465, True), (2525, False)}, LOGINS
+    assert RECIPIENTS == 5 * ["ops@example.com", "dev+1@example.com"], RECIPIENTS
+    assert set(LOGINS) == {(587, True), (465, True), (2525, False)}, LOGINS
     synod("notify", "add", "mail", f"smtp://{LOGIN}{REMOTE}{ADDRESSES}", "--console-url=https://ops.example.com/console")
     synod("notify", "add", "dead", "http://127.0.0.1:8098/hook", "--no-test")
 
