@@ -88,7 +88,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-s3-placement", 1, &[]),
     ("synod-s3-md5", 1, &[]),
     ("synod-oci", 1, &[]),
-    ("synod-s3-client", 4, &[]),
+    ("synod-s3-client", 4, &["synod-client"]),
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs"]),

@@ -22,7 +22,10 @@ use tonic::{Request, Status};
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Connects to the first of a host's addresses that accepts in time.
-async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+pub async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    if let Some(connecting) = crate::detour::connect(address) {
+        return connecting.await;
+    }
     let mut error = io::Error::other("the host has no address");
     for address in tokio::net::lookup_host(address).await? {
         error = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {

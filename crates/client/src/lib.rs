@@ -32,6 +32,8 @@
 mod access;
 mod backoff;
 mod client;
+#[doc(hidden)]
+pub mod detour;
 mod election;
 mod endpoints;
 mod error;
@@ -49,6 +51,8 @@ mod services;
 mod session;
 mod transact;
 
+#[doc(hidden)]
+pub use access::connect_tcp;
 pub use access::{Access, Connection, Credentials, address_of};
 pub use client::{Client, Follower, fenced};
 pub use election::{Candidacy, Candidate, Leadership, Observer, Stop};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
-use synod_client::Client;
+use synod_client::{Client, connect_tcp};
 use synod_kv_coordination::S3_ACCESS;
 use synod_oci::{
     Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform,
@@ -16,7 +16,6 @@ use synod_s3_client::KeyPair;
 use synod_s3_client::cluster::IMAGES;
 use synod_s3_client::cluster::{NODES, NodeRecord, URLS_PATH};
 use synod_s3_client::{Repository, S3Account, S3Client, S3Url};
-use tokio::net::TcpStream;
 
 /// The connect timeout, after which the next node is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -103,7 +102,7 @@ fn has_emulator() -> bool {
 /// Returns the first URL that accepts a connection.
 async fn first_reachable(urls: &[String]) -> Option<&String> {
     for url in urls {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(host_of(url)));
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect_tcp(host_of(url)));
         if matches!(connected.await, Ok(Ok(_))) {
             return Some(url);
         }

@@ -30,7 +30,7 @@ pub const BALANCER_PAGES: SocketAddr = loopback(8404);
 /// The balancer's internal listener. Its default, 8080, is the port that Compose files publish most.
 const BALANCER_INTERNAL: SocketAddr = loopback(8403);
 const NODE_HTTP: SocketAddr = loopback(7070);
-const WORKER_PORT: u16 = 2378;
+pub const WORKER_PORT: u16 = 2378;
 const S3_PORT: u16 = 9000;
 
 /// The setting with which the first node creates the cluster, and its replacement afterwards.

@@ -79,7 +79,10 @@ impl Dialer {
         let connecting = async {
             let stream: Result<Stream, Box<dyn std::error::Error + Send + Sync>> = match proxy {
                 Some(proxy) => self.to_proxy.call(proxy.uri.clone()).await,
-                None => self.tcp.call(to.clone()).await.map(Stream::Http).map_err(Into::into),
+                None => match synod_client::detour::connect(&target) {
+                    Some(tcp) => tcp.await.map(TokioIo::new).map(Stream::Http).map_err(Into::into),
+                    None => self.tcp.call(to.clone()).await.map(Stream::Http).map_err(Into::into),
+                },
             };
             stream.map_err(|e| error_chain(&*e))
         };

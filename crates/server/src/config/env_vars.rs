@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use synod_supervisor::access::PASSWORD_VARIABLE;
 
 /// Variables that Synod's commands pass to their child processes, which may be nodes.
-const PASSED_TO_CHILDREN: [&str; 12] = [
+const PASSED_TO_CHILDREN: [&str; 13] = [
     PASSWORD_VARIABLE,
     "SYNOD_CONTEXT",
     "SYNOD_CREDENTIAL",
     "SYNOD_REGISTRY_MIRRORS",
+    "SYNOD_SSH",
     "SYNOD_STALL_TIMEOUT",
     "SYNOD_TOKEN",
     "SYNOD_SESSION",

@@ -1,10 +1,11 @@
 //! `synod login`, `synod logout` and `synod context`.
 
+use super::reach::{Gateways, reach};
 use super::select::active_name;
 use super::store::{self, Context, LOCAL, Store, check_name};
 use crate::command::{Format, read_line};
 use crate::error::{Error, Result};
-use crate::ssh::Host;
+use crate::ssh::{Host, tunnel};
 use crate::{inspect, system};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -65,16 +66,17 @@ enum ContextCommand {
     },
 }
 
-fn check(credential: &Credential) -> Result<Standing> {
-    system::block_on(credential.check(&store::open(credential)?.0))
+fn check(credential: &Credential, gateways: Gateways) -> Result<Standing> {
+    reach(credential, &store::open(credential)?.0, gateways)
 }
 
 /// Revokes a credential, unless it is useless already.
-fn revoke(credential: &Credential) -> Result {
+fn revoke(context: &Context) -> Result {
+    let credential = &context.credential;
     if credential.expires_ms <= now_ms() {
         return Ok(());
     }
-    let endpoints = match check(credential)? {
+    let endpoints = match check(credential, context.gateways())? {
         Standing::Revoked => return Ok(()),
         Standing::Unknown(reason) => return Err(Error::Cluster(reason)),
         Standing::Valid(endpoints) => endpoints,
@@ -132,12 +134,13 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
             names.find(|name| !taken.contains(name)).unwrap_or_default()
         }
     };
-    let (old, hosts) = earlier.map(|(_, context)| (context.credential, context.hosts)).unzip();
-    let old = old.filter(|old| old.id != credential.id);
-    store
-        .save(&name, &Context { credential, hosts: hosts.unwrap_or_default(), login_host: None })?;
+    let old = earlier.map(|(_, context)| context);
+    let hosts = old.as_ref().map(|old| old.hosts.clone()).unwrap_or_default();
+    let old = old.filter(|old| old.credential.id != credential.id);
+    let gateway = tunnel::gateway();
+    store.save(&name, &Context { credential, hosts, login_host: None, gateway })?;
     store.set_current(&name)?;
-    if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old)) {
+    if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old.credential)) {
         note(&format!("cannot revoke this context's earlier credential, {}: {e}", old.id));
     }
     Ok(name)
@@ -146,8 +149,8 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
 fn warn_unreachable(reason: &str) {
     note(&format!(
         "warning: this computer cannot reach the cluster ({reason}). Commands need the machines' own \
-         addresses, on the ports 2378, 2379 and 9000, and a tunnel through SSH is not built. Use a VPN, \
-         or run the commands as root on a voting machine"
+         addresses, on the ports 2378, 2379 and 9000, or a machine whose sshd forwards connections. \
+         SYNOD_SSH=USER@HOST names one"
     ));
 }
 
@@ -163,10 +166,11 @@ pub fn log_in_after_init(
     let mut context = store.load(&name)?;
     context.hosts.extend(hosts);
     store.save(&name, &context)?;
-    if let Standing::Unknown(reason) = check(&context.credential)? {
+    if let Standing::Unknown(reason) = check(&context.credential, context.gateways())? {
         warn_unreachable(&reason);
         return Ok((name, false));
     }
+    store.save(&name, &Context { gateway: tunnel::gateway(), ..context })?;
     Ok((name, true))
 }
 
@@ -194,7 +198,8 @@ impl LoginArgs {
             (create_over_ssh(&Host::connect(&self.source)?)?, self.source.clone())
         };
         let refuse = |state| Err(Error::Cluster(format!("the credential {state}")));
-        match check(&credential)? {
+        let gateways = if self.source == "-" { Gateways::default() } else { Gateways::only(&host) };
+        match check(&credential, gateways)? {
             _ if credential.expires_ms <= now_ms() => return refuse("has expired"),
             Standing::Revoked => return refuse("is revoked"),
             Standing::Unknown(reason) => warn_unreachable(&reason),
@@ -224,7 +229,7 @@ impl LogoutArgs {
         };
         let name = name.ok_or_else(|| Error::BadArgument(reason.into()))?;
         if !self.forget {
-            revoke(&store.load(&name)?.credential).map_err(|e| {
+            revoke(&store.load(&name)?).map_err(|e| {
                 Error::Cluster(format!(
                     "cannot revoke the credential: {e}\nIf the cluster is gone, run {}",
                     synod_advice::logout_forget(&name)

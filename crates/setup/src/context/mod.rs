@@ -5,6 +5,7 @@
 //! - A command that uses a context which no variable names says so.
 
 mod command;
+mod reach;
 mod select;
 mod store;
 

@@ -1,11 +1,13 @@
 //! Chooses the cluster of a command that is given no TLS files.
 
+use super::reach::{Gateways, reach};
 use super::store::{self, LOCAL, Store};
 use crate::error::{Error, Result};
+use crate::inspect;
 use crate::layout::CLUSTER_FILE;
-use crate::{inspect, system};
+use crate::ssh::tunnel;
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::sync::OnceLock;
 use std::time::Duration;
 use synod_jobs::now_ms;
@@ -140,7 +142,8 @@ fn select() -> Result<Option<DefaultCluster>> {
     if let Some(text) = variable(CREDENTIAL_VARIABLE) {
         let reason = "is invalid or incomplete; `synod credential create` prints a credential";
         let invalid = || Error::BadArgument(format!("{CREDENTIAL_VARIABLE} {reason}"));
-        let cluster = connect(&mut Credential::parse(&text).ok_or_else(invalid)?)?;
+        let mut credential = Credential::parse(&text).ok_or_else(invalid)?;
+        let (cluster, _) = connect(&mut credential, Gateways::default())?;
         if has_fallback_cluster() {
             // In a shell that lacks the credential, this is empty, and so refused.
             let assignment = format!("{CREDENTIAL_VARIABLE}=\"${CREDENTIAL_VARIABLE}\"");
@@ -175,10 +178,15 @@ fn select() -> Result<Option<DefaultCluster>> {
 fn use_context(name: &str) -> Result<DefaultCluster> {
     let store = Store::locate()?;
     let mut context = store.load(name)?;
-    let known = context.credential.endpoints.clone();
-    let cluster = connect(&mut context.credential)?;
+    let (known, gateways) = (context.credential.endpoints.clone(), context.gateways());
+    let (cluster, has_answered) = connect(&mut context.credential, gateways)?;
+    let has_new_path = has_answered && context.gateway != tunnel::gateway();
+    if has_new_path {
+        context.gateway = tunnel::gateway();
+    }
     let Credential { endpoints, expires_ms, .. } = &context.credential;
-    if endpoints.len() != known.len() || endpoints.iter().any(|one| !known.contains(one)) {
+    let has_new_members = endpoints.iter().any(|one| !known.contains(one));
+    if has_new_path || has_new_members || endpoints.len() != known.len() {
         store.save(name, &context).unwrap_or_else(|e| note(&e.to_string()));
     }
     if (now_ms()..now_ms() + WARNING_DAYS * DAY_MS).contains(expires_ms) {
@@ -190,23 +198,25 @@ fn use_context(name: &str) -> Result<DefaultCluster> {
     Ok(cluster)
 }
 
-/// Brings a credential's endpoints up to date. A useless credential is no error here, because the
-/// command may not need the cluster.
-fn connect(credential: &mut Credential) -> Result<DefaultCluster> {
+/// Brings a credential's endpoints up to date, and tells whether that has worked. A useless credential
+/// is no error here, because the command may not need the cluster.
+fn connect(credential: &mut Credential, gateways: Gateways) -> Result<(DefaultCluster, bool)> {
+    let mut has_answered = false;
     let (access, [ca, identity]) = store::open(credential)?;
     let advice = "run `synod login` again, or get a new one from `synod credential create`";
     if credential.expires_ms <= now_ms() {
         note(&format!("credential {} has expired: {advice}", credential.id));
     } else if !has_explicit_endpoints() {
-        match system::block_on(credential.check(&access))? {
-            Standing::Valid(endpoints) => credential.endpoints = endpoints,
+        match reach(credential, &access, gateways)? {
+            Standing::Valid(endpoints) => (credential.endpoints, has_answered) = (endpoints, true),
             Standing::Revoked => {
                 note(&format!("credential {} is revoked: {advice}", credential.id))
             }
             Standing::Unknown(_) => {}
         }
     }
-    Ok(DefaultCluster::Login { endpoints: credential.endpoints.join(","), ca, identity })
+    let endpoints = credential.endpoints.join(",");
+    Ok((DefaultCluster::Login { endpoints, ca, identity }, has_answered))
 }
 
 /// Returns the cluster of a machine that `synod init` or `synod join` has set up.
@@ -266,19 +276,9 @@ pub fn default_hosts() -> Result<Vec<String>> {
         Choice::Local | Choice::LocalInsteadOf(_) => Ok(Vec::new()),
         Choice::Named(name) | Choice::Current(name) => {
             allow_stored_credentials()?;
-            let context = Store::locate()?.load(name)?;
-            let endpoints = &context.credential.endpoints;
-            let logins = context.login_host.map(|host| with_other_voters(host, endpoints));
-            Ok(context.hosts.into_values().chain(logins.into_iter().flatten()).collect())
+            Ok(Store::locate()?.load(name)?.destinations())
         }
     }
-}
-
-/// Returns a destination, and the same user at each voter's address, in case that machine is dead.
-fn with_other_voters(destination: String, endpoints: &[String]) -> Vec<String> {
-    let user = destination.rfind('@').map_or("", |at| &destination[..=at]).to_owned();
-    let addresses = endpoints.iter().filter_map(|endpoint| endpoint.parse::<SocketAddr>().ok());
-    [destination].into_iter().chain(addresses.map(|one| format!("{user}{}", one.ip()))).collect()
 }
 
 /// Changes the SSH destinations of the context that this process uses, if it uses one.
@@ -293,16 +293,6 @@ pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn login_falls_back_to_the_addresses_of_the_voters() {
-        let endpoints = ["10.0.0.2:2379".into(), "[fd00::3]:2379".into(), "-x:1".into()];
-        assert_eq!(
-            with_other_voters("ann@a".into(), &endpoints),
-            ["ann@a", "ann@10.0.0.2", "ann@fd00::3"]
-        );
-        assert_eq!(with_other_voters("a".into(), &endpoints[..1]), ["a", "10.0.0.2"]);
-    }
 
     #[test]
     fn only_a_variable_puts_a_context_before_endpoints_or_a_trial_cluster() {

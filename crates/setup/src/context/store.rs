@@ -29,6 +29,9 @@ pub struct Context {
     /// The SSH destination of the voter through which the user has logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub login_host: Option<String>,
+    /// The SSH destination through which the cluster last answered, unless it answered directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
 }
 
 /// The directory of the contexts.

@@ -1,4 +1,10 @@
-//! Runs this program as root on other machines, with the user's own `ssh`.
+//! Runs this program as root on other machines, with the user's own `ssh`, and reaches a cluster through it.
+
+mod mux;
+mod shared;
+pub mod tunnel;
+
+pub use shared::SharedConnection;
 
 use crate::error::{Error, Result};
 use crate::layout::BINARY;
@@ -6,7 +12,7 @@ use crate::system::{OWN_BINARY, io_error};
 use serde::de::DeserializeOwned;
 use std::io::{IsTerminal, Read};
 use std::net::IpAddr;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use synod_cli::client::ask_hidden;
 use synod_supervisor::note;
 use synod_supervisor::shell::shell_quote;
@@ -31,6 +37,8 @@ pub struct Host {
     system: String,
     sudo: Sudo,
     program: &'static str,
+    /// `None` for this machine.
+    connection: Option<SharedConnection>,
     /// Options for `ssh`.
     options: &'static [&'static str],
 }
@@ -52,6 +60,7 @@ impl Host {
             system,
             sudo: Sudo::Unneeded,
             program: BINARY,
+            connection: None,
             options: &[],
         }
     }
@@ -64,7 +73,7 @@ impl Host {
 
     /// Like [`Host::connect`], for a caller that has other machines to try if this one is dead.
     pub fn connect_quickly(text: &str) -> Result<Host> {
-        Host::log_in(text, &["-o", "ConnectTimeout=5"])
+        Host::log_in(text, &[shared::QUICKLY])
     }
 
     fn log_in(text: &str, options: &'static [&'static str]) -> Result<Host> {
@@ -72,8 +81,9 @@ impl Host {
         if destination.is_empty() {
             return Err(Error::BadArgument("a destination is empty: expected USER@HOST".into()));
         }
+        let connection = Some(SharedConnection::to(destination)?);
         let mut host =
-            Host { destination: destination.to_owned(), address, options, ..Host::local() };
+            Host { destination: destination.into(), address, connection, options, ..Host::local() };
         let script = "uname -sm; if [ \"$(id -u)\" = 0 ]; then echo root; \
                       elif sudo -n true 2>/dev/null; then echo sudo; else command -v sudo || echo none; fi";
         // The user's shell may have another syntax.
@@ -112,17 +122,22 @@ impl Host {
         }
     }
 
-    /// Runs a script, and returns its output. Its progress and errors go to this process's stderr.
-    fn shell(&self, script: &str, purpose: &str, mut input: impl Read) -> Result<String> {
-        let (program, args) = match &*self.destination {
-            "" => ("sh", vec!["-c"]),
-            destination => ("ssh", [self.options, &["-T", "--", destination]].concat()),
+    /// Starts a script. Its progress and errors go to this process's stderr.
+    fn spawn(&self, script: &str) -> Result<Child> {
+        let mut command = match &self.connection {
+            Some(connection) => connection.ssh(self.options),
+            None => Command::new("sh"),
         };
-        let mut command = Command::new(program);
-        command.args(args).arg(script).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.spawn().map_err(io_error("run", program))?;
+        command.args(self.connection.is_none().then_some("-c")).arg(script);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        child.map_err(io_error("run", command.get_program()))
+    }
+
+    /// Runs a script, and returns its output.
+    fn shell(&self, script: &str, purpose: &str, mut input: impl Read) -> Result<String> {
+        let mut child = self.spawn(script)?;
         let sent = child.stdin.take().map(|mut stdin| std::io::copy(&mut input, &mut stdin));
-        let output = child.wait_with_output().map_err(io_error("wait for", program))?;
+        let output = child.wait_with_output().map_err(io_error("wait for", "a command"))?;
         if !output.status.success() {
             return Err(self.error(format!("cannot {purpose} ({})", output.status)));
         }
