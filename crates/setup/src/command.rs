@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use crate::layout::{BACKUP_SETTINGS_FILE, Machine};
 use crate::machines::RemoteInit;
 use crate::plan::{self, Step};
+use crate::preflight::{self, FirewallArgs};
 use crate::protection::{self, Protection, ProtectionArgs};
 use crate::report::{Outcome, Plan};
 use crate::ssh::Host;
@@ -82,6 +83,11 @@ pub struct InitArgs {
     no_login: bool,
     #[command(flatten)]
     protection: ProtectionArgs,
+    #[command(flatten)]
+    firewall: FirewallArgs,
+    /// Only test the paths to the machines that standard input names
+    #[arg(long, hide = true)]
+    probe: bool,
     /// Only schedule the backups that standard input describes
     #[arg(long, hide = true)]
     schedule_backups: bool,
@@ -109,16 +115,23 @@ impl InitArgs {
         if self.schedule_backups {
             return protection::schedule_backups();
         }
+        if self.probe {
+            return preflight::probe(self.options.goal(true, None)?);
+        }
         if self.print_backups {
             println!("{}", serde_json::json!(crate::BackupSettings::read()?));
             return Ok(());
         }
         let (mode, protection) = (self.options.mode(), self.protection.check()?);
+        if self.hosts.is_empty() && self.firewall.open_firewall {
+            let reason = "--open-firewall needs all machines: name them, as USER@HOST";
+            return Err(Error::BadArgument(reason.into()));
+        }
         if self.hosts.is_empty() {
             return found(&self.options, protection);
         }
         let (logs_in, context) = (!self.no_login, self.context.as_deref());
-        RemoteInit { mode, protection, logs_in, context }.run(&self.hosts)
+        RemoteInit { mode, protection, firewall: self.firewall, logs_in, context }.run(&self.hosts)
     }
 }
 
@@ -163,6 +176,11 @@ pub(crate) fn read_line() -> Result<String> {
     synod_supervisor::input::read_line().map_err(system::io_error("read", "standard input"))
 }
 
+pub(crate) fn ask_yes_or_no(question: &str) -> Result<bool> {
+    eprint!("{question} [y/N] ");
+    Ok(matches!(&*read_line()?.trim().to_ascii_lowercase(), "y" | "yes"))
+}
+
 impl Consent {
     pub fn mode(&self, is_json: bool) -> Mode {
         Mode { dry_run: self.dry_run, yes: self.yes, is_json }
@@ -191,9 +209,7 @@ impl Mode {
         if !std::io::stdin().is_terminal() {
             return Err(Error::Unconfirmed);
         }
-        eprint!("Continue? [y/N] ");
-        let answer = read_line()?.trim().to_ascii_lowercase();
-        if answer == "y" || answer == "yes" { Ok(()) } else { Err(Error::Declined) }
+        if ask_yes_or_no("Continue?")? { Ok(()) } else { Err(Error::Declined) }
     }
 }
 

@@ -33,6 +33,8 @@ pub enum Error {
     NoAddress,
     /// The address is not one at which other machines could reach this one.
     BadAddress(IpAddr),
+    /// The machines cannot form a cluster as they are. The text says why, and what to do.
+    Unfit(String),
     /// A name, token or destination is missing or malformed.
     BadArgument(String),
     /// There is no terminal at which to ask, and `--yes` is missing.
@@ -117,7 +119,9 @@ impl fmt::Display for Error {
             ),
             Error::Unconfirmed => f.write_str("nothing was changed: pass --yes to carry out this plan"),
             Error::Declined => f.write_str("nothing was changed"),
-            Error::BadArgument(reason) | Error::Cluster(reason) | Error::System(reason) => f.write_str(reason),
+            Error::BadArgument(reason) | Error::Cluster(reason) | Error::System(reason) | Error::Unfit(reason) => {
+                f.write_str(reason)
+            }
             Error::Incomplete { step, cause } => {
                 write!(f, "cannot {step}: {cause}\nRun the same command again to continue")
             }

@@ -31,7 +31,7 @@ pub const BALANCER_PAGES: SocketAddr = loopback(8404);
 const BALANCER_INTERNAL: SocketAddr = loopback(8403);
 const NODE_HTTP: SocketAddr = loopback(7070);
 pub const WORKER_PORT: u16 = 2378;
-const S3_PORT: u16 = 9000;
+pub const S3_PORT: u16 = 9000;
 
 /// The setting with which the first node creates the cluster, and its replacement afterwards.
 pub const FOUNDING: &str = "initial-cluster-state = \"new\"";

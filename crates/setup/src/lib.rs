@@ -3,7 +3,8 @@
 //!
 //! `inspect` gathers facts about the machine, `plan` turns them into the steps that are missing, and
 //! `apply` takes those steps. `plan`, `layout` and `report` are pure. `upgrade` and `removal` have pure
-//! plans too. `context` holds the logins with which other computers reach the cluster.
+//! plans too. `preflight` checks what lies between the machines.
+//! `context` holds the logins with which other computers reach the cluster.
 //!
 //! **Invariants**
 //! - Nothing changes before the plan is accepted.
@@ -24,6 +25,7 @@ mod inspect;
 mod layout;
 mod machines;
 mod plan;
+mod preflight;
 mod protection;
 mod removal;
 mod replicas;

@@ -3,6 +3,7 @@
 use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
 use crate::plan::Step;
+use crate::preflight::{FirewallArgs, Preflight};
 use crate::protection::Protection;
 use crate::removal::Removal;
 use crate::report::{Advice, Outcome, Plan, describe_members};
@@ -38,6 +39,8 @@ enum MachineCommand {
         #[arg(value_name = "USER@HOST[=IP]")]
         host: String,
         #[command(flatten)]
+        firewall: FirewallArgs,
+        #[command(flatten)]
         consent: Consent,
     },
     /// Move a machine's tasks away, and take away its vote and its credentials
@@ -49,6 +52,8 @@ enum MachineCommand {
         /// The new machine, optionally with the address at which the others reach it
         #[arg(value_name = "USER@HOST[=IP]")]
         host: String,
+        #[command(flatten)]
+        firewall: FirewallArgs,
     },
 }
 
@@ -97,6 +102,7 @@ fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
 pub struct RemoteInit<'a> {
     pub mode: Mode,
     pub protection: Protection,
+    pub firewall: FirewallArgs,
     pub logs_in: bool,
     /// The name of the context, if the user has chosen one.
     pub context: Option<&'a str>,
@@ -117,12 +123,15 @@ impl RemoteInit<'_> {
 
     fn set_up(self, hosts: &[Host]) -> Result {
         let mode = self.mode;
-        plan_all(hosts, mode)?.iter().for_each(|plan| mode.print(plan));
+        let mut plans = plan_all(hosts, mode)?;
+        let preflight = Preflight::check((hosts, &mut plans), &[], self.firewall, mode)?;
+        plans.iter().for_each(|plan| mode.print(plan));
         self.protection.announce();
         let Some((first, others)) = hosts.split_first().filter(|_| !mode.dry_run) else {
             return Ok(());
         };
         mode.confirm()?;
+        preflight.open_firewalls()?;
         // Each machine gets a token of its own, so nobody needs the one that `init` prints.
         let founded =
             first.synod(&format!("init --yes{}", first.address_option("--address")), "")?;
@@ -174,9 +183,9 @@ impl MachineArgs {
             MachineCommand::List(args) => {
                 system::block_on(args.run(connect))?.map_err(Error::Cluster)
             }
-            MachineCommand::Add { host, consent } => {
+            MachineCommand::Add { host, firewall, consent } => {
                 let mode = consent.mode(connect.is_json());
-                ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], mode))
+                ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], firewall, mode))
             }
             MachineCommand::Remove(old) => {
                 let mode = old.consent.mode(connect.is_json());
@@ -188,18 +197,48 @@ impl MachineArgs {
                 mode.confirm()?;
                 removal.carry_out(mode)
             }
-            MachineCommand::Replace { old, host } => {
+            MachineCommand::Replace { old, host, firewall } => {
                 let mode = old.consent.mode(connect.is_json());
                 // A refusal need not wait for the copy.
                 Removal::plan(connect, &old.name, old.leave_volumes)?;
-                ssh::with_copies(&[host], |hosts| replace(connect, Some(&old), &hosts[0], mode))
+                ssh::with_copies(&[host], |hosts| {
+                    replace(connect, Some(&old), &hosts[0], firewall, mode)
+                })
             }
         }
     }
 }
 
+/// Logs in to the context's machines, except those with these names. One that is dead must not keep
+/// another from joining.
+fn other_machines(except: &[&str]) -> Result<Vec<Host>> {
+    let mut known = context::selected_hosts()?;
+    known.retain(|name, _| !except.contains(&name.as_str()));
+    if known.is_empty() {
+        note(
+            "warning: the paths to the other machines are not checked: no SSH login to them is stored",
+        );
+    }
+    let log_in = |(name, destination): (String, String)| {
+        let reason = match Host::connect_quickly(&destination) {
+            Ok(host) if host.can_probe() => return Some(host),
+            Ok(_) => "it runs an earlier release".to_owned(),
+            Err(e) => e.to_string(),
+        };
+        note(&format!("warning: the paths to and from {name} are not checked: {reason}"));
+        None
+    };
+    Ok(known.into_iter().filter_map(log_in).collect())
+}
+
 /// Adds a machine, after it has removed the `old` one. The new machine is checked first.
-fn replace(connect: &ConnectArgs, old: Option<&RemoveArgs>, host: &Host, mode: Mode) -> Result {
+fn replace(
+    connect: &ConnectArgs,
+    old: Option<&RemoveArgs>,
+    host: &Host,
+    firewall: FirewallArgs,
+    mode: Mode,
+) -> Result {
     let mut plan = dry_run(host, "join", mode)?;
     let removal =
         old.map(|old| Removal::plan(connect, &old.name, old.leave_volumes)).transpose()?;
@@ -231,12 +270,16 @@ fn replace(connect: &ConnectArgs, old: Option<&RemoveArgs>, host: &Host, mode: M
     {
         plan.leave_out_node();
     }
+    let others = other_machines(&[&plan.name, old.map_or("", |old| &old.name)])?;
+    let new = (std::slice::from_ref(host), std::slice::from_mut(&mut plan));
+    let preflight = Preflight::check(new, &others, firewall, mode)?;
     removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));
     mode.print(&plan);
     if mode.dry_run {
         return Ok(());
     }
     mode.confirm()?;
+    preflight.open_firewalls()?;
     removal.map(|removal| removal.carry_out(mode)).transpose()?;
     let remember = |name: &str| {
         context::change_hosts(|hosts| drop(hosts.insert(name.to_owned(), host.destination.clone())))

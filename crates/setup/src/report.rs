@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use synod_join::messages::{Members, NewToken, TokenScope, VOTERS};
 
 /// The steps that a machine needs.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Clone)]
 pub struct Plan {
     pub name: String,
     pub address: IpAddr,
@@ -19,7 +19,7 @@ pub struct Plan {
     pub warnings: Vec<String>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Clone)]
 pub struct PlannedStep {
     pub action: String,
     pub description: String,

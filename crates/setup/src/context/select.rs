@@ -281,6 +281,11 @@ pub fn default_hosts() -> Result<Vec<String>> {
     }
 }
 
+/// Returns the SSH destinations of the context that this process uses, by the machines' names.
+pub fn selected_hosts() -> Result<BTreeMap<String, String>> {
+    SELECTED.get().map_or(Ok(BTreeMap::new()), |name| Ok(Store::locate()?.load(name)?.hosts))
+}
+
 /// Changes the SSH destinations of the context that this process uses, if it uses one.
 pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Result {
     let Some(name) = SELECTED.get() else { return Ok(()) };

@@ -9,10 +9,11 @@ pub use shared::SharedConnection;
 use crate::error::{Error, Result};
 use crate::layout::BINARY;
 use crate::system::{OWN_BINARY, io_error};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::{IsTerminal, Read};
+use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
 use std::net::IpAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use synod_cli::client::ask_hidden;
 use synod_supervisor::note;
 use synod_supervisor::shell::shell_quote;
@@ -41,6 +42,39 @@ pub struct Host {
     connection: Option<SharedConnection>,
     /// Options for `ssh`.
     options: &'static [&'static str],
+}
+
+/// A running `synod` that exchanges lines of JSON. Dropping it ends its input, and waits for its end.
+pub struct Session<'a> {
+    host: &'a Host,
+    child: Child,
+    output: Option<BufReader<ChildStdout>>,
+}
+
+impl Session<'_> {
+    fn write(&mut self, text: &str) -> Result {
+        let sent = self.child.stdin.as_mut().map(|input| input.write_all(text.as_bytes()));
+        sent.transpose().map(drop).map_err(|e| self.host.error(format!("cannot run `synod`: {e}")))
+    }
+
+    pub fn send(&mut self, message: &impl Serialize) -> Result {
+        self.write(&format!("{}\n", serde_json::json!(message)))
+    }
+
+    /// Skips the lines that a login script prints.
+    pub fn receive<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let lines = self.output.iter_mut().flat_map(|output| output.split(b'\n'));
+        let message =
+            lines.map_while(|line| line.ok()).find_map(|l| serde_json::from_slice(&l).ok());
+        message.ok_or_else(|| self.host.error("`synod` has ended without an answer".into()))
+    }
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        // This closes its input first.
+        let _ = self.child.wait();
+    }
 }
 
 /// Splits `USER@HOST[=ADDRESS]`.
@@ -145,22 +179,39 @@ impl Host {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn as_root(&self, command: &str, purpose: &str, input: &str) -> Result<String> {
-        let (prefix, password) = match &self.sudo {
+    /// Returns the prefix that makes a command root, and the input that the prefix consumes.
+    fn sudo(&self) -> (&'static str, String) {
+        match &self.sudo {
             Sudo::Unneeded => ("", String::new()),
             Sudo::WithoutPassword => ("sudo -n ", String::new()),
             // With -k, sudo always reads the password, so that it never reaches the command.
             Sudo::WithPassword(password) => ("sudo -k -S -p '' ", format!("{password}\n")),
-        };
+        }
+    }
+
+    pub fn as_root(&self, command: &str, purpose: &str, input: &str) -> Result<String> {
+        let (prefix, password) = self.sudo();
         self.shell(&format!("{prefix}{command}"), purpose, (password + input).as_bytes())
+    }
+
+    fn synod_command(&self, args: &str) -> String {
+        let variables = "SYNOD_CONTEXT=local SYNOD_CREDENTIAL= SYNOD_ENDPOINTS= SYNOD_NOTIFY=";
+        format!("env {variables} {} {args} --output json", self.program)
+    }
+
+    /// Starts `synod` as root.
+    pub fn start(&self, args: &str) -> Result<Session<'_>> {
+        let (prefix, password) = self.sudo();
+        let mut child = self.spawn(&format!("{prefix}{}", self.synod_command(args)))?;
+        let output = child.stdout.take().map(BufReader::new);
+        let mut session = Session { host: self, child, output };
+        session.write(&password).map(|()| session)
     }
 
     /// Runs `synod` as root against the machine's own cluster, and returns its lines of JSON. Secrets
     /// go in `input`, which no process list shows.
     pub fn synod_lines(&self, args: &str, input: &str) -> Result<String> {
-        let variables = "SYNOD_CONTEXT=local SYNOD_CREDENTIAL= SYNOD_ENDPOINTS= SYNOD_NOTIFY=";
-        let command = format!("env {variables} {} {args} --output json", self.program);
-        self.as_root(&command, &format!("run `synod {args}`"), input)
+        self.as_root(&self.synod_command(args), &format!("run `synod {args}`"), input)
     }
 
     /// Like [`Host::synod_lines`], but parses the last line.
@@ -198,7 +249,22 @@ impl Host {
         let binary = std::fs::File::open(OWN_BINARY).map_err(io_error("read", OWN_BINARY))?;
         let script = format!("umask 077 && rm -f {UPLOAD} && cat >{UPLOAD} && chmod 700 {UPLOAD}");
         self.program = UPLOAD;
-        self.shell(&script, "copy this program", binary).map(drop)
+        self.shell(&script, "copy this program", binary)?;
+        let started = self.shell(&format!("{UPLOAD} version"), "start", std::io::empty());
+        started.map(drop).map_err(|_| {
+            self.error(
+                "this program does not start there. If it lacks a library or a version of glibc, use the \
+                 packaged binary (docs/operate/install.md). If the home directory forbids programs, log in \
+                 as another user"
+                    .into(),
+            )
+        })
+    }
+
+    /// Returns whether the installed program can take part in the checks of another machine.
+    pub fn can_probe(&self) -> bool {
+        let script = format!("sh -c '{BINARY} init --probe --help >/dev/null 2>&1'");
+        self.shell(&script, "probe", std::io::empty()).is_ok()
     }
 }
 
