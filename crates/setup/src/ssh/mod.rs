@@ -1,6 +1,7 @@
 //! Runs this program as root on other machines, with the user's own `ssh`, and reaches a cluster through it.
 
 mod mux;
+mod program;
 mod shared;
 pub mod tunnel;
 
@@ -8,7 +9,8 @@ pub use shared::SharedConnection;
 
 use crate::error::{Error, Result};
 use crate::layout::BINARY;
-use crate::system::{OWN_BINARY, io_error};
+use crate::system::io_error;
+use program::Program;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
@@ -236,7 +238,8 @@ impl Host {
         self.address.map(|address| format!(" {option} {address}")).unwrap_or_default()
     }
 
-    fn upload(&mut self) -> Result {
+    /// Copies this program, unless it is the installed one.
+    fn upload(&mut self, program: &Program) -> Result {
         let own = format!("Linux {}", std::env::consts::ARCH);
         if self.system != own {
             return Err(self.error(format!(
@@ -245,9 +248,16 @@ impl Host {
                 self.system
             )));
         }
+        let script = format!(
+            "sh -c 'rm -f {UPLOAD}; sha256sum {BINARY} 2>/dev/null; command -v gzip; true'"
+        );
+        let found = self.shell(&script, "look for this program", std::io::empty())?;
+        if found.contains(&program.digest) {
+            return Ok(());
+        }
         note(&format!("{}: copy this program", self.destination));
-        let binary = std::fs::File::open(OWN_BINARY).map_err(io_error("read", OWN_BINARY))?;
-        let script = format!("umask 077 && rm -f {UPLOAD} && cat >{UPLOAD} && chmod 700 {UPLOAD}");
+        let (binary, unpack) = program.open(found.trim_end().ends_with("/gzip"))?;
+        let script = format!("umask 077 && {unpack} >{UPLOAD} && chmod 700 {UPLOAD}");
         self.program = UPLOAD;
         self.shell(&script, "copy this program", binary)?;
         let started = self.shell(&format!("{UPLOAD} version"), "start", std::io::empty());
@@ -275,7 +285,9 @@ pub fn with_copies<T>(
 ) -> Result<T> {
     let mut hosts =
         destinations.iter().map(|one| Host::connect(one)).collect::<Result<Vec<_>>>()?;
-    let result = hosts.iter_mut().try_for_each(Host::upload).and_then(|()| work(&hosts));
+    let program = Program::read()?;
+    let copied = hosts.iter_mut().try_for_each(|host| host.upload(&program));
+    let result = copied.and_then(|()| work(&hosts));
     for host in hosts.iter().filter(|host| host.program == UPLOAD) {
         if let Err(e) = host.shell(&format!("rm -f {UPLOAD}"), "delete the copy", std::io::empty())
         {
