@@ -108,7 +108,9 @@ impl Setup {
                 let text = match service {
                     Service::Node => self.machine.node_settings(&[]),
                     Service::Worker => worker_settings(),
-                    Service::Balancer => balancer_settings(),
+                    Service::Balancer => {
+                        balancer_settings(inspect::public_address(self.machine.address))
+                    }
                 };
                 write(service.settings_file(), &text)
             }

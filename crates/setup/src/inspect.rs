@@ -48,6 +48,16 @@ pub fn source_address(destinations: &[impl AsRef<str>]) -> Result<IpAddr> {
     source.map(|address| address.ip()).ok_or(Error::NoAddress)
 }
 
+/// Returns the address of the balancer's public listeners, on a machine with this address.
+pub fn public_address(own: IpAddr) -> IpAddr {
+    let is_v6_only = fs::read("/proc/sys/net/ipv6/bindv6only").is_ok_and(|value| value != b"0\n");
+    crate::layout::public_address(
+        own,
+        source_address(&BEYOND_DEFAULT_ROUTE[1..]).is_ok(),
+        is_v6_only,
+    )
+}
+
 /// Checks that the address is this machine's, and that others could reach it.
 pub fn check_address(address: IpAddr) -> Result {
     let is_special = address.is_loopback() || address.is_unspecified() || address.is_multicast();
@@ -126,7 +136,11 @@ fn service_facts(service: Service, address: IpAddr) -> Result<ServiceFacts> {
         Some(_) => Settings::Custom,
     };
     // A service that has started holds its ports itself.
-    let mut listeners = if state.is_stopped() { service.listeners(address) } else { Vec::new() };
+    let mut listeners = if state.is_stopped() {
+        service.listeners(address, public_address(address))
+    } else {
+        Vec::new()
+    };
     listeners.retain(|listener| {
         TcpListener::bind(listener).is_err_and(|e| e.kind() == ErrorKind::AddrInUse)
     });

@@ -2,7 +2,7 @@
 //! package, so that the package can be installed before or after, and the manual applies to both.
 
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use synod_join::messages::{CLIENT_PORT, PEER_PORT};
 
 pub const BINARY: &str = "/usr/bin/synod";
@@ -117,10 +117,10 @@ impl Service {
         settings(text).eq(settings(self.packaged_settings()))
     }
 
-    /// Returns the addresses that the service listens on.
-    pub fn listeners(self, address: IpAddr) -> Vec<SocketAddr> {
+    /// Returns the addresses that the service listens on. `public` is from [`public_address`].
+    pub fn listeners(self, address: IpAddr, public: IpAddr) -> Vec<SocketAddr> {
         let own = |port| SocketAddr::new(address, port);
-        let public = |port| SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port);
+        let public = |port| SocketAddr::new(public, port);
         match self {
             Service::Node => vec![
                 own(CLIENT_PORT),
@@ -184,13 +184,23 @@ SYNOD_TASK_USER={TASK_USER}
     )
 }
 
+/// Returns the address of the balancer's public listeners. An IPv6 socket also accepts IPv4, unless the
+/// kernel is set to `bindv6only`.
+pub fn public_address(own: IpAddr, has_ipv6_route: bool, is_v6_only: bool) -> IpAddr {
+    match own.is_ipv6() || has_ipv6_route && !is_v6_only {
+        true => Ipv6Addr::UNSPECIFIED.into(),
+        false => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
 /// Returns the balancer's settings.
-pub fn balancer_settings() -> String {
+pub fn balancer_settings(public: IpAddr) -> String {
+    let [http, https] = [80, 443].map(|port| SocketAddr::new(public, port));
     format!(
         r#"# Settings of synod-proxy.service: docs/use/balancing.md. `synod init` and `synod join` keep your
 # changes. Apply them with `systemctl restart synod-proxy`.
 
-OPTIONS="--data-dir {BALANCER_DIR} --listen {BALANCER_INTERNAL} --public-listen 0.0.0.0:80 --https-listen 0.0.0.0:443"
+OPTIONS="--data-dir {BALANCER_DIR} --listen {BALANCER_INTERNAL} --public-listen {http} --https-listen {https}"
 # The contact address for the Let's Encrypt account.
 #SYNOD_ACME_EMAIL=ops@example.com
 # The load balancers in front of this one, and whether they send the PROXY protocol.
@@ -234,7 +244,18 @@ mod tests {
         let packaged = Service::Worker.packaged_settings();
         assert!(Service::Worker.is_packaged(&format!("# A note.\n\n{packaged}")));
         assert!(!Service::Worker.is_packaged(&packaged.replace("#SYNOD_NAME", "SYNOD_NAME")));
-        assert!(!Service::Balancer.is_packaged(&balancer_settings()));
+        assert!(!Service::Balancer.is_packaged(&balancer_settings(Ipv4Addr::UNSPECIFIED.into())));
+    }
+
+    #[test]
+    fn balancer_serves_ipv6_where_that_costs_no_ipv4() {
+        let listens = |own: &str, has_ipv6_route, is_v6_only| {
+            balancer_settings(public_address(own.parse().unwrap(), has_ipv6_route, is_v6_only))
+        };
+        assert!(listens("fd00::1", false, true).contains(" [::]:80 "));
+        assert!(listens("10.0.0.1", true, false).contains(" [::]:443"));
+        assert!(listens("10.0.0.1", true, true).contains(" 0.0.0.0:80 "));
+        assert!(listens("10.0.0.1", false, false).contains(" 0.0.0.0:443"));
     }
 
     #[test]
