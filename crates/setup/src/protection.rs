@@ -88,9 +88,7 @@ impl Backups {
                 "--backup-to cannot pass {name} on to the machines: unset it, or set up backups by hand (docs/operate/backup.md)"
             )));
         }
-        let variables =
-            VARIABLES.iter().filter_map(|(name, _)| Some(((*name).to_owned(), get(name)?)));
-        Backups::new(target, variables.collect())
+        Backups::new(target, variables_of(get))
     }
 
     fn ask() -> Result<Option<Backups>> {
@@ -133,6 +131,16 @@ impl Backups {
              # members get a copy. Apply changes with `systemctl restart synod`, on one machine at a time.\n{lines}"
         )
     }
+}
+
+/// Returns the members' variables, from the user's. Synonyms rank as in AWS's own tools.
+fn variables_of(get: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String> {
+    let value = |name: &str| match name {
+        "AWS_ENDPOINT_URL" => get("AWS_ENDPOINT_URL_S3").or_else(|| get(name)),
+        "AWS_REGION" => get(name).or_else(|| get("AWS_DEFAULT_REGION")),
+        _ => get(name),
+    };
+    VARIABLES.iter().filter_map(|(name, _)| Some(((*name).to_owned(), value(name)?))).collect()
 }
 
 fn ask(question: &str) -> Result<Option<String>> {
@@ -254,6 +262,18 @@ pub fn schedule_backups() -> Result {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn synonyms_of_the_endpoint_and_the_region_are_passed_on() {
+        let values = |set: &[&str]| {
+            Vec::from_iter(
+                variables_of(|name| set.contains(&name).then(|| name.into())).into_values(),
+            )
+        };
+        let all = ["AWS_ENDPOINT_URL_S3", "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_REGION"];
+        assert_eq!(values(&all[..2]), all[..2]);
+        assert_eq!(values(&all), ["AWS_ENDPOINT_URL_S3", "AWS_REGION"]);
+    }
 
     #[test]
     fn backups_need_a_bucket_and_keys_that_the_settings_file_can_hold() {
