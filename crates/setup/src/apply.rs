@@ -20,6 +20,7 @@ use synod_join::identity::Identity;
 use synod_join::machine::{self, Applicant, Token};
 use synod_join::messages::{Members, NewToken, TokenRequest};
 use synod_kv_coordination::JOBS;
+use synod_supervisor::note;
 use synod_tls::ClusterCa;
 
 /// How long a service may take to start, and the cluster to reach an expected state.
@@ -32,6 +33,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const OWN_TOKEN_TTL_S: u64 = 300;
 /// Makes apt wait for its lock, which a new machine's automatic updates often hold.
 const APT_LOCK_TIMEOUT: &str = "-oDPkg::Lock::Timeout=300";
+/// The files that apt's errors name, in any language, if another program holds them.
+const APT_LOCKS: [&str; 2] = ["/var/lib/apt/lists/lock", "/var/cache/apt/archives/lock"];
+const APT_WAIT: Duration = Duration::from_secs(300);
+const APT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The mode of files that hold no secret.
 const PUBLIC: u32 = 0o644;
 
@@ -213,20 +218,36 @@ pub fn write_unit(service: Service) -> Result {
         .try_for_each(|(path, text)| system::write(&path, text.as_bytes(), PUBLIC, None))
 }
 
+/// Runs `apt-get`. It waits only for dpkg's lock by itself, and fails at once for its own.
+fn apt(args: &[&str]) -> Result<String> {
+    let is_locked = |e: &Error| APT_LOCKS.iter().any(|lock| e.to_string().contains(lock));
+    let (started, mut is_announced) = (Instant::now(), false);
+    loop {
+        match run("apt-get", args) {
+            Err(e) if is_locked(&e) && started.elapsed() < APT_WAIT => {}
+            result => return result,
+        }
+        if !std::mem::replace(&mut is_announced, true) {
+            note("waiting for another program that uses apt");
+        }
+        std::thread::sleep(APT_RETRY_DELAY);
+    }
+}
+
 pub fn install_packages(packages: &[&str]) -> Result {
     // A new machine has no package lists. If only some sources fail, the installation may still work.
-    let updated = run("apt-get", &[APT_LOCK_TIMEOUT, "update"]);
+    let updated = apt(&[APT_LOCK_TIMEOUT, "update"]);
     let args = [
         &[APT_LOCK_TIMEOUT, "install", "--yes", "--no-install-recommends", "--no-remove"],
         packages,
     ]
     .concat();
-    if run("apt-get", &args).is_ok() {
+    if apt(&args).is_ok() {
         return Ok(());
     }
     // apt refuses to work after dpkg was killed, as it may have been with an earlier run.
     let _ = run("dpkg", &["--configure", "--pending"]);
-    run("apt-get", &args).map(drop).map_err(|e| match updated {
+    apt(&args).map(drop).map_err(|e| match updated {
         Ok(_) => e,
         Err(earlier) => Error::System(format!("{earlier}\n{e}")),
     })

@@ -57,6 +57,9 @@ pub(crate) struct Options {
     /// Name of this machine; must be unique in the cluster [default: the host name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// Name of this machine, unless an earlier run has given it one
+    #[arg(long, hide = true, value_name = "NAME")]
+    default_name: Option<String>,
     /// Address at which the other machines reach this one; prefer a private network [default: the
     /// address of the route to the cluster, or of the default route]
     #[arg(long, value_name = "IP")]
@@ -234,8 +237,8 @@ impl Options {
             (None, None) => inspect::source_address(&inspect::BEYOND_DEFAULT_ROUTE)?,
         };
         inspect::check_address(address)?;
-        let name =
-            self.name.clone().or(claim.map(|claim| claim.name)).unwrap_or_else(inspect::host_name);
+        let name = self.name.clone().or(claim.map(|claim| claim.name));
+        let name = name.or_else(|| self.default_name.clone()).unwrap_or_else(inspect::host_name);
         validate_name("--name", &name).map_err(Error::BadArgument)?;
         Ok(Machine { name, address, is_founder })
     }

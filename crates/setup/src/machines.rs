@@ -69,12 +69,12 @@ struct RemoveArgs {
 }
 
 fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
-    let args = format!("{command} --dry-run{}", host.address_option("--address"));
+    let args = format!("{command} --dry-run{}", host.goal_options());
     Ok(Plan { dry_run: mode.dry_run, ..host.synod(&args, "")? })
 }
 
 fn join(host: &Host, token: &NewToken) -> Result<Outcome> {
-    let args = format!("join --yes{} -", host.address_option("--address"));
+    let args = format!("join --yes{} -", host.goal_options());
     host.synod(&args, &format!("{}\n", token.token))
 }
 
@@ -133,8 +133,7 @@ impl RemoteInit<'_> {
         mode.confirm()?;
         preflight.open_firewalls()?;
         // Each machine gets a token of its own, so nobody needs the one that `init` prints.
-        let founded =
-            first.synod(&format!("init --yes{}", first.address_option("--address")), "")?;
+        let founded = first.synod(&format!("init --yes{}", first.goal_options()), "")?;
         let mut outcomes = vec![Outcome { join: None, ..founded }];
         for host in others {
             let create = format!("join-token create --machines{}", host.address_option("--hosts"));

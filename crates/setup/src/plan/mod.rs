@@ -242,6 +242,17 @@ pub fn plan(facts: &Facts, goal: &Machine, is_member: bool) -> Result<Vec<Step>>
     Ok(steps)
 }
 
+/// Returns a name with as many labels of `host_name` as set it apart from `all` others, unless its first
+/// label does so, or none.
+pub fn qualified_name(host_name: &str, all: &[String]) -> Option<String> {
+    let start = |name: &str, count| Vec::from_iter(name.split('.').take(count)).join("-");
+    let is_unique = |count: &usize| {
+        all.iter().filter(|other| start(other, *count) == start(host_name, *count)).count() == 1
+    };
+    let count = (1..=host_name.split('.').count()).find(is_unique)?;
+    (count > 1).then(|| start(host_name, count))
+}
+
 /// Returns whether an address is one that the Internet routes.
 pub fn is_public(address: IpAddr) -> bool {
     match address {

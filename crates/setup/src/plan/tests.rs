@@ -191,3 +191,10 @@ fn private_networks_are_recognised() {
         assert_eq!(is_public(address.parse().unwrap()), expected, "{address}");
     }
 }
+
+#[test]
+fn domains_tell_machines_of_the_same_name_apart() {
+    let all = ["x.fra.test", "x.ams.test", "x", "y.fra.test", "z.test", "z.test"].map(String::from);
+    let names = all.each_ref().map(|name| qualified_name(name, &all).unwrap_or_default());
+    assert_eq!(names, ["x-fra", "x-ams", "", "", "", ""]);
+}

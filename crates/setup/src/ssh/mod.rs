@@ -22,6 +22,8 @@ use synod_supervisor::shell::shell_quote;
 
 /// The copy of this program, relative to the remote user's home. A later run replaces a leftover.
 const UPLOAD: &str = "./.synod-setup";
+const LOG_IN: &str = "log in";
+const BANNER_LINES_MAX: usize = 5;
 
 /// How a command becomes root.
 enum Sudo {
@@ -36,6 +38,10 @@ pub struct Host {
     pub destination: String,
     /// The address that the user has chosen for it.
     pub address: Option<IpAddr>,
+    /// Its name in the cluster, if its host name without the domain is ambiguous.
+    default_name: Option<String>,
+    /// The output of `uname -n`.
+    host_name: String,
     /// The output of `uname -sm`.
     system: String,
     sudo: Sudo,
@@ -89,10 +95,12 @@ pub fn parse_destination(text: &str) -> Result<(&str, Option<IpAddr>)> {
 impl Host {
     /// Returns this machine, on which this process must be root.
     pub fn local() -> Host {
-        let (destination, system) = Default::default();
+        let (destination, host_name, system) = Default::default();
         Host {
             destination,
             address: None,
+            default_name: None,
+            host_name,
             system,
             sudo: Sudo::Unneeded,
             program: BINARY,
@@ -120,15 +128,15 @@ impl Host {
         let connection = Some(SharedConnection::to(destination)?);
         let mut host =
             Host { destination: destination.into(), address, connection, options, ..Host::local() };
-        let script = "uname -sm; if [ \"$(id -u)\" = 0 ]; then echo root; \
+        let script = "uname -n; uname -sm; if [ \"$(id -u)\" = 0 ]; then echo root; \
                       elif sudo -n true 2>/dev/null; then echo sudo; else command -v sudo || echo none; fi";
         // The user's shell may have another syntax.
-        let output = host.shell(&format!("sh -c '{script}'"), "log in", std::io::empty())?;
+        let output = host.shell(&format!("sh -c '{script}'"), LOG_IN, std::io::empty())?;
         // A login script may print lines before these.
-        let [.., system, rights] = output.lines().collect::<Vec<_>>()[..] else {
+        let [.., host_name, system, rights] = output.lines().collect::<Vec<_>>()[..] else {
             return Err(host.error(format!("unexpected output of `uname`: {output:?}")));
         };
-        host.system = system.to_owned();
+        (host.host_name, host.system) = (host_name.to_owned(), system.to_owned());
         host.sudo = match rights {
             "root" => Sudo::Unneeded,
             "sudo" => Sudo::WithoutPassword,
@@ -175,7 +183,12 @@ impl Host {
         let sent = child.stdin.take().map(|mut stdin| std::io::copy(&mut input, &mut stdin));
         let output = child.wait_with_output().map_err(io_error("wait for", "a command"))?;
         if !output.status.success() {
-            return Err(self.error(format!("cannot {purpose} ({})", output.status)));
+            // A cloud's image may print which user to log in as. Other output may hold secrets.
+            let printed =
+                String::from_utf8_lossy(if purpose == LOG_IN { &output.stdout } else { &[] });
+            let lines = printed.trim().lines().take(BANNER_LINES_MAX);
+            let banner: String = lines.map(|line| format!("\n  {line}")).collect();
+            return Err(self.error(format!("cannot {purpose} ({}){banner}", output.status)));
         }
         sent.transpose().map_err(|e| self.error(format!("cannot {purpose}: {e}")))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -238,6 +251,13 @@ impl Host {
         self.address.map(|address| format!(" {option} {address}")).unwrap_or_default()
     }
 
+    /// Returns the options of `init` and `join` that say what the machine is to become.
+    pub fn goal_options(&self) -> String {
+        let name = self.default_name.as_deref().map(shell_quote);
+        let name = name.map(|name| format!(" --default-name={name}")).unwrap_or_default();
+        name + &self.address_option("--address")
+    }
+
     /// Copies this program, unless it is the installed one.
     fn upload(&mut self, program: &Program) -> Result {
         let own = format!("Linux {}", std::env::consts::ARCH);
@@ -285,6 +305,10 @@ pub fn with_copies<T>(
 ) -> Result<T> {
     let mut hosts =
         destinations.iter().map(|one| Host::connect(one)).collect::<Result<Vec<_>>>()?;
+    let host_names = Vec::from_iter(hosts.iter().map(|host| host.host_name.clone()));
+    for host in &mut hosts {
+        host.default_name = crate::plan::qualified_name(&host.host_name, &host_names);
+    }
     let program = Program::read()?;
     let copied = hosts.iter_mut().try_for_each(|host| host.upload(&program));
     let result = copied.and_then(|()| work(&hosts));
