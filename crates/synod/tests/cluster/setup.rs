@@ -63,6 +63,25 @@ fn no_request_fails_in_an_upgrade_a_replacement_or_a_removal() {
     operate("changes");
 }
 
+fn in_cloud(case: &str) {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("openssl", "apt-get install openssl");
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/pebble"];
+    run_case_on_machines("machines.cloud", &needs, &[case.to_owned()]);
+}
+
+#[test]
+fn every_command_works_through_nat_and_firewalls() {
+    require_program("ufw", "apt-get install ufw");
+    require_program("firewalld", "apt-get install firewalld");
+    in_cloud("nat");
+}
+
+#[test]
+fn two_commands_serve_an_application_with_only_ipv6() {
+    in_cloud("ipv6");
+}
+
 #[test]
 fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
     run("teams.login", &[], &[]);
