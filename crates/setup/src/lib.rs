@@ -39,4 +39,5 @@ pub use command::{InitArgs, JoinArgs};
 pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster, has_fallback_cluster};
 pub use error::Error;
 pub use machines::MachineArgs;
+pub use preflight::check_machines;
 pub use upgrade::UpgradeArgs;

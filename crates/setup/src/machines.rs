@@ -3,7 +3,7 @@
 use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
 use crate::plan::Step;
-use crate::preflight::{FirewallArgs, Preflight};
+use crate::preflight::{self, FirewallArgs, Preflight};
 use crate::protection::Protection;
 use crate::removal::Removal;
 use crate::report::{Advice, Outcome, Plan, describe_members};
@@ -208,28 +208,6 @@ impl MachineArgs {
     }
 }
 
-/// Logs in to the context's machines, except those with these names. One that is dead must not keep
-/// another from joining.
-fn other_machines(except: &[&str]) -> Result<Vec<Host>> {
-    let mut known = context::selected_hosts()?;
-    known.retain(|name, _| !except.contains(&name.as_str()));
-    if known.is_empty() {
-        note(
-            "warning: the paths to the other machines are not checked: no SSH login to them is stored",
-        );
-    }
-    let log_in = |(name, destination): (String, String)| {
-        let reason = match Host::connect_quickly(&destination) {
-            Ok(host) if host.can_probe() => return Some(host),
-            Ok(_) => "it runs an earlier release".to_owned(),
-            Err(e) => e.to_string(),
-        };
-        note(&format!("warning: the paths to and from {name} are not checked: {reason}"));
-        None
-    };
-    Ok(known.into_iter().filter_map(log_in).collect())
-}
-
 /// Adds a machine, after it has removed the `old` one. The new machine is checked first.
 fn replace(
     connect: &ConnectArgs,
@@ -269,7 +247,9 @@ fn replace(
     {
         plan.leave_out_node();
     }
-    let others = other_machines(&[&plan.name, old.map_or("", |old| &old.name)])?;
+    // A dead machine must not keep another from joining.
+    let (others, gaps) = preflight::known_machines(&[&plan.name, old.map_or("", |old| &old.name)])?;
+    plan.warnings.extend(gaps);
     let new = (std::slice::from_ref(host), std::slice::from_mut(&mut plan));
     let preflight = Preflight::check(new, &others, firewall, mode)?;
     removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));

@@ -61,6 +61,10 @@ pub struct DoctorArgs {
     /// the last hour, but no keys, values, addresses or service names
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
+    /// Repeat the checks of `synod init` instead, through `ssh`: the paths between the context's
+    /// machines, their firewalls and their clocks. This needs no quorum
+    #[arg(long, conflicts_with = "bundle")]
+    ssh: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
@@ -224,6 +228,11 @@ impl ExplainArgs {
 }
 
 impl DoctorArgs {
+    /// Returns the connection's options, if the checks through SSH are asked for. They are the caller's job.
+    pub fn through_ssh(&self) -> Option<&ConnectArgs> {
+        self.ssh.then_some(&self.connect)
+    }
+
     /// Prints the findings, and exits with 1 if there are any.
     pub(crate) async fn run(self) -> CliResult {
         if let Some(file) = &self.bundle {

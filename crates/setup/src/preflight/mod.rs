@@ -7,13 +7,14 @@ mod verdict;
 pub(crate) use probe::run as probe;
 
 use crate::command::{Mode, ask_yes_or_no};
+use crate::context;
 use crate::error::{Error, Result};
 use crate::report::{Plan, PlannedStep};
 use crate::ssh::{Host, Session};
 use clap::Args;
 use probe::{Arrivals, Request};
 use synod_jobs::now_ms;
-use synod_supervisor::note;
+use synod_supervisor::{line, note};
 use verdict::{Clock, Observation, Station, Verdict};
 
 /// The option of the commands that set up machines through SSH.
@@ -49,8 +50,8 @@ fn meet<'a>(Participant { host, plan }: &Participant<'a>) -> Result<(Session<'a>
     let asked_ms = now_ms();
     session.send(&Request::Clock)?;
     let time_ms = session.receive()?;
-    let (clock, is_new) = (Clock::new(asked_ms, time_ms, now_ms()), plan.is_some());
-    Ok((session, Observation { station, is_new, clock, arrivals: Arrivals::default() }))
+    let (clock, is_subject) = (Clock::new(asked_ms, time_ms, now_ms()), plan.is_some());
+    Ok((session, Observation { station, is_subject, clock, arrivals: Arrivals::default() }))
 }
 
 /// Lists the commands that would open the firewalls.
@@ -74,6 +75,53 @@ fn blocked(all: &[Observation], verdicts: &[Verdict], state: &str) -> Error {
          If they share another network, choose its addresses with USER@HOST=IP",
         verdict::cloud_rules(all)
     ))
+}
+
+/// Logs in to the context's machines, except those with these names. Also returns what that leaves
+/// unchecked, and why.
+pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
+    let (known, mut hosts, mut gaps) = (context::selected_hosts()?, Vec::new(), Vec::new());
+    gaps.extend(known.is_empty().then(|| {
+        "the cluster's machines are not checked, because this context has not set them up"
+            .to_owned()
+    }));
+    for (name, destination) in known.iter().filter(|(name, _)| !except.contains(&name.as_str())) {
+        match Host::connect_quickly(destination) {
+            Ok(host) if host.can_probe() => hosts.push(host),
+            Ok(_) => {
+                gaps.push(format!("{name} is not checked, because it runs an earlier release"))
+            }
+            Err(e) => gaps.push(format!("{name} is not checked: {e}")),
+        }
+    }
+    Ok((hosts, gaps))
+}
+
+/// `synod doctor --ssh`. It fails if it finds anything, or cannot check a machine.
+pub fn check_machines(is_json: bool) -> std::result::Result<(), Error> {
+    let (hosts, mut findings) = known_machines(&[])?;
+    let participants = hosts.iter().map(|host| Participant { host, plan: None }).collect();
+    let mut all = Preflight { participants, rules: Vec::new() }.observe()?;
+    all.iter_mut().for_each(|one| one.is_subject = true);
+    let verdicts = verdict::judge(&all);
+    let (rules, names) =
+        (describe_rules(&all, &verdicts), all.iter().map(|one| &*one.station.name));
+    let (is_blocked, names) =
+        (verdicts.iter().any(|v| !v.blocked.is_empty()), Vec::from_iter(names));
+    for Verdict { blocked, wrong_clock, warnings, .. } in verdicts {
+        findings.extend(blocked.into_iter().chain(wrong_clock).chain(warnings));
+    }
+    match is_json {
+        true => println!("{}", serde_json::json!({ "checked": names, "findings": findings })),
+        false if findings.is_empty() => {
+            line!("The TCP paths, firewalls and clocks of {} are in order.", names.join(", "))
+        }
+        false => findings.iter().for_each(|finding| line!("{finding}")),
+    }
+    let mut advice = "the machines need attention".to_owned();
+    advice.extend((!rules.is_empty()).then(|| format!("\nRun these commands as root:{rules}")));
+    advice.extend(is_blocked.then(|| format!("\n{}", verdict::cloud_rules(&all))));
+    if findings.is_empty() { Ok(()) } else { Err(Error::Unfit(advice)) }
 }
 
 impl<'a> Preflight<'a> {

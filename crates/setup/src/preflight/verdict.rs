@@ -38,8 +38,8 @@ pub struct Clock {
 /// What was seen on one machine.
 pub struct Observation {
     pub station: Station,
-    /// Whether the command sets it up. Faults between other machines do not stop the command.
-    pub is_new: bool,
+    /// Whether the command is about it. Faults between other machines do not stop the command.
+    pub is_subject: bool,
     pub clock: Clock,
     pub arrivals: Arrivals,
 }
@@ -128,7 +128,8 @@ fn judge_clock(one: &Observation, all: &[Observation], verdict: &mut Verdict) {
     let against_median = |limit_ms| {
         one.clock.skew(median.clock, limit_ms).map(|skew| describe(skew, &median.station.name))
     };
-    verdict.wrong_clock = against_median(SKEW_MAX_MS).filter(|_| one.is_new || median.is_new);
+    verdict.wrong_clock =
+        against_median(SKEW_MAX_MS).filter(|_| one.is_subject || median.is_subject);
     let against_own = || one.clock.skew(Clock::default(), SKEW_MAX_MS);
     let warning = against_median(SKEW_WARNING_MS)
         .or_else(|| against_own().map(|skew| describe(skew, "this computer")));
@@ -140,13 +141,13 @@ pub fn judge(all: &[Observation]) -> Vec<Verdict> {
     let judge_one = |to: &Observation| {
         let (mut verdict, mut shut_out) = (Verdict::default(), Vec::new());
         for from in all.iter().filter(|from| from.station.address != to.station.address) {
-            if (from.is_new || to.is_new) && judge_path(from, to, &mut verdict) {
+            if (from.is_subject || to.is_subject) && judge_path(from, to, &mut verdict) {
                 shut_out.push(from.station.address);
             }
         }
         judge_clock(to, all, &mut verdict);
         if let Some(mut firewall) = to.station.firewall {
-            firewall.admits_web |= !to.is_new;
+            firewall.admits_web |= !to.is_subject;
             verdict.rules = firewall.commands(&shut_out);
             verdict.warnings.extend((!firewall.admits_web).then(|| {
                 format!("the firewall of {} has no rule for port 80 or 443", to.station.name)
@@ -190,7 +191,7 @@ mod tests {
                 has_udp_port: true,
                 firewall: None,
             },
-            is_new: true,
+            is_subject: true,
             clock: Clock::default(),
             arrivals: Arrivals {
                 accepted: heard.iter().flat_map(targets).collect(),
@@ -217,7 +218,7 @@ mod tests {
         close(&mut all, 0, 2, 9000);
         all[2].station.tcp_ports.remove(&9000);
         close(&mut all, 1, 0, 2379);
-        (all[0].is_new, all[1].is_new) = (false, false);
+        (all[0].is_subject, all[1].is_subject) = (false, false);
         assert!(is_clean(&all));
         close(&mut all, 3, 0, 9000);
         assert_eq!(judge(&all)[0].blocked, ["d cannot reach a at 10.0.0.1 on TCP 9000"]);

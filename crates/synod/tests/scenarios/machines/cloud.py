@@ -185,6 +185,10 @@ def nat() -> None:
         laptop.refuses("synod machine add root@d --yes", f"on a: ufw allow from {d.address}")
         laptop.run("synod machine add root@d --yes --open-firewall")
         wait_for_https(context, d, HOST, "hello")
+        assert "of a, b, c, d are in order" in laptop.run("synod doctor --ssh")
+        d.run(f"nft '{SECURITY_GROUP.format('tcp dport 2378')}'")
+        laptop.refuses("synod doctor --ssh", f"c cannot reach d at {d.address} on TCP 2378")
+        d.run("nft delete table ip group")
 
         phase("the gateway is lost")
         a.power_off()
@@ -193,6 +197,7 @@ def nat() -> None:
         print(f"a new command answers after {time.monotonic() - lost:.0f} s")
         wait_for("the console", lambda: "<html" in laptop.run("curl -fsS -b cookies 127.0.0.1:7071/console"), 60)
         print(f"a running command answers after {time.monotonic() - lost:.0f} s")
+        laptop.refuses("synod doctor --ssh", "a is not checked")
         laptop.write("/root/shop/www/index.html", "again")
         laptop.run("cd shop && synod deploy")
         wait_for_https(context, b, HOST, "again")
