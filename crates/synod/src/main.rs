@@ -267,7 +267,7 @@ fn run_command() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Takeover(args) => takeover::run(args),
-        Command::Client(client::ClientCommand::Doctor(args))
+        Command::Client(client::ClientCommand::Doctor(ref args))
             if let Some(connect) = args.through_ssh() =>
         {
             synod_setup::check_machines(connect.is_json()).map_err(|e| e.to_string())

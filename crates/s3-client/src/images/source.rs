@@ -375,8 +375,8 @@ mod tests {
         let total: Duration = delays(after(0), true).iter().sum();
         assert_eq!(total.as_secs(), 85);
         assert_eq!(delays(after(20), true)[0].as_secs(), 20);
-        assert_eq!(delays(after(3_600), true), []);
-        assert_eq!(delays(Failure::Permanent(String::new()), true), []);
+        assert!(delays(after(3_600), true).is_empty());
+        assert!(delays(Failure::Permanent(String::new()), true).is_empty());
         let unreachable = |was_reached| delays(Failure::Unreachable(String::new()), was_reached);
         assert_eq!([unreachable(false).len(), unreachable(true).len()], [2, 12]);
     }

@@ -1,5 +1,6 @@
 //! A machine's own firewall, and the commands that open it. Only [`Firewall::detect`] does I/O.
 
+use super::verdict::cluster_ports;
 use crate::system::run;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -43,21 +44,30 @@ impl Firewall {
         Firewall { kind: Kind::Firewalld, admits_web }
     }
 
-    /// Returns the commands that admit the public to the balancer, and `peers` to all ports. Balancers
-    /// call programs on any port that a user chooses.
+    /// Returns the commands that admit the public to the balancer, and `peers` to the cluster's ports. A
+    /// rented address may later be a stranger's, so it gets no other port.
     pub fn commands(self, peers: &[IpAddr]) -> Vec<String> {
         let web = |rule: &str| (!self.admits_web).then(|| rule.to_owned());
+        let openings = peers.iter().flat_map(|peer| cluster_ports().map(|ports| (*peer, ports)));
         match self.kind {
             Kind::Ufw => {
-                let peers = peers.iter().map(|peer| format!("ufw allow from {peer}"));
-                peers.chain(web("ufw allow 80,443/tcp")).collect()
+                let rules = openings.map(|(peer, (protocol, ports))| {
+                    let ports = ports.join(",").replace('-', ":");
+                    format!("ufw allow from {peer} to any port {ports} proto {protocol}")
+                });
+                rules.chain(web("ufw allow 80,443/tcp")).collect()
             }
             Kind::Firewalld => {
-                let sources: String =
-                    peers.iter().map(|ip| format!(" --add-source={ip}")).collect();
-                let trust = (!peers.is_empty()).then(|| format!("--zone=trusted{sources}"));
-                let changes =
-                    trust.into_iter().chain(web("--add-service=http --add-service=https"));
+                let rules = openings.map(|(peer, (protocol, ports))| {
+                    let family = if peer.is_ipv4() { "ipv4" } else { "ipv6" };
+                    let rule = |port| {
+                        format!(
+                            "--add-rich-rule='rule family={family} source address={peer} port port={port} protocol={protocol} accept'"
+                        )
+                    };
+                    Vec::from_iter(ports.into_iter().map(rule)).join(" ")
+                });
+                let changes = rules.chain(web("--add-service=http --add-service=https"));
                 // A reload would drop the user's runtime rules.
                 let both = |change: String| {
                     ["", "--permanent "].map(|scope| format!("firewall-cmd {scope}{change}"))
@@ -89,13 +99,16 @@ mod tests {
         let commands = |kind, admits_web, peers| Firewall { kind, admits_web }.commands(peers);
         assert_eq!(
             commands(Kind::Ufw, false, &peers[..]),
-            ["ufw allow from 10.0.0.2", "ufw allow 80,443/tcp"]
+            [
+                "ufw allow from 10.0.0.2 to any port 2378:2380,9000,23000:26999 proto tcp",
+                "ufw allow from 10.0.0.2 to any port 2380 proto udp",
+                "ufw allow 80,443/tcp"
+            ]
         );
         assert_eq!(
-            commands(Kind::Firewalld, true, &peers[..]),
+            commands(Kind::Firewalld, true, &peers[..])[3..],
             [
-                "firewall-cmd --zone=trusted --add-source=10.0.0.2",
-                "firewall-cmd --permanent --zone=trusted --add-source=10.0.0.2"
+                "firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.2 port port=2380 protocol=udp accept'"
             ]
         );
         assert!(commands(Kind::Firewalld, true, &[]).is_empty());

@@ -20,7 +20,7 @@ use verdict::{Clock, Observation, Station, Verdict};
 /// The option of the commands that set up machines through SSH.
 #[derive(Args, Clone, Copy)]
 pub struct FirewallArgs {
-    /// Where ufw or firewalld is in the way, admit the other machines to all ports, and everybody to 80
+    /// Where ufw or firewalld is in the way, admit the other machines to the cluster's ports, and everybody to 80
     /// and 443 [default: ask at a terminal]
     #[arg(long)]
     pub open_firewall: bool,

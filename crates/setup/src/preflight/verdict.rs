@@ -158,12 +158,21 @@ pub fn judge(all: &[Observation]) -> Vec<Verdict> {
     all.iter().map(judge_one).collect()
 }
 
+/// Returns the ports on which the machines call each other, by protocol.
+pub fn cluster_ports() -> [(&'static str, Vec<String>); 2] {
+    let (first, last) = DYNAMIC_PORTS;
+    let tcp =
+        [format!("{WORKER_PORT}-{PEER_PORT}"), S3_PORT.to_string(), format!("{first}-{last}")];
+    [("tcp", tcp.into()), ("udp", vec![PEER_PORT.to_string()])]
+}
+
 /// Returns the rules for a firewall that the command cannot see.
 pub fn cloud_rules(all: &[Observation]) -> String {
-    let (addresses, (first, last)) = (list(all.iter().map(|o| o.station.address)), DYNAMIC_PORTS);
+    let addresses = list(all.iter().map(|one| one.station.address));
+    let [tcp, udp] = cluster_ports().map(|(_, ports)| list(ports));
     format!(
         "In a cloud's firewall or security group, or in your own rules, admit:\n  \
-         from {addresses}: TCP {WORKER_PORT}-{PEER_PORT}, {S3_PORT} and {first}-{last}, and UDP {PEER_PORT}\n  \
+         from {addresses}: TCP {tcp} and UDP {udp}\n  \
          from anywhere: TCP 80 and 443"
     )
 }
@@ -231,7 +240,7 @@ mod tests {
         all[1].station.firewall = Some(Firewall { kind: Kind::Ufw, admits_web: true });
         let verdict = judge(&all).remove(1);
         assert!(verdict.blocked.is_empty() && verdict.warnings[0].contains("relay"));
-        assert_eq!(verdict.rules, ["ufw allow from 10.0.0.1"]);
+        assert_eq!(verdict.rules[1..], ["ufw allow from 10.0.0.1 to any port 2380 proto udp"]);
         close(&mut all, 0, 1, 23_000);
         assert_eq!(judge(&all)[1].blocked, ["a cannot reach b at 10.0.0.2 on UDP 2380"]);
     }

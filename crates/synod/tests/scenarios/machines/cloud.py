@@ -111,7 +111,7 @@ def init_behind_firewalls(laptop: Booted, a: Booted, b: Booted, c: Booted) -> No
     assert f"a cannot reach c at {c.address} on TCP 9000\n" in said and "security group" in said
     c.run("nft delete table ip group")
     said = laptop.run(f"! {INIT} --dry-run 2>&1")
-    assert f"on a: ufw allow from {b.address}" in said and f"--add-source={a.address}" in said, said
+    assert f"on a: ufw allow from {b.address}" in said and f"source address={a.address} " in said, said
     assert not any(one.has("/etc/synod") for one in (a, b, c)) and b.address not in a.run("ufw status")
 
     phase("init")
@@ -120,7 +120,7 @@ def init_behind_firewalls(laptop: Booted, a: Booted, b: Booted, c: Booted) -> No
     print(shown)
     assert "You are logged in" in shown and gateway(laptop) == "root@a"
     print(f"{logins(a) - before} logins to a")
-    assert a.address in b.run("firewall-cmd --permanent --zone=trusted --list-sources")
+    assert a.address in b.run("firewall-cmd --permanent --list-rich-rules")
     said = laptop.run(f"{INIT} --dry-run 2>&1")
     assert "copy this program" not in said and "firewall of" not in said, said
 

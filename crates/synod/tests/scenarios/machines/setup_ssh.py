@@ -68,6 +68,8 @@ def test() -> None:
         kill_five_times(laptop, [a, b, c])
         output = laptop.run(f"{INIT} --yes")
         assert "3 voters (a, b, c)" in output and "synod1." not in output, output
+        # A run that was killed at its very end may have created a credential that nobody holds.
+        credentials = len(laptop.run("synod credential list").splitlines())
         assert laptop.members() == (["a", "b", "c"], 0) and not laptop.has("/etc/synod")
         assert laptop.run("synod member list").count("https://198.19.0.") == 6
 
@@ -90,7 +92,7 @@ def test() -> None:
         assert [(one["members"]["voters"], one["backups"]) for one in lines[3:]] == [(["a", "b", "c"], True)] * 3
         laptop.run("synod login ann@c")
         assert len(laptop.run("synod context").splitlines()) == 1
-        assert len(laptop.run("synod credential list").splitlines()) == 1
+        assert len(laptop.run("synod credential list").splitlines()) == credentials
 
         # A machine that has joined one cluster is never moved to another.
         laptop.run("rm /usr/bin/synod")
