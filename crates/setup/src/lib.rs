@@ -27,6 +27,7 @@ mod machines;
 mod plan;
 mod preflight;
 mod protection;
+mod reboot;
 mod removal;
 mod replicas;
 mod report;

@@ -5,6 +5,7 @@ use crate::error::{Error, Result};
 use crate::plan::Step;
 use crate::preflight::{self, FirewallArgs, Preflight};
 use crate::protection::Protection;
+use crate::reboot::RebootArgs;
 use crate::removal::Removal;
 use crate::report::{Advice, Outcome, Plan, describe_members};
 use crate::ssh::{self, Host, parse_destination};
@@ -55,6 +56,8 @@ enum MachineCommand {
         #[command(flatten)]
         firewall: FirewallArgs,
     },
+    /// Reboot machines through `ssh`, each once the cluster has recovered from the last
+    Reboot(RebootArgs),
 }
 
 #[derive(Args)]
@@ -175,7 +178,7 @@ impl RemoteInit<'_> {
 }
 
 impl MachineArgs {
-    /// Lists machines, or adds, removes or replaces one.
+    /// Lists machines, or adds, removes, replaces or reboots them.
     pub fn run(self) -> std::result::Result<(), Error> {
         let connect = &self.connect;
         match self.command {
@@ -186,6 +189,7 @@ impl MachineArgs {
                 let mode = consent.mode(connect.is_json());
                 ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], firewall, mode))
             }
+            MachineCommand::Reboot(args) => args.run(connect),
             MachineCommand::Remove(old) => {
                 let mode = old.consent.mode(connect.is_json());
                 let removal = Removal::plan(connect, &old.name, old.leave_volumes)?;

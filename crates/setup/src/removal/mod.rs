@@ -54,7 +54,7 @@ fn ask<T>(connect: &ConnectArgs, requests: impl Future<Output = CliResult<T>>) -
     answer.unwrap_or_else(|_| Err(silence.into())).map_err(Error::Cluster)
 }
 
-async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
+pub async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
     let mut client = ClusterClient::new(connect.open().await?);
     Ok(connect.call(client.member_list(MemberListRequest { linearizable: true })).await?.members)
 }

@@ -291,6 +291,11 @@ impl Host {
         })
     }
 
+    /// Makes later commands log in again, because the machine is about to end the connection.
+    pub fn disconnect(&self) {
+        self.connection.iter().for_each(|connection| _ = connection.abandon());
+    }
+
     /// Returns whether the installed program can take part in the checks of another machine.
     pub fn can_probe(&self) -> bool {
         let script = format!("sh -c '{BINARY} init --probe --help >/dev/null 2>&1'");

@@ -9,12 +9,12 @@ use crate::error::{Error, Result};
 use crate::layout::PREVIOUS_BINARY;
 use crate::ssh::{self, Host};
 use clap::Args;
-use plan::Report;
 use serde_json::json;
 use std::collections::BTreeSet;
 use synod_supervisor::{line, note};
 
 pub(crate) use machine::restart_node;
+pub(crate) use plan::Report;
 
 /// Arguments of `synod upgrade`.
 #[derive(Args)]
@@ -48,10 +48,13 @@ impl UpgradeArgs {
     }
 }
 
+/// Checks a machine's health, and what an upgrade would do there.
+pub(crate) fn report(host: &Host) -> Result<Report> {
+    host.synod("upgrade --this-machine --dry-run", "")
+}
+
 fn reports(hosts: &[Host], dry_run: bool) -> Result<Vec<Report>> {
-    let report =
-        |host: &Host| Ok(Report { dry_run, ..host.synod("upgrade --this-machine --dry-run", "")? });
-    hosts.iter().map(report).collect()
+    hosts.iter().map(|host| Ok(Report { dry_run, ..report(host)? })).collect()
 }
 
 fn print_outcome(mode: Mode, names: &[&str]) {

@@ -7,6 +7,7 @@ import time
 from scenarios.harness.base import SYNOD, run
 from scenarios.harness.booted import Booted, phase
 from scenarios.year import advice
+from scenarios.year.cluster import Command
 from scenarios.year.events.backups import last_backup
 from scenarios.year.events.registry import a_machine, event, no_target
 from scenarios.year.world import World
@@ -29,6 +30,45 @@ def quiet_day(world: World, _: str) -> None:
 @event(a_machine, 70)
 def reboot(world: World, target: str) -> None:
     choose(world, target).reboot()
+
+
+def next_to_halt(world: World, command: Command) -> Booted | None:
+    """Waits until a machine has shut down, or the command has ended."""
+    while command.process.poll() is None:
+        if halted := [one for one in world.cluster.members if one.init and one.container.poll() is not None]:
+            assert len(halted) == 1, "two machines are down"
+            halted[0].init = 0
+            halted[0].power_off()
+            return halted[0]
+        time.sleep(1)
+    return None
+
+
+@event(no_target, 200)
+def rolling_reboot(world: World, _: str) -> None:
+    cluster, rebooted = world.cluster, list[str]()
+    command = Command(cluster.laptop, "synod machine reboot --yes")
+    while machine := next_to_halt(world, command):
+        if not rebooted and "another `synod machine reboot`" not in cluster.type("synod machine reboot --yes").output:
+            world.report("done: a second `machine reboot` is not refused")
+        machine.boot()
+        rebooted.append(machine.host_name)
+    result = command.wait()
+    if result.status != 0 or sorted(rebooted) != sorted(one.host_name for one in cluster.members):
+        world.report(f"done: {rebooted} were rebooted by {result}")
+
+
+@event(no_target, 150)
+def failed_reboot(world: World, _: str) -> None:
+    """The first machine of a rolling reboot does not return until the command has given up."""
+    cluster = world.cluster
+    command = Command(cluster.laptop, "synod machine reboot --yes --wait 1m")
+    machine = next_to_halt(world, command)
+    assert machine, command.wait()
+    assert not next_to_halt(world, command), "the next machine was rebooted"
+    if 0 in (command.wait().status, cluster.type("synod machine reboot --yes").status):
+        world.report(f"done: `machine reboot` exits with 0, while {machine.host_name} is down")
+    machine.boot()
 
 
 @event(a_machine, 150)
