@@ -152,7 +152,9 @@ impl Catalog {
                 Ok(()) => {
                     warned = false;
                     let entries = routes.entries().iter();
-                    self.set_routes(entries.map(|(key, entry)| (&key[..], &entry.value[..])));
+                    self.set_route_entries(
+                        entries.map(|(key, one)| (&key[..], &one.value[..], one.modified)),
+                    );
                 }
                 Err(e) => {
                     // Keep the last routes. Without read permission there are none.
@@ -171,7 +173,11 @@ impl Catalog {
 
     /// Replaces all routes with the key-value pairs under [`ROUTES`].
     pub fn set_routes<'a>(&self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
-        let (rules, bad) = RouteTable::parse(pairs);
+        self.set_route_entries(pairs.map(|(key, value)| (key, value, 0)));
+    }
+
+    fn set_route_entries<'a>(&self, entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>) {
+        let (rules, bad) = RouteTable::parse(entries);
         for route in bad {
             tracing::warn!(
                 target: "synod::proxy",

@@ -73,27 +73,29 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-/// All routes, by host and path.
+/// All routes by host and path, each with the revision of its last change.
 #[derive(Default, Debug)]
-pub(crate) struct RouteTable(BTreeMap<String, RouteTarget>);
+pub(crate) struct RouteTable(BTreeMap<String, (RouteTarget, i64)>);
 
 impl RouteTable {
-    /// Parses routes from key-value pairs, and also returns the invalid keys.
+    /// Parses routes from keys, values and revisions, and also returns the invalid keys.
     pub fn parse<'a>(
-        pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+        entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>,
     ) -> (RouteTable, Vec<String>) {
         let (mut rules, mut bad) = (BTreeMap::new(), Vec::new());
-        for (key, value) in pairs {
+        for (key, value, revision) in entries {
             let key = String::from_utf8_lossy(key).into_owned();
             match (key.strip_prefix(ROUTES), serde_json::from_slice(value)) {
-                (Some(pattern), Ok(target)) => drop(rules.insert(pattern.to_owned(), target)),
+                (Some(pattern), Ok(target)) => {
+                    drop(rules.insert(pattern.to_owned(), (target, revision)))
+                }
                 _ => bad.push(key),
             }
         }
         (RouteTable(rules), bad)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&String, &RouteTarget)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &(RouteTarget, i64))> {
         self.0.iter()
     }
 
@@ -111,7 +113,7 @@ impl RouteTable {
         let mut end = path.trim_end_matches('/').len();
         loop {
             let pattern = format!("{host}{}", &path[..end]);
-            if let Some(target) = self.0.get(&pattern) {
+            if let Some((target, _)) = self.0.get(&pattern) {
                 let prefix = if target.strip { end } else { 0 };
                 return Some((pattern, RouteMatch { service: target.service.clone(), prefix }));
             }
@@ -155,7 +157,7 @@ mod tests {
             ("broken", b"x".to_vec()),
         ];
         let set = set.map(|(pattern, value)| (format!("{ROUTES}{pattern}"), value));
-        let pairs = set.iter().map(|(key, value)| (key.as_bytes(), &value[..]));
+        let pairs = set.iter().map(|(key, value)| (key.as_bytes(), &value[..], 1));
         let (rules, bad) = RouteTable::parse(pairs);
         assert_eq!(bad, ["synod/route/broken"]);
         let find = |host, path| rules.find(host, path).map(|(_, r)| (r.service, r.prefix));

@@ -10,6 +10,7 @@ use synod_jobs::{JobRecord, now_ms};
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::RangeRequest;
+use synod_proxy::RouteTarget;
 
 /// Key prefix of the object store's buckets.
 const BUCKETS: &str = "synod/s3/bucket/";
@@ -31,14 +32,22 @@ pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
 /// be read.
 pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
     let list_prefix = |prefix: &str| {
-        let range = prefix_range(prefix.as_bytes());
-        let listing =
-            RangeRequest { range, limit: KEYS_MAX, keys_only: true, ..RangeRequest::default() };
+        let (range, keys_only) = (prefix_range(prefix.as_bytes()), prefix == BUCKETS);
+        let listing = RangeRequest { range, limit: KEYS_MAX, keys_only, ..RangeRequest::default() };
         let listing = handle.published().range(&listing).ok()?.ok()?.kvs.into_iter();
         let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
         // Synod creates the log archive's bucket by itself.
         let listing = listing.filter(|kv| prefix != BUCKETS || name(&kv.key) != "synod-logs");
-        Some(listing.map(|kv| (name(&kv.key), format!("revision {}", kv.version))).collect())
+        // A release writes its routes again without a change.
+        let state = |value: &[u8], version| match serde_json::from_slice::<RouteTarget>(value) {
+            Ok(RouteTarget { service, strip, probe }) => {
+                let strip = if strip { ", without its prefix" } else { "" };
+                let probe = probe.map(|path| format!(", probe {path}")).unwrap_or_default();
+                format!("to {service}{strip}{probe}")
+            }
+            Err(_) => format!("revision {version}"),
+        };
+        Some(listing.map(|kv| (name(&kv.key), state(&kv.value, kv.version))).collect())
     };
     let kinds =
         [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();

@@ -1,5 +1,8 @@
 //! Requests each route through this balancer's own public listeners, as a visitor would, so that a
 //! failure shows without visitors.
+//!
+//! **Invariant**: a route whose key was written is probed at once, and the report's revision reaches that
+//! write only with a result from after it. Releases rely on this.
 
 mod redirects;
 
@@ -40,6 +43,8 @@ const REDIRECTS_MAX: usize = 10;
 /// Maximum probes in flight, and the time between two looks for those that are due.
 const IN_FLIGHT_MAX: usize = 64;
 const TICK: Duration = Duration::from_secs(1);
+/// The same while a release may wait for a result.
+const SHORT_TICK: Duration = Duration::from_millis(100);
 /// Maximum bytes of a reported reason.
 const REASON_BYTES_MAX: usize = 200;
 const NOT_IN_TARGETS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
@@ -52,23 +57,27 @@ pub struct Prober {
     tls: TlsConnector,
 }
 
-/// The probes of one route.
+/// The probes of one route, since its last change.
+#[derive(Default)]
 struct Schedule {
     path: String,
+    revision: i64,
     /// `None` while one is in flight.
     due: Option<Instant>,
-    has_result: bool,
-    /// The number of consecutive failures, and the reason for the last.
+    /// The number of consecutive failures.
     failures: u32,
-    reason: String,
+    has_result: bool,
+    /// The reason for the last failure that counts. It stands until there is a newer result.
+    reason: Option<String>,
 }
 
 impl Schedule {
     fn record(&mut self, result: Result<(), String>, now: Instant) {
         self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };
-        self.reason = result.err().unwrap_or_default();
-        self.reason.truncate(self.reason.floor_char_boundary(REASON_BYTES_MAX));
-        self.has_result |= !(1..FAILURES_MIN).contains(&self.failures);
+        if !(1..FAILURES_MIN).contains(&self.failures) {
+            let shorten = |text: String| text[..text.floor_char_boundary(REASON_BYTES_MAX)].into();
+            (self.has_result, self.reason) = (true, result.err().map(shorten));
+        }
         let is_retry = (1..RETRIES_MAX).contains(&self.failures);
         self.due = Some(now + if is_retry { RETRY_INTERVAL } else { INTERVAL });
     }
@@ -137,25 +146,32 @@ impl Prober {
 
     /// Probes for as long as the future is polled, and keeps the results in `report`.
     pub async fn run(self, report: &watch::Sender<ProbeReport>) {
-        let (prober, mut probes) = (Arc::new(self), JoinSet::new());
+        let (prober, mut probes) =
+            (Arc::new(self), JoinSet::<(String, i64, Result<(), String>)>::new());
         let mut schedules = BTreeMap::<String, Schedule>::new();
         loop {
-            tokio::time::sleep(TICK).await;
+            let is_awaited = schedules.values().any(|one| !one.has_result);
+            tokio::time::sleep(if is_awaited { SHORT_TICK } else { TICK }).await;
             let (Some(routes), now) = (prober.catalog.loaded_rules(), Instant::now()) else {
                 continue;
             };
-            let paths =
-                routes.iter().filter_map(|(route, to)| Some((route, to.probe_path(route)?)));
-            let paths: BTreeMap<&String, &str> = paths.take(PROBES_MAX).collect();
+            let paths = routes.iter().filter_map(|(route, (to, revision))| {
+                Some((route, (to.probe_path(route)?, *revision)))
+            });
+            let paths: BTreeMap<&String, (&str, i64)> = paths.take(PROBES_MAX).collect();
             schedules.retain(|route, _| paths.contains_key(route));
-            while let Some(Ok((route, result))) = probes.try_join_next() {
-                schedules.entry(route).and_modify(|one| one.record(result, now));
+            for (route, (path, revision)) in paths {
+                let one = schedules.entry(route.clone()).or_default();
+                if (&*one.path, one.revision) != (path, revision) {
+                    let (path, due, reason) = (path.to_owned(), Some(now), one.reason.take());
+                    *one = Schedule { path, revision, due, reason, ..Schedule::default() };
+                }
             }
-            for (route, path) in paths {
-                let (due, path, reason) = (Some(now), path.to_owned(), String::new());
-                let new =
-                    Schedule { path: String::new(), due, has_result: false, failures: 0, reason };
-                schedules.entry(route.clone()).or_insert(new).path = path;
+            while let Some(Ok((route, revision, result))) = probes.try_join_next() {
+                let current = schedules.get_mut(&route).filter(|one| one.revision == revision);
+                if let Some(schedule) = current {
+                    schedule.record(result, now);
+                }
             }
             // The longest wait goes first, so that routes that hang cannot starve the others.
             let mut due = Vec::from_iter(
@@ -167,18 +183,24 @@ impl Prober {
             {
                 schedule.due = None;
                 let (prober, route, path) = (prober.clone(), route.clone(), schedule.path.clone());
+                let revision = schedule.revision;
                 probes.spawn(async move {
                     let result =
                         prober.probe(route.split('/').next().unwrap_or_default(), path).await;
-                    (route, result)
+                    (route, revision, result)
                 });
             }
-            let failing = schedules.iter().filter(|(_, one)| one.failures >= FAILURES_MIN);
-            let failures =
-                failing.map(|(route, one)| (route.clone(), one.reason.clone())).collect();
+            let failures = schedules
+                .iter()
+                .filter_map(|(route, one)| Some((route.clone(), one.reason.clone()?)))
+                .collect();
+            let awaited = schedules.values().filter(|one| !one.has_result);
+            let awaited = awaited.map(|one| one.revision).min();
+            let newest = routes.iter().map(|(_, (_, revision))| *revision).max().unwrap_or(0);
+            let revision = awaited.map_or(newest, |revision| revision - 1);
             report.send_if_modified(|report| {
-                let is_ready = report.is_ready || schedules.values().all(|one| one.has_result);
-                let new = ProbeReport { is_ready, failures, ..report.clone() };
+                let is_ready = report.is_ready || awaited.is_none();
+                let new = ProbeReport { is_ready, revision, failures, ..report.clone() };
                 std::mem::replace(report, new) != *report
             });
         }

@@ -1,6 +1,7 @@
 //! Computes the leader's next write for an application.
 
 use super::archive::{BYTES_MAX, CHANGES_MAX};
+use super::probes::Verdict;
 use super::record::{Baseline, fingerprint, guarded, put_target, sized};
 use super::{
     Action, Aftermath, Archive, Chores, Cluster, Failure, Intent, Progress, ReleaseRequest, Run,
@@ -154,7 +155,13 @@ impl Round<'_> {
         if run.failures().next().is_some() {
             self.txn.events.push(run.enter(application, RunState::Failed, ""));
         } else if run.steps.iter().all(|step| step.state != StepState::Healthy) {
-            self.conclude(run)?;
+            match self.verify(run, target)? {
+                Verdict::Wait => {}
+                Verdict::Pass => self.conclude(run)?,
+                Verdict::Fail(error) => {
+                    self.txn.events.push(run.enter(application, RunState::Failed, &error));
+                }
+            }
         }
         Ok(())
     }

@@ -10,6 +10,7 @@
 //! - The submitter's rights are checked for the whole release, before anything is stored.
 //! - A release does not overwrite what someone has done to a job since it was submitted.
 //! - A secret's file keeps its value until the release that changes it has succeeded.
+//! - A release that breaks a probe fails.
 //! - A rollback runs nothing that runs to completion.
 
 mod advance;
@@ -18,6 +19,7 @@ mod deployment;
 mod finish;
 mod operations;
 mod plan;
+mod probes;
 mod progress;
 mod record;
 mod request;

@@ -1,6 +1,7 @@
 //! The stored records of releases. See `docs/internals/releases.md`.
 
 use super::Failure;
+use super::probes::Verification;
 use crate::model::scheduling::decide::Transaction;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -168,6 +169,8 @@ pub struct Run {
     /// [`Step::settled`] of the jobs that have a step only in the unfinished releases before it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) carried: BTreeMap<String, Option<String>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) verification: Verification,
     pub steps: Vec<Step>,
 }
 

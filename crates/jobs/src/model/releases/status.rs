@@ -13,6 +13,9 @@ pub struct UnfinishedRelease {
     pub state: RunState,
     /// The job at which it has stopped.
     pub job: String,
+    /// How a probe has failed after the last step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broken_route: Option<String>,
     /// The services and schedules that differ from the last whole release.
     pub changed: Vec<String>,
     /// Those that lack their change.
@@ -27,7 +30,8 @@ impl UnfinishedRelease {
     pub fn summary(&self) -> String {
         let UnfinishedRelease { application, number, .. } = self;
         let verb = if self.state == RunState::Cancelled { "was cancelled" } else { "has failed" };
-        format!("Release {number} of {application} {verb}, and is partly deployed")
+        let extent = if self.broken_route.is_some() { "still" } else { "partly" };
+        format!("Release {number} of {application} {verb}, and is {extent} deployed")
     }
 
     pub fn evidence(&self) -> Vec<String> {
@@ -37,12 +41,17 @@ impl UnfinishedRelease {
             ("has run, which no rollback undoes", &self.migrations),
         ];
         let lists = lists.into_iter().filter(|(_, jobs)| !jobs.is_empty());
-        lists.map(|(label, jobs)| format!("{label}: {}", jobs.join(", "))).collect()
+        let lists = lists.map(|(label, jobs)| format!("{label}: {}", jobs.join(", ")));
+        self.broken_route.iter().cloned().chain(lists).collect()
     }
 
     pub fn remedy(&self) -> String {
         let application = &self.application;
         match self.last_success {
+            Some(number) if self.broken_route.is_some() => format!(
+                "deploy again if the site works by now, or else return to release {number} with {}",
+                synod_advice::rollback_to(application, number)
+            ),
             Some(number) => format!(
                 "deploy a corrected release, or return to release {number} with {}",
                 synod_advice::rollback_to(application, number)
@@ -87,11 +96,13 @@ impl JobSnapshot {
             state => state == RunState::Cancelled,
         };
         let run = target.release.as_ref().filter(has_stopped)?;
+        let failed = run.failures().next().map(|(job, _)| job);
         let mut release = UnfinishedRelease {
             application: application.to_owned(),
             number: run.number(),
             state: run.state,
-            job: run.failures().next().map(|(job, _)| job.to_owned()).unwrap_or_default(),
+            job: failed.or(run.verification.failed.as_deref()).unwrap_or_default().to_owned(),
+            broken_route: run.verification.failed.as_ref().map(|_| run.error.clone()),
             changed: Vec::new(),
             unchanged: Vec::new(),
             migrations: Vec::new(),

@@ -1,6 +1,7 @@
 //! Turns a request into the writes that store it.
 
 use super::archive::{BYTES_MAX, CHANGES_MAX};
+use super::probes::Verification;
 use super::record::{fingerprint, guarded, put_target};
 use super::secrets::Versions;
 use super::{
@@ -262,6 +263,7 @@ impl<'a> Draft<'a> {
             is_confined: self.authority.is_confined(),
             takes_over: false,
             carried: BTreeMap::new(),
+            verification: Verification::default(),
             steps,
         };
         self.txn.events.push(run.enter(self.archive.application, RunState::Running, ""));
@@ -331,6 +333,7 @@ impl<'a> Draft<'a> {
                 self.target.adopted_routes.insert(route);
             }
         }
+        let verification = self.verification(&wanted.kind)?;
         let mut number = self.next_number();
         let observed = (has_drifted && !is_idle)
             .then(|| self.observe(number, &wanted, &mut specs))
@@ -361,11 +364,22 @@ impl<'a> Draft<'a> {
         self.target.release = Some(Run {
             undoes_failure,
             carried,
+            verification,
             takes_over: takes_over && !run.is_confined,
             ..run
         });
         self.submission.plan.release = Some(number);
         self.store(specs)
+    }
+
+    fn verification(&self, kind: &ReleaseKind) -> Result<Verification, JobError> {
+        let unfinished =
+            self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
+        match kind {
+            // Nothing may keep a rollback from restoring its routes and secrets.
+            ReleaseKind::Rollback(_) => Ok(Verification::default()),
+            _ => self.cluster.verification(self.archive.application, unfinished),
+        }
     }
 
     /// Records what is running as a release, so that a rollback can return to it.

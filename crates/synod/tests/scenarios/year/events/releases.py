@@ -120,16 +120,18 @@ def needless_rollback(world: World, name: str) -> None:
         expect_now(world, world.applications[name], good)
 
 
-@event(lambda kind: [kind.name] if kind is Blog else [], 120)
+@event(lambda kind: [kind.name] if kind is Blog else [], 160)
 def redirecting_release(world: World, name: str) -> None:
     """A release starts well, and redirects each page to itself."""
     application = world.applications[name]
     before = code_of(application)
     if start_release(application, REDIRECT)[0].wait().status == 0:
-        world.endure()
-        if not advice.repair(world):
-            world.cluster.must("synod rollback", name)
-        expect_now(world, application, before)
+        world.report(f"done: a release of {name} that redirects each page to itself exits with 0")
+    world.endure()
+    if not advice.repair(world):
+        world.report("advice: no command undoes the release")
+        world.cluster.must("synod rollback", name)
+    expect_now(world, application, before)
 
 
 @event(an_application, 60)

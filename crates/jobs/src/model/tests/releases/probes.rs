@@ -1,0 +1,77 @@
+//! Releases beside a balancer that probes their routes.
+
+use super::world::{File, SHOP, World, file};
+use super::{ROLLBACK, deployed, states, whole};
+use crate::model::releases::RunState::{Failed, Succeeded};
+use crate::model::state::keys;
+use serde_json::json;
+use synod_client::Change;
+use synod_kv_coordination::ROUTES;
+
+/// Reports a probe of the present state, in which the site fails if the `broken` command runs.
+fn probe(world: &mut World, broken: &str) {
+    let routes = world.keys.entries.iter().filter(|(key, _)| key.starts_with(ROUTES.as_bytes()));
+    let revision = routes.map(|(_, entry)| entry.modified).max();
+    let failures = match world.running().contains(broken) {
+        true => json!({ "shop.test": "GET / loops" }),
+        false => json!({}),
+    };
+    let report = json!({ "is_public": true, "revision": revision, "failures": failures });
+    world.write(&[], vec![Change::Put(keys::load("probes/1"), report.to_string().into(), 0)]);
+}
+
+/// Runs the leader. The balancer is slow, so its last report is older than the last step.
+fn settle(world: &mut World, broken: &str) {
+    for second in 1..1_000 {
+        if !world.target().is_active() {
+            return probe(world, broken);
+        }
+        world.write_all(world.lead());
+        world.tick("");
+        if second % 40 == 0 {
+            probe(world, broken);
+        }
+    }
+    panic!("no end: {:#?}", world.target());
+}
+
+fn release(world: &mut World, file: &File, broken: &str) {
+    world.deploy(file);
+    settle(world, broken);
+}
+
+#[test]
+fn release_that_breaks_a_probe_fails_again_and_again_until_it_is_undone() {
+    let mut world = deployed(&[file(1)]);
+    probe(&mut world, "");
+    release(&mut world, &file(3), "web 3");
+    release(&mut world, &file(3), "web 3");
+    assert_eq!(states(&world), [Failed, Failed, Succeeded]);
+    let standing = world.view.unfinished_release(SHOP, world.now).unwrap();
+    assert_eq!(standing.job, "shop-web");
+    assert_eq!(standing.evidence()[0], "shop.test worked before it, but after it GET / loops");
+    world.submit(ROLLBACK);
+    settle(&mut world, "web 3");
+    assert_eq!((world.running(), world.view.unfinished_release(SHOP, world.now)), (whole(1), None));
+}
+
+#[test]
+fn file_can_ask_for_a_broken_probe_to_be_undone() {
+    let mut world = deployed(&[file(1)]);
+    probe(&mut world, "");
+    release(&mut world, &File { undoes_failure: true, ..file(3) }, "web 3");
+    assert_eq!((states(&world), world.running()), (vec![Succeeded, Failed, Succeeded], whole(1)));
+}
+
+#[test]
+fn release_succeeds_if_the_probe_passes_or_has_failed_before_or_never_answers() {
+    let mut world = deployed(&[file(1)]);
+    probe(&mut world, "");
+    release(&mut world, &file(3), "");
+    probe(&mut world, "db 0");
+    release(&mut world, &file(4), "db 0");
+    probe(&mut world, "");
+    world.deploy(&file(6));
+    world.settle();
+    assert_eq!(states(&world), [Succeeded; 4]);
+}
