@@ -37,6 +37,7 @@ commands! {
     deploy_profile(service) = "deploy --profile PROFILE --service {service}";
     deploy_service(service) = "deploy --service {service}";
     errors(service, id) = "errors {service} --id {id}";
+    errors_ignore(service, id) = "errors {service} --ignore {id}";
     explain_job(job) = "explain job {job}";
     explain_service_at(service, time) = "explain service {service} --at {time}";
     file_set_secret(file) = "file set {file} --secret";

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use synod_client::Entry;
 use synod_console::query_param;
-use synod_diagnose::{FailingInstance, FullVolume, JobSignals, WaitingVolume};
+use synod_diagnose::{FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume};
 use synod_http::{InProcess, Request};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
@@ -119,6 +119,7 @@ struct Scan {
     noisy_applications: Vec<(String, String)>,
     volumes: Vec<VolumeUsage>,
     lost_volumes: Vec<WaitingVolume>,
+    full_disks: Vec<VolumeDisk>,
     unloaded: Vec<(String, String)>,
     failed_schedules: Vec<String>,
     unreadable: Vec<String>,
@@ -211,6 +212,14 @@ fn full_volume(usage: VolumeUsage) -> Option<FullVolume> {
     Some(FullVolume { volume: usage.volume, services: usage.services, used, limit })
 }
 
+fn full_disks(view: &JobSnapshot) -> Vec<VolumeDisk> {
+    let disks = view.offers.iter().filter_map(|(node, offer)| {
+        let [free, size] = <[u64; 2]>::from(offer.record.full_disk?).map(format_bytes);
+        Some(VolumeDisk { node: node.clone(), free, size })
+    });
+    disks.take(SIGNALLED_MAX).collect()
+}
+
 fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeUpkeep)> {
     let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
     // Without a scheduler, writes are due for a known reason.
@@ -234,6 +243,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
         Scan {
             network: network_status(handle, &view),
             unloaded: unloaded(&view, &totals),
+            full_disks: full_disks(&view),
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
             failed_schedules: failed_schedules(&view, &totals),
@@ -328,6 +338,7 @@ impl JobScanner {
             noisy_applications,
             volumes,
             lost_volumes,
+            full_disks,
             unloaded,
             failed_schedules,
             unreadable,
@@ -362,6 +373,7 @@ impl JobScanner {
             unschedulable: totals.unschedulable,
             without_volume: totals.without_volume,
             lost_volumes,
+            full_disks,
             full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
             unloaded,
             failed_schedules,

@@ -1,11 +1,41 @@
 // @ts-check
 // The timeline: incidents next to changes.
 
-import { format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
+import { cached, fetch_json } from "./api.js";
+import { bad, definitions, duration, format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
 import { describe_change, incident_item, past } from "./diagnosis.js";
 
 /** Number of incidents that each list shows in full. The others get one line with a link. */
 const IN_FULL = 10;
+
+const RECORDS_MAX = 50;
+const RECORDS_REFRESH_MS = 30_000;
+
+/**
+ * @typedef {{id: string, state: string, since_ms: number, until_ms: number | null, origin: string, title: string,
+ *   details: string[], output: string, remedy: string}} StoredIncident
+ */
+
+/** @param {StoredIncident} record */
+function record_item({ id, state, since_ms, until_ms, origin, title: what, details, output }) {
+  const lasted = until_ms && state !== "event" ? ` after ${duration(until_ms - since_ms)}` : "";
+  const facts = definitions([
+    ["Origin", origin],
+    ["Worst", details.length ? make("span", ...details.map((line) => make("div", line))) : ""],
+    ["Stderr", output ? make("pre", output) : ""],
+    ["Command", make("code", `synod incidents ${id}`)],
+  ]);
+  const summary = make("summary", until_ms ? what : bad(what), make("span.quiet", ` (${state}${lasted})`));
+  return /** @type {[string, Node]} */ ([format_time(since_ms), make("details", summary, facts)]);
+}
+
+/** Lists the cluster's records, which outlast this node's own history. @param {string} find */
+function records(find) {
+  /** @type {() => Promise<StoredIncident[]>} */
+  const get = () => fetch_json(`/synod/incident-records?limit=${RECORDS_MAX}`);
+  const found = (cached("incident-records", RECORDS_REFRESH_MS, get).value ?? []).filter((one) => one.title.toLowerCase().includes(find));
+  return found.length ? section("The cluster's latest records", timed_list(found.map(record_item), "")) : "";
+}
 
 /** @type {import("./base.js").Page} */
 export const incidents = {
@@ -32,7 +62,7 @@ export const incidents = {
       search(route, "Search incidents and changes"),
       make(
         "div.halves",
-        make("div.stack", ...(wrong.length ? sections : [section("Incidents", quiet(none))])),
+        make("div.stack", ...(wrong.length ? sections : [section("Incidents", quiet(none))]), records(find)),
         section("Changes", timed_list(changes.map((one) => [format_time(one.at_ms), describe_change(one)]), "None recorded."), pages),
       ),
     ];

@@ -103,7 +103,7 @@ function zones(all) {
  * @param {Report} report
  * @param {NodeStatus[]} shown
  */
-function network({ network }, shown) {
+function network_section({ network }, shown) {
   if (!network) return "";
   const listed = network.nodes.filter(({ node }) => shown.some((status) => status.node === node));
   const rows = listed.map(({ node, path, subnet, containers, problems }) => [
@@ -133,6 +133,6 @@ export function workers_parts(route, report) {
     zones(all),
     has_filter ? search(route, "Search workers by name", choice(route, "state", [["", "All"], ...states]), zone_choice) : "",
     make("section.workers", make("h2", "Workers"), list(report, shown, all.length ? "No matching workers." : "No node accepts jobs."), pages),
-    network(report, shown),
+    network_section(report, shown),
   ];
 }

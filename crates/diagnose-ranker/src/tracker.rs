@@ -4,7 +4,7 @@ use crate::graph::CallGraph;
 use crate::growth::{Growth, PERIOD_ROUNDS, PERIODS};
 use crate::ranking::{ALARM_POINTS, Candidate, rank};
 use crate::score::Series;
-use crate::signal::{Kind, Signal};
+use crate::signal::{Kind, Signal, Thresholds};
 use crate::verdict::{Context, RUNNERS_UP_MAX, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ const NOW_ROUNDS: usize = 3;
 /// Number of rounds between the current window and the preceding one.
 const BEFORE_GAP_ROUNDS: usize = 2;
 /// After this long in an incident, a service's samples enter its baseline again, ms.
-const HOLD_MS_MAX: u64 = 3_600_000;
+pub const HOLD_MS_MAX: u64 = 24 * 3_600_000;
 /// The time for which a call is remembered, since a failing service may stop making it, ms.
 const CALL_TTL_MS: u64 = 3_600_000;
 /// Services whose client impact begins within this time share an incident, ms.
@@ -62,6 +62,7 @@ struct Track {
     now: [f64; NOW_ROUNDS],
     silent_rounds: usize,
     growth: Growth,
+    is_excused: bool,
 }
 
 /// The period during which a service's samples are excluded from its history.
@@ -109,6 +110,16 @@ impl Tracker {
             at_ms + (NOW_ROUNDS as u64 + 1) * ROUND_MS;
     }
 
+    /// Decides which series affect no client in the next round, whatever their values. `is_excused`
+    /// takes a signal, an owner and an instance. Harm that has been found gets no excuse later.
+    pub fn excuse(&mut self, is_excused: impl Fn(&Signal, &str, Option<&str>) -> bool) {
+        for ((signal, owner, instance), track) in &mut self.tracks {
+            let may_be = track.is_excused || !self.onsets.contains_key(owner);
+            track.is_excused =
+                may_be && is_excused(&self.signals[*signal], owner, instance.as_deref());
+        }
+    }
+
     /// Returns the signals, in the order that [`Observation::signal`] refers to.
     pub fn signals(&self) -> &[Signal] {
         &self.signals
@@ -145,6 +156,7 @@ impl Tracker {
                 now: [f64::NAN; NOW_ROUNDS],
                 silent_rounds: 0,
                 growth: Growth::default(),
+                is_excused: false,
             });
             track.growth.add(value);
             (track.now[NOW_ROUNDS - 1], track.silent_rounds) = (value, 0);
@@ -209,7 +221,14 @@ impl Tracker {
                     _ => signal.name,
                 },
                 kind: signal.kind,
-                thresholds: signal.thresholds,
+                thresholds: match track.is_excused {
+                    true => Thresholds {
+                        impact_threshold: f64::INFINITY,
+                        ceiling: f64::INFINITY,
+                        ..signal.thresholds
+                    },
+                    false => signal.thresholds,
+                },
                 past: history,
                 before: &history[before_end.saturating_sub(NOW_ROUNDS)..before_end],
                 now: &track.now,

@@ -6,19 +6,24 @@ use crate::peers::PeerUsage;
 use crate::ranking::Reader;
 use crate::service_signals::{CALLER, LOG_LINES, REQUESTS, SERVICE};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use synod_diagnose_ranker::{CallGraph, PAST_ROUNDS, ROUND_MS, SERIES_MAX};
+use synod_diagnose_ranker::{CallGraph, HOLD_MS_MAX, PAST_ROUNDS, ROUND_MS, SERIES_MAX};
 
 /// The latest rounds, which together cover 40 s.
 const NOW_ROUNDS: usize = 3;
 const NOW_MS: u64 = 40_000;
 const PAST_ROUNDS_MIN: usize = 6;
 /// After this many rounds of an incident, its values become the usual ones.
-const HELD_ROUNDS_MAX: usize = 360;
+const HELD_ROUNDS_MAX: usize = (HOLD_MS_MAX / ROUND_MS) as usize;
+/// How long a silence is mentioned that may only mean that there is no work.
+const DOUBT_MS: u64 = 3_600_000;
 /// A service is silent below this share of its usual activity.
 const SILENT_SHARE: f64 = 0.2;
 /// Less activity than this can pause by chance: events per second, and cores.
 const RATE_MIN: f64 = 0.4;
 const CORES_MIN: f64 = 0.005;
+/// A smaller fall of a rate is none, and a lower rate can stop by chance.
+const FALL_SHARE_MIN: f64 = 0.1;
+const STOPPED_RATE_MIN: f64 = 0.1;
 /// Traffic continues at this share of its usual rate.
 const TRAFFIC_SHARE_MIN: f64 = 0.5;
 
@@ -31,6 +36,11 @@ pub(crate) enum Measure {
     Requests,
     OpenTo(String),
     WaitingFor(String),
+    /// The rate of successful requests to a page, or with an empty name to all.
+    Successes(String),
+    /// The 4xx and the 5xx responses of the last minute.
+    Refusals,
+    Failures,
 }
 
 type Key = (String, Measure);
@@ -71,19 +81,31 @@ pub(crate) struct Activity {
     tracks: BTreeMap<Key, Track>,
     /// The services of the last round's incidents, whose values are not usual.
     pub held: BTreeSet<String>,
-    silent_since: BTreeMap<String, u64>,
+    /// The start of each silence, and whether there was work to do.
+    silent_since: BTreeMap<String, (u64, bool)>,
 }
 
 /// Returns the current values.
 pub(crate) fn read(reader: &mut Reader<'_>, connections: &[PeerUsage]) -> BTreeMap<Key, f64> {
     let mut values = BTreeMap::new();
-    for (measure, counter) in [
-        (Measure::LogLines, LOG_LINES.to_owned()),
-        (Measure::Cores, "synod_task_cpu_seconds_total".to_owned()),
-        (Measure::Requests, format!(r#"{REQUESTS}{{protocol=""}}"#)),
+    let requests = |classes| format!(r#"{REQUESTS}{{protocol="", code_class=~"{classes}"}}"#);
+    for (measure, value) in [
+        (Measure::LogLines, format!("rate({LOG_LINES}[20s])")),
+        (Measure::Cores, "rate(synod_task_cpu_seconds_total[20s])".to_owned()),
+        (Measure::Requests, format!("rate({}[20s])", requests(".*"))),
+        (Measure::Successes(String::new()), format!("rate({}[20s])", requests("2xx|3xx"))),
+        (Measure::Refusals, format!("increase({}[1m])", requests("4xx"))),
+        (Measure::Failures, format!("increase({}[1m])", requests("5xx"))),
     ] {
-        let rows = reader.query(&format!("sum by ({SERVICE}) (rate({counter}[20s]))")).into_iter();
+        let rows = reader.query(&format!("sum by ({SERVICE}) ({value})")).into_iter();
         values.extend(rows.map(|(l, rate)| ((l.get(SERVICE).to_owned(), measure.clone()), rate)));
+    }
+    let [all, failed] = ["paths", "path_errors"].map(|name| {
+        format!("sum by ({SERVICE}, path) (rate(synod_service_request_{name}_total[20s]))")
+    });
+    for (labels, rate) in reader.query(&format!("{all} - {failed} or {all}")) {
+        let page = Measure::Successes(labels.get("path").into());
+        values.insert((labels.get(SERVICE).into(), page), rate.max(0.0));
     }
     let calls = format!(r#"sum by ({CALLER}, {SERVICE}) (rate({REQUESTS}{{{CALLER}!=""}}[20s]))"#);
     for (labels, rate) in reader.query(&calls) {
@@ -137,6 +159,19 @@ impl Activity {
         Some((track.quantile(50).unwrap_or(0.0), track.latest()))
     }
 
+    pub fn latest(&self, service: &str, measure: Measure) -> f64 {
+        self.track(service, measure).map_or(0.0, Track::latest)
+    }
+
+    /// Returns whether a rate is lower than in the quieter parts of its past, by more than chance explains.
+    pub fn has_fallen(&self, service: &str, measure: Measure) -> bool {
+        let Some(track) = self.track(service, measure) else { return false };
+        let Some((usual, low)) = track.quantile(50).zip(track.quantile(20)) else { return false };
+        let now = track.now.iter().sum::<f64>() / NOW_ROUNDS as f64;
+        let chance = 2.0 * (low * 1e3 / NOW_MS as f64).sqrt();
+        now < low - chance.max(FALL_SHARE_MIN * low) || now == 0.0 && usual >= STOPPED_RATE_MIN
+    }
+
     /// Returns the time since a service's tasks were last measured.
     pub fn absent_ms(&self, service: &str) -> Option<u64> {
         Some(self.track(service, Measure::Cores)?.absent_rounds as u64 * ROUND_MS)
@@ -150,7 +185,13 @@ impl Activity {
         (usual >= RATE_MIN).then(|| (now / usual).min(1.0))
     }
 
-    fn describe_silence(&self, key: &Key, track: &Track, graph: &CallGraph<'_>) -> Option<String> {
+    /// Describes a silence, and says whether there is known to be work.
+    fn describe_silence(
+        &self,
+        key: &Key,
+        track: &Track,
+        graph: &CallGraph<'_>,
+    ) -> Option<(String, bool)> {
         let (service, measure) = key;
         let (usual, now) = (track.quantile(50)?, track.highest());
         let minimum = if *measure == Measure::Cores { CORES_MIN } else { RATE_MIN };
@@ -164,7 +205,6 @@ impl Activity {
         if !is_steady || now > SILENT_SHARE * usual || !is_worker() {
             return None;
         }
-        let traffic = self.traffic_share(graph.linked(service))?;
         let what = match measure {
             Measure::CallsTo(peer) => {
                 format!("calls {peer} {now:.1} times a second, usually {usual:.1}")
@@ -173,30 +213,44 @@ impl Activity {
             Measure::Cores => format!("uses {now:.3} cores, usually {usual:.3}"),
             _ => return None,
         };
-        (traffic >= TRAFFIC_SHARE_MIN && now <= SILENT_SHARE * usual * traffic)
-            .then(|| format!("{service} {what}, although its application's traffic continues"))
+        // The night does not end a hang that the day has shown.
+        let is_known = self.silent_since.get(service).is_some_and(|(_, had_work)| *had_work);
+        let Some(traffic) = self.traffic_share(graph.linked(service)) else {
+            return Some((format!("{service} {what}; it hangs, or has run out of work"), is_known));
+        };
+        match traffic >= TRAFFIC_SHARE_MIN && now <= SILENT_SHARE * usual * traffic {
+            true => Some((
+                format!("{service} {what}, although its application's traffic continues"),
+                true,
+            )),
+            false => is_known.then(|| (format!("{service} {what}"), true)),
+        }
     }
 
-    /// Returns the services without callers that have almost stopped.
-    pub fn silences(&mut self, graph: &CallGraph<'_>, now_ms: u64) -> Vec<Harm> {
-        let mut harms: Vec<Harm> = Vec::new();
+    /// Finds the services without callers that have almost stopped. Returns those that have work to
+    /// do, and the descriptions of those that may have none.
+    pub fn silences(
+        &mut self,
+        graph: &CallGraph<'_>,
+        now_ms: u64,
+    ) -> (Vec<Harm>, BTreeMap<String, String>) {
+        let (mut harms, mut doubts, mut since) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
         for (key @ (service, _), track) in &self.tracks {
-            if harms.last().is_none_or(|last| last.service != *service)
-                && let Some(description) = self.describe_silence(key, track, graph)
+            if !since.contains_key(service)
+                && let Some((description, has_work)) = self.describe_silence(key, track, graph)
             {
-                let known = self.silent_since.get(service).copied();
-                let since_ms = known.unwrap_or(now_ms.saturating_sub(NOW_MS));
-                harms.push(Harm {
-                    kind: HarmKind::Silence,
-                    service: service.clone(),
-                    since_ms,
-                    description,
-                });
+                let (service, known) = (service.clone(), self.silent_since.get(service).copied());
+                let since_ms = known.map_or(now_ms.saturating_sub(NOW_MS), |known| known.0);
+                since.insert(service.clone(), (since_ms, has_work));
+                if has_work {
+                    harms.push(Harm { kind: HarmKind::Silence, service, since_ms, description });
+                } else if now_ms < since_ms + DOUBT_MS {
+                    doubts.insert(service, description);
+                }
             }
         }
-        self.silent_since =
-            harms.iter().map(|harm| (harm.service.clone(), harm.since_ms)).collect();
-        harms
+        self.silent_since = since;
+        (harms, doubts)
     }
 }
 
@@ -214,13 +268,15 @@ mod tests {
         ];
         let values =
             values.map(|(service, measure, value)| ((service.into(), measure), value)).into();
-        let mut harms = Vec::new();
+        let mut found = BTreeMap::new();
         for _ in 0..rounds {
             activity.observe(&values);
-            harms = activity.silences(&graph, 0);
-            activity.held = harms.iter().map(|harm| harm.service.clone()).collect();
+            let harms;
+            (harms, found) = activity.silences(&graph, 0);
+            found.extend(harms.into_iter().map(|harm| (harm.service, harm.description)));
+            activity.held = found.keys().cloned().collect();
         }
-        harms.into_iter().map(|harm| harm.description).collect()
+        found.into_values().collect()
     }
 
     #[test]
@@ -230,7 +286,34 @@ mod tests {
         assert!(run(&mut activity, 2, 6.0, 0.0).is_empty(), "a restart takes this long");
         let expected = "worker calls db 0.0 times a second, usually 2.0, although its application's traffic continues";
         assert_eq!(run(&mut activity, 100, 6.0, 0.0), [expected]);
+        assert_eq!(
+            run(&mut activity, 9, 0.1, 0.0),
+            ["worker calls db 0.0 times a second, usually 2.0"]
+        );
         assert!(run(&mut activity, 1, 6.0, 2.0).is_empty());
+    }
+
+    #[test]
+    fn worker_that_stops_without_measurable_traffic_is_doubted() {
+        let mut activity = Activity::default();
+        run(&mut activity, 20, 0.0, 2.0);
+        let expected =
+            "worker calls db 0.0 times a second, usually 2.0; it hangs, or has run out of work";
+        assert_eq!(run(&mut activity, 100, 0.0, 0.0), [expected]);
+    }
+
+    #[test]
+    fn rate_has_fallen_only_below_its_quieter_times() {
+        let has_fallen = |rounds: &[(usize, f64)]| {
+            let (mut activity, measure) = (Activity::default(), Measure::Successes(String::new()));
+            for rate in rounds.iter().flat_map(|(count, rate)| std::iter::repeat_n(*rate, *count)) {
+                activity.observe(&[(("web".into(), measure.clone()), rate)].into());
+            }
+            activity.has_fallen("web", measure)
+        };
+        assert!(has_fallen(&[(30, 20.0), (3, 16.0)]) && has_fallen(&[(30, 0.1), (3, 0.0)]));
+        assert!(!has_fallen(&[(30, 0.8), (3, 0.6)]), "that may be chance");
+        assert!(!has_fallen(&[(20, 8.0), (20, 20.0), (3, 8.0)]), "a busy spell has ended");
     }
 
     #[test]

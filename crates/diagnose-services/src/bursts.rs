@@ -1,13 +1,14 @@
 //! Finds the harm that no share or mean shows: failures that are few, but new and persistent.
 
 use crate::conclusion::{Harm, HarmKind};
-use crate::ranking::Reader;
+use crate::ranking::{Reader, select};
 use crate::service_signals::{LOGGED_ERRORS, REQUESTS, SERVICE};
+use crate::sparse;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{ERROR_SIGNAL, MonitorFindings};
 use synod_diagnose_ranker::CallGraph;
 use synod_jobs::logs::ErrorExample;
-use synod_promql::{Matcher, NAME, Sample, SeriesSource};
+use synod_promql::{NAME, Sample, SeriesSource};
 
 /// The past that is examined, ms.
 const HISTORY_MS: i64 = 3_600_000;
@@ -36,6 +37,8 @@ struct Rule {
     quiet_ms: i64,
     /// Whether such events may be routine, so that only new or more frequent ones count.
     may_be_routine: bool,
+    /// The start of an incident during which this node has restarted. No pause after it counts.
+    resumed_ms: Option<i64>,
 }
 
 /// A release interrupts a service and logs errors, but for less than this span.
@@ -45,9 +48,16 @@ const ERRORS: Rule = Rule {
     pause_ms: 30_000,
     quiet_ms: 25_000,
     may_be_routine: true,
+    resumed_ms: None,
 };
-const KILLS: Rule =
-    Rule { count_min: 2.0, span_ms: 1, pause_ms: 300_000, quiet_ms: 60_000, may_be_routine: false };
+const KILLS: Rule = Rule {
+    count_min: 2.0,
+    span_ms: 1,
+    pause_ms: 300_000,
+    quiet_ms: 60_000,
+    may_be_routine: false,
+    ..ERRORS
+};
 const RESTARTS: Rule =
     Rule { count_min: 3.0, span_ms: 20_000, quiet_ms: 45_000, pause_ms: 60_000, ..KILLS };
 
@@ -55,7 +65,7 @@ const RESTARTS: Rule =
 pub(crate) type Bursts = BTreeMap<(HarmKind, String, String), u64>;
 
 /// The time and the size of a counter's increase.
-type Event = (i64, f64);
+pub(crate) type Event = (i64, f64);
 
 fn events(samples: &[Sample], from_ms: i64) -> Vec<Event> {
     let (mut previous, mut found) = (None::<&Sample>, Vec::new());
@@ -77,9 +87,12 @@ impl Rule {
     fn burst(&self, events: &[Event], observed_ms: i64, now_ms: i64) -> Option<Event> {
         let last_ms = events.last()?.0;
         let pause = events.windows(2).rposition(|pair| pair[1].0 - pair[0].0 > self.pause_ms);
-        let (before, burst) = events.split_at(pause.map_or(0, |index| index + 1));
+        let (before, burst) = events.split_at(match self.resumed_ms {
+            Some(since_ms) => events.partition_point(|event| event.0 < since_ms),
+            None => pause.map_or(0, |index| index + 1),
+        });
         let sum = |events: &[Event]| events.iter().map(|event| event.1).sum::<f64>();
-        let (first_ms, count) = (burst[0].0, sum(burst));
+        let (first_ms, count) = (burst.first()?.0, sum(burst));
         let (span_ms, past_ms) = (last_ms - first_ms, first_ms - observed_ms);
         let expected = sum(before) * span_ms as f64 / past_ms.max(1) as f64;
         let has_surged = count >= SURGE_COUNT_MIN.max(SURGE_FACTOR * expected);
@@ -93,37 +106,46 @@ impl Rule {
     }
 }
 
+/// Returns the increases of the counters that match, in order.
+pub(crate) fn read_events(
+    source: &dyn SeriesSource,
+    matchers: &[(&str, &str, &str)],
+    (from_ms, now_ms): (i64, i64),
+) -> Result<Vec<Event>, String> {
+    let series = select(source, matchers, (from_ms, now_ms))?;
+    let mut all: Vec<Event> = series.iter().flat_map(|one| events(&one.samples, from_ms)).collect();
+    all.sort_by_key(|event| event.0);
+    Ok(all)
+}
+
 /// Returns the burst of the counters with these labels, of which the first is the service.
 fn read_burst(
     source: &dyn SeriesSource,
-    (metric, labels): (&str, &[(&str, &str)]),
+    (metric, [service, label]): (&str, [(&str, &str, &str); 2]),
     rule: &Rule,
-    now_ms: i64,
+    period: (i64, i64),
 ) -> Result<Option<Event>, String> {
-    let from_ms = now_ms - HISTORY_MS;
-    let select = |metric: &str, labels: &[(&str, &str)]| {
-        let all = labels.iter().copied().chain([(NAME, metric)]);
-        let matchers: Result<Vec<_>, _> =
-            all.map(|(name, value)| Matcher::new(name, "=", value)).collect();
-        source.select(&matchers?, from_ms, now_ms)
-    };
-    let series = select(metric, labels)?;
-    let mut all: Vec<Event> = series.iter().flat_map(|one| events(&one.samples, from_ms)).collect();
-    all.sort_by_key(|event| event.0);
+    let all = read_events(source, &[(NAME, "=", metric), service, label], period)?;
     let presence = if metric == REQUESTS { REQUESTS } else { "synod_task_threads" };
-    let presence = select(presence, &labels[..1])?;
+    let presence = select(source, &[(NAME, "=", presence), service], period)?;
     let firsts = presence.iter().filter_map(|one| Some(one.samples.first()?.timestamp_ms));
-    Ok(rule.burst(&all, firsts.min().unwrap_or(now_ms), now_ms))
+    Ok(rule.burst(&all, firsts.min().unwrap_or(period.1), period.1))
 }
 
-/// Returns the bursts of OOM kills, restarts, 5xx responses, and logged errors other than `refusals`.
+/// Returns the bursts of OOM kills, restarts, 5xx responses, and logged errors other than the `muted`.
+/// `resumed` has the starts of the incidents that were open before this node started.
 pub(crate) fn find(
     reader: &mut Reader<'_>,
     graph: &CallGraph<'_>,
-    refusals: &[ErrorExample],
+    muted: &[ErrorExample],
+    resumed: &BTreeMap<String, u64>,
     bursts: &mut Bursts,
 ) -> Vec<Harm> {
     let (mut harms, known) = (Vec::new(), std::mem::take(bursts));
+    let now_ms = reader.at_ms;
+    let period = |service: &str| {
+        (*resumed.get(service).unwrap_or(&now_ms) as i64 - HISTORY_MS, now_ms as i64)
+    };
     for (kind, metric, label, matchers, rule) in [
         (HarmKind::Kills, "synod_task_oom_kills_total", "task", "", &KILLS),
         (HarmKind::Restarts, "synod_task_restarts_total", "task", "", &RESTARTS),
@@ -140,17 +162,19 @@ pub(crate) fn find(
             // A database logs its callers' mistakes, such as duplicate keys. If they matter, the callers log them too.
             let is_leaf = graph.callees(service).is_empty() && !graph.callers(service).is_empty();
             let value = labels.get(label);
-            let is_refusal =
-                || refusals.iter().any(|one| one.service == service && one.id == value);
-            if kind == HarmKind::Errors && (is_leaf || is_refusal()) || harmed.contains(service) {
+            let is_muted = || muted.iter().any(|one| one.service == service && one.id == value);
+            if kind == HarmKind::Errors && (is_leaf || is_muted()) || harmed.contains(service) {
                 continue;
             }
             let key = (kind, service.to_owned(), value.to_owned());
             // A burst that has filled the history has not become routine by that.
             let may_be_routine = rule.may_be_routine && !known.contains_key(&key);
-            let (selector, rule) =
-                ([(SERVICE, service), (label, value)], Rule { may_be_routine, ..*rule });
-            match read_burst(reader.source, (metric, &selector), &rule, reader.at_ms as i64) {
+            let resumed_ms = resumed.get(service).map(|since_ms| *since_ms as i64);
+            let (selector, rule) = (
+                [(SERVICE, "=", service), (label, "=", value)],
+                Rule { may_be_routine, resumed_ms, ..*rule },
+            );
+            match read_burst(reader.source, (metric, selector), &rule, period(service)) {
                 Ok(Some((since_ms, count))) => {
                     harmed.insert(service);
                     let description = describe(kind, service, count, reader);
@@ -162,6 +186,25 @@ pub(crate) fn find(
                 Ok(None) => {}
                 Err(e) => reader.problem = Some(format!("cannot read {metric}: {e}")),
             }
+        }
+    }
+    for service in sparse::candidates(reader).into_iter().take(EXAMINED_MAX) {
+        let key = (HarmKind::Failures, service.clone(), String::new());
+        let known_ms = known.get(&key).copied();
+        let muted = muted.iter().filter(|one| one.service == service).map(|one| &*one.id);
+        match sparse::read(
+            reader.source,
+            (&service, &Vec::from_iter(muted)),
+            known_ms.is_some(),
+            period(&service),
+        ) {
+            Ok(Some((since_ms, description))) => {
+                let since_ms = known_ms.unwrap_or(since_ms as u64);
+                bursts.insert(key, since_ms);
+                harms.push(Harm { kind: HarmKind::Failures, service, since_ms, description });
+            }
+            Ok(None) => {}
+            Err(e) => reader.problem = Some(format!("cannot read {REQUESTS}: {e}")),
         }
     }
     harms
@@ -230,6 +273,14 @@ mod tests {
         assert_eq!(ERRORS.burst(&routine, 0, 900_000), None);
         let surge = [every(45, 0..800), every(1, 850..900)].concat();
         assert_eq!(ERRORS.burst(&surge, 0, 900_000), Some((850_000, 50.0)));
+    }
+
+    #[test]
+    fn restart_of_the_node_does_not_make_errors_routine() {
+        let events = [every(4, 600..1_800), every(4, 1_900..1_905)].concat();
+        let resumed = Rule { resumed_ms: Some(550_000), ..ERRORS };
+        assert_eq!(ERRORS.burst(&events, 0, 1_905_000), None);
+        assert_eq!(resumed.burst(&events, 0, 1_905_000), Some((600_000, 302.0)));
     }
 
     #[test]

@@ -189,7 +189,7 @@ pub(crate) fn explain(
     }
     let owner = [origin].into_iter().chain(&verdict.affected).find_map(|name| jobs.get(name));
     let application = owner.map(|job| &job.application);
-    if undo.is_empty() {
+    if undo.is_empty() && lines.is_empty() {
         let callers = verdict.affected.iter().filter_map(|name| jobs.get_key_value(name));
         let mut own = callers.filter(|(_, job)| Some(&job.application) == application);
         if let Some((name, job)) =

@@ -161,10 +161,6 @@ pub(crate) fn conclude(
 ) {
     let (source, now_ms) = (reader.source, facts.now_ms as i64);
     found.verdicts.retain(|verdict| {
-        if noise::is_scan(verdict, reader) {
-            found.anomalies.push(format!("{}, but successful requests continue", verdict.impact));
-            return false;
-        }
         let release = interrupting_release(verdict, facts, || is_ongoing(verdict, reader));
         let note =
             release.map(|name| format!("while {name} was being released, {}", verdict.impact));

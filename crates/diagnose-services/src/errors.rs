@@ -95,7 +95,7 @@ pub(crate) fn quote(
                 && (!group.is_known || continues(group) && is_linked(service))
         });
         let quote = |(id, group): (&String, &Occurrences)| {
-            let ErrorExample { service, id, message, location } =
+            let ErrorExample { service, id, message, location, .. } =
                 examples.iter().find(|one| one.service == *service && one.id == *id)?.clone();
             let (count, is_new) = (group.during as u64, !group.is_known);
             Some(QuotedError { service, id, message, location, count, is_new })
@@ -194,7 +194,7 @@ mod tests {
             service: service.into(),
             id: id.into(),
             message: id.into(),
-            location: String::new(),
+            ..ErrorExample::default()
         };
         let suspect = |name: &str| Suspect { service: name.into(), ..Suspect::default() };
         let verdict = ServiceVerdict {

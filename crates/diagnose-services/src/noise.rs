@@ -1,12 +1,12 @@
 //! Recognises what scanners and mistaken visitors cause on every public site.
 
-use crate::ranking::Reader;
-use crate::service_signals::{REQUESTS, SERVICE};
-use synod_diagnose::ServiceVerdict;
+use crate::activity::{Activity, Measure};
+use crate::service_signals::{CLIENT_ERROR_SIGNAL, SERVER_ERROR_SIGNAL};
+use synod_diagnose_ranker::Signal;
 
 /// How web servers and frameworks log, as an error, a request that they have rightly refused. A message
 /// must have all phrases of an entry.
-const REFUSALS: [&[&str]; 20] = [
+const REFUSALS: [&[&str]; 21] = [
     // nginx
     &["open() ", "(2: No such file or directory)", "[error]"],
     &["is not found (2: No such file or directory)"],
@@ -25,51 +25,46 @@ const REFUSALS: [&[&str]; 20] = [
     &["AH01630: client denied"],
     &["AH01617: user "],
     &["not found or unable to stat"],
+    // One of WordPress's include files was requested directly.
+    &["Undefined constant", "ABSPATH"],
     // Rails, Symfony and Laravel, Django, Gitea
     &["ActionController::RoutingError"],
     &["NotFoundHttpException"],
     &["Invalid HTTP_HOST header"],
     &["Failed authentication attempt"],
 ];
-/// Successful requests continue at this share of their rate. A shift to 4xx that is large enough for an
-/// incident leaves less.
-const SUCCESS_SHARE: f64 = 0.85;
-/// Fewer successful requests a second can pause by chance.
-const SUCCESS_RATE_MIN: f64 = 0.1;
-/// The ranker notices harm up to this long after it has begun, s.
-const LEAD_S: u64 = 40;
+/// A scanner also finds pages that crash. It gets at least this many 4xx responses in a minute, and this
+/// many for each 5xx.
+const SCAN_REFUSALS_MIN: f64 = 10.0;
+const REFUSALS_PER_FAILURE: f64 = 3.0;
 
 /// Returns whether a logged error only says that a request was refused.
 pub(crate) fn is_refusal(message: &str) -> bool {
     REFUSALS.iter().any(|phrases| phrases.iter().all(|phrase| message.contains(phrase)))
 }
 
-/// Returns whether a verdict's only harm is 4xx responses that came on top of the successful requests,
-/// as a scanner's do, and not in their place.
-pub(crate) fn is_scan(verdict: &ServiceVerdict, reader: &mut Reader<'_>) -> bool {
-    let mut harmed = verdict.suspects.iter().filter(|one| one.impact.is_some()).peekable();
-    let offset_s = reader.at_ms.saturating_sub(verdict.since_ms) / 1_000 + LEAD_S;
-    harmed.peek().is_some()
-        && harmed.all(|one| {
-            let subject = format!("the 4xx share of {} ", one.service);
-            let is_worse = |line: &String| {
-                line.starts_with("the 5xx share") || line.starts_with("the mean latency")
-            };
-            let successes = |range: &str| {
-                let service = synod_promql::quoted(&one.service);
-                let counters =
-                    format!(r#"{REQUESTS}{{{SERVICE}={service}, code_class=~"2xx|3xx"}}"#);
-                format!("sum(rate({counters}{range}))")
-            };
-            let (now, before) =
-                (successes("[30s]"), successes(&format!("[2m] offset {offset_s}s")));
-            let fall = format!(
-                "({now} or vector(0)) < {SUCCESS_SHARE} * ({before} >= {SUCCESS_RATE_MIN})"
-            );
-            one.impact.as_ref().is_some_and(|impact| impact.starts_with(&subject))
-                && !one.evidence.iter().any(is_worse)
-                && reader.query(&fall).is_empty()
-        })
+/// Returns whether a series counts errors that come on top of the successful requests, as a scanner's
+/// do, and not in their place.
+pub(crate) fn is_scan(
+    activity: &Activity,
+    signal: &Signal,
+    service: &str,
+    part: Option<&str>,
+) -> bool {
+    let may_be_scan = match signal.name {
+        CLIENT_ERROR_SIGNAL => true,
+        SERVER_ERROR_SIGNAL => {
+            let [refused, failed] =
+                [Measure::Refusals, Measure::Failures].map(|one| activity.latest(service, one));
+            refused >= SCAN_REFUSALS_MIN.max(REFUSALS_PER_FAILURE * failed)
+        }
+        _ => false,
+    };
+    // Only a wildcard takes in the paths that a scanner tries.
+    let page = part.filter(|_| signal.thresholds.is_by_part);
+    may_be_scan
+        && page.is_none_or(|page| page.ends_with('*'))
+        && !activity.has_fallen(service, Measure::Successes(page.unwrap_or_default().into()))
 }
 
 #[cfg(test)]

@@ -5,24 +5,26 @@ use crate::causes::Jobs;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
-use crate::{bursts, conclusion, noise, program_signals};
-use std::collections::BTreeSet;
+use crate::{bursts, conclusion, noise, program_signals, resumption};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{
-    INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX, ServiceVerdict,
+    IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX,
+    PROBE_REPORTS, ProbeReport, ServiceVerdict,
 };
 use synod_diagnose_ranker::{
     CallGraph, Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,
 };
 use synod_http::Router;
 use synod_jobs::logs::ErrorExample;
-use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{ROUTES, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
 use synod_metrics::{Family, MetricsPage, gauge};
 use synod_monitor::Monitor;
-use synod_promql::{Labels, Limits, QueryRange, QueryValue, SeriesSource};
+use synod_promql::{Labels, Limits, Matcher, QueryRange, QueryValue, Series, SeriesSource};
 
 /// The alerts that call the cluster's health into question.
 const FIRING_ALERTS: &str =
@@ -30,14 +32,17 @@ const FIRING_ALERTS: &str =
 /// The first round runs as soon as the monitor is ready, so that a node that restarts during an
 /// incident does not report that all is well.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long after a start the reports of all machines have certainly returned.
+const RESUMPTION_MS: u64 = 300_000;
 /// Maximum samples that one query may hold in memory.
 const QUERY_SAMPLES_MAX: usize = 5_000_000;
 /// Maximum bytes of notes that are read for one service.
 const NOTES_BYTES_MAX: usize = 128 << 10;
 
+pub(crate) const INCIDENT_METRIC: &str = "synod_service_incident";
 /// The metric families of the ranking.
 pub const METRICS: &[Family] = &[gauge(
-    "synod_service_incident",
+    INCIDENT_METRIC,
     "1 for each service that is the likely origin of an ongoing incident.",
 )];
 
@@ -54,6 +59,9 @@ struct State {
     bursts: bursts::Bursts,
     /// The connections of the last round.
     connections: Vec<PeerUsage>,
+    /// For `RESUMPTION_MS`, the starts of the incidents that were open at `started_ms`.
+    resumed: BTreeMap<String, u64>,
+    started_ms: u64,
 }
 
 /// Ranks the services every round until the returned callback is dropped. `read_jobs` is called only
@@ -83,8 +91,14 @@ pub fn watch(
                 let (mut state, mut memory) = previous.unwrap_or_else(|| {
                     (replay(&monitor, now_ms, Some(&handle)), IncidentMemory::default())
                 });
+                // A broken site may answer very fast, and would seem slow once it works again.
+                for service in failing_sites(&handle) {
+                    state.tracker.hold(&service, now_ms);
+                }
                 let mut found = run_round(&mut state, &monitor, now_ms, Some(&handle));
-                let (reader, examples) = (Reader::new(&monitor, now_ms), error_examples(&monitor));
+                let examples = error_examples(&monitor).into_iter();
+                let examples = Vec::from_iter(examples.map(|one| (is_ignored(&handle, &one), one)));
+                let reader = Reader::new(&monitor, now_ms);
                 complete(&mut found, &mut state, reader, &examples, || read_jobs(&handle));
                 for verdict in &mut found.verdicts {
                     let notes = notes(&handle, &verdict.origin);
@@ -105,32 +119,69 @@ pub fn watch(
     Arc::new(move || latest.lock().unwrap_or_else(PoisonError::into_inner).clone())
 }
 
+/// Returns the errors of the last ten minutes, each with whether it is an exception that no scanner or
+/// mistaken visitor explains.
+pub fn recent_errors(monitor: &Monitor) -> Vec<(ErrorExample, bool)> {
+    let judge = |one: ErrorExample| {
+        let is_exception = one.has_trace && !noise::is_refusal(&one.message);
+        (one, is_exception)
+    };
+    error_examples(monitor).into_iter().map(judge).collect()
+}
+
+/// Returns the services whose probes fail.
+fn failing_sites(handle: &MemberHandle) -> BTreeSet<String> {
+    let read = |range| handle.published().page(&range, usize::MAX, usize::MAX).unwrap_or_default();
+    let reports = read(prefix_range(PROBE_REPORTS.as_bytes()));
+    let reports = reports.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok());
+    let routes = BTreeSet::from_iter(reports.flat_map(|one: ProbeReport| one.failures.into_keys()));
+    let service = |route: String| {
+        let stored = read(single_key(format!("{ROUTES}{route}"))).pop()?;
+        let target: serde_json::Value = serde_json::from_slice(&stored.value).ok()?;
+        Some(target["service"].as_str()?.to_owned())
+    };
+    routes.into_iter().filter_map(service).collect()
+}
+
+fn is_ignored(handle: &MemberHandle, ErrorExample { service, id, .. }: &ErrorExample) -> bool {
+    let key = single_key(format!("{IGNORED_ERRORS}{service}/{id}"));
+    handle.published().page(&key, 1, usize::MAX).is_ok_and(|found| !found.is_empty())
+}
+
 fn error_examples(monitor: &Monitor) -> Vec<ErrorExample> {
     monitor.error_examples().iter().filter_map(|text| serde_json::from_str(text).ok()).collect()
 }
 
-/// Adds what the ranker does not know to the findings of the last round.
+/// Adds what the ranker does not know to the findings of the last round. Each of the `examples` comes
+/// with whether a user ignores it.
 fn complete(
     found: &mut MonitorFindings,
     state: &mut State,
     mut reader: Reader<'_>,
-    examples: &[ErrorExample],
+    examples: &[(bool, ErrorExample)],
     read_jobs: impl FnOnce() -> Jobs,
 ) {
-    let State { tracker, activity, bursts, connections } = state;
+    let State { tracker, activity, bursts, connections, resumed, started_ms } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
     let graph = CallGraph::new(calls.iter().map(|(from, to)| (&from[..], &to[..])));
-    let refusals =
-        Vec::from_iter(examples.iter().filter(|one| noise::is_refusal(&one.message)).cloned());
-    let mut harms = bursts::find(&mut reader, &graph, &refusals, bursts);
-    harms.extend(activity.silences(&graph, now_ms));
-    if !harms.is_empty() || !found.verdicts.is_empty() {
+    let muted =
+        examples.iter().filter(|(ignored, one)| *ignored || noise::is_refusal(&one.message));
+    let muted = Vec::from_iter(muted.map(|(_, one)| one.clone()));
+    let heeded = examples.iter().filter(|(ignored, _)| !ignored);
+    let examples = Vec::from_iter(heeded.map(|(_, one)| one.clone()));
+    let mut harms = bursts::find(&mut reader, &graph, &muted, resumed, bursts);
+    resumed.retain(|_, _| now_ms < *started_ms + RESUMPTION_MS);
+    let (silences, mut idle) = activity.silences(&graph, now_ms);
+    harms.extend(silences);
+    if !harms.is_empty() || !idle.is_empty() || !found.verdicts.is_empty() {
         let (jobs, deviations) = (read_jobs(), tracker.deviations());
+        idle.retain(|name, _| jobs.get(name).is_some_and(|job| job.is_service && !job.is_stopped));
         let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
-        conclusion::conclude(found, harms, &facts, (examples, connections), &mut reader);
+        conclusion::conclude(found, harms, &facts, (&examples, connections), &mut reader);
     }
     found.anomalies.extend(bursts::steady_errors(&mut reader, found));
-    activity.held.clear();
+    activity.held = idle.keys().cloned().collect();
+    found.idle = idle;
     let mut callers = BTreeSet::new();
     for verdict in &mut found.verdicts {
         for name in [&verdict.origin].into_iter().chain(&verdict.affected) {
@@ -159,7 +210,7 @@ pub fn publish(router: &Router, monitor: Option<&Monitor>, findings: &FindingsFn
         if !origins.is_empty() {
             page.describe(METRICS);
             let row = |origin: &String| (format!("service={}", synod_promql::quoted(origin)), 1);
-            page.samples("synod_service_incident", origins.iter().map(row));
+            page.samples(INCIDENT_METRIC, origins.iter().map(row));
         }
     });
     let latest = findings.clone();
@@ -193,13 +244,41 @@ fn declared_calls(handle: &MemberHandle) -> Calls {
 fn replay(source: &dyn SeriesSource, now_ms: u64, handle: Option<&MemberHandle>) -> State {
     let tracker = Tracker::new(service_signals::all());
     let (activity, bursts, connections) = Default::default();
-    let mut state = State { tracker, activity, bursts, connections };
-    if !Reader::new(source, now_ms).values(&state.tracker).is_empty() {
-        for rounds_ago in (1..=PAST_ROUNDS as u64).rev() {
-            run_round(&mut state, source, now_ms.saturating_sub(rounds_ago * ROUND_MS), handle);
-        }
+    let resumed = resumption::open_incidents(source, now_ms);
+    let mut state = State {
+        tracker,
+        activity,
+        bursts,
+        connections,
+        resumed: BTreeMap::new(),
+        started_ms: now_ms,
+    };
+    if Reader::new(source, now_ms).values(&state.tracker).is_empty() {
+        return state;
     }
-    state
+    let oldest = resumed.values().min().map(|since_ms| (now_ms - since_ms) / ROUND_MS);
+    let rounds = oldest.into_iter().chain([0]).flat_map(|end| end + 1..=end + PAST_ROUNDS as u64);
+    for rounds_ago in BTreeSet::from_iter(rounds).into_iter().rev() {
+        let at_ms = now_ms.saturating_sub(rounds_ago * ROUND_MS);
+        let held = resumed.iter().filter(|(_, since_ms)| **since_ms <= at_ms);
+        state.activity.held = held.map(|(service, _)| service.clone()).collect();
+        state.activity.held.iter().for_each(|service| state.tracker.hold(service, at_ms));
+        run_round(&mut state, source, at_ms, handle);
+    }
+    State { resumed, ..state }
+}
+
+/// Returns the series that match labels, each given with an operator and a value.
+pub(crate) fn select(
+    source: &dyn SeriesSource,
+    matchers: &[(&str, &str, &str)],
+    (from_ms, to_ms): (i64, i64),
+) -> Result<Vec<Series>, String> {
+    let matchers: Result<Vec<_>, _> = matchers
+        .iter()
+        .map(|(name, operator, value)| Matcher::new(name, operator, value))
+        .collect();
+    source.select(&matchers?, from_ms, to_ms)
 }
 
 /// Evaluates instant queries. A failed query yields nothing, and leaves its error in `problem`.
@@ -282,6 +361,7 @@ fn run_round(
     let alerts = reader.query(FIRING_ALERTS).into_iter();
     let alerts: BTreeSet<String> =
         alerts.map(|(labels, _)| labels.get("alertname").into()).collect();
+    tracker.excuse(|signal, service, part| noise::is_scan(&state.activity, signal, service, part));
     let report = tracker.observe(at_ms, values, calls);
     let over_limit = (report.dropped > 0).then(|| {
         format!(
@@ -295,7 +375,7 @@ fn run_round(
         calls: report.calls,
         alerts: alerts.into_iter().collect(),
         problem: reader.problem.or(over_limit),
-        is_pending: false,
+        ..MonitorFindings::default()
     }
 }
 
@@ -322,249 +402,4 @@ fn to_record(verdict: Verdict) -> ServiceVerdict {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use synod_promql::{Matcher, NAME, Sample, Series, all_match};
-
-    const NOW_MS: u64 = 1_000_000;
-
-    /// Counters that grow at a constant rate per second, sampled every 5 s.
-    struct Counters(Vec<(Labels, f64)>);
-
-    impl SeriesSource for Counters {
-        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-            let series = |(labels, rate): &(Labels, f64)| {
-                let times = (0..=to).step_by(5_000).filter(|time| *time >= from);
-                let samples = times
-                    .map(|time| Sample { timestamp_ms: time, value: rate * time as f64 / 1e3 });
-                Series::new(labels.clone(), samples.collect())
-            };
-            Ok(self.0.iter().filter(|one| all_match(matchers, &one.0)).map(series).collect())
-        }
-    }
-
-    fn requests(caller: &str, service: &str, class: &str, rate: f64) -> (Labels, f64) {
-        let name = (NAME, "synod_service_requests_total");
-        let labels =
-            [name, (SERVICE, service), ("task", "0"), (CALLER, caller), ("code_class", class)];
-        (Labels::new(labels), rate)
-    }
-
-    fn findings(counters: Vec<(Labels, f64)>) -> MonitorFindings {
-        let source = Counters(counters);
-        let mut state = replay(&source, NOW_MS, None);
-        let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-        found
-    }
-
-    #[test]
-    fn idle_or_healthy_cluster_has_no_findings() {
-        assert_eq!(findings(Vec::new()), MonitorFindings::default());
-        assert_eq!(findings(vec![requests("", "web", "2xx", 9.0)]), MonitorFindings::default());
-    }
-
-    #[test]
-    fn failures_are_traced_along_the_caller_label() {
-        let found = findings(vec![
-            requests("", "web", "2xx", 6.0),
-            requests("", "web", "5xx", 2.0),
-            requests("web", "db", "2xx", 6.0),
-            requests("web", "db", "5xx", 2.0),
-        ]);
-        let [verdict] = &found.verdicts[..] else { panic!("{found:?}") };
-        assert_eq!(verdict.summary, "Requests to web fail. The problem probably begins at db");
-        assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
-        let suspects: Vec<_> = verdict.suspects.iter().map(|one| &*one.service).collect();
-        assert_eq!(suspects, ["db", "web"]);
-    }
-
-    #[test]
-    fn database_is_the_origin_by_its_errors_but_rejected_queries_alone_are_no_incident() {
-        let queries = |class, rate| {
-            let (labels, rate) = requests("web", "db", class, rate);
-            (labels.with("protocol", "postgresql"), rate)
-        };
-        let found = findings(vec![requests("", "web", "5xx", 2.0), queries("5xx", 2.0)]);
-        assert_eq!((&*found.verdicts[0].origin, found.verdicts[0].related.len()), ("db", 2));
-        let found = findings(vec![requests("", "web", "2xx", 2.0), queries("4xx", 2.0)]);
-        assert_eq!(found.verdicts, []);
-    }
-
-    /// Counters that begin to grow a minute before [`NOW_MS`], beside those that always have.
-    struct Recent(Counters, Counters);
-
-    impl SeriesSource for Recent {
-        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-            let mut all = self.0.select(matchers, from, to)?;
-            for Series { labels, samples, .. } in self.1.select(matchers, from, to)? {
-                let delay = |&Sample { timestamp_ms, value }: &Sample| {
-                    let share = (timestamp_ms - (NOW_MS as i64 - 60_000)).max(0) as f64
-                        / timestamp_ms.max(1) as f64;
-                    Sample { timestamp_ms, value: (value * share).round() }
-                };
-                all.push(Series::new(labels, samples.iter().map(delay).collect()));
-            }
-            Ok(all)
-        }
-    }
-
-    fn summaries(always: Vec<(Labels, f64)>, recent: Vec<(Labels, f64)>) -> Vec<String> {
-        let source = Recent(Counters(always), Counters(recent));
-        let mut state = replay(&source, NOW_MS, None);
-        let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-        assert_eq!(found.problem, None);
-        found.verdicts.iter().map(|one| format!("{}: {}", one.summary, one.impact)).collect()
-    }
-
-    fn counter(name: &str, label: (&str, &str), rate: f64) -> (Labels, f64) {
-        (Labels::new([(NAME, name), (SERVICE, "web"), label]), rate)
-    }
-
-    #[test]
-    fn small_share_of_failures_is_an_incident_only_if_it_is_new() {
-        let [good, bad] =
-            [("2xx", 100.0), ("5xx", 0.2)].map(|(class, rate)| requests("", "web", class, rate));
-        let found = summaries(vec![good.clone()], vec![bad.clone()]);
-        assert!(found[0].starts_with("Some requests to web fail"), "{found:?}");
-        assert_eq!(summaries(vec![good, bad], Vec::new()), [""; 0]);
-    }
-
-    #[test]
-    fn abandoned_requests_are_slow_and_not_refused() {
-        let abandoned = counter("synod_service_requests_abandoned_total", ("task", "0"), 6.0);
-        let found = summaries(
-            vec![requests("", "web", "2xx", 2.0)],
-            vec![requests("", "web", "4xx", 6.0), abandoned],
-        );
-        assert!(
-            found[0].starts_with("Requests to web are slow") && !found[0].contains("4xx"),
-            "{found:?}"
-        );
-    }
-
-    #[test]
-    fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
-        let [good, refused] = ["2xx", "4xx"].map(|class| requests("", "web", class, 2.0));
-        assert_eq!(summaries(vec![good.clone()], vec![refused.clone()]), [""; 0]);
-        let source = Recent(Counters(vec![good.clone()]), Counters(vec![refused]));
-        let source = Frozen(source, good.0);
-        let mut state = replay(&source, NOW_MS, None);
-        let mut found = run_round(&mut state, &source, NOW_MS, None);
-        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
-        assert!(found.verdicts[0].impact.starts_with("the 4xx share of web"), "{found:?}");
-    }
-
-    /// A source of which one counter stops a minute before [`NOW_MS`].
-    struct Frozen(Recent, Labels);
-
-    impl SeriesSource for Frozen {
-        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-            let mut all = self.0.select(matchers, from, to)?;
-            let frozen = all.iter_mut().filter(|one| one.labels == self.1);
-            for sample in frozen.flat_map(|one| &mut one.samples) {
-                let share = (NOW_MS - 60_000) as f64 / sample.timestamp_ms.max(1) as f64;
-                sample.value *= share.min(1.0);
-            }
-            Ok(all)
-        }
-    }
-
-    #[test]
-    fn slow_page_is_named() {
-        let page = |name: &str, rate| {
-            counter(&format!("synod_service_request_{name}_total"), ("path", "GET /cart"), rate)
-        };
-        let always = vec![page("paths", 1.0), page("path_seconds", 0.03)];
-        let (labels, rate) = page("path_seconds", 1.0);
-        let found = summaries(always, vec![(labels.with("balancer", "b"), rate)]);
-        assert!(
-            found[0].contains("the mean latency of GET /cart at web is 1 s, usually 30 ms"),
-            "{found:?}"
-        );
-    }
-
-    #[test]
-    fn rarely_called_service_is_judged_over_a_longer_window() {
-        let found = findings(vec![requests("", "web", "5xx", 0.1)]);
-        assert_eq!(found.verdicts.len(), 1, "{found:?}");
-    }
-
-    /// Counters that grow only from 110 to 75 s before [`NOW_MS`], beside those that always do.
-    struct Past(Counters, Counters);
-
-    impl SeriesSource for Past {
-        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
-            let mut all = self.0.select(matchers, from, to)?;
-            for Series { labels, samples, .. } in self.1.select(matchers, from, to)? {
-                let limit = |&Sample { timestamp_ms, value }: &Sample| {
-                    let grown_ms = (timestamp_ms - (NOW_MS as i64 - 110_000)).clamp(0, 35_000);
-                    Sample {
-                        timestamp_ms,
-                        value: value * grown_ms as f64 / timestamp_ms.max(1) as f64,
-                    }
-                };
-                all.push(Series::new(labels, samples.iter().map(limit).collect()));
-            }
-            Ok(all)
-        }
-    }
-
-    #[test]
-    fn incident_of_a_quiet_service_does_not_outlast_its_outage_by_minutes() {
-        let seconds = |name: &str, task, rate| {
-            counter(&format!("synod_service_request_seconds_{name}"), ("task", task), rate)
-        };
-        let (queries, rate) = requests("web", "db", "2xx", 0.5);
-        let always = vec![
-            (queries.with("protocol", "postgresql"), rate),
-            seconds("count", "0", 0.5),
-            seconds("sum", "0", 0.02),
-        ];
-        let outage = vec![requests("web", "db", "5xx", 0.5), seconds("sum", "1", 2.0)];
-        let source = Past(Counters(always), Counters(outage));
-        let impacts = |at_ms| {
-            let found = run_round(&mut replay(&source, at_ms, None), &source, at_ms, None);
-            assert_eq!(found.problem, None);
-            found.verdicts.into_iter().map(|verdict| verdict.impact).collect::<String>()
-        };
-        let during = impacts(NOW_MS - 75_000);
-        assert!(
-            during.contains("failed queries of db") && during.contains("latency of web"),
-            "{during}"
-        );
-        assert_eq!(impacts(NOW_MS - 20_000), "");
-    }
-
-    #[test]
-    fn slow_spell_is_no_incident_once_the_requests_have_stopped() {
-        let seconds = |name: &str, rate| {
-            counter(&format!("synod_service_request_seconds_{name}"), ("task", "0"), rate)
-        };
-        let source =
-            Past(Counters(Vec::new()), Counters(vec![seconds("count", 5.0), seconds("sum", 9.0)]));
-        let signals = service_signals::all();
-        let latency = signals.iter().find(|one| one.name == "the mean latency").unwrap();
-        let samples = |ago_ms| Reader::new(&source, NOW_MS - ago_ms).query(&latency.query).len();
-        assert_eq!([80_000, 30_000].map(samples), [1, 0]);
-    }
-
-    #[test]
-    fn errors_that_a_service_has_always_logged_are_listed_without_an_incident() {
-        let found = |rate| {
-            let errors = counter(crate::service_signals::LOGGED_ERRORS, ("error", "1"), rate);
-            findings(vec![errors])
-        };
-        assert_eq!(found(1.0).anomalies, ["the rate of logged errors of web is 60 a minute"]);
-        assert!(found(1.0).verdicts.is_empty() && found(0.1).is_empty());
-    }
-
-    #[test]
-    fn only_firing_alerts_are_listed() {
-        let alert = |name: &str, state: &str| {
-            (Labels::new([(NAME, "ALERTS"), ("alertname", name), ("alertstate", state)]), 1.0)
-        };
-        assert_eq!(findings(vec![alert("A", "firing"), alert("B", "pending")]).alerts, ["A"]);
-    }
-}
+mod tests;

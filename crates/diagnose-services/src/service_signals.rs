@@ -15,6 +15,8 @@ pub(crate) const CALLS: &str =
 /// The counter of the errors that services log.
 pub const LOGGED_ERRORS: &str = "synod_service_log_errors_total";
 
+pub(crate) const SERVER_ERROR_SIGNAL: &str = "the 5xx share";
+pub(crate) const CLIENT_ERROR_SIGNAL: &str = "the 4xx share";
 pub(crate) const DEMAND_SIGNAL: &str = "the number of calls per request to";
 pub(crate) const LOG_LINES: &str = "synod_service_log_lines_total";
 const TASK: &str = "task";
@@ -104,7 +106,7 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
     };
     let rejected = Thresholds { resolution: CLIENT_ERRORS.resolution, ..NO_IMPACT };
     [
-        signal("the 5xx share", failures("unless"), Kind::Errors, Unit::Share, SERVER_ERRORS),
+        signal(SERVER_ERROR_SIGNAL, failures("unless"), Kind::Errors, Unit::Share, SERVER_ERRORS),
         signal(
             "the share of failed queries",
             failures("and"),
@@ -113,7 +115,7 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
             SERVER_ERRORS,
         ),
         signal(
-            "the 4xx share",
+            CLIENT_ERROR_SIGNAL,
             share_of(&of_pages, &refused),
             Kind::Errors,
             Unit::Share,
@@ -170,8 +172,8 @@ fn page_signals() -> [Signal; 3] {
     let errors = |class: &str| format!(r#"path_errors_total{{code_class="{class}"}}"#);
     [
         signal("the mean latency", "path_seconds_total", Kind::Latency, Unit::Seconds, 0.1, 0.0),
-        signal("the 5xx share", &errors("5xx"), Kind::Errors, Unit::Share, 0.25, 0.05),
-        signal("the 4xx share", &errors("4xx"), Kind::Errors, Unit::Share, 0.5, 0.05),
+        signal(SERVER_ERROR_SIGNAL, &errors("5xx"), Kind::Errors, Unit::Share, 0.25, 0.05),
+        signal(CLIENT_ERROR_SIGNAL, &errors("4xx"), Kind::Errors, Unit::Share, 0.5, 0.05),
     ]
 }
 

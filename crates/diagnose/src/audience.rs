@@ -137,7 +137,10 @@ impl Audience {
         for service in &mut services {
             service.dependencies.retain(|name| self.own_jobs.contains(name));
         }
+        let mut idle = findings.idle.clone();
+        idle.retain(|service, _| self.own_jobs.contains(service));
         let findings = MonitorFindings {
+            idle,
             verdicts: findings
                 .verdicts
                 .iter()
@@ -157,16 +160,18 @@ impl Audience {
             (Some(worst), false) => format!("{}.", worst.summary),
             (Some(worst), true) => format!("{}. The cluster has a fault too.", worst.summary),
             (None, true) => "No fault is known in your services, but the cluster has one.".into(),
-            (None, false) => match jobs::caveat(&leader) {
-                Some(caveat) => format!("No fault is known, but {caveat}."),
-                None => "All is well with your services.".into(),
-            },
+            (None, false) => {
+                match suffering::health_caveat(&findings).or_else(|| jobs::caveat(&leader)) {
+                    Some(caveat) => format!("No fault is known, but {caveat}."),
+                    None => "All is well with your services.".into(),
+                }
+            }
         };
         Diagnosis {
             summary,
             incidents,
             warnings,
-            anomalies: Vec::new(),
+            anomalies: suffering::anomalies(&findings),
             alerts: Vec::new(),
             verdicts: findings.verdicts,
             coverage: Vec::new(),

@@ -137,6 +137,8 @@ causes! {
     NoisyNeighbour = "noisy neighbour",
     /// A worker's session ended without a clean stop.
     WorkerLost = "worker lost",
+    /// A separate disk of volumes has little free space.
+    VolumeDiskFull = "volume disk full",
     /// A worker has no disk space for the output of tasks.
     WorkerDiskFull = "worker disk full",
 }

@@ -65,7 +65,10 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         }
         Cause::NoWorkers | Cause::NoScheduler => (&[], &[Drain, Stop, Setting]),
         Cause::WorkerLost => (&[], &[Users, Certificate]),
-        Cause::WorkerDiskFull | Cause::LoopStalled | Cause::NoisyNeighbour => (&[], &[Deployment]),
+        Cause::VolumeDiskFull
+        | Cause::WorkerDiskFull
+        | Cause::LoopStalled
+        | Cause::NoisyNeighbour => (&[], &[Deployment]),
         Cause::NodeStoodStill
         | Cause::BalancerDown
         | Cause::SlowLink

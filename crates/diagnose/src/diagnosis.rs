@@ -198,6 +198,8 @@ pub fn analyze_with(
     incidents.extend(sites::route_incidents(&nodes, &incidents));
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);
+    let disks = jobs::leader_jobs(&nodes).into_iter().flat_map(|jobs| &jobs.full_disks);
+    incidents.extend(disks.map(crate::VolumeDisk::incident));
     incidents.extend(client_errors::incidents(&nodes));
     let summary = summarize(&nodes, &incidents, findings);
     // A report shows only the first few warnings.

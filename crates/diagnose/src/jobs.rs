@@ -179,7 +179,8 @@ fn unfinished_release(
         node: job,
         summary,
         certainty: Certainty::Certain,
-        impact: "parts of two releases run together, which may not fit each other".into(),
+        impact: "what runs is no release that has succeeded, and its parts may not fit each other"
+            .into(),
         evidence,
         remedy,
         since_ms: None,
@@ -202,8 +203,11 @@ fn placement_remedy(jobs: &JobSignals, job: &str) -> String {
 
 /// Names a service that keeps all from being well, although no fault is known.
 pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
-    let service = leader_jobs(nodes)?.incomplete.first()?;
-    Some(format!("an instance of service {service} is not running"))
+    let jobs = leader_jobs(nodes)?;
+    Some(match jobs.incomplete.first() {
+        Some(service) => format!("an instance of service {service} is not running"),
+        None => format!("an instance of service {} is unhealthy", jobs.crashing.first()?.0),
+    })
 }
 
 /// Warns about volumes that are out of reach or nearly full.

@@ -54,7 +54,7 @@ pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use proxies::EXPOSED_PROXIES;
-pub use quotes::{ERROR_SIGNAL, QuotedError};
+pub use quotes::{ERROR_SIGNAL, IGNORED_ERRORS, QuotedError};
 pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
 };
@@ -71,5 +71,5 @@ pub use sites::{
 };
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};
-pub use volumes::{FullVolume, WaitingVolume};
+pub use volumes::{FullVolume, VolumeDisk, WaitingVolume};
 pub use workers::FaultyWorkers;

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 /// The name of the signal that counts a service's logged errors.
 pub const ERROR_SIGNAL: &str = "the rate of logged errors";
 
+/// The key prefix of the errors that users ignore, before `SERVICE/ID`.
+pub const IGNORED_ERRORS: &str = "synod/keyring/incident/ignored/";
+
 /// A group of errors that a service has logged more often than usual since an incident began.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

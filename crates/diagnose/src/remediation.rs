@@ -53,6 +53,7 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests
         | Cause::WorkerLost
+        | Cause::VolumeDiskFull
         | Cause::WorkerDiskFull
         | Cause::NoWorkers
         | Cause::LoopStalled

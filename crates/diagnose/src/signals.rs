@@ -299,6 +299,9 @@ pub struct JobSignals {
     /// The volumes that are near or over their limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_volumes: Vec<crate::FullVolume>,
+    /// The separate disks of volumes that are nearly full.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub full_disks: Vec<crate::VolumeDisk>,
     /// The scheduled jobs whose last run has failed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed_schedules: Vec<String>,

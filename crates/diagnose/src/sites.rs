@@ -26,6 +26,8 @@ pub struct ProbeReport {
     pub is_public: bool,
     /// Whether it has probed all routes since it started.
     pub is_ready: bool,
+    /// The revision up to which each change of a route has been followed by a probe's result.
+    pub revision: i64,
     /// Why each failing route fails.
     pub failures: BTreeMap<String, String>,
 }
@@ -252,7 +254,13 @@ mod tests {
     fn report(name: &str, failure: Option<&str>) -> ProbeReport {
         let failures =
             failure.map(|reason| ("shop.example".into(), reason.into())).into_iter().collect();
-        ProbeReport { balancer: name.into(), is_public: true, is_ready: true, failures }
+        ProbeReport {
+            balancer: name.into(),
+            is_public: true,
+            is_ready: true,
+            revision: 1,
+            failures,
+        }
     }
 
     fn diagnose_for(audience: &Audience, balancers: &Balancers) -> Diagnosis {

@@ -11,7 +11,7 @@ use crate::recurrence::{self, Fingerprint, KnownIncident};
 use crate::services;
 use crate::signals::ServiceSummary;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum alerts named in the summary.
 const ALERTS_NAMED_MAX: usize = 3;
@@ -25,6 +25,9 @@ pub struct MonitorFindings {
     /// Metrics that stand out without affecting clients.
     #[serde(rename = "unusual")]
     pub anomalies: Vec<String>,
+    /// Describes each worker that has almost stopped, and may or may not have work.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub idle: BTreeMap<String, String>,
     /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
     /// The names of the firing alerts.
@@ -271,13 +274,15 @@ pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
         true => format!("{line}; `synod errors` lists them"),
         false => line.clone(),
     };
-    findings.anomalies.iter().filter(|line| !is_told(line)).map(with_hint).collect()
+    let lines = findings.idle.values().chain(&findings.anomalies);
+    lines.filter(|line| !is_told(line)).map(with_hint).collect()
 }
 
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
 pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
     Some(match &findings.alerts[..] {
-        [] => return findings.problem.as_ref().map(|_| "not all services can be analyzed".into()),
+        [] if findings.problem.is_some() => "not all services can be analyzed".into(),
+        [] => format!("the service {} has almost stopped working", findings.idle.keys().next()?),
         [one] => format!("the alert {one} is firing"),
         all if all.len() <= ALERTS_NAMED_MAX => format!("the alerts {} are firing", all.join(", ")),
         all => format!("{} alerts are firing", all.len()),

@@ -1,4 +1,4 @@
-//! Says what to do about volumes whose node is down, that wait for a dump, or that near their limit.
+//! Says what to do about volumes whose node is down, that wait for a dump, or that run out of room.
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
@@ -32,6 +32,32 @@ pub struct FullVolume {
     pub services: Vec<String>,
     pub used: String,
     pub limit: String,
+}
+
+/// A disk that holds volumes, but not its node's data. The sizes have units.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeDisk {
+    pub node: String,
+    pub free: String,
+    pub size: String,
+}
+
+impl VolumeDisk {
+    pub(crate) fn incident(&self) -> Incident {
+        let VolumeDisk { node, free, size } = self;
+        Incident {
+            cause: Cause::VolumeDiskFull,
+            node: node.clone(),
+            summary: format!("The disk of {node}'s volumes is nearly full"),
+            certainty: Certainty::Certain,
+            impact: "services cannot write to their volumes when it is full".into(),
+            evidence: vec![format!("{free} of {size} are free")],
+            remedy: "delete data, or enlarge the disk; `synod volume list` shows the sizes".into(),
+            since_ms: None,
+            context: Default::default(),
+        }
+    }
 }
 
 impl WaitingVolume {

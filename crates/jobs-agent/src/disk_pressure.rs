@@ -216,8 +216,12 @@ impl Scanner {
             (growth, if device == own_device { growth } else { 0 }, bytes)
         };
         let (mut by_volume, mut reported, mut limits) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut disks = Vec::new();
         for (id, application) in volumes {
             let dir = self.dir.join(VOLUMES_DIR).join(id.dir_name()).join(DATA_DIR);
+            if dir.metadata().is_ok_and(|dir| dir.dev() != own_device) {
+                disks.extend(DiskSpace::measure(&dir));
+            }
             let (volume, (growth, on_disk, bytes)) = (id.key(), measure(dir, application));
             reported.push(VolumeSize {
                 volume: id.clone(),
@@ -241,7 +245,8 @@ impl Scanner {
         let growths = growths.collect();
         self.sizes = sizes;
         usage.retain(|_, bytes| *bytes > 0);
-        Ok((Report { usage, sizes: reported }, growths, limits))
+        let full_disk = policy::fullest(disks.into_iter());
+        Ok((Report { usage, sizes: reported, full_disk }, growths, limits))
     }
 
     /// Measures if it is time to, and kills the tasks that are responsible. Blocks.

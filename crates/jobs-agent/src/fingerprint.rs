@@ -107,6 +107,7 @@ pub(crate) async fn build_offer(
         orphaned_volumes: Vec::new(),
         volume_bytes: Default::default(),
         volume_sizes: Vec::new(),
+        full_disk: None,
         missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),

@@ -5,12 +5,13 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
+use synod_jobs::logs::ErrorExample;
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
     TaskState, VolumeUsage,
 };
 use synod_jobs_placement::format_bytes;
-use synod_notify::{Finding, Silence, Symptom};
+use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Silence, Symptom};
 
 /// The number of consecutive exits that make a crash loop, as in a rollout.
 const CRASHES_MIN: u32 = 3;
@@ -19,6 +20,8 @@ const CRASH_WINDOW_MS: (u64, u64) = (20_000, 600_000);
 /// How long a job's failure must last. A new version that crashes is rolled back sooner, and then
 /// makes only the message about the rollback.
 const JOB_DELAY_MS: u64 = 10_000;
+/// How long a service may lack an instance, which may be starting.
+const MISSING_DELAY_MS: u64 = 600_000;
 /// The weight of a crash loop, whose output says more than any measurement.
 pub(crate) const OUTAGE_WEIGHT: u32 = u32::MAX;
 /// How long an event stays a finding. A sender that starts later does not report it.
@@ -56,6 +59,8 @@ pub(crate) struct Observation {
     pub certificates: Arc<Vec<(String, CertificateRecord)>>,
     pub failing_receivers: Vec<String>,
     pub silences: Vec<Silence>,
+    /// The errors to announce.
+    pub new_errors: Vec<(ErrorExample, ErrorRecord)>,
     pub now_ms: u64,
 }
 
@@ -157,7 +162,15 @@ impl Observation {
             ..Finding::default()
         });
         symptoms.extend(certificates.chain(receivers).map(|one| symptom(one, 0)));
-        [self.masked(symptoms), self.live_symptoms()].concat()
+        let errors = self.new_errors.iter().filter_map(|(one, record)| self.new_error(one, record));
+        symptoms.extend(errors.map(|one| symptom(one, 0)));
+        // An instance that keeps crashing is missing too.
+        let missing = self.running_jobs().filter_map(|record| {
+            let link = format!("job/{}", record.job.name);
+            Some(Symptom { link, ..symptom(self.missing_instances(record)?, MISSING_DELAY_MS) })
+        });
+        let missing = missing.collect();
+        [self.masked(symptoms), self.live_symptoms(), self.masked(missing)].concat()
     }
 
     /// Returns the symptoms in the diagnosis and the alerts. Unlike the records of jobs, those stay
@@ -176,7 +189,10 @@ impl Observation {
     /// be read.
     pub fn is_unknown(&self, key: &str, cause: &str) -> bool {
         let lacks_source = match key.split_once('/') {
-            Some(("job" | "late" | "unfinished", job)) => self.jobs.is_frozen(job),
+            Some((kind, node)) if kind == Cause::VolumeDiskFull.as_str() => {
+                self.jobs.nodes.contains_key(node) && !self.jobs.offers.contains_key(node)
+            }
+            Some(("job" | "late" | "missing" | "unfinished", job)) => self.jobs.is_frozen(job),
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
                 kind == "alert" || kind == Cause::DiskNearlyFull.as_str()
@@ -250,6 +266,46 @@ impl Observation {
             is_event: true,
             since_ms: exit.run.at_ms,
             ..about(&record.job, "out of memory", "ran out of memory, and was restarted")
+        })
+    }
+
+    /// Reports a service that works, but with fewer instances than it should have.
+    fn missing_instances(&self, JobRecord { job, rollout, .. }: &JobRecord) -> Option<Finding> {
+        let is_fit = |task: &&TaskRecord| match &task.state {
+            TaskState::Ended { end, .. } => end.is_success(),
+            state => matches!(state, TaskState::Running { .. }) && task.healthy_ms.is_some(),
+        };
+        if !job.is_service || rollout.in_progress {
+            return None;
+        }
+        let tasks = (0..=job.count).filter_map(|number| self.jobs.task(&job.name, number));
+        let (fit, desired) = (tasks.filter(is_fit).count(), self.jobs.desired_count(job));
+        // A silence for a machine's maintenance covers the instances that wait for it.
+        let absent = || self.jobs.nodes.keys().find(|name| !self.jobs.offers.contains_key(*name));
+        (1..desired).contains(&fit).then(|| Finding {
+            key: format!("missing/{}", job.name),
+            machine: absent().cloned().unwrap_or_default(),
+            remedy: format!("{} shows the reason", synod_advice::job_status(&job.name)),
+            ..about(job, "missing instances", &format!("has only {fit} of {desired} instances"))
+        })
+    }
+
+    fn new_error(&self, error: &ErrorExample, record: &ErrorRecord) -> Option<Finding> {
+        let ErrorExample { service, id, message, location, .. } = error;
+        let job = &self.jobs.jobs.get(service)?.record.job;
+        let predicate = match record.appeared_ms == record.first_ms {
+            true => "has logged a new exception",
+            false => "has logged an exception again, after a week or more",
+        };
+        let (show, ignore) =
+            (synod_advice::errors(target(job), id), synod_advice::errors_ignore(target(job), id));
+        Some(Finding {
+            key: format!("error/{service}/{id}"),
+            details: vec![format!("{message}, in {location}")],
+            remedy: format!("{show} prints it in full, and {ignore} ignores it"),
+            is_event: true,
+            since_ms: record.announced_ms?,
+            ..about(job, NEW_ERROR, predicate)
         })
     }
 

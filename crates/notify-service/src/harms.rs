@@ -76,7 +76,9 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
     let is_total = |one: &Incident| one.cause == Cause::BalancerDown && one.node.is_empty();
     let is_part = *cause == Cause::BalancerDown && diagnosis.incidents.iter().any(is_total);
     let link = if is_part { format!("{cause}/") } else { String::new() };
-    Some(Symptom { finding, link, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
+    let remedy = "tell the cluster's operator".to_owned();
+    let team_view = is_total(incident).then(|| Finding { remedy, ..finding.clone() });
+    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1 })
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
@@ -128,6 +130,13 @@ impl Observation {
 
     fn record(&self, job: &str) -> Option<&JobRecord> {
         self.jobs.jobs.get(job).map(|stored| &stored.record)
+    }
+
+    /// Returns whether a release has yet to create a service. Its routes come first.
+    fn is_awaited(&self, service: &str) -> bool {
+        let releases = self.jobs.targets.values().filter_map(|one| one.record.release.as_ref());
+        let mut steps = releases.filter(|run| run.state.is_active()).flat_map(|run| &run.steps);
+        self.record(service).is_none() && steps.any(|step| step.job == service)
     }
 
     /// Returns whether a service's application still runs, and so may need it.
@@ -186,6 +195,9 @@ impl Observation {
         let running = record.filter(|_| !is_release);
         let is_needed = |one| cause == Cause::ClientsSuffer && self.has_running_sibling(one);
         if running.is_some_and(|one| one.stopped && !is_needed(one)) {
+            return None;
+        }
+        if cause == Cause::SiteFails && self.is_awaited(service) {
             return None;
         }
         let application = record.map(|one| one.job.application_name());

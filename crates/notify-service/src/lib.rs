@@ -1,5 +1,5 @@
 //! A node's part in incidents and notifications. It finds symptoms (`findings.rs`, `harms.rs`), stores
-//! incidents (`records.rs`), receivers and silences (`store.rs`), serves their APIs (`routes.rs`,
+//! incidents (`records.rs`), errors (`errors.rs`), receivers and silences (`store.rs`), serves their APIs (`routes.rs`,
 //! `silences.rs`), and sends what is wrong: while it leads (`sender.rs`), or in place of a leader
 //! (`stand_in.rs`).
 //!
@@ -11,6 +11,7 @@
 //!
 //! **Must not know**: the node's settings, or how an incident is diagnosed.
 
+mod errors;
 mod findings;
 mod harms;
 mod mail;
@@ -32,6 +33,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_diagnose::{Audience, Diagnosis};
 use synod_http::Router;
+use synod_jobs::logs::ErrorExample;
 use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::Keyspace;
@@ -64,6 +66,8 @@ pub struct Config {
     /// Reads the jobs from this node's replica.
     pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
     pub diagnose: DiagnoseFn,
+    /// Returns the recent errors of services, each with whether it is an exception.
+    pub errors: Box<dyn Fn() -> Vec<(ErrorExample, bool)> + Send + Sync>,
     /// The URL of this node's alerts, if it has a monitor.
     pub alerts_url: Option<String>,
     /// Gets a member's URL with this member's credentials, within a timeout.

@@ -53,7 +53,7 @@ impl IncidentMetrics {
 }
 
 /// Returns a key below the keyring, where clients cannot write.
-fn key(rest: &str) -> String {
+pub(crate) fn key(rest: &str) -> String {
     format!("{KEYRING}/incident/{rest}")
 }
 
@@ -175,6 +175,9 @@ fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
     };
     let (state, until_ms) = match until_ms {
         _ if finding.is_event => (IncidentState::Event, Some(since_ms)),
+        Some(ms) if finding.may_have_lapsed(ms.saturating_sub(since_ms)) => {
+            (IncidentState::Lapsed, until_ms)
+        }
         Some(_) => (IncidentState::Resolved, until_ms),
         None if record.is_unknown => (IncidentState::Unknown, None),
         None => (IncidentState::Open, None),
@@ -217,11 +220,14 @@ impl Service {
         request: Request,
         caller: &Caller,
     ) -> std::result::Result<Value, Refusal> {
-        let query = request.uri().query().unwrap_or_default();
-        let since = query.split('&').find_map(|pair| pair.strip_prefix("since=")).unwrap_or("0");
-        let since_ms: u64 = since
-            .parse()
-            .map_err(|_| invalid("since is not a number of milliseconds since 1970".into()))?;
+        let number = |name: &str, default: u64| {
+            let mut pairs = request.uri().query().unwrap_or_default().split('&');
+            let given = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+            given
+                .map_or(Ok(default), str::parse)
+                .map_err(|_| invalid(format!("{name} is not a number")))
+        };
+        let (since_ms, limit) = (number("since", 0)?, number("limit", u64::MAX)?);
         let service = self.clone();
         let read = move || -> Result<_> {
             Ok([service.store.open_incidents()?, service.store.past_incidents(since_ms)?].concat())
@@ -241,7 +247,8 @@ impl Service {
             let is_team = self.is_team(caller, &record.worst.application, KeyPermission::Read);
             show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })
         });
-        Ok(json!(Vec::from_iter(shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms)))))
+        let shown = shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms));
+        Ok(json!(Vec::from_iter(shown.take(limit.try_into().unwrap_or(usize::MAX)))))
     }
 }
 

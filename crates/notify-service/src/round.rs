@@ -6,7 +6,7 @@ use synod_notify::{Finding, OpenIncident, Receiver, Tracker};
 
 #[derive(Default)]
 pub(crate) struct Round {
-    observation: Observation,
+    pub observation: Observation,
     pub incidents: Vec<OpenIncident>,
     /// The keys of the harms that have not ended.
     harms: BTreeSet<String>,
@@ -35,7 +35,10 @@ impl Round {
     /// Returns the incidents as the receiver `name` may see them.
     pub fn findings(&self, name: &str, receiver: &Receiver) -> Vec<Finding> {
         let view = |incident: &OpenIncident| match &receiver.application {
-            Some(own) => incident.team_view.clone().filter(|view| view.application == *own),
+            // A view without an application is meant for all teams.
+            Some(own) => {
+                incident.team_view.clone().filter(|view| ["", own].contains(&&*view.application))
+            }
             None => Some(incident.finding.clone()),
         };
         let is_news = |finding: &Finding| {

@@ -1,6 +1,6 @@
 //! The HTTP routes of `synod notify`. Only root may use them, because a receiver gets the output of
-//! programs, and makes a node connect to any address. `silences.rs` and `records.rs` handle the routes
-//! of silences and of incidents.
+//! programs, and makes a node connect to any address. `silences.rs`, `records.rs` and `errors.rs` handle
+//! the other routes.
 
 use crate::store::StoredReceiver;
 use crate::{Service, lock, silences};
@@ -13,8 +13,9 @@ use synod_jobs::{JobSnapshot, now_ms};
 use synod_kv_coordination::{Principal, RequiredAccess};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_notify::api::{
-    ADD_PATH, AddRequest, AddResponse, INCIDENTS_PATH, NameRequest, RECEIVERS_PATH, REMOVE_PATH,
-    REPORT_PATH, ReceiverInfo, SILENCE_ADD_PATH, SILENCE_REMOVE_PATH, SILENCES_PATH, TEST_PATH,
+    ADD_PATH, AddRequest, AddResponse, ERRORS_PATH, IGNORE_PATH, INCIDENTS_PATH, NameRequest,
+    RECEIVERS_PATH, REMOVE_PATH, REPORT_PATH, ReceiverInfo, SILENCE_ADD_PATH, SILENCE_REMOVE_PATH,
+    SILENCES_PATH, TEST_PATH,
 };
 use synod_notify::{Format, Message, Receiver, validate_name};
 use synod_tls::audit::Entry;
@@ -47,6 +48,7 @@ pub(crate) fn route(router: &mut Router, service: Arc<Service>) {
     };
     router.route(RECEIVERS_PATH, |_| RequiredAccess::Root, api.clone());
     router.route(INCIDENTS_PATH, |_| RequiredAccess::READ_OWN_DIAGNOSIS, api.clone());
+    router.route(ERRORS_PATH, silences::permission, api.clone());
     router.route(SILENCES_PATH, silences::permission, api);
 }
 
@@ -107,6 +109,8 @@ impl Service {
             }
             (REPORT_PATH, Method::GET) => Ok(json!(*lock(&self.report))),
             (INCIDENTS_PATH, Method::GET) => self.list_incidents(request, caller).await,
+            (ERRORS_PATH, Method::GET) => self.list_errors(caller).await,
+            (IGNORE_PATH, Method::POST) => self.ignore_error(request, caller).await,
             (SILENCES_PATH, Method::GET) => self.list_silences(caller).await,
             (SILENCE_ADD_PATH, Method::POST) => self.add_silence(request, caller).await,
             (SILENCE_REMOVE_PATH, Method::POST) => self.remove_silence(request, caller).await,

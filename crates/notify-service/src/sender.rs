@@ -1,6 +1,7 @@
 //! The leader's loop, which observes the cluster and stores its incidents, and one task for each
 //! receiver, so that a slow receiver delays no other.
 
+use crate::errors::ErrorKeeper;
 use crate::findings::Observation;
 use crate::records::Archive;
 use crate::round::Round;
@@ -127,6 +128,7 @@ impl Observer {
             certificates: self.certificates.clone(),
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,
+            new_errors: Vec::new(),
             now_ms: now_ms(),
         })
     }
@@ -153,7 +155,8 @@ fn diagnose_teams(
 
 async fn observe_loop(service: &Arc<Service>) {
     let (mut observer, mut tracker, mut archive) = (Observer::new(), Tracker::default(), None);
-    let observations = watch::Sender::new(Arc::<Round>::default());
+    let (observations, mut errors) =
+        (watch::Sender::new(Arc::<Round>::default()), ErrorKeeper::new());
     // Dropping the set ends the tasks when the leadership ends.
     let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(String, i64), AbortHandle>::new());
     let progress = Progress::new("the sender of notifications");
@@ -198,11 +201,16 @@ async fn observe_loop(service: &Arc<Service>) {
             });
         }
         let Some(observation) = observer.observe(service).await else { continue };
-        let round = Round::lead(&mut tracker, observation);
+        let observation = Observation { new_errors: errors.news.clone(), ..observation };
+        let round = Arc::new(Round::lead(&mut tracker, observation));
         let open = round.incidents.iter().filter(|one| !one.finding.is_event);
         service.metrics.open.set(open.count() as i64);
         // Records that cannot be stored hold up no message, because a full disk is worth one.
-        observations.send_replace(Arc::new(round));
+        observations.send_replace(round.clone());
+        let update = errors.update(service, &round.observation, &round.incidents);
+        if !matches!(tokio::time::timeout(WRITE_TIMEOUT, update).await, Ok(Ok(()))) {
+            service.metrics.failed_writes.inc();
+        }
         let Some(loaded) = &mut archive else { continue };
         match tokio::time::timeout(WRITE_TIMEOUT, loaded.save(&service.store, &mut tracker)).await {
             Ok(Ok(true)) => {}

@@ -18,7 +18,9 @@ use synod_notify::{Matchers, Silence};
 /// Maximum active silences of each application, and of those without one.
 const SILENCES_MAX: usize = 100;
 /// The causes of findings that are not incidents.
-const CAUSES: [&str; 8] = [
+const CAUSES: [&str; 10] = [
+    synod_notify::NEW_ERROR,
+    "missing instances",
     "crash loop",
     "out of memory",
     "failed release",

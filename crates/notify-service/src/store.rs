@@ -52,7 +52,7 @@ impl Store {
     }
 
     /// Returns whether the condition held.
-    async fn commit(&self, condition: Compare, changes: Vec<Op>) -> Result<bool> {
+    pub async fn commit(&self, condition: Compare, changes: Vec<Op>) -> Result<bool> {
         let (outcome, _) =
             self.0.commit(&Command::Txn(change_if(vec![condition], changes))).await?;
         Ok(matches!(outcome, Outcome::Txn(result) if result.succeeded))

@@ -1,7 +1,7 @@
-//! The paths and messages of `synod notify`, which needs the role `root`, of `synod silence` and of
-//! `synod incidents`.
+//! The paths and messages of `synod notify`, which needs the role `root`, of `synod silence`, of
+//! `synod incidents` and of `synod errors`.
 
-use crate::{Format, Matchers, Silence};
+use crate::{ErrorState, Format, Matchers, Silence};
 use serde::{Deserialize, Serialize};
 
 /// `GET` returns a list of [`ReceiverInfo`].
@@ -23,6 +23,10 @@ pub const SILENCE_REMOVE_PATH: &str = "/synod/silences/remove";
 /// `GET` returns the [`IncidentInfo`]s that the caller may see, newest first. With `?since=MS`, it
 /// leaves out those that had ended before that time.
 pub const INCIDENTS_PATH: &str = "/synod/incident-records";
+/// `GET` returns the [`ErrorInfo`]s that the caller may see.
+pub const ERRORS_PATH: &str = "/synod/error-records";
+/// Takes an [`IgnoreRequest`].
+pub const IGNORE_PATH: &str = "/synod/error-records/ignore";
 /// How long a node waits for a receiver's response, s.
 pub const SEND_TIMEOUT_S: u64 = 10;
 
@@ -106,6 +110,8 @@ pub struct ReceiverInfo {
 pub enum IncidentState {
     Open,
     Resolved,
+    /// It has lasted so long that its measurements count as usual.
+    Lapsed,
     /// It happened at one moment, as a rollback does.
     Event,
     /// It is open, and the source of its symptoms cannot be read.
@@ -133,4 +139,23 @@ pub struct IncidentInfo {
     pub details: Vec<String>,
     pub output: String,
     pub remedy: String,
+}
+
+/// A group of errors that the cluster remembers.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct ErrorInfo {
+    /// The job's full name.
+    pub service: String,
+    pub id: String,
+    pub state: ErrorState,
+    /// Unix time, ms.
+    pub first_ms: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct IgnoreRequest {
+    pub service: String,
+    pub id: String,
+    pub is_ignored: bool,
 }

@@ -1,4 +1,4 @@
-//! Incidents (`incident`), and their notifications for chats, pagers and mail: what to send and when
+//! Incidents (`incident`), the life of logged errors (`errors.rs`), and their notifications for chats, pagers and mail: what to send and when
 //! (`outbox.rs`, `silence.rs`), who sends without a quorum (`stand_in.rs`), in which format
 //! (`payload.rs`, `mail.rs`), and what a receiver's response means (`response.rs`).
 //!
@@ -10,6 +10,7 @@
 //! **Must not know**: where findings come from, where receivers are stored, and HTTP clients.
 
 pub mod api;
+mod errors;
 mod heartbeat;
 mod incident;
 mod ledger;
@@ -24,13 +25,14 @@ mod silence;
 mod stand_in;
 mod text;
 
+pub use errors::{ErrorRecord, ErrorSighting, ErrorState};
 pub use heartbeat::Heartbeat;
 pub use incident::{
     IncidentRecord, OpenIncident, PastIncident, RETENTION_DAYS, Symptom, Tracker, expired,
 };
 pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};
-pub use message::{Finding, Message, MessageKind, format_duration};
+pub use message::{Finding, Message, MessageKind, NEW_ERROR, format_duration};
 pub use outbox::Outbox;
 pub use payload::Post;
 pub use receiver::{Format, Receiver, validate_name};

@@ -7,6 +7,12 @@ use serde::{Deserialize, Serialize};
 const TITLE_BYTES_MAX: usize = 200;
 const REMEDY_BYTES_MAX: usize = 250;
 
+/// The cause of a finding about a new exception, which must wake nobody.
+pub const NEW_ERROR: &str = "new error";
+/// The cause of the findings that compare a service with its past, and the time after which that past
+/// includes the harm.
+const COMPARISON: (&str, u64) = ("clients suffer", 24 * 3_600_000);
+
 /// Something that is wrong now, or that has happened recently.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
@@ -46,6 +52,13 @@ pub struct Finding {
     pub since_ms: u64,
     #[serde(skip)]
     pub seen_ms: u64,
+}
+
+impl Finding {
+    /// Returns whether it may have ended only because its measurements have become the usual ones.
+    pub fn may_have_lapsed(&self, lasted_ms: u64) -> bool {
+        self.cause == COMPARISON.0 && lasted_ms >= COMPARISON.1
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,10 +111,14 @@ impl Message {
     /// Returns the first line.
     pub(crate) fn title(&self) -> String {
         let title = head(&plain(&self.finding.title).replace('\n', " "), TITLE_BYTES_MAX);
-        let duration = format_duration(self.until_ms.saturating_sub(self.since_ms));
+        let lasted_ms = self.until_ms.saturating_sub(self.since_ms);
+        let duration = format_duration(lasted_ms);
         match self.kind {
             MessageKind::Firing | MessageKind::Test => title,
             MessageKind::Update => format!("Update: {title}"),
+            MessageKind::Resolved if self.finding.may_have_lapsed(lasted_ms) => {
+                format!("No longer unusual after {duration}, but it may continue: {title}")
+            }
             MessageKind::Resolved => format!("Resolved after {duration}: {title}"),
         }
     }
@@ -109,6 +126,11 @@ impl Message {
     /// Returns whether it reports a problem, and not its end or a test.
     pub(crate) fn is_alarm(&self) -> bool {
         matches!(self.kind, MessageKind::Firing | MessageKind::Update)
+    }
+
+    /// Returns whether it only informs.
+    pub(crate) fn is_notice(&self) -> bool {
+        self.finding.cause == NEW_ERROR
     }
 
     /// Returns the body, and the link to the console's page. Without the console's URL, the body says

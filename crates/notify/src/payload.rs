@@ -43,8 +43,8 @@ impl Format {
 }
 
 impl Receiver {
-    /// Returns the requests that deliver a message; none for mail and for a heartbeat. `console` is
-    /// the default URL of the web console.
+    /// Returns the requests that deliver a message; none for mail, for a heartbeat, and for a notice to a
+    /// pager. `console` is the default URL of the web console.
     pub fn requests(&self, message: &Message, console: Option<&str>) -> Vec<Post> {
         let console = self.console(console);
         let mut posts = Vec::from_iter(self.request(message, console));
@@ -68,6 +68,7 @@ impl Receiver {
                 Format::Teams => teams(&content),
                 Format::Telegram => telegram(&content, &url),
                 Format::Ntfy => ntfy(&content, &url),
+                Format::PagerDuty if message.is_notice() => return None,
                 Format::PagerDuty => pagerduty(&content, &url),
                 Format::Webhook => webhook(&content, console.unwrap_or_default()),
                 Format::Mail | Format::Heartbeat => return None,
@@ -162,7 +163,11 @@ fn telegram(Content { title, body, link, .. }: &Content<'_>, url: &Url<'_>) -> V
 }
 
 fn ntfy(Content { message, title, body, link, .. }: &Content<'_>, url: &Url<'_>) -> Value {
-    let (priority, tag) = if message.is_alarm() { (4, "warning") } else { (3, "white_check_mark") };
+    let (priority, tag) = match message.is_alarm() {
+        true if message.is_notice() => (2, "information_source"),
+        true => (4, "warning"),
+        false => (3, "white_check_mark"),
+    };
     let json = json!({
         "topic": url.topic().map(|(_, topic)| topic),
         "title": title,
@@ -211,6 +216,9 @@ fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &s
     let mut labels = json!({ "alertname": finding.cause, "subject": finding.key });
     if !finding.application.is_empty() {
         labels["application"] = json!(finding.application);
+    }
+    if message.is_notice() {
+        labels["severity"] = json!("info");
     }
     let annotations = json!({ "summary": title, "description": body });
     let alert = json!({
@@ -275,6 +283,24 @@ mod tests {
         assert!(title.matches('*').count() == 2 && !title.contains("]("), "{title}");
         assert!(output.ends_with("*b* [x](http://y) &lt;/pre&gt; &amp; red\n"), "{output}");
         assert_eq!(link, "\nhttp://n1/console#jobs/web");
+    }
+
+    #[test]
+    fn new_error_pages_nobody() {
+        let mut notice = message(MessageKind::Firing, "web has a new error", "");
+        notice.finding.cause = crate::NEW_ERROR.into();
+        assert!(posts("https://events.pagerduty.com/v2/enqueue?routing_key=k", &notice).is_empty());
+        assert_eq!(posts("https://ntfy.sh/alerts", &notice)[0].1["priority"], 2);
+        assert_eq!(posts("http://hook/", &notice)[0].1["commonLabels"]["severity"], "info");
+    }
+
+    #[test]
+    fn harm_that_has_become_usual_is_not_called_resolved() {
+        let mut end = message(MessageKind::Resolved, "web is slow", "");
+        end.finding.cause = "clients suffer".into();
+        assert_eq!(end.title(), "Resolved after 5 min: web is slow");
+        end.until_ms += 24 * 3_600_000;
+        assert!(end.title().starts_with("No longer unusual after 24 h, but it may continue"));
     }
 
     #[test]

@@ -311,7 +311,7 @@ async fn start_apis(
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone(), &failing);
     synod_diagnose_services::ranking::publish(&router, monitor, &diagnosis_config.findings);
     let recording = synod_diagnose_collector::start(handle, fetch.clone(), &diagnosis_config);
-    let node = (settings, monitor.is_some());
+    let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);
     synod_console::add_routes(&mut router, &recording, &viewers);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));

@@ -3,14 +3,16 @@
 use crate::alerts::ALERTS_PATH;
 use crate::settings::{Settings, split_list};
 use synod_diagnose_collector::{FetchFn, Recording};
+use synod_diagnose_services::ranking::recent_errors;
 use synod_http::Router;
 use synod_kv_services::Keyspace;
+use synod_monitor::Monitor;
 use synod_notify::Format;
 use synod_notify_service::{Config, FailingReceivers};
 
 pub(crate) fn start(
     router: &mut Router,
-    (settings, has_monitor): (&Settings, bool),
+    (settings, monitor): (&Settings, Option<Monitor>),
     keyspace: &Keyspace,
     recording: &Recording,
     fetch: FetchFn,
@@ -29,7 +31,8 @@ pub(crate) fn start(
         console_url: is_open.then(|| format!("{own_url}/console")),
         jobs: |handle| Some(synod_api_jobs::status::read_snapshot(handle)?.0),
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
-        alerts_url: has_monitor.then(|| format!("{own_url}{ALERTS_PATH}")),
+        alerts_url: monitor.is_some().then(|| format!("{own_url}{ALERTS_PATH}")),
+        errors: Box::new(move || monitor.as_ref().map(recent_errors).unwrap_or_default()),
         fetch,
         failing,
     };

@@ -71,6 +71,7 @@ fn state(incident: &IncidentInfo) -> String {
     match incident.state {
         IncidentState::Open => format!("open for {}", format_duration(lasted_ms)),
         IncidentState::Resolved => format!("lasted {}", format_duration(lasted_ms)),
+        IncidentState::Lapsed => format!("usual after {}", format_duration(lasted_ms)),
         IncidentState::Event => "event".into(),
         IncidentState::Unknown => "open, state unknown".into(),
     }

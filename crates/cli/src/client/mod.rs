@@ -25,7 +25,7 @@ mod leases;
 pub(crate) mod locks;
 mod members;
 pub(crate) mod node_http;
-mod notify;
+pub(crate) mod notify;
 mod observe;
 mod output;
 pub(crate) mod password;

@@ -66,9 +66,9 @@ enum NotifyCommand {
 }
 
 /// Turns a response into its text, or into an error.
-pub(super) type CheckFn = fn(u16, String) -> CliResult<String>;
+pub(crate) type CheckFn = fn(u16, String) -> CliResult<String>;
 
-pub(super) fn check_status(status: u16, text: String) -> CliResult<String> {
+pub(crate) fn check_status(status: u16, text: String) -> CliResult<String> {
     match status {
         200 => Ok(text),
         404 | 501 => Err("this node is too old for this command: upgrade it first".to_owned()),
@@ -83,12 +83,12 @@ fn check_response(status: u16, text: String) -> CliResult<String> {
     }
 }
 
-pub(super) fn parse<T: serde::de::DeserializeOwned>(text: &str) -> CliResult<T> {
+pub(crate) fn parse<T: serde::de::DeserializeOwned>(text: &str) -> CliResult<T> {
     serde_json::from_str(text).map_err(|e| format!("invalid response from the node: {e}"))
 }
 
 /// The node that has answered first. Changes go to it alone, so that none is made twice.
-pub(super) struct Node<'a> {
+pub(crate) struct Node<'a> {
     connect: &'a ConnectArgs,
     endpoint: String,
     check: CheckFn,
@@ -96,7 +96,7 @@ pub(super) struct Node<'a> {
 
 impl<'a> Node<'a> {
     /// Gets a list, and returns it with the node that has sent it.
-    pub(super) async fn list(
+    pub(crate) async fn list(
         connect: &'a ConnectArgs,
         path: &str,
         check: CheckFn,
@@ -106,7 +106,7 @@ impl<'a> Node<'a> {
         Ok((Node { connect, endpoint, check }, list))
     }
 
-    pub(super) async fn post(&self, path: &str, body: Value) -> CliResult<String> {
+    pub(crate) async fn post(&self, path: &str, body: Value) -> CliResult<String> {
         let timeout = Duration::from_secs(self.connect.timeout.saturating_add(SEND_TIMEOUT_S));
         let response = node_http::post(&self.endpoint, path, body, timeout).await?;
         let (status, text) = response.ok_or("the request timed out: `list` shows its effect")?;

@@ -138,7 +138,8 @@ fn details_explain_the_origin_and_do_not_accuse_its_victim() {
 fn lasting_latency_becomes_usual() {
     let mut app = Application::new(&[]);
     app.run(30, &[(LATENCY, "web", 0.1)]);
-    assert_eq!(origins(&app.run(350, &[(LATENCY, "web", 0.5)])), ["web"]);
+    let held = (HOLD_MS_MAX / ROUND_MS) as usize;
+    assert_eq!(origins(&app.run(held - 10, &[(LATENCY, "web", 0.5)])), ["web"]);
     assert_eq!(app.run(30, &[(LATENCY, "web", 0.5)]), Report::default());
 }
 

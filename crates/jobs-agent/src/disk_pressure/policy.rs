@@ -17,6 +17,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const DUTY_DIVISOR: u32 = 10;
 /// The tasks may together grow by this fraction of a limit once it is reached.
 const ALLOWANCE_DIVISOR: u64 = 16;
+/// A disk is nearly full below this fraction of free space, as in the alert `SynodDiskNearlyFull`.
+const FREE_DIVISOR: u64 = 10;
 /// The smallest change in an application's usage that its node reports.
 const REPORT_STEP_MIN: u64 = 1 << 20;
 
@@ -28,6 +30,13 @@ pub(crate) type Usage = BTreeMap<String, u64>;
 pub(crate) struct Report {
     pub usage: Usage,
     pub sizes: Vec<VolumeSize>,
+    /// A separate disk of volumes that is nearly full.
+    pub full_disk: Option<DiskSpace>,
+}
+
+/// Returns the disk with the least room, among those that are nearly full.
+pub(super) fn fullest(disks: impl Iterator<Item = DiskSpace>) -> Option<DiskSpace> {
+    disks.filter(|disk| disk.free < disk.total / FREE_DIVISOR).min_by_key(|disk| disk.free)
 }
 
 /// How a run's volumes and working directory have changed since the last measurement.
@@ -201,6 +210,10 @@ pub(super) fn is_worth_reporting(reported: &Report, current: &Report) -> bool {
     let bytes = |report: &Report, name: &String| report.usage.get(name).copied().unwrap_or(0);
     names.any(|name| differs(bytes(reported, name), bytes(current, name)))
         || reported.sizes.len() != current.sizes.len()
+        || match (reported.full_disk, current.full_disk) {
+            (Some(old), Some(new)) => differs(old.free, new.free),
+            (old, new) => old != new,
+        }
         || sizes.any(|(old, new)| {
             old.volume != new.volume
                 || differs(old.bytes, new.bytes)

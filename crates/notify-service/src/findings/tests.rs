@@ -92,6 +92,24 @@ fn slow_crash_loop_lasts_between_its_crashes() {
 }
 
 #[test]
+fn service_that_lacks_an_instance_is_reported_after_a_delay() {
+    let mut jobs = JobSnapshot::default();
+    add_service(&mut jobs, "shop", Rollout::default());
+    jobs.jobs.get_mut("shop-web").unwrap().record.job.count = 2;
+    let mut symptoms_with = |number| {
+        let (node, address) = Default::default();
+        let running = TaskState::Running { node, address, token: 1, since_ms: 0 };
+        let task = TaskRecord { healthy_ms: Some(1), ..TaskRecord::transition(None, running) };
+        jobs.tasks.insert(("shop-web".into(), number), stored(task));
+        let symptoms =
+            Observation { jobs: Arc::new(jobs.clone()), ..Default::default() }.symptoms();
+        Vec::from_iter(symptoms.into_iter().map(|one| (one.finding.title, one.delay_ms)))
+    };
+    assert_eq!(symptoms_with(0), [("shop/web has only 1 of 2 instances".into(), MISSING_DELAY_MS)]);
+    assert_eq!(symptoms_with(1), []);
+}
+
+#[test]
 fn restart_does_not_end_a_crash_loop() {
     let mut jobs = JobSnapshot::default();
     add_exits(&mut jobs, "shop", &EXIT, &[14, 28, 42, 50, 64]);

@@ -50,6 +50,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/diagnosis", "metrics"),
     ("GET", "/synod/incidents", "metrics"),
     ("GET", "/synod/incident-records", "metrics"),
+    ("GET", "/synod/error-records", "metrics"),
     ("GET", "/synod/signals", "metrics"),
     ("GET", "/synod/changes", "metrics"),
     ("GET", "/synod/checks?service=a", "metrics"),

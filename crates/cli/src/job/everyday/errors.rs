@@ -1,8 +1,9 @@
 //! `synod errors`: the errors in the logs of services, grouped.
 
 use super::logs::Feed;
-use super::target::{Intent, ProjectArgs, label};
+use super::target::{Finder, Intent, ProjectArgs, label};
 use crate::CliResult;
+use crate::client::notify::{Node, check_status, parse};
 use crate::client::table;
 use crate::job::log_search::{format_time, parse_time};
 use crate::job::output::OutputClient;
@@ -10,6 +11,7 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_jobs::logs::{ErrorGroup, LogFilter, LoggedError, group_errors};
+use synod_notify::api::{ERRORS_PATH, ErrorInfo, IGNORE_PATH, IgnoreRequest};
 use synod_supervisor::{line, note};
 
 /// Arguments of `synod errors`.
@@ -25,18 +27,41 @@ pub struct ErrorsArgs {
     /// Print the latest occurrence of this error in full, with its stack trace
     #[arg(long, value_name = "ID")]
     id: Option<String>,
+    /// Ignore this error from now on: it starts no incident, and makes no message
+    #[arg(long, value_name = "ID", conflicts_with = "id")]
+    ignore: Option<String>,
+    /// Stop ignoring this error
+    #[arg(long, value_name = "ID", conflicts_with_all = ["id", "ignore"])]
+    unignore: Option<String>,
     #[command(flatten)]
     project: ProjectArgs,
 }
 
+/// The state of each error, by its service's label and its ID.
+type States = BTreeMap<(String, String), &'static str>;
+
+/// Returns the states of the errors of some jobs, given with their labels. An older cluster knows none.
+async fn states(finder: &Finder, labels: &BTreeMap<String, String>) -> States {
+    let list = Node::list(&finder.connect, ERRORS_PATH, check_status).await;
+    let records: Vec<ErrorInfo> = list.and_then(|(_, text)| parse(&text)).unwrap_or_default();
+    let entry =
+        |one: ErrorInfo| Some(((labels.get(&one.service)?.clone(), one.id), one.state.name()));
+    records.into_iter().filter_map(entry).collect()
+}
+
 impl ErrorsArgs {
     pub(super) async fn run(self) -> CliResult {
+        if let Some(id) = self.ignore.as_ref().or(self.unignore.as_ref()) {
+            return self.set_ignored(id, self.ignore.is_some()).await;
+        }
         let filter =
             LogFilter { since_ms: Some(self.since), errors_only: true, ..LogFilter::default() };
         let finder = self.project.open(Intent::Read).await?;
         let (outputs, mut lines) = (OutputClient::new(&finder.connect), Vec::new());
         let (mut labels, mut is_incomplete) = (BTreeMap::new(), false);
+        let mut names = BTreeMap::new();
         for selection in finder.find_all(&self.targets).await? {
+            names.extend(selection.jobs.iter().map(|job| (job.name.clone(), job.label())));
             let mut feed = Feed::open(&finder, &selection, &filter).await?;
             for (job, line) in feed.read(&selection, &outputs, false).await? {
                 labels.entry(line.run.clone()).or_insert_with(|| label(feed.job(&job)));
@@ -49,7 +74,9 @@ impl ErrorsArgs {
         groups.retain(|group| self.id.as_ref().is_none_or(|wanted| group.id.starts_with(wanted)));
         let since = format_time(self.since);
         match &self.id {
-            _ if !groups.is_empty() => self.print(groups, finder.connect.is_json()),
+            _ if !groups.is_empty() => {
+                self.print(groups, &states(&finder, &names).await, finder.connect.is_json());
+            }
             _ if is_incomplete => return Err("found no error, but some logs are missing".into()),
             Some(id) => return Err(format!("no error with the ID {id} was logged since {since}")),
             None => note(&format!("no errors were logged since {since}")),
@@ -57,15 +84,36 @@ impl ErrorsArgs {
         Ok(())
     }
 
-    fn print(&self, groups: Vec<ErrorGroup>, is_json: bool) {
+    async fn set_ignored(&self, id: &str, is_ignored: bool) -> CliResult {
+        let finder = self.project.open(Intent::Change).await?;
+        let selections = finder.find_all(&self.targets).await?;
+        let (node, list) = Node::list(&finder.connect, ERRORS_PATH, check_status).await?;
+        let (records, mut is_known): (Vec<ErrorInfo>, _) = (parse(&list)?, false);
+        let verb = if is_ignored { "is ignored" } else { "is no longer ignored" };
+        for job in selections.iter().flat_map(|selection| &selection.jobs) {
+            if records.iter().any(|one| one.service == job.name && one.id == id) {
+                let request =
+                    IgnoreRequest { service: job.name.clone(), id: id.into(), is_ignored };
+                let response = node.post(IGNORE_PATH, json!(request)).await?;
+                finder.connect.print(response, format!("{}: error {id} {verb}", job.label()));
+                is_known = true;
+            }
+        }
+        let reason =
+            "`synod errors` lists the IDs, and a service's new error is recorded within 30 s";
+        is_known.then_some(()).ok_or_else(|| format!("no error {id:?} is recorded there: {reason}"))
+    }
+
+    fn print(&self, groups: Vec<ErrorGroup>, states: &States, is_json: bool) {
         let mut rows = Vec::new();
         for ErrorGroup { service, id, count, first_ms, last_ms, latest, .. } in groups {
             let (LoggedError { message, location, text }, first, last) =
                 (latest, format_time(first_ms), format_time(last_ms));
+            let state = states.get(&(service.clone(), id.clone())).copied();
             if is_json {
                 let object = json!({
                     "service": service, "id": id, "count": count, "first": first, "last": last,
-                    "message": message, "location": location, "text": text,
+                    "message": message, "location": location, "text": text, "state": state,
                 });
                 println!("{object}");
             } else if self.id.is_some() {
@@ -74,9 +122,13 @@ impl ErrorsArgs {
             } else {
                 let place = if location.is_empty() { location } else { format!(", in {location}") };
                 let [first, last] = [first, last].map(|time| time[5..19].replace('T', " "));
-                rows.push([id, service, count.to_string(), first, last, message + &place]);
+                let state = state.unwrap_or("-").to_owned();
+                rows.push([id, service, state, count.to_string(), first, last, message + &place]);
             }
         }
-        table::print(["ID", "SERVICE", "COUNT", "FIRST (UTC)", "LAST (UTC)", "ERROR"], &rows);
+        table::print(
+            ["ID", "SERVICE", "STATE", "COUNT", "FIRST (UTC)", "LAST (UTC)", "ERROR"],
+            &rows,
+        );
     }
 }

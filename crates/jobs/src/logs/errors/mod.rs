@@ -77,6 +77,9 @@ pub struct ErrorExample {
     pub id: String,
     pub message: String,
     pub location: String,
+    /// Whether it has a stack trace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_trace: bool,
 }
 
 fn is_type_name(word: &str) -> bool {

@@ -55,6 +55,9 @@ pub struct NodeOffer {
     /// The approximate sizes of the node's volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_sizes: Vec<crate::VolumeSize>,
+    /// The free and the total bytes of a separate disk of volumes, while that is nearly full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_disk: Option<(u64, u64)>,
 }
 
 /// A cluster-wide licence pool.

@@ -402,6 +402,11 @@ fn site_that_fails_without_visitors_reaches_the_chat() {
 }
 
 #[test]
+fn failing_orders_a_hung_worker_a_full_disk_and_a_new_exception_are_reported_at_night() {
+    run("incidents.night", &[], &[]);
+}
+
+#[test]
 fn containers_run_under_crun_within_their_limits() {
     run("containers.crun", &["deb/crun", "deb/libyajl2", "deb/docker.io"], &[]);
 }

@@ -9,8 +9,10 @@ from scenarios.harness.laptop import start_webhook
 
 #: True reports about the test's own host, which all machines share. No check counts them, either way.
 HOST_LOAD = {"short of CPU", "overload", "slow disk", "slow link", "node stood still"}
+#: The cause of a message that informs, and is no alarm.
+NOTICE = "new error"
 #: Messages that announce something, and are never resolved.
-ANNOUNCEMENTS = {"test", "failed release", "out of memory"}
+ANNOUNCEMENTS = {"test", "failed release", "out of memory", NOTICE}
 
 
 @dataclass(frozen=True)

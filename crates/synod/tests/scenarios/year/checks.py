@@ -5,6 +5,7 @@ from collections.abc import Callable
 from scenarios.harness.base import SCALE, wait_for
 from scenarios.year import advice
 from scenarios.year.applications import Application, Versions
+from scenarios.year.chat import NOTICE
 from scenarios.year.world import World, eventually
 
 
@@ -59,7 +60,7 @@ def chat_falls_quiet(world: World) -> None:
         world.chat.open.clear()
     last_failure = max((visitor.last_failure for visitor in world.visitors), default=0)
     for message in world.chat.history:
-        if not world.is_fault and message.received > max(world.began, last_failure + 90 * SCALE):
+        if not world.is_fault and message.cause != NOTICE and message.received > max(world.began, last_failure + 90 * SCALE):
             world.report(f"noise: all works, but the chat says ({message.cause}): {message.title}")
 
 

@@ -1,0 +1,114 @@
+//! Finds the failures that are rare only because requests are, such as every order of a quiet night.
+
+use crate::bursts::{Event, read_events};
+use crate::ranking::Reader;
+use crate::service_signals::{LOGGED_ERRORS, REQUESTS, SERVICE};
+use synod_promql::{NAME, SeriesSource};
+
+/// Failures that are closer than this belong to one occasion, ms.
+const OCCASION_MS: i64 = 30_000;
+/// An occasion with more failures is an interruption, which other rules judge.
+const OCCASION_FAILURES_MAX: f64 = 3.0;
+/// The occasions that make an incident, and the longest pause between two, ms.
+const OCCASIONS_MIN: usize = 3;
+const PAUSE_MS_MAX: i64 = 600_000;
+/// The failures have stopped after this multiple of their longest pause.
+const QUIET_FACTOR: i64 = 3;
+const QUIET_MS_MAX: i64 = QUIET_FACTOR * PAUSE_MS_MAX;
+/// The least share of the recent requests that fails: for an incident to begin, and to go on.
+const SHARE_MIN: (f64, f64) = (0.05, 0.01);
+/// A scanner also finds pages that crash. It gets this many 4xx responses within `SCAN_MS` of them.
+const SCAN_REFUSALS_MIN: f64 = 10.0;
+const SCAN_MS: i64 = 10_000;
+
+/// Returns the services that are worth examining.
+pub(crate) fn candidates(reader: &mut Reader<'_>) -> Vec<String> {
+    let failures = format!(r#"{REQUESTS}{{code_class="5xx", protocol="", task!=""}}"#);
+    let window_s = QUIET_MS_MAX / 1_000;
+    let rows = reader.query(&format!("sum by ({SERVICE}) (increase({failures}[{window_s}s])) > 0"));
+    rows.iter().map(|(labels, _)| labels.get(SERVICE).to_owned()).collect()
+}
+
+fn count(events: &[Event], from_ms: i64, to_ms: i64) -> f64 {
+    let later = &events[events.partition_point(|event| event.0 < from_ms)..];
+    later.iter().take_while(|event| event.0 <= to_ms).map(|event| event.1).sum()
+}
+
+/// Returns the start of a series of small occasions that is going on. One that `is_known`
+/// need not be new.
+fn series(failures: &[Event], is_known: bool, now_ms: i64) -> Option<i64> {
+    let occasions = failures.chunk_by(|a, b| b.0 - a.0 < OCCASION_MS);
+    let occasions =
+        Vec::from_iter(occasions.map(|all| (all[all.len() - 1].0, count(all, 0, now_ms))));
+    let is_small = |occasion: &&Event| occasion.1 <= OCCASION_FAILURES_MAX;
+    let is_linked = |a: &Event, b: &Event| match is_known {
+        true => b.0 - a.0 <= QUIET_MS_MAX,
+        false => b.0 - a.0 <= PAUSE_MS_MAX && is_small(&a) && is_small(&b),
+    };
+    let last = occasions.chunk_by(is_linked).next_back()?;
+    let earlier = occasions[..occasions.len() - last.len()].iter().filter(is_small).count();
+    let pause_ms = last.windows(2).map(|pair| pair[1].0 - pair[0].0).max()?;
+    let is_new = last.len() >= OCCASIONS_MIN && earlier < OCCASIONS_MIN;
+    ((is_known || is_new) && now_ms - last[last.len() - 1].0 <= QUIET_FACTOR * pause_ms)
+        .then_some(last[0].0)
+}
+
+/// Returns the start and the description of a service's sparse failures, except for those that come
+/// with one of its `muted` errors.
+pub(crate) fn read(
+    source: &dyn SeriesSource,
+    (service, muted): (&str, &[&str]),
+    is_known: bool,
+    period @ (_, now_ms): (i64, i64),
+) -> Result<Option<(i64, String)>, String> {
+    // A request that has reached no instance belongs to an outage.
+    let read = |classes| {
+        let matchers = [
+            (NAME, "=", REQUESTS),
+            (SERVICE, "=", service),
+            ("protocol", "=", ""),
+            ("task", "!=", ""),
+            ("code_class", "=~", classes),
+        ];
+        read_events(source, &matchers, period)
+    };
+    let (mut failures, refusals) = (read("5xx")?, read("4xx")?);
+    failures.retain(|(ms, _)| count(&refusals, ms - SCAN_MS, ms + SCAN_MS) < SCAN_REFUSALS_MIN);
+    for id in muted {
+        let matchers = [(NAME, "=", LOGGED_ERRORS), (SERVICE, "=", service), ("error", "=", *id)];
+        let errors = read_events(source, &matchers, period)?;
+        failures.retain(|(ms, _)| count(&errors, ms - SCAN_MS, ms + SCAN_MS) == 0.0);
+    }
+    let Some(since_ms) = series(&failures, is_known, now_ms) else { return Ok(None) };
+    let from_ms = since_ms.max(now_ms - QUIET_MS_MAX);
+    let failed = count(&failures, from_ms, now_ms);
+    let all = failed + count(&read("2xx|3xx")?, from_ms, now_ms);
+    let minutes = (now_ms - from_ms + 59_999) / 60_000;
+    let text = format!("{failed} of {all} requests to {service} got a 5xx status in {minutes} min");
+    let share = if is_known { SHARE_MIN.1 } else { SHARE_MIN.0 };
+    Ok((failed >= share * all).then_some((since_ms, text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(failures: &[(i64, f64)], now_s: i64) -> Option<i64> {
+        let past = failures.iter().filter(|event| event.0 <= now_s);
+        series(&Vec::from_iter(past.map(|(s, size)| (s * 1_000, *size))), false, now_s * 1_000)
+    }
+
+    #[test]
+    fn third_failure_counts_until_the_next_ones_are_overdue() {
+        let orders = [(1_000, 1.0), (1_070, 1.0), (1_140, 1.0)];
+        let found = [1_139, 1_140, 1_350, 1_351].map(|now_s| at(&orders, now_s));
+        assert_eq!(found, [None, Some(1_000_000), Some(1_000_000), None]);
+    }
+
+    #[test]
+    fn interruptions_and_routine_failures_do_not_count() {
+        assert_eq!(at(&[(1_000, 9.0), (1_070, 1.0), (1_140, 9.0)], 1_150), None);
+        let routine = [10, 700, 1_400, 2_100, 2_200, 2_300].map(|s| (s, 1.0));
+        assert_eq!(at(&routine, 2_310), None);
+    }
+}

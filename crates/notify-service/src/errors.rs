@@ -1,0 +1,210 @@
+//! The records of logged errors, which the leader writes, and the errors that users ignore.
+//!
+//! | key below `synod/keyring/incident/` | content |
+//! |---|---|
+//! | `error/SERVICE/ID` | an [`ErrorRecord`] |
+//! | `ignored/SERVICE/ID` | nothing. It exists only together with that record |
+
+use crate::Service;
+use crate::findings::Observation;
+use crate::records::key;
+use crate::routes::{Refusal, audit, conflict, parse};
+use crate::store::Store;
+use http::StatusCode;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use synod_diagnose::IGNORED_ERRORS;
+use synod_http::{Caller, Request};
+use synod_jobs::logs::ErrorExample;
+use synod_jobs::now_ms;
+use synod_kv_coordination::txn::{change_if, delete, key_exists, put, single_key};
+use synod_kv_coordination::{AuthAction, RequiredAccess, prefix_range};
+use synod_kv_services::Result;
+use synod_kv_state::{Command, KeyPermission, Op};
+use synod_notify::api::{ErrorInfo, IgnoreRequest};
+use synod_notify::{ErrorRecord, ErrorSighting, ErrorState, OpenIncident};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Maximum records of one service. The one that was seen longest ago makes room.
+const SERVICE_RECORDS_MAX: usize = 200;
+/// About the most keys that one round changes.
+const CHANGES_MAX: usize = 40;
+/// How long after its start an incident explains new errors, and how long an announcement is a finding.
+const RECENT_MS: u64 = 600_000;
+
+fn record_key(name: &str) -> String {
+    key(&format!("error/{name}"))
+}
+
+fn ignored_key(name: &str) -> String {
+    format!("{IGNORED_ERRORS}{name}")
+}
+
+fn forget(name: &str) -> [Op; 2] {
+    [record_key(name), ignored_key(name)].map(|key| delete(single_key(key)))
+}
+
+/// Records by `SERVICE/ID`, and those of their names that are ignored.
+type Records = (BTreeMap<String, ErrorRecord>, BTreeSet<String>);
+
+impl Store {
+    /// Reads the errors whose `SERVICE/ID` has a prefix.
+    fn errors(&self, prefix: &str) -> Result<Records> {
+        let list = |key: fn(&str) -> String| -> Result<Vec<_>> {
+            let found = self.page(&prefix_range(key(prefix).as_bytes()))?.into_iter();
+            let name = |full: &[u8]| String::from_utf8_lossy(&full[key("").len()..]).into_owned();
+            Ok(found.map(|kv| (name(&kv.key), kv.value)).collect())
+        };
+        let records = list(record_key)?.into_iter();
+        let records =
+            records.filter_map(|(name, value)| Some((name, serde_json::from_slice(&value).ok()?)));
+        Ok((records.collect(), list(ignored_key)?.into_iter().map(|(name, _)| name).collect()))
+    }
+}
+
+/// The leader's work on the records.
+pub(crate) struct ErrorKeeper {
+    due: Instant,
+    sweep_due: Instant,
+    /// The errors that are being announced.
+    pub news: Vec<(ErrorExample, ErrorRecord)>,
+}
+
+impl ErrorKeeper {
+    pub fn new() -> ErrorKeeper {
+        ErrorKeeper { due: Instant::now(), sweep_due: Instant::now(), news: Vec::new() }
+    }
+
+    /// Records the recent errors, if that is due.
+    pub async fn update(
+        &mut self,
+        service: &Service,
+        observation: &Observation,
+        incidents: &[OpenIncident],
+    ) -> Result<()> {
+        if Instant::now() < self.due {
+            return Ok(());
+        }
+        self.due = Instant::now() + INTERVAL;
+        let mut recent = BTreeMap::<String, BTreeMap<String, _>>::new();
+        for (example, is_exception) in (service.config.errors)() {
+            if example.id.len() == 8 && example.id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+                let own = recent.entry(example.service.clone()).or_default();
+                own.insert(format!("{}/{}", example.service, example.id), (example, is_exception));
+            }
+        }
+        let (mut changes, mut news, now_ms) = (Vec::new(), Vec::new(), observation.now_ms);
+        for (job, errors) in recent {
+            let Some(stored) = observation.jobs.jobs.get(&job) else { continue };
+            let application = stored.record.job.application_name();
+            let is_explained = incidents.iter().any(|OpenIncident { finding, .. }| {
+                (finding.application == application || finding.key.starts_with("node/"))
+                    && !finding.is_event
+                    && now_ms < finding.since_ms + RECENT_MS
+            });
+            let (mut records, ignored) = service.store.errors(&format!("{job}/"))?;
+            for (name, (example, is_exception)) in errors.clone() {
+                let is_notable = is_exception && !ignored.contains(&name);
+                let sighting = ErrorSighting { application, is_notable, is_explained };
+                let before = records.get(&name).cloned();
+                let record =
+                    ErrorRecord::advance(before.as_ref(), sighting, records.values(), now_ms);
+                if before.as_ref() != Some(&record) {
+                    if changes.len() >= CHANGES_MAX {
+                        continue;
+                    }
+                    if before.is_none() && records.len() >= SERVICE_RECORDS_MAX {
+                        let spare = records.iter().filter(|(name, _)| {
+                            !ignored.contains(*name) && !errors.contains_key(*name)
+                        });
+                        let oldest = spare.min_by_key(|(_, one)| one.last_ms);
+                        let Some(oldest) = oldest.map(|(name, _)| name.clone()) else { continue };
+                        changes.extend(forget(&oldest));
+                        records.remove(&oldest);
+                    }
+                    if before.is_some_and(|one| one.application != application) {
+                        changes.push(delete(single_key(ignored_key(&name))));
+                    }
+                    changes.push(put(record_key(&name), json!(record).to_string(), 0));
+                    records.insert(name, record.clone());
+                }
+                let is_news = record.announced_ms.is_some_and(|ms| now_ms < ms + RECENT_MS);
+                news.extend(is_news.then_some((example, record)));
+            }
+        }
+        if changes.is_empty() && Instant::now() >= self.sweep_due {
+            changes = expired(&service.store, observation)?;
+            if changes.is_empty() {
+                self.sweep_due = Instant::now() + SWEEP_INTERVAL;
+            }
+        }
+        if !changes.is_empty() {
+            service.store.0.commit(&Command::Txn(change_if(Vec::new(), changes))).await?;
+        }
+        self.news = news;
+        Ok(())
+    }
+}
+
+/// Returns the deletions of the next expired records. An ignored error lasts as long as its service.
+fn expired(store: &Store, Observation { jobs, now_ms, .. }: &Observation) -> Result<Vec<Op>> {
+    let (records, ignored) = store.errors("")?;
+    let expired = records.iter().filter(|(name, record)| {
+        let job = name.rsplit_once('/').map_or("", |(job, _)| job);
+        let has_service = jobs.jobs.contains_key(job) || jobs.is_frozen(job);
+        !(has_service && ignored.contains(*name)) && record.has_expired(has_service, *now_ms)
+    });
+    Ok(expired.take(CHANGES_MAX).flat_map(|(name, _)| forget(name)).collect())
+}
+
+impl Service {
+    fn may(&self, caller: &Caller, application: &str, permission: KeyPermission) -> bool {
+        let all = match permission {
+            KeyPermission::Read => RequiredAccess::READ_JOBS,
+            _ => RequiredAccess::WRITE_JOBS,
+        };
+        self.allows(caller, AuthAction::Call(all)) || self.is_team(caller, application, permission)
+    }
+
+    pub(crate) async fn list_errors(&self, caller: &Caller) -> std::result::Result<Value, Refusal> {
+        self.store.0.barrier().await?;
+        let ((records, ignored), mut rights) = (self.store.errors("")?, BTreeMap::new());
+        let shown = records.iter().filter_map(|(name, record)| {
+            let may_read = || self.may(caller, &record.application, KeyPermission::Read);
+            let may_read = *rights.entry(record.application.clone()).or_insert_with(may_read);
+            let (service, id) = name.rsplit_once('/').filter(|_| may_read)?;
+            let state =
+                if ignored.contains(name) { ErrorState::Ignored } else { record.state(now_ms()) };
+            let first_ms = record.first_ms;
+            Some(ErrorInfo { service: service.into(), id: id.into(), state, first_ms })
+        });
+        Ok(json!(Vec::from_iter(shown)))
+    }
+
+    pub(crate) async fn ignore_error(
+        &self,
+        request: Request,
+        caller: &Caller,
+    ) -> std::result::Result<Value, Refusal> {
+        let IgnoreRequest { service, id, is_ignored } = parse(request).await?;
+        let name = format!("{service}/{id}");
+        self.store.0.barrier().await?;
+        let stored = self.store.page(&single_key(record_key(&name)))?.pop();
+        let record = stored.and_then(|kv| serde_json::from_slice::<ErrorRecord>(&kv.value).ok());
+        if !record.is_some_and(|one| self.may(caller, &one.application, KeyPermission::Write)) {
+            let reason = "there is no such error in a service that you may change";
+            return Err(Refusal(StatusCode::FORBIDDEN, reason.into()));
+        }
+        let change = match is_ignored {
+            true => put(ignored_key(&name), "", 0),
+            false => delete(single_key(ignored_key(&name))),
+        };
+        if !self.store.commit(key_exists(record_key(&name)), vec![change]).await? {
+            return Err(conflict("the error has just expired".into()));
+        }
+        audit(caller, if is_ignored { "ErrorIgnore" } else { "ErrorUnignore" }, &name);
+        Ok(json!({ "service": service, "id": id, "is_ignored": is_ignored }))
+    }
+}
