@@ -411,6 +411,8 @@ mod tests {
             key,
             service: "shop-db".into(),
             instance: "0@n1".into(),
+            // Its record has no result of a check.
+            is_starting: true,
             ..Endpoint::default()
         };
         let (shop, blog) = (&summaries["shop/default"], &summaries["blog/default"]);

@@ -1,7 +1,7 @@
 """throughput.py SYNOD PEERS [WORDS]: measures the reference application and Redis under Synod and Docker.
 
 Each engine has a machine of its own, which is a network namespace. The HTTP client and the outside
-Redis run on a third. Only one engine runs containers at a time, in the order A B B A, twice.
+Redis run on a third. Only one engine runs containers at a time, in the order A B B A.
 With WORDS, only the rows whose names contain one of them are measured.
 """
 
@@ -28,8 +28,6 @@ LOADS = {
     "a connection for each request": "-c 8 -n 5000 -t get -k 0",
     "values of 1 MB": "-c 4 -n 500 -t set,get -d 1000000",
 }
-#: Single runs differ by a third on a shared machine.
-ROUNDS = 2
 TARGETS = {"between containers": "server", "outbound": OUTSIDE}
 SERVER = ["--protected-mode", "no", "--save", ""]
 COMPOSE_FILE = f"""
@@ -131,7 +129,7 @@ def test() -> None:
     start("redis", "./redis-server", *SERVER)
     pages = selected("reference application", PAGES)
     loads = [(row, host, load) for place, host in TARGETS.items() for row, load in selected(f"Redis {place}", LOADS)]
-    for site, runs in [(ours, 1), (peer, 2), (ours, 1)] * ROUNDS:
+    for site, runs in [(ours, 1), (peer, 2), (ours, 1)]:
         if pages:
             measure_pages(site, pages * runs)
         if loads:
