@@ -8,7 +8,7 @@ use crate::service_signals::{self, CALLER, CALLS, SERVICE};
 use crate::{bursts, conclusion, noise, program_signals, resumption};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use synod_diagnose::{
     IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX,
     PROBE_REPORTS, ProbeReport, ServiceVerdict,
@@ -84,39 +84,48 @@ pub fn watch(
                 continue;
             }
             pause = Duration::from_millis(ROUND_MS);
-            let (monitor, handle, previous) = (monitor.clone(), handle.clone(), state.take());
+            let (monitor, handle, mut kept) = (monitor.clone(), handle.clone(), state.take());
             let round = tokio::task::spawn_blocking(move || {
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let now_ms = now.as_millis() as u64;
-                let (mut state, mut memory) = previous.unwrap_or_else(|| {
-                    (replay(&monitor, now_ms, Some(&handle)), IncidentMemory::default())
-                });
-                // A broken site may answer very fast, and would seem slow once it works again.
-                for service in failing_sites(&handle) {
-                    state.tracker.hold(&service, now_ms);
-                }
-                let mut found = run_round(&mut state, &monitor, now_ms, Some(&handle));
-                let examples = error_examples(&monitor).into_iter();
-                let examples = Vec::from_iter(examples.map(|one| (is_ignored(&handle, &one), one)));
-                let reader = Reader::new(&monitor, now_ms);
-                complete(&mut found, &mut state, reader, &examples, || read_jobs(&handle));
-                for verdict in &mut found.verdicts {
-                    let notes = notes(&handle, &verdict.origin);
-                    memory.recognise(verdict, &notes);
-                }
-                ((state, memory), found)
+                let found = observe(&mut kept, &monitor, &handle, read_jobs);
+                (kept, found)
             });
-            let found = match round.await {
-                Ok((next, found)) => {
-                    state = Some(next);
-                    found
-                }
-                Err(e) => MonitorFindings { problem: Some(e.to_string()), ..Default::default() },
-            };
+            let found;
+            (state, found) = round.await.unwrap_or_else(|e| (None, Err(e.to_string())));
+            // Findings with a problem resolve no incident.
+            let found = found
+                .unwrap_or_else(|e| MonitorFindings { problem: Some(e), ..Default::default() });
             *latest.lock().unwrap_or_else(PoisonError::into_inner) = found;
         }
     });
     Arc::new(move || latest.lock().unwrap_or_else(PoisonError::into_inner).clone())
+}
+
+/// Runs the round of the present moment. A round that fails leaves the state as it was.
+fn observe(
+    kept: &mut Option<(State, IncidentMemory)>,
+    monitor: &Monitor,
+    handle: &MemberHandle,
+    read_jobs: fn(&MemberHandle) -> Jobs,
+) -> Result<MonitorFindings, String> {
+    let now_ms = synod_jobs::now_ms();
+    let judge = |one| Ok((is_ignored(handle, &one)?, one));
+    let examples: Result<Vec<_>, String> = error_examples(monitor).into_iter().map(judge).collect();
+    let (examples, failing) = (examples?, failing_sites(handle)?);
+    let (state, memory) = match kept {
+        Some(kept) => kept,
+        None => kept.insert((replay(monitor, now_ms, Some(handle))?, IncidentMemory::default())),
+    };
+    // A broken site may answer very fast, and would seem slow once it works again.
+    for service in failing {
+        state.tracker.hold(&service, now_ms);
+    }
+    let mut found = run_round(state, monitor, now_ms, Some(handle));
+    complete(&mut found, state, Reader::new(monitor, now_ms), &examples, || read_jobs(handle));
+    for verdict in &mut found.verdicts {
+        let notes = notes(handle, &verdict.origin);
+        memory.recognise(verdict, &notes);
+    }
+    Ok(found)
 }
 
 /// Returns the errors of the last ten minutes, each with whether it is an exception that no scanner or
@@ -130,22 +139,30 @@ pub fn recent_errors(monitor: &Monitor) -> Vec<(ErrorExample, bool)> {
 }
 
 /// Returns the services whose probes fail.
-fn failing_sites(handle: &MemberHandle) -> BTreeSet<String> {
-    let read = |range| handle.published().page(&range, usize::MAX, usize::MAX).unwrap_or_default();
-    let reports = read(prefix_range(PROBE_REPORTS.as_bytes()));
+fn failing_sites(handle: &MemberHandle) -> Result<BTreeSet<String>, String> {
+    let read = |range| {
+        let page = handle.published().page(&range, usize::MAX, usize::MAX);
+        page.map_err(|e| format!("cannot read the probes: {e}"))
+    };
+    let reports = read(prefix_range(PROBE_REPORTS.as_bytes()))?;
     let reports = reports.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok());
     let routes = BTreeSet::from_iter(reports.flat_map(|one: ProbeReport| one.failures.into_keys()));
-    let service = |route: String| {
-        let stored = read(single_key(format!("{ROUTES}{route}"))).pop()?;
-        let target: serde_json::Value = serde_json::from_slice(&stored.value).ok()?;
+    let service = |stored: &[u8]| {
+        let target: serde_json::Value = serde_json::from_slice(stored).ok()?;
         Some(target["service"].as_str()?.to_owned())
     };
-    routes.into_iter().filter_map(service).collect()
+    let mut services = BTreeSet::new();
+    for route in routes {
+        let stored = read(single_key(format!("{ROUTES}{route}")))?;
+        services.extend(stored.first().and_then(|kv| service(&kv.value)));
+    }
+    Ok(services)
 }
 
-fn is_ignored(handle: &MemberHandle, ErrorExample { service, id, .. }: &ErrorExample) -> bool {
-    let key = single_key(format!("{IGNORED_ERRORS}{service}/{id}"));
-    handle.published().page(&key, 1, usize::MAX).is_ok_and(|found| !found.is_empty())
+fn is_ignored(handle: &MemberHandle, error: &ErrorExample) -> Result<bool, String> {
+    let key = single_key(format!("{IGNORED_ERRORS}{}/{}", error.service, error.id));
+    let found = handle.published().page(&key, 1, usize::MAX);
+    Ok(!found.map_err(|e| format!("cannot read the ignored errors: {e}"))?.is_empty())
 }
 
 fn error_examples(monitor: &Monitor) -> Vec<ErrorExample> {
@@ -241,10 +258,15 @@ fn declared_calls(handle: &MemberHandle) -> Calls {
 }
 
 /// Returns a state warmed up with the stored series, so that a restart does not lose their history.
-fn replay(source: &dyn SeriesSource, now_ms: u64, handle: Option<&MemberHandle>) -> State {
+fn replay(
+    source: &dyn SeriesSource,
+    now_ms: u64,
+    handle: Option<&MemberHandle>,
+) -> Result<State, String> {
     let tracker = Tracker::new(service_signals::all());
     let (activity, bursts, connections) = Default::default();
-    let resumed = resumption::open_incidents(source, now_ms);
+    let resumed = resumption::open_incidents(source, now_ms)
+        .map_err(|e| format!("cannot read the incidents from before the restart: {e}"))?;
     let mut state = State {
         tracker,
         activity,
@@ -253,8 +275,8 @@ fn replay(source: &dyn SeriesSource, now_ms: u64, handle: Option<&MemberHandle>)
         resumed: BTreeMap::new(),
         started_ms: now_ms,
     };
-    if Reader::new(source, now_ms).values(&state.tracker).is_empty() {
-        return state;
+    if resumed.is_empty() && Reader::new(source, now_ms).values(&state.tracker).is_empty() {
+        return Ok(state);
     }
     let oldest = resumed.values().min().map(|since_ms| (now_ms - since_ms) / ROUND_MS);
     let rounds = oldest.into_iter().chain([0]).flat_map(|end| end + 1..=end + PAST_ROUNDS as u64);
@@ -265,7 +287,7 @@ fn replay(source: &dyn SeriesSource, now_ms: u64, handle: Option<&MemberHandle>)
         state.activity.held.iter().for_each(|service| state.tracker.hold(service, at_ms));
         run_round(&mut state, source, at_ms, handle);
     }
-    State { resumed, ..state }
+    Ok(State { resumed, ..state })
 }
 
 /// Returns the series that match labels, each given with an operator and a value.

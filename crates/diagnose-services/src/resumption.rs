@@ -13,10 +13,13 @@ const GAP_MS_MAX: i64 = 600_000;
 const LEAD_MS: i64 = 90_000;
 
 /// Returns the start of each origin's incident.
-pub(crate) fn open_incidents(source: &dyn SeriesSource, now_ms: u64) -> BTreeMap<String, u64> {
+pub(crate) fn open_incidents(
+    source: &dyn SeriesSource,
+    now_ms: u64,
+) -> Result<BTreeMap<String, u64>, String> {
     let period = (now_ms as i64 - HOLD_MS_MAX as i64, now_ms as i64);
     let mut times = BTreeMap::<String, Vec<i64>>::new();
-    for series in select(source, &[(NAME, "=", INCIDENT_METRIC)], period).unwrap_or_default() {
+    for series in select(source, &[(NAME, "=", INCIDENT_METRIC)], period)? {
         let present = series.samples.iter().filter(|sample| sample.value > 0.0);
         let own = times.entry(series.labels.get(SERVICE).to_owned()).or_default();
         own.extend(present.map(|sample| sample.timestamp_ms));
@@ -27,5 +30,5 @@ pub(crate) fn open_incidents(source: &dyn SeriesSource, now_ms: u64) -> BTreeMap
         let is_open = period.1 - last.last()? <= GAP_MS_MAX;
         is_open.then(|| (service, (last[0] - LEAD_MS).max(0) as u64))
     };
-    times.into_iter().filter_map(start).collect()
+    Ok(times.into_iter().filter_map(start).collect())
 }

@@ -161,7 +161,8 @@ impl Audience {
             (Some(worst), true) => format!("{}. The cluster has a fault too.", worst.summary),
             (None, true) => "No fault is known in your services, but the cluster has one.".into(),
             (None, false) => {
-                match suffering::health_caveat(&findings).or_else(|| jobs::caveat(&leader)) {
+                let caveat = suffering::health_caveat(&findings).or_else(|| jobs::caveat(&leader));
+                match caveat.or_else(|| sites::caveat(&leader)) {
                     Some(caveat) => format!("No fault is known, but {caveat}."),
                     None => "All is well with your services.".into(),
                 }

@@ -30,6 +30,9 @@ pub struct ProbeReport {
     pub revision: i64,
     /// Why each failing route fails.
     pub failures: BTreeMap<String, String>,
+    /// The last status of each route that has answered with 400 or more, whether that fails or not.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub statuses: BTreeMap<String, u16>,
 }
 
 /// A route to a service that should run.
@@ -260,6 +263,7 @@ mod tests {
             is_ready: true,
             revision: 1,
             failures,
+            ..ProbeReport::default()
         }
     }
 
@@ -287,6 +291,8 @@ mod tests {
     fn all_is_well_only_after_a_probe() {
         let unseen = diagnose(&Balancers::default());
         assert!(unseen.summary.starts_with("No fault is known, but no load balancer has probed"));
+        let team = diagnose_for(&Audience::default(), &Balancers::default());
+        assert!(team.summary.starts_with("No fault is known, but no load balancer has probed"));
         assert_eq!(unseen.blind_to, [Cause::SiteFails, Cause::BalancerDown]);
         let probed =
             diagnose(&Balancers { reports: vec![report("n1", None)], ..Default::default() });

@@ -97,6 +97,11 @@ impl Application<'_> {
             };
             run.steps.iter().for_each(|step| reporter.report(&view, step));
             if run.state == RunState::Succeeded {
+                for route in run.unchecked_routes() {
+                    note(&format!(
+                        "warning: no balancer has probed {route} since {kind}, so it may not work: see `synod explain`"
+                    ));
+                }
                 return Ok(());
             }
             let is_newest = target.release.as_ref() == Some(run);

@@ -26,7 +26,7 @@ fn requests(caller: &str, service: &str, class: &str, rate: f64) -> (Labels, f64
 
 fn findings(counters: Vec<(Labels, f64)>) -> MonitorFindings {
     let source = Counters(counters);
-    let mut state = replay(&source, NOW_MS, None);
+    let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
     found
@@ -85,7 +85,7 @@ impl SeriesSource for Recent {
 
 fn summaries(always: Vec<(Labels, f64)>, recent: Vec<(Labels, f64)>) -> Vec<String> {
     let source = Recent(Counters(always), Counters(recent));
-    let mut state = replay(&source, NOW_MS, None);
+    let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
     assert_eq!(found.problem, None);
@@ -124,7 +124,7 @@ fn refused_requests_are_an_incident_only_in_place_of_successful_ones() {
     assert_eq!(summaries(vec![good.clone()], vec![refused.clone()]), [""; 0]);
     let source = Recent(Counters(vec![good.clone()]), Counters(vec![refused]));
     let source = Frozen(source, good.0);
-    let mut state = replay(&source, NOW_MS, None);
+    let mut state = replay(&source, NOW_MS, None).unwrap();
     let mut found = run_round(&mut state, &source, NOW_MS, None);
     complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
     assert!(found.verdicts[0].impact.starts_with("the 4xx share of web"), "{found:?}");
@@ -196,7 +196,7 @@ fn incident_of_a_quiet_service_does_not_outlast_its_outage_by_minutes() {
     let outage = vec![requests("web", "db", "5xx", 0.5), seconds("sum", "1", 2.0)];
     let source = Past(Counters(always), Counters(outage));
     let impacts = |at_ms| {
-        let found = run_round(&mut replay(&source, at_ms, None), &source, at_ms, None);
+        let found = run_round(&mut replay(&source, at_ms, None).unwrap(), &source, at_ms, None);
         assert_eq!(found.problem, None);
         found.verdicts.into_iter().map(|verdict| verdict.impact).collect::<String>()
     };
@@ -245,7 +245,7 @@ impl SeriesSource for Slow {
 #[test]
 fn long_incident_outlasts_a_restart() {
     let verdicts = |source: Slow| {
-        let mut state = replay(&source, 3 * NOW_MS, None);
+        let mut state = replay(&source, 3 * NOW_MS, None).unwrap();
         run_round(&mut state, &source, 3 * NOW_MS, None).verdicts.len()
     };
     assert_eq!([Slow(true), Slow(false)].map(verdicts), [1, 0]);
@@ -255,7 +255,7 @@ fn long_incident_outlasts_a_restart() {
 fn one_failing_order_in_70_s_is_an_incident_only_at_night() {
     let verdicts = |pages_per_s| {
         let source = Orders(Counters(vec![requests("", "web", "2xx", pages_per_s)]));
-        let mut state = replay(&source, NOW_MS, None);
+        let mut state = replay(&source, NOW_MS, None).unwrap();
         let mut found = run_round(&mut state, &source, NOW_MS, None);
         complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
         Vec::from_iter(found.verdicts.into_iter().map(|one| one.summary))

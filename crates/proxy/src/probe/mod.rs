@@ -57,6 +57,13 @@ pub struct Prober {
     tls: TlsConnector,
 }
 
+/// How a probe has ended.
+struct Outcome {
+    /// The status of its last response, unless that was a redirect that it has followed.
+    status: Option<u16>,
+    failure: Option<String>,
+}
+
 /// The probes of one route, since its last change.
 #[derive(Default)]
 struct Schedule {
@@ -69,14 +76,15 @@ struct Schedule {
     has_result: bool,
     /// The reason for the last failure that counts. It stands until there is a newer result.
     reason: Option<String>,
+    status: Option<u16>,
 }
 
 impl Schedule {
-    fn record(&mut self, result: Result<(), String>, now: Instant) {
-        self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };
+    fn record(&mut self, Outcome { status, failure }: Outcome, now: Instant) {
+        self.failures = if failure.is_none() { 0 } else { self.failures.saturating_add(1) };
         if !(1..FAILURES_MIN).contains(&self.failures) {
             let shorten = |text: String| text[..text.floor_char_boundary(REASON_BYTES_MAX)].into();
-            (self.has_result, self.reason) = (true, result.err().map(shorten));
+            (self.has_result, self.status, self.reason) = (true, status, failure.map(shorten));
         }
         let is_retry = (1..RETRIES_MAX).contains(&self.failures);
         self.due = Some(now + if is_retry { RETRY_INTERVAL } else { INTERVAL });
@@ -146,8 +154,7 @@ impl Prober {
 
     /// Probes for as long as the future is polled, and keeps the results in `report`.
     pub async fn run(self, report: &watch::Sender<ProbeReport>) {
-        let (prober, mut probes) =
-            (Arc::new(self), JoinSet::<(String, i64, Result<(), String>)>::new());
+        let (prober, mut probes) = (Arc::new(self), JoinSet::<(String, i64, Outcome)>::new());
         let mut schedules = BTreeMap::<String, Schedule>::new();
         loop {
             let is_awaited = schedules.values().any(|one| !one.has_result);
@@ -187,12 +194,17 @@ impl Prober {
                 probes.spawn(async move {
                     let result =
                         prober.probe(route.split('/').next().unwrap_or_default(), path).await;
-                    (route, revision, result)
+                    let unanswered = |reason| Outcome { status: None, failure: Some(reason) };
+                    (route, revision, result.unwrap_or_else(unanswered))
                 });
             }
             let failures = schedules
                 .iter()
                 .filter_map(|(route, one)| Some((route.clone(), one.reason.clone()?)))
+                .collect();
+            let statuses = schedules
+                .iter()
+                .filter_map(|(route, one)| Some((route.clone(), one.status.filter(|s| *s >= 400)?)))
                 .collect();
             let awaited = schedules.values().filter(|one| !one.has_result);
             let awaited = awaited.map(|one| one.revision).min();
@@ -200,13 +212,13 @@ impl Prober {
             let revision = awaited.map_or(newest, |revision| revision - 1);
             report.send_if_modified(|report| {
                 let is_ready = report.is_ready || awaited.is_none();
-                let new = ProbeReport { is_ready, revision, failures, ..report.clone() };
+                let new = ProbeReport { is_ready, revision, failures, statuses, ..report.clone() };
                 std::mem::replace(report, new) != *report
             });
         }
     }
 
-    async fn probe(&self, host: &str, target: String) -> Result<(), String> {
+    async fn probe(&self, host: &str, target: String) -> Result<Outcome, String> {
         let mut ports = self.listeners.map(|listener| listener.map(|address| address.port()));
         // A load balancer in front serves HTTPS for the hosts that have no certificate here.
         if ports[0].is_some()
@@ -234,13 +246,17 @@ impl Prober {
                 set.filter_map(|value| value.to_str().ok()?.split(';').next()?.split_once('='));
             cookies.extend(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())));
             let location = headers.get(header::LOCATION).and_then(|value| value.to_str().ok());
-            match site.judge(&page, status, location) {
-                Step::Pass => return Ok(()),
+            let failure = match site.judge(&page, status, location) {
+                Step::Pass => None,
                 Step::Fail => {
-                    return Err(describe(&page, &format!("gets the status {}", status.as_u16())));
+                    Some(describe(&page, &format!("gets the status {}", status.as_u16())))
                 }
-                Step::Follow(next) => page = next,
-            }
+                Step::Follow(next) => {
+                    page = next;
+                    continue;
+                }
+            };
+            return Ok(Outcome { status: Some(status.as_u16()), failure });
         }
         Err(describe(&first, "is redirected in a loop"))
     }

@@ -40,10 +40,13 @@ pub struct ErrorsArgs {
 /// The state of each error, by its service's label and its ID.
 type States = BTreeMap<(String, String), &'static str>;
 
-/// Returns the states of the errors of some jobs, given with their labels. An older cluster knows none.
+/// Returns the states of the errors of some jobs, given with their labels.
 async fn states(finder: &Finder, labels: &BTreeMap<String, String>) -> States {
     let list = Node::list(&finder.connect, ERRORS_PATH, check_status).await;
-    let records: Vec<ErrorInfo> = list.and_then(|(_, text)| parse(&text)).unwrap_or_default();
+    let records: Vec<ErrorInfo> = list.and_then(|(_, text)| parse(&text)).unwrap_or_else(|e| {
+        note(&format!("warning: the errors' states are unknown: {e}"));
+        Vec::new()
+    });
     let entry =
         |one: ErrorInfo| Some(((labels.get(&one.service)?.clone(), one.id), one.state.name()));
     records.into_iter().filter_map(entry).collect()

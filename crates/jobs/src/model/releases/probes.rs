@@ -18,6 +18,10 @@ use synod_kv_coordination::ROUTES;
 /// How long a route may fail after the last step, because a program may warm up. One that says so, with
 /// the status 503, gets as long as an instance has to become healthy.
 const DEADLINE_MS: u64 = 60_000;
+const UNAVAILABLE: u16 = 503;
+/// The statuses of a wrong host setting, an empty document root and a missing page. They pass a probe,
+/// because an API may have no first page, but not where there was a page before.
+const NO_PAGE: [u16; 3] = [400, 403, 404];
 
 /// A release's check of its routes.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -25,6 +29,10 @@ const DEADLINE_MS: u64 = 60_000;
 pub(super) struct Verification {
     /// The routes that must pass.
     pub routes: BTreeSet<String>,
+    /// Those of them that had a page, and must still have one.
+    pub pages: BTreeSet<String>,
+    /// Those of them that no balancer has probed in time.
+    pub unchecked: BTreeSet<String>,
     /// When the balancers were asked.
     pub asked_ms: Option<u64>,
     /// The service whose route has failed.
@@ -38,14 +46,36 @@ struct Report {
     is_public: bool,
     revision: i64,
     failures: BTreeMap<String, String>,
+    statuses: BTreeMap<String, u16>,
 }
 
-/// What the balancers have found since a route was last written.
+/// What a balancer has found, best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Finding {
-    Unknown,
-    /// A failure through only some of them is no fault of the application.
-    Passes,
-    Fails(String),
+    Page,
+    /// A status of 400 or more that passes.
+    Refusal(u16),
+    Fails {
+        reason: String,
+        status: Option<u16>,
+    },
+}
+
+impl Report {
+    fn finding(&self, route: &str) -> Finding {
+        let status = self.statuses.get(route).copied();
+        match self.failures.get(route) {
+            Some(reason) => Finding::Fails { reason: reason.clone(), status },
+            None => status.map_or(Finding::Page, Finding::Refusal),
+        }
+    }
+}
+
+impl Run {
+    /// Returns the routes that worked before the release, and that no balancer has probed after it.
+    pub fn unchecked_routes(&self) -> impl Iterator<Item = &String> {
+        self.verification.unchecked.iter()
+    }
 }
 
 pub(super) enum Verdict {
@@ -61,15 +91,13 @@ impl Cluster<'_> {
         Ok(reports.filter(|report| report.is_public).collect())
     }
 
-    fn finding(&self, route: &str, reports: &[Report]) -> Result<Finding, JobError> {
+    /// Returns the best finding since a route was last written. A failure through only some balancers is
+    /// no fault of the application.
+    fn finding(&self, route: &str, reports: &[Report]) -> Result<Option<Finding>, JobError> {
         let entry = read_key(self.read, &format!("{ROUTES}{route}"))?;
         let revision = entry.map_or(i64::MAX, |entry| entry.modified);
         let current = reports.iter().filter(|report| report.revision >= revision);
-        Ok(match current.map(|report| report.failures.get(route)).min() {
-            None => Finding::Unknown,
-            Some(None) => Finding::Passes,
-            Some(Some(reason)) => Finding::Fails(reason.clone()),
-        })
+        Ok(current.map(|report| report.finding(route)).min())
     }
 
     /// Returns the service of each route of an application that is meant to answer.
@@ -88,17 +116,22 @@ impl Cluster<'_> {
         application: &str,
         unfinished: Option<&Run>,
     ) -> Result<Verification, JobError> {
-        let (reports, mut routes) = (self.reports()?, BTreeSet::new());
+        let (reports, mut check) = (self.reports()?, Verification::default());
         for route in self.serving_routes(application)?.into_keys() {
-            let is_inherited =
-                unfinished.is_some_and(|run| run.verification.routes.contains(&route));
-            if routes.len() < CHANGES_MAX
-                && (is_inherited || matches!(self.finding(&route, &reports)?, Finding::Passes))
-            {
-                routes.insert(route);
+            let inherited =
+                unfinished.map(|run| &run.verification).filter(|one| one.routes.contains(&route));
+            let has_page = match (self.finding(&route, &reports)?, inherited) {
+                (Some(Finding::Page), _) => true,
+                (_, Some(earlier)) => earlier.pages.contains(&route),
+                (Some(Finding::Refusal(_)), None) => false,
+                (Some(Finding::Fails { .. }) | None, None) => continue,
+            };
+            if check.routes.len() < CHANGES_MAX {
+                check.pages.extend(has_page.then(|| route.clone()));
+                check.routes.insert(route);
             }
         }
-        Ok(Verification { routes, ..Verification::default() })
+        Ok(check)
     }
 }
 
@@ -117,6 +150,7 @@ impl Round<'_> {
         }
         routes.retain(|route, _| run.verification.routes.contains(route));
         if routes.is_empty() || reports.is_empty() {
+            run.verification.unchecked = routes.into_keys().collect();
             return Ok(Verdict::Pass);
         }
         let Some(asked_ms) = run.verification.asked_ms else {
@@ -131,25 +165,34 @@ impl Round<'_> {
             return Ok(Verdict::Wait);
         };
         let waited_ms = cluster.now_ms.abs_diff(asked_ms);
+        let mut unchecked = BTreeSet::new();
         for (route, service) in routes {
-            match cluster.finding(&route, &reports)? {
-                Finding::Passes => {}
+            let had_page = run.verification.pages.contains(&route);
+            let reason = match cluster.finding(&route, &reports)? {
+                Some(Finding::Page) => continue,
+                Some(Finding::Refusal(status)) if !(had_page && NO_PAGE.contains(&status)) => {
+                    continue;
+                }
                 _ if waited_ms < DEADLINE_MS => return Ok(Verdict::Wait),
-                Finding::Fails(reason)
-                    if reason.ends_with(" 503") && waited_ms < HEALTHY_DEADLINE_MS =>
+                Some(Finding::Fails { status: Some(UNAVAILABLE), .. })
+                    if waited_ms < HEALTHY_DEADLINE_MS =>
                 {
                     return Ok(Verdict::Wait);
                 }
                 // A balancer that does not answer is an incident of its own.
-                Finding::Unknown => {}
-                Finding::Fails(reason) => {
-                    run.verification.failed = Some(service);
-                    return Ok(Verdict::Fail(format!(
-                        "{route} worked before it, but after it {reason}"
-                    )));
+                None => {
+                    unchecked.insert(route);
+                    continue;
                 }
-            }
+                Some(Finding::Refusal(status)) => format!(
+                    "its page gets the status {status} (if you mean that, probe another path: docs/use/balancing.md)"
+                ),
+                Some(Finding::Fails { reason, .. }) => reason,
+            };
+            run.verification.failed = Some(service);
+            return Ok(Verdict::Fail(format!("{route} worked before it, but after it {reason}")));
         }
+        run.verification.unchecked = unchecked;
         Ok(Verdict::Pass)
     }
 }

@@ -9,6 +9,7 @@ use synod_client::Change;
 use synod_kv_coordination::ROUTES;
 
 /// Reports a probe of the present state, in which the site fails if the `broken` command runs.
+/// `web 4` has no first page.
 fn probe(world: &mut World, broken: &str) {
     let routes = world.keys.entries.iter().filter(|(key, _)| key.starts_with(ROUTES.as_bytes()));
     let revision = routes.map(|(_, entry)| entry.modified).max();
@@ -16,7 +17,11 @@ fn probe(world: &mut World, broken: &str) {
         true => json!({ "shop.test": "GET / loops" }),
         false => json!({}),
     };
-    let report = json!({ "is_public": true, "revision": revision, "failures": failures });
+    let statuses = match world.running().contains("web 4") {
+        true => json!({ "shop.test": 404 }),
+        false => json!({}),
+    };
+    let report = json!({ "is_public": true, "revision": revision, "failures": failures, "statuses": statuses });
     world.write(&[], vec![Change::Put(keys::load("probes/1"), report.to_string().into(), 0)]);
 }
 
@@ -74,4 +79,18 @@ fn release_succeeds_if_the_probe_passes_or_has_failed_before_or_never_answers() 
     world.deploy(&file(6));
     world.settle();
     assert_eq!(states(&world), [Succeeded; 4]);
+    let run = world.target().release.clone().unwrap();
+    assert_eq!(Vec::from_iter(run.unchecked_routes()), ["shop.test"]);
+}
+
+#[test]
+fn missing_page_fails_a_release_only_where_there_was_one() {
+    for (first, expected) in [(1, Failed), (4, Succeeded)] {
+        let mut world = deployed(&[file(first)]);
+        probe(&mut world, "");
+        for _ in 0..2 {
+            release(&mut world, &file(4), "");
+            assert_eq!(states(&world)[0], expected);
+        }
+    }
 }
