@@ -28,6 +28,11 @@ pub(crate) fn meminfo(label: &str) -> Option<u64> {
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
+/// Returns whether an update asks for a reboot, as those of Debian and Ubuntu do.
+pub(crate) fn needs_reboot() -> bool {
+    Path::new("/run/reboot-required").exists()
+}
+
 /// Returns the free disk space in the tasks' directory.
 fn free_disk(dir: &Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
@@ -108,6 +113,7 @@ pub(crate) async fn build_offer(
         volume_bytes: Default::default(),
         volume_sizes: Vec::new(),
         full_disk: None,
+        needs_reboot: needs_reboot(),
         missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),

@@ -5,7 +5,7 @@ use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{disk_pressure, health, shutdown, volume_transfer, volumes};
+use crate::{disk_pressure, fingerprint, health, shutdown, volume_transfer, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -31,6 +31,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(1_600);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for the offer to be withdrawn. The other machines may be down already.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
+const REBOOT_CHECK_INTERVAL: Duration = Duration::from_secs(20);
 /// Capacity of a task's command channel.
 const COMMANDS_MAX: usize = 4;
 /// Maximum number of finished runs whose output is kept.
@@ -112,6 +113,7 @@ impl Agent {
             (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
         background.spawn(disk_pressure::guard(client, settings, users, scans.clone(), sender));
         let mut reports = shared.network_reports();
+        let mut reboot_checks = tokio::time::interval(REBOOT_CHECK_INTERVAL);
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
         let mut since_ms: Option<u64> = None;
@@ -147,6 +149,14 @@ impl Agent {
                     (offer.volume_bytes, offer.volume_sizes) = (report.usage, report.sizes);
                     offer.full_disk = report.full_disk.map(|disk| (disk.free, disk.total));
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                _ = reboot_checks.tick() => {
+                    let is_needed = fingerprint::needs_reboot();
+                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+                    if std::mem::replace(&mut offer.needs_reboot, is_needed) != is_needed {
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    }
                     Ok(())
                 }
                 Some(()) = async { reports.as_mut()?.changed().await.ok() } => {

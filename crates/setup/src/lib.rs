@@ -24,6 +24,7 @@ mod error;
 mod inspect;
 mod layout;
 mod machines;
+mod maintenance;
 mod plan;
 mod preflight;
 mod protection;

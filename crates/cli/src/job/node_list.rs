@@ -145,6 +145,7 @@ fn print_nodes(connect: &ConnectArgs, nodes: &[Node], view: &JobSnapshot) {
     let json = |Node { status, offer, is_drained }: &Node| {
         let mut node = node_json(&status.node, offer, capacity.get(&status.node).copied());
         node["drained"] = (*is_drained).into();
+        node["needs_reboot"] = offer.needs_reboot.into();
         node["state"] = status.state.name().into();
         node["since_ms"] = json!(status.since_ms);
         node
@@ -153,7 +154,8 @@ fn print_nodes(connect: &ConnectArgs, nodes: &[Node], view: &JobSnapshot) {
         let free = capacity.get(&status.node).copied().map_or("-".into(), format_free);
         let attributes =
             if *is_drained { "draining  " } else { "" }.to_owned() + &format_attributes(offer);
-        [status.node.clone(), format_state(status, now_ms), free, attributes]
+        let reboot = if offer.needs_reboot { ", needs a reboot" } else { "" };
+        [status.node.clone(), format_state(status, now_ms) + reboot, free, attributes]
     };
     connect.print_list(nodes, json, ["node", "state", "free", "attributes"], row);
 }

@@ -250,6 +250,21 @@ pub fn active_name(store: &Store) -> Result<Option<String>> {
     }
 }
 
+/// Returns the endpoints and the credentials of the active context, if that knows this SSH destination.
+pub fn login_for(destination: &str) -> Result<(Vec<String>, synod_client::Access)> {
+    let store = Store::locate()?;
+    let context = active_name(&store)?.map(|name| store.load(&name)).transpose()?;
+    let context = context.filter(|one| one.hosts.values().any(|known| known == destination));
+    let unknown =
+        || Error::BadArgument(format!("the current context has not set up {destination}"));
+    let mut context = context.ok_or_else(unknown)?;
+    allow_stored_credentials()?;
+    let gateways = context.gateways();
+    connect(&mut context.credential, gateways)?;
+    let (access, _) = store::open(&context.credential)?;
+    Ok((context.credential.endpoints, access))
+}
+
 /// Returns the SSH destinations that the active context knows.
 pub fn stored_hosts() -> Result<Vec<String>> {
     let store = Store::locate()?;

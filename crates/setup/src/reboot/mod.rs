@@ -5,8 +5,8 @@ mod plan;
 use crate::apply::{Attempt, node_is_ready, wait_within};
 use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
+use crate::maintenance::{self, Maintenance};
 use crate::ssh::Host;
-use crate::system::io_error;
 use crate::{context, removal, replicas, upgrade};
 use clap::Args;
 use plan::{Machine, Plan, Strength};
@@ -14,14 +14,12 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_cli::client::ConnectArgs;
-use synod_client::{Client, LockOptions, Session, SessionOptions, Wait};
-use synod_jobs::{JobClient, JobSnapshot};
-use synod_supervisor::access::{self, access};
+use synod_client::Wait;
+use synod_jobs::{JobClient, JobSnapshot, now_ms};
+use synod_supervisor::access::access;
 use synod_supervisor::{line, note};
-use tokio::runtime::Runtime;
 
-/// The cluster's lock. It outlasts a killed command until that command's machine is seen to be down.
-const LOCK: &str = "synod-machine-reboot";
+/// The cluster's lock outlasts a killed command until that command's machine is seen to be down.
 const LOCK_TTL: Duration = Duration::from_secs(90);
 /// How long the checks before the first reboot wait for a passing problem to end.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
@@ -58,41 +56,14 @@ fn inspect(destination: &str) -> Result<(Host, Machine)> {
     Ok((host, Machine { name, member, leader, problems, boot, is_needed: has("needed") }))
 }
 
-/// The connection to the cluster. Its runtime renews the lock while this thread waits for `ssh`.
 struct Cluster<'a> {
     connect: &'a ConnectArgs,
-    runtime: Runtime,
-    client: Client,
+    link: &'a Maintenance,
 }
 
 impl Cluster<'_> {
-    fn open(connect: &ConnectArgs) -> Result<Cluster<'_>> {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(io_error("start", "a runtime"))?;
-        let client = runtime.block_on(access::connect(&connect.endpoints));
-        Ok(Cluster { connect, client: client.map_err(Error::Cluster)?, runtime })
-    }
-
-    fn lock(&self) -> Result<(Session, synod_client::Lock)> {
-        let lock = async {
-            let options =
-                SessionOptions { ttl: LOCK_TTL, ..SessionOptions::named("machine reboot") };
-            let session = self.client.open_session(options).await?;
-            let options = LockOptions { wait: Wait::Never, ..LockOptions::default() };
-            session.lock_with(LOCK, options).await.map(|lock| (session, lock))
-        };
-        self.runtime.block_on(lock).map_err(|e| match e {
-            synod_client::Error::Held(_) => Error::Cluster(format!(
-                "nothing was changed, because another `synod machine reboot` is running, or was killed in the last {} s",
-                LOCK_TTL.as_secs()
-            )),
-            e => Error::Cluster(e.to_string()),
-        })
-    }
-
     async fn jobs(&self) -> Attempt<JobSnapshot> {
-        JobClient::new(self.client.clone()).view().await.map_err(|e| e.to_string())
+        JobClient::new(self.link.client.clone()).view().await.map_err(|e| e.to_string())
     }
 
     /// Waits until all members are ready, and `check` accepts the jobs.
@@ -105,20 +76,20 @@ impl Cluster<'_> {
             }
             Ok(found)
         };
-        self.runtime.block_on(wait_within(timeout, async || Ok(attempt().await)))
+        self.link.runtime.block_on(wait_within(timeout, async || Ok(attempt().await)))
     }
 
     /// Reboots a machine, and returns when the cluster is as strong as it was before.
-    fn reboot(&self, destination: &str, session: &Session, timeout: Duration) -> Result {
+    fn reboot(&self, destination: &str, timeout: Duration) -> Result {
         let (host, before) = inspect(destination)?;
         let name = &before.name;
         before.check()?;
         if before.member {
-            let copies = replicas::await_copies(&self.client, Some(name));
-            self.runtime.block_on(copies).map_err(Error::Cluster)?;
+            let copies = replicas::await_copies(&self.link.client, Some(name));
+            self.link.runtime.block_on(copies).map_err(Error::Cluster)?;
         }
         let strength = self.wait(timeout, Strength::of)?;
-        if !session.is_safe() {
+        if !self.link.has_lock() {
             return Err(Error::Cluster("the cluster's lock was lost".into()));
         }
         note(&format!("{name}: reboot"));
@@ -136,6 +107,22 @@ impl Cluster<'_> {
         }
         after.check()
     }
+
+    /// Spreads out the instances that were placed after a revision, one at a time.
+    fn spread(&self, after: i64, timeout: Duration) -> Result {
+        let placed = after + 1..=self.wait(timeout, |jobs| Ok(jobs.last_placement()))?;
+        let jobs = JobClient::new(self.link.client.clone());
+        while let Some(next) =
+            self.wait(timeout, |view| plan::next_move(view, &placed, now_ms()))?
+        {
+            note(&format!("{}: move {}/{} to an emptier machine", next.from, next.job, next.task));
+            let written = self.link.runtime.block_on(jobs.commit(next.write));
+            written.map_err(|e| Error::Cluster(e.to_string()))?;
+            let moving = || format!("{} is still moving", next.job);
+            self.wait(timeout, |view| view.is_at_rest(&next.job).then_some(()).ok_or_else(moving))?;
+        }
+        Ok(())
+    }
 }
 
 impl RebootArgs {
@@ -152,18 +139,12 @@ impl RebootArgs {
                 "this context has set up {known}, but no {name:?}"
             )));
         }
-        let cluster = Cluster::open(connect)?;
-        let held = (!mode.dry_run).then(|| cluster.lock()).transpose()?;
-        let session = held.as_ref().map(|(session, _)| session);
-        let result = self.reboot_all(&cluster, &hosts, session, mode);
-        if let Some((session, lock)) = held {
-            // Otherwise the lock expires.
-            cluster.runtime.block_on(async {
-                let _ = tokio::time::timeout(CHECK_TIMEOUT, session.close()).await;
-                drop(lock);
-            });
+        let mut link = Maintenance::connect(&connect.endpoints, access())?;
+        if !mode.dry_run && !link.try_lock("machine reboot", LOCK_TTL, Wait::Never)? {
+            return Err(maintenance::busy());
         }
-        cluster.runtime.shutdown_background();
+        let result = self.reboot_all(&Cluster { connect, link: &link }, &hosts, mode);
+        link.close();
         result
     }
 
@@ -171,7 +152,6 @@ impl RebootArgs {
         &self,
         cluster: &Cluster<'_>,
         hosts: &BTreeMap<String, String>,
-        session: Option<&Session>,
         mode: Mode,
     ) -> Result {
         let refused = |e| Error::Cluster(format!("nothing was changed, because {e}"));
@@ -181,17 +161,24 @@ impl RebootArgs {
         let machines = named.map(|(_, destination)| Ok(inspect(destination)?.1));
         let machines = machines.collect::<Result<Vec<Machine>>>()?;
         machines.iter().try_for_each(Machine::check).map_err(refused)?;
-        let voters = cluster.runtime.block_on(removal::list_members(cluster.connect));
+        let voters = cluster.link.runtime.block_on(removal::list_members(cluster.connect));
         let voters = voters.map_err(Error::Cluster)?.iter().filter(|one| !one.is_learner).count();
         let plan = Plan::new(machines, self.if_needed, (&strength, voters), mode.dry_run);
         mode.print(&plan);
-        let Some(session) = session.filter(|_| !plan.reboot.is_empty()) else { return Ok(()) };
+        if mode.dry_run || plan.reboot.is_empty() {
+            return Ok(());
+        }
         mode.confirm()?;
         for (index, name) in plan.reboot.iter().enumerate() {
             let unknown = || Error::Cluster(format!("this context knows {name} by another name"));
-            let rebooted = cluster.reboot(hosts.get(name).ok_or_else(unknown)?, session, self.wait);
+            let rebooted = cluster.reboot(hosts.get(name).ok_or_else(unknown)?, self.wait);
             rebooted.map_err(|e| plan.stopped(index, &e))?;
         }
+        cluster.spread(strength.last_placement, self.wait).map_err(|e| {
+            Error::Cluster(format!(
+                "all machines were rebooted, but their instances have not spread out again: {e}"
+            ))
+        })?;
         match mode.is_json {
             true => println!("{}", json!({ "rebooted": plan.reboot })),
             false => line!("Rebooted and healthy: {}.", plan.reboot.join(", ")),

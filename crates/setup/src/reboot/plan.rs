@@ -8,7 +8,9 @@ use crate::error::{Error, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
-use synod_jobs::{JobRecord, JobSnapshot};
+use std::ops::RangeInclusive;
+use synod_jobs::model::scheduling::rebalance::Move;
+use synod_jobs::{JobRecord, JobSnapshot, NodeState};
 use synod_join::messages::VOTERS;
 
 pub struct Machine {
@@ -39,6 +41,21 @@ pub struct Strength {
     healthy: BTreeMap<String, usize>,
     /// The services that have only one instance.
     single: Vec<String>,
+    /// Instances that are placed after this revision were displaced by the reboots.
+    pub last_placement: i64,
+}
+
+/// Returns the next move that spreads instances out. Fails while the scheduler still avoids a machine
+/// that has just returned.
+pub fn next_move(
+    jobs: &JobSnapshot,
+    placed: &RangeInclusive<i64>,
+    now_ms: u64,
+) -> Attempt<Option<Move>> {
+    match jobs.node_statuses(now_ms).iter().find(|one| one.state == NodeState::Recovering) {
+        Some(status) => Err(format!("{} is recovering", status.node)),
+        None => Ok(jobs.next_move(placed, now_ms)),
+    }
 }
 
 fn services(jobs: &JobSnapshot) -> impl Iterator<Item = &JobRecord> {
@@ -57,7 +74,11 @@ impl Strength {
             return Err(format!("{name} is being deployed"));
         }
         let workers = jobs.offers.iter().map(|(name, one)| (name.clone(), one.record.started_ms));
-        let mut strength = Strength { workers: workers.collect(), ..Strength::default() };
+        let mut strength = Strength {
+            workers: workers.collect(),
+            last_placement: jobs.last_placement(),
+            ..Strength::default()
+        };
         for record @ JobRecord { job, .. } in services(jobs) {
             let (healthy, desired) = (jobs.healthy_count(record), jobs.desired_count(job));
             if !job.volumes.is_empty() && (1..desired).contains(&healthy) {

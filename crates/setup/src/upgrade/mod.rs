@@ -7,14 +7,20 @@ use crate::command::{Consent, Format, Mode};
 use crate::context;
 use crate::error::{Error, Result};
 use crate::layout::PREVIOUS_BINARY;
+use crate::maintenance::{self, Maintenance};
 use crate::ssh::{self, Host};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
+use std::time::Duration;
+use synod_client::Wait;
 use synod_supervisor::{line, note};
 
 pub(crate) use machine::restart_node;
 pub(crate) use plan::Report;
+
+/// Short, because the next run waits for the lock of a killed one.
+const LOCK_TTL: Duration = Duration::from_secs(10);
 
 /// Arguments of `synod upgrade`.
 #[derive(Args)]
@@ -86,9 +92,35 @@ fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
     if mode.dry_run {
         return Ok(());
     }
+    let mut lock = None;
     if !order.is_empty() {
         mode.confirm()?;
+        lock = take_lock(hosts)?;
     }
+    let result = upgrade_in_order(hosts, &before, order, mode);
+    lock.into_iter().for_each(Maintenance::close);
+    result
+}
+
+/// Takes the cluster's lock if it can. The upgrade may be the repair of a cluster that does not answer.
+fn take_lock(hosts: &[Host]) -> Result<Option<Maintenance>> {
+    let attempt = || -> Result<Option<Maintenance>> {
+        let (endpoints, access) = context::login_for(&hosts[0].destination)?;
+        let mut link = Maintenance::connect(&endpoints, &access)?;
+        Ok(link.try_lock("upgrade", LOCK_TTL, Wait::AtMost(2 * LOCK_TTL))?.then_some(link))
+    };
+    match attempt() {
+        Ok(lock) => lock.ok_or_else(maintenance::busy).map(Some),
+        Err(e) => {
+            note(&format!(
+                "warning: going on without the cluster's lock, so reboot no machine meanwhile: {e}"
+            ));
+            Ok(None)
+        }
+    }
+}
+
+fn upgrade_in_order(hosts: &[Host], before: &[Report], order: Vec<usize>, mode: Mode) -> Result {
     let mut done: Vec<&str> = Vec::new();
     for index in order {
         let upgraded = hosts[index].synod_lines("upgrade --this-machine --yes", "");

@@ -414,6 +414,7 @@ impl<'a> PlacementBuilder<'a> {
             since_ms: self.now_ms,
             ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
             stop_reason: None,
+            should_move: false,
             version,
             extras: ExtraAllocation {
                 volumes: names(false),

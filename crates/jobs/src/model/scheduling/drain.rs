@@ -74,7 +74,7 @@ impl JobSnapshot {
 
     /// Returns the cluster state after an instance stops, and the placement request for its
     /// replacement.
-    fn state_after_stop(
+    pub(super) fn state_after_stop(
         &self,
         (_, job, task): &GrantKey,
         now_ms: u64,

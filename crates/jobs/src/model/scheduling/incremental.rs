@@ -369,7 +369,8 @@ fn unsettled_families(view: &JobSnapshot) -> BTreeSet<String> {
         let is_current = view.jobs.get(job).is_some_and(|stored| {
             *task < stored.record.job.count && grant.record.version == stored.record.rollout.version
         });
-        !is_current || grant.record.stop_reason.is_some() || view.drains.contains_key(node)
+        let is_leaving = grant.record.stop_reason.is_some() || grant.record.should_move;
+        !is_current || is_leaving || view.drains.contains_key(node)
     });
     let names = jobs.map(|(job, _)| job).chain(grants.map(|((_, job, _), _)| job));
     names.map(|job| family_of(job).to_owned()).collect()

@@ -7,5 +7,6 @@ pub(crate) mod every_node;
 pub mod incremental;
 pub(crate) mod mass_loss;
 pub mod oom;
+pub mod rebalance;
 pub mod shutdown;
 pub mod stall;

@@ -52,7 +52,7 @@ struct Instance<'a> {
     key: &'a GrantKey,
     grant: &'a Stored<Grant>,
     record: Option<&'a TaskRecord>,
-    /// Whether a drain requires the instance to leave its node.
+    /// Whether a drain or a rebalancing requires the instance to leave its node.
     draining: bool,
 }
 
@@ -129,6 +129,7 @@ impl JobSnapshot {
                     !self.jobs[job].record.job.every_node
                         && (drain.leave_volumes || !grant.record.extras.has_volumes())
                 });
+                let draining = draining || grant.record.should_move;
                 instances.push(Instance { number: *number, key, grant, record, draining });
             }
         }

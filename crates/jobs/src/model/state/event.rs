@@ -402,7 +402,7 @@ impl fmt::Display for JobEvent {
                 write!(f, "{job}/{task} on {node} is stopping: version {version} replaces it")
             }
             JobEvent::Moved { job, task, node } => {
-                write!(f, "{job}/{task} on {node} is stopping: its node is drained")
+                write!(f, "{job}/{task} on {node} is stopping, to move to another node")
             }
             JobEvent::Scaled { job, from, to, signal } => {
                 write!(f, "{job} scales from {from} to {to} instances: {signal}")

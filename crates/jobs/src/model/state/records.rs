@@ -58,6 +58,9 @@ pub struct NodeOffer {
     /// The free and the total bytes of a separate disk of volumes, while that is nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_disk: Option<(u64, u64)>,
+    /// Whether an update of the machine's packages asks for a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_reboot: bool,
 }
 
 /// A cluster-wide licence pool.
@@ -195,6 +198,9 @@ pub struct Grant {
     /// Set when the task has been asked to stop.
     #[serde(rename = "leave", default, skip_serializing_if = "Option::is_none")]
     pub stop_reason: Option<StopReason>,
+    /// Whether the instance is to be replaced as in a drain, because another node suits it better.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub should_move: bool,
     /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
@@ -302,7 +308,7 @@ impl fmt::Display for RunEnd {
             }
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { preemptor } if preemptor == DRAIN_PREEMPTOR => {
-                write!(f, "its node was drained")
+                write!(f, "it was moved off its node")
             }
             RunEnd::Preempted { preemptor } if preemptor == SHUTDOWN_PREEMPTOR => {
                 write!(f, "its machine shut down")
@@ -535,6 +541,7 @@ mod tests {
             since_ms: 2,
             ends_ms: Some(3),
             stop_reason: Some(StopReason::Stopped),
+            should_move: false,
             version: 2,
             extras,
         };

@@ -385,6 +385,7 @@ fn work_of_one_deploy(tasks: u32) -> usize {
             since_ms: 0,
             ends_ms: None,
             stop_reason: None,
+            should_move: false,
             version: 1,
             extras: ExtraAllocation { ports, ..ExtraAllocation::default() },
         };

@@ -547,6 +547,28 @@ fn a_drain_does_not_stop_a_once_service_that_has_nowhere_to_go() {
 }
 
 #[test]
+fn crowded_instances_spread_out_unless_they_would_have_to_stop_first() {
+    for (stop_first, expected) in [(false, [1, 1, 1]), (true, [3, 0, 0])] {
+        let mut world = World::new();
+        let away = ["n1", "n2"].map(keys::drain);
+        away.iter().for_each(|key| world.keys.put(key.clone(), encode(&Drain::default()), 0));
+        world.deploy(&Job { stop_first, ..job("v1", 3) }, false);
+        world.settle();
+        world.keys.write(&[], away.map(Change::Delete).into());
+        assert!(world.keys.snapshot().next_move(&(0..=0), world.now).is_none());
+        let placed = 0..=world.keys.snapshot().last_placement();
+        for _ in 0..400 {
+            if let Some(next) = world.keys.snapshot().next_move(&placed, world.now) {
+                assert!(world.keys.write(&next.write.conditions, next.write.changes));
+            }
+            assert!(world.step() >= 3);
+        }
+        let view = world.keys.snapshot();
+        assert_eq!(["n0", "n1", "n2"].map(|node| view.remaining_on(node).len()), expected);
+    }
+}
+
+#[test]
 fn two_once_services_do_not_stop_for_the_same_room() {
     let mut world = World::new();
     // Only n0 exists at first, and both services fill it.
