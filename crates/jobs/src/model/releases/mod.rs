@@ -67,7 +67,7 @@ impl JobSnapshot {
         records.filter(move |record| record.job.application_name() == application)
     }
 
-    fn record(&self, job: &str) -> Option<&crate::JobRecord> {
+    pub(crate) fn record(&self, job: &str) -> Option<&crate::JobRecord> {
         self.jobs.get(job).map(|stored| &stored.record)
     }
 }
