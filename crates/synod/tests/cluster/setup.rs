@@ -78,6 +78,12 @@ fn every_command_works_through_nat_and_firewalls() {
 }
 
 #[test]
+fn two_commands_serve_https_beside_docker_in_one_gibibyte() {
+    require_program("iptables", "apt-get install iptables");
+    in_cloud("small");
+}
+
+#[test]
 fn two_commands_serve_an_application_with_only_ipv6() {
     in_cloud("ipv6");
 }

@@ -75,6 +75,10 @@ def get(address: str, path: str, host: str | None = None) -> str:
     return body
 
 
+def url_host(address: str) -> str:
+    return f"[{address}]" if ":" in address else address
+
+
 class Machine:
     """A network namespace on a bridge, or the script's own."""
 

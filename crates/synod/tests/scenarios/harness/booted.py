@@ -78,6 +78,8 @@ class Booted(Machine):
         self.groups = control_groups(f"{Path.cwd().name}-{name}")
         #: The binary that the machine has at `DOWNLOAD`, from its next boot.
         self.program = program
+        #: Its memory in MiB from its next boot, unless it shares all of the host's.
+        self.memory_mib: int | None = None
         self.init = 0
         self.make_root()
 
@@ -130,6 +132,13 @@ class Booted(Machine):
     def has(self, path: str) -> bool:
         return (self.root / path.lstrip("/")).exists()
 
+    def limit_memory(self, mib: int) -> None:
+        files = (group / name for name in ("memory.limit_in_bytes", "memory.max") for group in self.groups)
+        next(filter(Path.exists, files)).write_text(f"{mib}M")
+        sizes = {"MemTotal": mib, "MemFree": mib // 2, "MemAvailable": mib // 2}
+        self.write("/etc/meminfo", "".join(f"{name}: {size << 10} kB\n" for name, size in sizes.items()))
+        self.write("/etc/systemd/system/cgroups.service.d/memory.conf", "[Service]\nExecStart=mount --bind /etc/meminfo /proc/meminfo\n")
+
     def boot(self) -> None:
         self.plug(True)
         Path(f"{self.host_name}.log").unlink(missing_ok=True)
@@ -144,6 +153,8 @@ class Booted(Machine):
         # The machine runs containers of its own.
         options += ["--capability=all", "--system-call-filter=@keyring bpf"]
         options += [f"--bind-ro={self.program}:{DOWNLOAD}", f"--bind-ro={Path('share').resolve()}:/mnt"]
+        if self.memory_mib:
+            self.limit_memory(self.memory_mib)
         nspawn = ["sh", "-c", f'{enter} exec systemd-nspawn "$@"', "sh", *options]
         variables = {"PATH": PATH, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
         self.container = start(self.host_name, *self.enter, *nspawn, "-D", self.root, env=variables)

@@ -39,14 +39,14 @@ def connect(laptop: Booted, *servers: Booted) -> None:
         start_sshd(laptop, server)
 
 
-def start_sshd(laptop: Booted, server: Booted) -> None:
+def start_sshd(laptop: Booted, server: Booted, public_address: str = "") -> None:
     name = server.host_name
     server.write("/root/.ssh/authorized_keys", laptop.run("cat .ssh/id_ed25519.pub"))
     server.run("ssh-keygen -q -t ed25519 -N '' -f host_key")
     server.run("id sshd || useradd --system sshd")
     server.write("/etc/systemd/system/sshd.service", SSHD_UNIT)
     server.run("systemctl enable --now sshd")
-    laptop.run(f"echo {server.address} {name} >>/etc/hosts")
+    laptop.run(f"echo {public_address or server.address} {name} >>/etc/hosts")
     laptop.run(f"echo {name} {server.run('cat host_key.pub').strip()} >>.ssh/known_hosts")
     wait_for_sshd(laptop, server)
 

@@ -6,14 +6,14 @@ import os
 import ssl
 from pathlib import Path
 
-from scenarios.harness.base import packaged, run, start, wait_for
+from scenarios.harness.base import packaged, run, start, url_host, wait_for
 
 OPTIONS = ["--acme-directory=https://127.0.0.1:14000/dir", "--acme-cacert=pebble.pem"]
 
 
 def point(host: str, address: str) -> bool:
     connection = http.client.HTTPConnection("127.0.0.1:8055")
-    for path in ("/clear-a", "/add-a"):
+    for path in ("/clear-a", "/add-aaaa" if ":" in address else "/add-a"):
         connection.request("POST", path, json.dumps({"host": f"{host}.", "addresses": [address]}))
         connection.getresponse().read()
     return True
@@ -34,7 +34,7 @@ def start_pebble(lifetime_s: int, address: str = "127.0.0.1") -> ssl.SSLContext:
     extensions = ["-addext", names, "-addext", "basicConstraints=CA:false"]
     run("openssl", "req", "-x509", *key, "-subj", "/CN=pebble", *extensions, "-out", "pebble.pem")
     settings = {
-        "listenAddress": f"{address}:14000",
+        "listenAddress": f"{url_host(address)}:14000",
         "managementListenAddress": "127.0.0.1:15000",
         "certificate": "pebble.pem",
         "privateKey": "pebble.key",
@@ -44,7 +44,7 @@ def start_pebble(lifetime_s: int, address: str = "127.0.0.1") -> ssl.SSLContext:
     }
     Path("pebble.json").write_text(json.dumps({"pebble": settings}))
     program, dns = packaged("pebble", "usr/bin/pebble"), "127.0.0.1:8053"
-    unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
+    unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6=", *(["-defaultIPv4="] if ":" in address else [])]
     start("dns", f"{program}-challtestsrv", *unused, f"-dns01={dns}", "-management=127.0.0.1:8055")
     # Every order needs a challenge.
     behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"}

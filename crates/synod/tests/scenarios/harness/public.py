@@ -10,21 +10,21 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from scenarios.harness.base import SCALE, wait_for
+from scenarios.harness.base import SCALE, url_host, wait_for
 from scenarios.harness.booted import GATEWAY, Booted
 from scenarios.harness.pebble import start_pebble
 
-ACME_SETTINGS = f"""[Service]
-Environment=SYNOD_ACME_DIRECTORY=https://{GATEWAY}:14000/dir SYNOD_ACME_CACERT=/mnt/pebble.pem
+ACME_SETTINGS = """[Service]
+Environment=SYNOD_ACME_DIRECTORY=https://{}:14000/dir SYNOD_ACME_CACERT=/mnt/pebble.pem
 """
 
 
-def use_pebble(*machines: Booted) -> ssl.SSLContext:
+def use_pebble(*machines: Booted, address: str = GATEWAY) -> ssl.SSLContext:
     """Makes pebble the machines' authority. Returns a context that trusts what it issues."""
-    context = start_pebble(3_600, GATEWAY)
+    context = start_pebble(3_600, address)
     Path("share/pebble.pem").write_text(Path("pebble.pem").read_text())
     for machine in machines:
-        machine.write("/etc/systemd/system/synod-proxy.service.d/acme.conf", ACME_SETTINGS)
+        machine.write("/etc/systemd/system/synod-proxy.service.d/acme.conf", ACME_SETTINGS.format(url_host(address)))
     return context
 
 

@@ -2,6 +2,7 @@
 
 nat: the machines are behind 1:1 NAT that admits only 22, 80 and 443, and have ufw or firewalld.
 ipv6: they have only IPv6, the same host name in two domains, and an apt that is busy.
+small: they have 1 GiB of memory, and run Docker.
 """
 
 import io
@@ -15,7 +16,8 @@ from pathlib import Path
 
 from scenarios.harness.base import main, packaged, run, start, wait_for
 from scenarios.harness.booted import Booted, machines, phase
-from scenarios.harness.laptop import INIT, connect, converse
+from scenarios.harness.conditions import GATEWAY_V6, enable_ufw, install_docker, keep_only_ipv6, move_outside, offer_ipv6, translate
+from scenarios.harness.laptop import INIT, connect, converse, start_sshd
 from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble, wait_for_https
 
@@ -39,14 +41,6 @@ save) cat /mnt/image.tar ;;
 *) exit 1 ;;
 esac
 """
-NAT = """table ip cloud {{
-    chain prerouting {{ type nat hook prerouting priority -100; {translations}; }}
-    chain forward {{
-        type filter hook forward priority 0;
-        iifname {outside} ct status dnat tcp dport {{ 22, 80, 443 }} accept
-        iifname {outside} drop
-    }}
-}}"""
 #: A firewall that no command can see or change, as a cloud's is.
 SECURITY_GROUP = "table ip group {{ chain input {{ type filter hook input priority 0; iifname eth0 {} drop; }}; }}"
 CONTEXT = ".config/synod/contexts/a.json"
@@ -75,21 +69,6 @@ def prepare_project(laptop: Booted, settings: str = "") -> None:
     laptop.write("/root/shop/www/index.html", "hello")
     laptop.write("/usr/bin/docker", DOCKER)
     laptop.run("chmod +x /usr/bin/docker")
-
-
-def move_outside(laptop: Booted, servers: list[Booted]) -> None:
-    """Puts the laptop on another network, from which the servers have the addresses 198.19.1.N."""
-    run("ip", "link", "set", laptop.name, "nomaster")
-    run("ip", "address", "add", "198.19.0.100/24", "dev", laptop.name)
-    laptop.run("ip -4 address flush eth0 && ip address add 198.19.0.1/24 dev eth0 && ip route add default via 198.19.0.100")
-    laptop.run("sed -i s/^198.18.0/198.19.1/ /etc/hosts")
-    Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-    rules = (f"ip daddr {one.address.replace('198.18.0', '198.19.1')} dnat to {one.address}" for one in servers)
-    run("nft", "-f", "-", input=NAT.format(translations="; ".join(rules), outside=laptop.name))
-
-
-def enable_ufw(server: Booted) -> None:
-    server.run("ufw default deny && ufw limit ssh && ufw --force enable")
 
 
 def logins(server: Booted) -> int:
@@ -163,10 +142,12 @@ def refuse_to_guess(laptop: Booted) -> None:
 
 def nat() -> None:
     with machines("a", "b", "c", "d", "laptop") as (a, b, c, d, laptop):
-        connect(laptop, a, b, c, d)
+        connect(laptop)
         context = use_pebble(a, b, c, d)
         wait_for("the DNS server", lambda: point(HOST, b.address))
-        move_outside(laptop, [a, b, c, d])
+        move_outside(laptop)
+        for server in (a, b, c, d):
+            start_sshd(laptop, server, translate(server))
         enable_ufw(a)
         enable_ufw(d)
         b.run("systemctl start firewalld")
@@ -214,17 +195,14 @@ def nat() -> None:
         laptop.run("PATH=/nowhere /usr/bin/synod logout")
 
 
-def keep_only_ipv6(everybody: list[Booted]) -> None:
-    run("ip", "address", "add", "fd00::100/64", "dev", "lan", "nodad")
-    for number, machine in enumerate(everybody, 1):
-        machine.run(f"ip -4 address flush eth0 && ip address add fd00::{number}/64 dev eth0 nodad")
-        machine.run("ip route add default via fd00::100 && sed -i s/^198.18.0./fd00::/ /etc/hosts")
-
-
 def ipv6() -> None:
     with machines("a", "b", "laptop") as (a, b, laptop):
+        offer_ipv6()
+        for machine in (a, b, laptop):
+            keep_only_ipv6(machine)
         connect(laptop, a, b)
-        keep_only_ipv6([a, b, laptop])
+        context = use_pebble(a, b, address=GATEWAY_V6)
+        wait_for("the DNS server", lambda: point(HOST, b.address))
         a.run("hostname x.fra.test")
         b.run("hostname x.ams.test")
         laptop.run("printf 'RemoteCommand tmux\\nRequestTTY yes\\n' >>.ssh/config")
@@ -249,14 +227,36 @@ def ipv6() -> None:
         assert gateway(laptop) is None
 
         phase("deploy")
-        prepare_project(laptop)
+        prepare_project(laptop, ", certificate: auto")
         laptop.run("cd shop && synod deploy")
-        for number in (1, 2):
-            visit = f"curl -fsS -H 'Host: {HOST}' 'http://[fd00::{number}]'"
-            wait_for("port 80", lambda: laptop.run(visit) == "hello")  # noqa: B023
+        for machine in (a, b):
+            wait_for_https(context, machine, HOST, "hello")
         start("outside", packaged("busybox-static", "bin/busybox"), "httpd", "-f", "-p", "[fd00::100]:7000", "-h", "share/apt")
         fetch = "synod exec -T shop/web /bin/busybox wget -qO- 'http://[fd00::100]:7000/Packages'"
         wait_for("the way out", lambda: "runc" in laptop.run(fetch))
 
 
-main({"nat": nat, "ipv6": ipv6}[sys.argv[3]])
+def small() -> None:
+    with machines("a", "b", "c", "laptop") as (*servers, laptop):
+        for server in servers:
+            server.memory_mib = 1024
+            server.reboot()
+            install_docker(server)
+        connect(laptop, *servers)
+        context = use_pebble(*servers)
+        wait_for("the DNS server", lambda: point(HOST, servers[1].address))
+        prepare_project(laptop, ", certificate: auto")
+        phase("init and deploy")
+        laptop.run(f"{INIT} --yes && cd shop && synod deploy")
+        offers = [json.loads(laptop.run(f"synod get --print-value-only synod/job/offer/{one.host_name}")) for one in servers]
+        assert all(offer["memory"] < 1 << 30 for offer in offers), offers
+        for server in servers:
+            wait_for_https(context, server, HOST, "hello")
+            server.run("systemctl restart docker")
+            wait_for("Docker", lambda: server.run("docker ps"))  # noqa: B023
+        for server in servers:
+            wait_for_https(context, server, HOST, "hello")
+            assert server.run("systemctl show -P NRestarts synod synod-container-worker synod-proxy").split() == ["0"] * 3
+
+
+main({"nat": nat, "ipv6": ipv6, "small": small}[sys.argv[3]])

@@ -197,7 +197,7 @@ class Shop(Application):
         super().prepare()
         for name in ("compose.yaml", "nginx.conf"):
             shutil.copy(REFERENCE / name, self.directory)
-        (self.directory / ".env").write_text(f"PROVIDER_URL=http://{GATEWAY}:7002\n")
+        (self.directory / ".env").write_text(f"PROVIDER_URL=http://{self.cluster.outside}:7002\n")
         start("provider", sys.executable, REFERENCE / "provider.py", GATEWAY, "7002")
         for archive in build_images():
             self.cluster.registry().push(archive)

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from reference.push import Registry
-from scenarios.harness.base import SCALE, run, wait_for
-from scenarios.harness.booted import Booted, make_share, phase
+from scenarios.harness import conditions
+from scenarios.harness.base import SCALE, run, url_host, wait_for
+from scenarios.harness.booted import GATEWAY, Booted, make_share, phase
 from scenarios.harness.laptop import BUCKET, INIT, S3_URL, WEBHOOK, connect, start_bucket, start_sshd
 
 COMMAND_SECONDS = 600 * SCALE
@@ -61,8 +62,14 @@ class Command:
 
 
 class Cluster:
-    def __init__(self, program: Path) -> None:
+    def __init__(self, program: Path, states: set[str]) -> None:
         make_share()
+        #: The conditions in which servers are delivered.
+        self.conditions = states
+        #: The host of the bucket, the chat and the payment provider.
+        self.outside = url_host(conditions.GATEWAY_V6) if "ipv6" in states else GATEWAY
+        #: What the operator adds to a command that sets up a machine.
+        self.consent = "--yes --open-firewall" if "ufw" in states else "--yes"
         self.laptop = Booted(1, "laptop", program)
         #: All servers that there have been.
         self.servers: list[Booted] = []
@@ -72,18 +79,35 @@ class Cluster:
     def set_up(self) -> None:
         self.laptop.boot()
         connect(self.laptop)
+        if "nat" in self.conditions:
+            conditions.move_outside(self.laptop)
+        if "ipv6" in self.conditions:
+            conditions.offer_ipv6(9000, 8099, 7002)
+            conditions.keep_only_ipv6(self.laptop)
         self.members = [self.rent() for _ in range(3)]
         key, secret = start_bucket()
-        self.laptop.write("/root/aws", f"export AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}")
-        self.must(f". ./aws && {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
+        store, chat = (url.replace(GATEWAY, self.outside) for url in (S3_URL, WEBHOOK))
+        self.laptop.write("/root/aws", f"export AWS_ENDPOINT_URL='{store}' AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}")
+        self.must(f". ./aws && {INIT} {self.consent} --backup-to {BUCKET} --notify '{chat}'")
 
     def rent(self) -> Booted:
-        """Returns a new server that has only systemd and sshd."""
+        """Returns a new server with systemd and sshd."""
         server = Booted(len(self.servers) + 2, chr(ord("a") + len(self.servers)))
         self.servers.append(server)
         server.add_disk()
+        # Three applications need more memory than three small machines have.
+        if "small" in self.conditions and len(self.servers) == 2:
+            server.memory_mib = 1024
         server.boot()
-        start_sshd(self.laptop, server)
+        if "ipv6" in self.conditions:
+            conditions.keep_only_ipv6(server)
+        start_sshd(self.laptop, server, conditions.translate(server) if "nat" in self.conditions else "")
+        if "docker" in self.conditions:
+            conditions.install_docker(server)
+        if "ufw" in self.conditions:
+            conditions.enable_ufw(server)
+            # The script pushes the images, and has no SSH.
+            server.run(f"ufw allow from {self.outside.strip('[]')} to any port 9000")
         return server
 
     def close(self, logs: Path) -> None:
@@ -122,13 +146,13 @@ class Cluster:
     def registry(self) -> Registry:
         [pair], member = self.query("object key"), self.members[0]
         os.environ["SSL_CERT_FILE"] = str(member.root / "etc/synod/cluster.pem")
-        return Registry(f"https://{member.address}:9000", pair["access_key"], pair["secret_key"])
+        return Registry(f"https://{url_host(member.address)}:9000", pair["access_key"], pair["secret_key"])
 
     def request(self, first: int, path: str, body: bytes | None, headers: dict[str, str], seconds: float) -> tuple[int, bytes]:
         """Asks the first machine that accepts a connection, as a browser does with DNS records."""
         first %= len(self.members)
         for machine in self.members[first:] + self.members[:first]:
-            with closing(http.client.HTTPConnection(machine.address, timeout=SCALE)) as connection:
+            with closing(http.client.HTTPConnection(machine.address, 80, timeout=SCALE)) as connection:
                 try:
                     connection.connect()
                 except OSError:

@@ -11,6 +11,7 @@ from pathlib import Path
 from scenarios.harness.base import SCALE, run
 from scenarios.harness.booted import phase
 from scenarios.year.checks import CHECKS, outages_are_reported
+from scenarios.year.cluster import Cluster
 from scenarios.year.events import EVENTS
 from scenarios.year.known import Fault, triage
 from scenarios.year.scenario import Step, shorten, unparse
@@ -47,9 +48,9 @@ def play_step(world: World, step: Step) -> bool:
     return True
 
 
-def play(steps: list[Step], program: Path, known: Sequence[Fault], logs: Path, command: str) -> bool:
+def play(steps: list[Step], cluster: Cluster, known: Sequence[Fault], logs: Path, command: str) -> bool:
     """Returns whether the run has passed. `command` is what replays a scenario with the same binaries."""
-    world, started = World(program), time.monotonic()
+    world, started = World(cluster), time.monotonic()
     report, has_passed = [], True
     limit_time(steps)
     try:

@@ -7,6 +7,7 @@ from scenarios.year.applications import APPLICATIONS
 from scenarios.year.events import EVENTS
 
 APPLICATIONS_PER_SEED = 3
+CONDITIONS = ("docker", "ipv6", "nat", "small", "ufw")
 
 
 class Step(NamedTuple):
@@ -39,6 +40,19 @@ def generate(seed: int, minutes: int) -> list[Step]:
                 steps.append(Step(name, chance.choice(targets(name, steps))))
         if len(steps) == count:
             return steps
+
+
+def choose_conditions(seed: int) -> set[str]:
+    chance = random.Random(f"conditions {seed}")
+    network = chance.choice([set[str](), {"nat"}, {"ipv6"}])
+    return network | {name for name in ("docker", "small", "ufw") if chance.random() < 0.5}
+
+
+def parse_conditions(text: str) -> set[str]:
+    names = set(text.replace(",", " ").split()) - {"none"}
+    if not names <= set(CONDITIONS) or {"ipv6", "nat"} <= names:
+        raise ValueError(f"the conditions are {', '.join(CONDITIONS)} and none, and ipv6 excludes nat")
+    return names
 
 
 def parse(text: str) -> list[Step]:

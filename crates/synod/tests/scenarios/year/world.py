@@ -4,7 +4,6 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 
 from scenarios.harness.base import SCALE
 from scenarios.harness.booted import Booted, phase
@@ -41,8 +40,8 @@ def eventually(condition: Callable[[], object], seconds: float) -> bool:
 
 
 class World:
-    def __init__(self, program: Path) -> None:
-        self.cluster = Cluster(program)
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
         self.chat = Chat()
         self.applications: dict[str, Application] = {}
         self.visitors: list[Visitor] = []

@@ -4,7 +4,7 @@ import filecmp
 import shutil
 import time
 
-from scenarios.harness.base import SYNOD, run
+from scenarios.harness.base import SYNOD, run, wait_for
 from scenarios.harness.booted import Booted, phase
 from scenarios.year import advice
 from scenarios.year.cluster import Command
@@ -47,14 +47,21 @@ def next_to_halt(world: World, command: Command) -> Booted | None:
 @event(no_target, 200)
 def rolling_reboot(world: World, _: str) -> None:
     cluster, rebooted = world.cluster, list[str]()
-    command = Command(cluster.laptop, "synod machine reboot --yes")
+
+    def needy() -> int:
+        return sum(one["needs_reboot"] for one in cluster.query("machine list"))
+
+    for member in cluster.members:
+        member.run("touch /run/reboot-required")
+    wait_for("the list of those who need a reboot", lambda: needy() == len(cluster.members), 60)
+    command = Command(cluster.laptop, "synod machine reboot --yes --if-needed")
     while machine := next_to_halt(world, command):
         if not rebooted and "another `synod machine reboot`" not in cluster.type("synod machine reboot --yes").output:
             world.report("done: a second `machine reboot` is not refused")
         machine.boot()
         rebooted.append(machine.host_name)
     result = command.wait()
-    if result.status != 0 or sorted(rebooted) != sorted(one.host_name for one in cluster.members):
+    if result.status != 0 or needy() or sorted(rebooted) != sorted(one.host_name for one in cluster.members):
         world.report(f"done: {rebooted} were rebooted by {result}")
 
 
@@ -88,18 +95,19 @@ def partition(world: World, target: str) -> None:
     """Cuts a machine off from the others. Visitors and the laptop still reach it."""
     machine = choose(world, target)
     others = ", ".join(one.address for one in world.cluster.members if one is not machine)
-    rules = f"ip saddr {machine.address} ip daddr {{ {others} }} drop; ip daddr {machine.address} ip saddr {{ {others} }} drop;"
+    ip = "ip6" if ":" in machine.address else "ip"
+    rules = f"{ip} saddr {machine.address} {ip} daddr {{ {others} }} drop; {ip} daddr {machine.address} {ip} saddr {{ {others} }} drop;"
     for member in world.cluster.members:
-        run(*member.enter, "nft", f"table ip partition {{ chain cut {{ type filter hook prerouting priority -400; {rules} }}; }}")
+        run(*member.enter, "nft", f"table inet partition {{ chain cut {{ type filter hook prerouting priority -400; {rules} }}; }}")
     world.endure()
     for member in world.cluster.members:
-        run(*member.enter, "nft", "delete table ip partition")
+        run(*member.enter, "nft", "delete table inet partition")
 
 
 @event(no_target, 60, is_fault=False)
 def reloaded_firewalls(world: World, _: str) -> None:
     """Each machine loads rules that admit only the ports of the manual, as `systemctl restart nftables` does."""
-    admitted = "iifname lo accept; ct state established,related accept; udp dport 2380 accept;"
+    admitted = "iifname lo accept; ct state established,related accept; meta l4proto icmpv6 accept; udp dport 2380 accept;"
     admitted += " tcp dport { 22, 80, 443, 2378, 2379, 2380, 9000 } accept;"
     chains = (f"chain {hook} {{ type filter hook {hook} priority 0; policy drop; {admitted} }};" for hook in ("input", "forward"))
     rules = f"flush ruleset; table inet filter {{ {' '.join(chains)} }}"
@@ -108,6 +116,8 @@ def reloaded_firewalls(world: World, _: str) -> None:
     world.endure()
     for member in world.cluster.members:
         run(*member.enter, "nft", "flush ruleset")
+        if "ufw" in world.cluster.conditions:
+            member.run("ufw --force enable")
 
 
 @event(a_machine, 150)
@@ -130,7 +140,7 @@ def stopped_balancers(world: World, _: str) -> None:
 def replace(world: World, old: Booted, command: str) -> None:
     """Runs a `machine replace`. If that refuses, does what it advises, and runs it again."""
     cluster, new = world.cluster, world.cluster.rent()
-    command = f"{command.replace('USER@HOST', f'root@{new.host_name}')} --yes"
+    command = f"{command.replace('USER@HOST', f'root@{new.host_name}')} {cluster.consent}"
     result = cluster.type(command)
     if result.status != 0:
         assert advice.commands(result.output), result
