@@ -39,6 +39,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-jobs-relay", 3, &[]),
     ("synod-jobs-router", 3, &[]),
     ("synod-api-etcd", 4, &[]),
+    ("synod-api-records", 4, &["synod-client", "synod-s3-client"]),
     ("synod-monitor", 4, &[]),
     ("synod-api-zookeeper", 4, &[]),
     ("synod-api-consul", 4, &["synod-client", "synod-supervisor"]),
@@ -76,14 +77,22 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ),
     ("synod-jobs-output", 4, &["synod-jobs"]),
     ("synod-join", 4, &["synod-client", "synod-jobs", "synod-supervisor"]),
-    ("synod-diagnose-services", 4, &["synod-console", "synod-jobs", "synod-monitor", "synod-s3"]),
+    (
+        "synod-diagnose-services",
+        4,
+        &["synod-api-records", "synod-console", "synod-jobs", "synod-monitor"],
+    ),
     ("synod-diagnose-collector", 4, &[]),
-    ("synod-console", 4, &["synod-client", "synod-diagnose-collector", "synod-jobs"]),
+    (
+        "synod-console",
+        4,
+        &["synod-api-records", "synod-client", "synod-diagnose-collector", "synod-jobs"],
+    ),
     ("synod-notify", 1, &[]),
     ("synod-notify-service", 4, &["synod-jobs", "synod-monitor"]),
     ("synod-proxy-balance", 1, &[]),
     ("synod-call-parser", 1, &[]),
-    ("synod-proxy", 4, &["synod-client"]),
+    ("synod-proxy", 4, &["synod-api-records", "synod-client"]),
     ("synod-kv-twophase", 1, &["synod-kv-state"]),
     ("synod-s3-placement", 1, &[]),
     ("synod-s3-md5", 1, &[]),
@@ -97,10 +106,22 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-supervisor", 4, &["synod-client"]),
     ("synod-server", 5, &[]),
     ("synod-cli", 5, &[]),
-    ("synod-cli-tools", 5, &["synod-server", "synod-cli", "synod-setup"]),
+    ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
+    ("synod-cli-backup", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-setup"]),
     ("synod-bench", 5, &[]),
     ("synod-setup", 5, &["synod-cli"]),
-    ("synod", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-bench", "synod-setup"]),
+    (
+        "synod",
+        5,
+        &[
+            "synod-server",
+            "synod-cli",
+            "synod-cli-backup",
+            "synod-cli-tools",
+            "synod-bench",
+            "synod-setup",
+        ],
+    ),
     ("xtask", 6, &[]),
 ];
 
@@ -150,9 +171,16 @@ const JOBS_MODEL: &str = "crates/jobs/src/model/";
 /// The modules of `crates/jobs` that its model must not import from.
 const JOBS_SHELL: [&str; 3] = ["client", "clock", "images"];
 
-/// Crates that the client commands must not depend on, so that a change to the agent does not
-/// recompile them.
-const NOT_FOR_CLIENTS: [&str; 3] = ["synod-jobs-agent", "synod-jobs-containers", "synod-api-jobs"];
+/// Crates that the client must not contain. Each server's crate is one of these, or depends on one.
+const NOT_FOR_CLIENTS: [&str; 7] = [
+    "synod-consensus",
+    "synod-jobs-output",
+    "synod-jobs-router",
+    "synod-kv-store",
+    "synod-mapreduce",
+    "synod-metrics",
+    "synod-wal",
+];
 
 /// Maximum line counts of a source file and a function.
 const FILE_LINES_MAX: usize = 700;
@@ -163,6 +191,7 @@ pub fn run(root: &Path) -> Result<(), String> {
     let mut findings = Vec::new();
     check_layers(root, &mut findings)?;
     check_shared_build(root, &mut findings)?;
+    check_client(root, &mut findings)?;
     let (fields, mut used) = (log_lint::documented_fields(root)?, BTreeSet::new());
     let jobs_lib = std::fs::read_to_string(root.join("crates/jobs/src/lib.rs"))
         .map_err(|e| format!("crates/jobs/src/lib.rs: {e}"))?;
@@ -241,8 +270,7 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
             let to = dep["name"].as_str().unwrap_or("");
             let Some((below, _)) = known.get(to) else { continue };
             let dev = dep["kind"].as_str() == Some("dev");
-            let is_barred = name == "synod-cli" && NOT_FOR_CLIENTS.contains(&to);
-            if (below >= layer && !same.contains(&to) || is_barred) && !dev {
+            if below >= layer && !same.contains(&to) && !dev {
                 findings.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
             }
         }
@@ -250,21 +278,37 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns a line for each crate of a build, with its name, version and features.
+fn crates_of(root: &Path, args: &[&str]) -> Result<BTreeSet<String>, String> {
+    let output = Command::new("cargo")
+        .args(["tree", "--locked", "--prefix", "none", "--format", "{p} {f}"])
+        .args(args)
+        .current_dir(root)
+        .output()
+        .map_err(|e| format!("cannot run cargo tree: {e}"))?;
+    if !output.status.success() {
+        return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)));
+    }
+    let text = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
+    Ok(text.lines().map(str::to_owned).collect())
+}
+
+/// Checks that no dependency brings a server into the client.
+fn check_client(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
+    let args = ["-p", "synod", "--no-default-features", "--edges", "normal"];
+    for line in crates_of(root, &args)? {
+        if let Some(name) = line.split(' ').next().filter(|name| NOT_FOR_CLIENTS.contains(name)) {
+            let command = format!("cargo tree {} --invert {name}", args.join(" "));
+            findings
+                .push(format!("the client must not contain {name}: `{command}` shows why it does"));
+        }
+    }
+    Ok(())
+}
+
 /// Checks that tests enable no feature that `cargo run` lacks, which would compile crates twice.
 fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
-    let features = |edges: &str| {
-        let output = Command::new("cargo")
-            .args(["tree", "--workspace", "--locked", "--prefix", "none", "--format", "{p} {f}"])
-            .args(["--edges", edges])
-            .current_dir(root)
-            .output()
-            .map_err(|e| format!("cannot run cargo tree: {e}"))?;
-        if !output.status.success() {
-            return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)));
-        }
-        let text = String::from_utf8_lossy(&output.stdout).replace(" (*)", "");
-        Ok(text.lines().map(str::to_owned).collect::<BTreeSet<_>>())
-    };
+    let features = |edges: &str| crates_of(root, &["--workspace", "--edges", edges]);
     let (run, test) = (features("normal,build")?, features("normal,build,dev")?);
     for line in run.difference(&test) {
         let name = line.split(' ').next().unwrap_or_default();

@@ -56,7 +56,7 @@ fn stream(cluster: String, states: CellStates, permit: SemaphorePermit<'static>)
 
 /// A stream that is being sent.
 struct Export {
-    writer: StateWriter,
+    writer: StateWriter<synod_kv_runtime::HostView>,
     _permit: SemaphorePermit<'static>,
 }
 

@@ -1,8 +1,8 @@
 //! Reads and authenticates everything that a restore needs, and writes nothing.
 
 use crate::manifest::{CellManifest, Manifest};
+use crate::reading::{ExtentReader, read_cell, split_cells};
 use crate::records::read_catalog;
-use crate::restore::{ExtentReader, read_cell, split_cells};
 use crate::{BackupError, ProgressFn, Repository, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -118,6 +118,7 @@ pub fn check(
 }
 
 /// Like [`check`], but fails at the first damage.
+#[cfg(feature = "server")]
 pub(crate) fn verify(
     repository: &Repository,
     manifest: &Manifest,

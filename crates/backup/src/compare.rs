@@ -2,15 +2,16 @@
 
 use crate::extract::read_keys;
 use crate::manifest::{CellManifest, Manifest};
+use crate::reading::ExtentReader;
 use crate::records::read_catalog;
-use crate::restore::ExtentReader;
 use crate::{BackupError, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use std::collections::VecDeque;
 use std::path::Path;
 use synod_kv_state::{FIRST_CELL, KeyValue};
-use synod_s3::backup::{RestoredBlobs, may_refer_to_blobs, placement_prefixes, referenced_blobs};
+use synod_s3::backup::{RestoredBlobs, placement_prefixes};
+use synod_s3_client::backup::{may_refer_to_blobs, referenced_blobs};
 
 /// Returns a sorted page of a cell's keys, starting at the given key. An empty page marks the end.
 pub type PageFn<'a> = &'a dyn Fn(u32, Bytes) -> Result<Vec<KeyValue>, String>;

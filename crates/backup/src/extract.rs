@@ -1,14 +1,14 @@
 //! Reads single keys and objects from a backup, for a partial restore.
 
 use crate::manifest::{CellManifest, Extent, Manifest};
+use crate::reading::{ExtentReader, read_cell, split_cells};
 use crate::records::read_catalog;
-use crate::restore::{ExtentReader, read_cell, split_cells};
 use crate::{BackupError, Repository, Result};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_kv_state::{KeyValue, Space, live_pair};
-use synod_s3::BlobId;
-use synod_s3::backup::{ObjectRecord, bucket_key, object_prefix};
+use synod_s3_client::BlobId;
+use synod_s3_client::backup::{ObjectRecord, bucket_key, object_prefix};
 
 /// Passes a cell's live keys that begin with `prefix` to `on_batch`, in order and in batches.
 pub fn read_keys(

@@ -17,6 +17,7 @@
 mod bucket;
 mod check;
 mod codec;
+#[cfg(feature = "server")]
 mod compare;
 mod create;
 mod dump;
@@ -29,8 +30,10 @@ mod lock;
 mod manifest;
 mod objects;
 mod prune;
+mod reading;
 mod records;
 mod repository;
+#[cfg(feature = "server")]
 mod restore;
 mod retention;
 mod sorter;
@@ -43,6 +46,7 @@ mod upload;
 
 pub use bucket::Bucket;
 pub use check::{Damage, check};
+#[cfg(feature = "server")]
 pub use compare::{PageFn, compare};
 pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
@@ -56,6 +60,7 @@ pub use manifest::{
 pub use objects::{ObjectSource, ReadError};
 pub use prune::{PRUNE_DEFERRED_EXIT_CODE, PruneReport, prune};
 pub use repository::{Repository, Selection};
+#[cfg(feature = "server")]
 pub use restore::{NewMember, detach, restore};
 pub use retention::{KeepReason, Retention};
 pub use target::Target;

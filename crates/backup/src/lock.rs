@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use synod_s3::now;
+use synod_s3_client::time::now;
 
 const LOCKS: &str = "locks";
 const RENEWAL_SUFFIX: &str = ".renewed";

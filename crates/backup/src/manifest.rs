@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
-use synod_s3::BlobId;
-use synod_s3::backup::{BlobEncryption, BlobRef};
+use synod_s3_client::BlobId;
+use synod_s3_client::backup::{BlobEncryption, BlobRef};
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
@@ -261,6 +261,7 @@ impl CatalogEntry {
         CatalogEntry { blob, size, bucket, key, upload, encryption, extents: Vec::new() }
     }
 
+    #[cfg(feature = "server")]
     pub fn to_ref(&self) -> BlobRef {
         let CatalogEntry { blob, size, bucket, key, upload, encryption, .. } = self.clone();
         BlobRef { blob, size, bucket, key, upload, encryption }

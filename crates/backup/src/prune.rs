@@ -70,7 +70,7 @@ pub fn prune(
     }
     let ids = repository.list()?;
     let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
-    let histories = History::by_cluster(backups?, synod_s3::now());
+    let histories = History::by_cluster(backups?, synod_s3_client::time::now());
     if cluster.is_some_and(|cluster| !histories.contains_key(cluster)) {
         return Err(BackupError::no_backup(cluster));
     }

@@ -125,7 +125,7 @@ impl Repository {
 
     /// Reads the selected backup, and the earlier backups of its cluster.
     pub fn history(&self, selection: Selection<'_>) -> Result<History> {
-        let now_ms = synod_s3::now();
+        let now_ms = synod_s3_client::time::now();
         let cluster = match selection {
             Selection::Backup(id) => {
                 let selected = self.manifest(id)?;

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read};
 use std::sync::Arc;
-use synod_kv_runtime::HostView;
-use synod_kv_state::{FIRST_CELL, PublishedState, SnapshotCursor, SnapshotWriter};
+use synod_kv_state::{FIRST_CELL, PublishedState, SnapshotCursor, SnapshotWriter, StoreView};
 
 /// The path at which nodes serve the stream.
 pub const STATE_PATH: &str = "/synod/backup";
@@ -34,19 +33,16 @@ pub struct CellHeader {
 }
 
 /// Produces the stream of a node's cells.
-pub struct StateWriter {
+pub struct StateWriter<V> {
     header: Option<StateHeader>,
-    cells: VecDeque<SnapshotWriter<HostView>>,
+    cells: VecDeque<SnapshotWriter<V>>,
     /// The position in the first of `cells`.
     cursor: SnapshotCursor,
 }
 
-impl StateWriter {
+impl<V: StoreView> StateWriter<V> {
     /// Begins a stream of these cells, which must include the first cell.
-    pub fn new(
-        cluster: String,
-        states: BTreeMap<u32, Arc<PublishedState<HostView>>>,
-    ) -> StateWriter {
+    pub fn new(cluster: String, states: BTreeMap<u32, Arc<PublishedState<V>>>) -> StateWriter<V> {
         let directory = states[&FIRST_CELL].cells().clone();
         let cells = states
             .keys()

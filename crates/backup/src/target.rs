@@ -144,10 +144,14 @@ impl Target {
         let chunks = (0..=u8::MAX).map(|byte| format!("chunks/{byte:02x}"));
         for dir in chunks.chain(["chunks", "backups", "."].map(str::to_owned)) {
             let path = root.join(dir);
-            if_exists(synod_kv_runtime::sync_dir(&path)).map_err(|e| with_path(&path, &e))?;
+            if_exists(sync_dir(&path)).map_err(|e| with_path(&path, &e))?;
         }
         // The parent matters only if the target is new, and it may be unreadable otherwise.
-        let _ = synod_kv_runtime::sync_dir(&root.join(".."));
+        let _ = sync_dir(&root.join(".."));
         Ok(())
     }
+}
+
+fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
 }

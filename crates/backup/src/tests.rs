@@ -18,8 +18,8 @@ use synod_kv_state::{
     AlarmKind, Command, FIRST_CELL, MemStore, SnapshotCursor, SnapshotWriter, StateLimits,
     StateMachine,
 };
-use synod_s3::BlobId;
-use synod_s3::backup::BlobRange;
+use synod_s3_client::BlobId;
+use synod_s3_client::backup::BlobRange;
 
 /// A cluster whose bucket `b` has one object for each blob.
 #[derive(Default)]

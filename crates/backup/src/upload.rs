@@ -40,7 +40,10 @@ impl Uploader {
         let (repository, upload) = (self.repository.clone(), Upload::default());
         let slot = upload.0.clone();
         let store = move || -> Result<()> {
-            let _ = rustix::process::nice(UPLOAD_NICE);
+            // Elsewhere, each call would slow the whole process down.
+            if cfg!(target_os = "linux") {
+                let _ = rustix::process::nice(UPLOAD_NICE);
+            }
             let stored = repository.put_chunk(&content)?;
             slot.get_or_init(|| stored);
             Ok(())

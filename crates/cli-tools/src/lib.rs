@@ -2,7 +2,6 @@
 //!
 //! **Why a crate**: they need the server, and the clients in `synod-cli` must not.
 
-pub mod backup;
 mod bbolt;
 pub mod certificate;
 pub mod config;

@@ -103,7 +103,7 @@ fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
 
 /// A member of a new cluster.
 #[derive(Args)]
-pub(crate) struct NewNodeArgs {
+pub struct NewNodeArgs {
     /// Path to the node's data directory; must not already contain node data [default: NAME.synod]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -420,7 +420,7 @@ fn restore(args: &RestoreArgs) -> CliResult {
 
 impl NewNodeArgs {
     /// Returns the node's settings, with the same defaults as `synod server`.
-    pub(crate) fn settings(&self) -> Settings {
+    pub fn settings(&self) -> Settings {
         let mut settings = Settings { name: self.name.clone(), ..Settings::default() };
         settings.data_dir = self.data_dir.clone().unwrap_or_default();
         settings.initial_cluster = self.initial_cluster.clone().unwrap_or_default();
@@ -429,7 +429,7 @@ impl NewNodeArgs {
     }
 
     /// Starts creating the data directory.
-    pub(crate) fn create_target(&self) -> CliResult<RestoreTarget> {
+    pub fn create_target(&self) -> CliResult<RestoreTarget> {
         let Settings { name, data_dir, initial_cluster, .. } = &self.settings();
         let members = synod_server::settings::parse_initial_cluster(initial_cluster)?;
         RestoreTarget::create(data_dir, name, &members, &self.initial_cluster_token, self.protocol)
@@ -449,7 +449,7 @@ impl NewNodeArgs {
     }
 
     /// Prints the new revision, the cells that start empty, and how to start the node.
-    pub(crate) fn report(
+    pub fn report(
         &self,
         outcome: (i64, Vec<(String, bytes::Bytes)>),
         keys: u64,

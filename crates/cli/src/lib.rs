@@ -3,9 +3,11 @@
 //! **Must not know**: the server, or how a task runs.
 
 pub mod client;
+#[cfg(feature = "server")]
 pub mod hadoop;
 pub mod job;
 pub mod manual;
+#[cfg(feature = "server")]
 pub mod mapreduce;
 pub mod object;
 mod quarantine;
@@ -21,6 +23,11 @@ fn runtime() -> CliResult<tokio::runtime::Runtime> {
 /// Exits with the code of a program that the command has run, or returns if that is 0.
 fn exit_like(code: i32) -> CliResult {
     if code == 0 { Ok(()) } else { synod_supervisor::terminal::exit(code) }
+}
+
+/// Formats a number with its noun.
+fn count(count: u64, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 use synod_supervisor::CliResult;

@@ -19,11 +19,14 @@ use std::time::Duration;
 use synod_client::http::anonymous;
 use synod_client::{Client, address_of};
 use synod_jobs_placement::format_bytes;
-use synod_s3::{
-    ActionDecision, KEY_PAIR_KEY, KeyPair, NODES, NodeRecord, NodeStatus, ObjectReport,
-    ScrubProgress, StorageStatus, now,
+use synod_s3_client::KeyPair;
+use synod_s3_client::admin::{
+    ActionDecision, NodeStatus, ObjectReport, ScrubProgress, StorageStatus,
 };
+use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_client::records::KEY_PAIR_KEY;
 use synod_s3_client::signing::presign;
+use synod_s3_client::time::now;
 use synod_supervisor::{note, printable, progress::Progress};
 
 /// Lifetime of a presigned request, in seconds.

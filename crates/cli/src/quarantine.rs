@@ -8,8 +8,9 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_jobs_placement::format_bytes;
-use synod_s3::{
-    BlobId, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject,
+use synod_s3_client::BlobId;
+use synod_s3_client::admin::{
+    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob, RecoveredObject,
 };
 use synod_s3_client::cluster::IMAGES;
 use synod_supervisor::{note, printable, progress::Progress};

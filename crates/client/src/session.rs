@@ -94,7 +94,12 @@ fn new_clock(options: &SessionOptions, sent_ms: u64, ttl_s: i64) -> SessionClock
 /// Returns the time since boot, including time spent suspended, which the servers count but Tokio's
 /// clock does not.
 fn since_boot() -> Duration {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    #[cfg(target_os = "linux")]
+    let clock = rustix::time::ClockId::Boottime;
+    // On macOS, this clock goes on during sleep.
+    #[cfg(not(target_os = "linux"))]
+    let clock = rustix::time::ClockId::Monotonic;
+    let now = rustix::time::clock_gettime(clock);
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }
 

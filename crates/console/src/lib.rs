@@ -8,20 +8,16 @@
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
 pub mod actions;
-mod dashboard;
-pub mod dashboard_store;
 mod instances;
 mod pages;
 mod viewer;
 
 use bytes::Bytes;
-pub use dashboard::{
-    BUILTIN_DASHBOARDS, Dashboard, DashboardError, DashboardSummary, builtin_summaries,
-    check_dashboard_name,
-};
 use http::{HeaderValue, Response, StatusCode, header};
 pub use instances::check_output;
 pub use pages::{RootRedirect, is_root};
+use synod_api_records::dashboard::{BUILTIN_DASHBOARDS, builtin_summaries};
+use synod_api_records::dashboard_store;
 use synod_diagnose::Audience;
 use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_PATH};
 use synod_http::{Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission};

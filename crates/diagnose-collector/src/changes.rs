@@ -7,12 +7,12 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 use synod_diagnose::{ChangeKind, Node, ServiceSummary, Timeline};
+use synod_diagnose_recorder::TIMELINE_FILE;
 use synod_kv_runtime::MemberHandle;
 
 /// The tracked objects of each kind, each as a name and a description of its state.
 pub type TrackedObjects = Vec<(ChangeKind, Vec<(String, String)>)>;
 
-const TIMELINE_FILE: &str = "changes.json";
 const INCIDENTS_FILE: &str = "incidents.json";
 const SETTINGS_FILE: &str = "settings.json";
 /// Prefix of a setting value that has been replaced by its checksum.

@@ -15,7 +15,7 @@ mod registry;
 mod sampler;
 
 use bytes::Bytes;
-pub use changes::{TrackedObjects, encode_setting, load_timeline};
+pub use changes::{TrackedObjects, encode_setting};
 pub use collector::SignalCollector;
 pub use mtu_probe::MTU_PROBE_BYTES;
 pub use recording::Recording;

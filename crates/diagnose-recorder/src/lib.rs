@@ -18,6 +18,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use synod_base::crc32c_concat;
 
+/// The file beside the recording that lists the cluster's changes.
+pub const TIMELINE_FILE: &str = "changes.json";
 /// File names within the recording directory.
 const FILES: [&str; 2] = ["0.record", "1.record"];
 const MAGIC: u32 = 0x5359_5231;

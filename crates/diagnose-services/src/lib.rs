@@ -19,10 +19,9 @@ mod sparse;
 pub mod statement_series;
 mod statements;
 pub mod usage;
-mod zones;
 
 pub use causes::{JobFacts, job_facts};
 pub use service_signals::LOGGED_ERRORS;
 pub use statements::{StatementUsage, Statements};
+pub use synod_api_records::zones::{ZONES_PATH, ZoneLoss, ZoneReport};
 pub use usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
-pub use zones::{ZONES_PATH, ZoneLoss, ZoneReport};

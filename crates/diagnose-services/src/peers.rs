@@ -3,8 +3,8 @@
 
 use crate::ranking::Reader;
 use crate::service_signals::SERVICE;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+pub use synod_api_records::usage::PeerUsage;
 use synod_diagnose_ranker::{Kind, Observation, Signal, Thresholds, Unit};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::registry;
@@ -16,17 +16,6 @@ pub const WAITING: &str = "synod_task_connections_waiting";
 
 const WAITING_SIGNAL: &str = "the number of connections that wait for a response";
 const OPEN_SIGNAL: &str = "the number of connections to";
-
-/// The mean numbers of one service's connections to a peer, over the last 20 s.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PeerUsage {
-    pub caller: String,
-    /// A service, or the `HOST:PORT` of anything else.
-    pub peer: String,
-    pub open: f64,
-    pub waiting: f64,
-}
 
 /// What a worker cannot know about the addresses on other machines.
 #[derive(Default)]

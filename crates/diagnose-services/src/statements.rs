@@ -2,8 +2,8 @@
 //! and those that have changed with an incident.
 
 use crate::service_signals::{CALLER, SERVICE};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+pub use synod_api_records::usage::{StatementUsage, Statements};
 use synod_diagnose::{STATEMENT_SIGNAL, ServiceVerdict};
 use synod_metrics::requests::REQUESTS;
 use synod_promql::{Matcher, NAME, Sample, Series, SeriesSource};
@@ -36,37 +36,6 @@ const FAILURES_MIN: f64 = 3.0;
 /// A new statement that is not frequent is quoted if it takes this long.
 const NEW_SLOW_SECS: f64 = 0.05;
 const QUOTES_MAX: usize = 3;
-
-/// The statements that a service sends or receives.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Statements {
-    /// The length of the window.
-    pub window_seconds: f64,
-    /// Those with the highest mean latency.
-    pub slowest: Vec<StatementUsage>,
-    pub most_frequent: Vec<StatementUsage>,
-    /// Those with the most errors.
-    pub failing: Vec<StatementUsage>,
-}
-
-/// The calls of one shape from one job to one database.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StatementUsage {
-    pub caller: String,
-    /// The database.
-    pub service: String,
-    /// The shape, which has no values.
-    pub statement: String,
-    pub calls: u64,
-    /// The calls for each request that the caller has served, if it has served any.
-    pub calls_per_request: Option<f64>,
-    /// `None` for a command that blocks by design.
-    pub mean_seconds: Option<f64>,
-    /// The failed calls by error code.
-    pub errors: BTreeMap<String, u64>,
-}
 
 /// A period without its start, in Unix milliseconds.
 type Period = (i64, i64);

@@ -1,13 +1,13 @@
 //! `/synod/usage`: the requests, errors, latency, CPU and memory of a service's instances, and its
 //! calls. The console, `synod top SERVICE` and `synod explain service` show it.
 
-use crate::peers::{self, Addresses, PeerUsage};
+use crate::peers::{self, Addresses};
 use crate::ranking::Reader;
-use crate::statements::{self, Statements};
+use crate::statements;
 use http::StatusCode;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
+pub use synod_api_records::usage::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
 use synod_console::{Viewer, Viewers, query_param};
 use synod_http::{Caller, Request, Router, respond};
 use synod_kv_coordination::RequiredAccess;
@@ -15,8 +15,6 @@ use synod_kv_runtime::MemberHandle;
 use synod_monitor::Monitor;
 use synod_promql::SeriesSource;
 
-/// The path of the report.
-pub const USAGE_PATH: &str = "/synod/usage";
 /// The window of rates and percentiles, in seconds.
 const WINDOW_SECS: f64 = 30.0;
 /// An instance is slow if its median exceeds its siblings' by this factor and by this margin.
@@ -24,63 +22,6 @@ const SLOW_FACTOR: f64 = 3.0;
 const SLOW_MARGIN_SECS: f64 = 0.02;
 /// With fewer requests in the window, an instance is not compared.
 const REQUESTS_MIN: f64 = 3.0;
-
-/// A service's usage over a short window.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceUsage {
-    /// The service's name.
-    pub service: String,
-    /// The length of the window.
-    pub window_seconds: f64,
-    /// Its instances, by name.
-    pub instances: Vec<InstanceUsage>,
-    /// The calls that it receives from, and makes to, other services.
-    pub calls: Vec<CallUsage>,
-    /// The connections that it has opened, and that other services have opened to it.
-    pub connections: Vec<PeerUsage>,
-    /// Its database statements. `None` if it has none, or the viewer may not read its job.
-    pub statements: Option<Statements>,
-    /// The reasons why values may be missing.
-    pub warnings: Vec<String>,
-}
-
-/// One instance's values. `None` means that nothing is recorded.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct InstanceUsage {
-    /// Its name; empty for requests that reached no instance.
-    pub instance: String,
-    /// The request rate.
-    pub requests_per_second: Option<f64>,
-    /// The share of 5xx responses.
-    pub error_share: Option<f64>,
-    /// The median latency.
-    pub p50_seconds: Option<f64>,
-    /// The 99th percentile of the latency.
-    pub p99_seconds: Option<f64>,
-    /// The CPU use.
-    pub cpu_cores: Option<f64>,
-    /// The memory use.
-    pub memory_bytes: Option<u64>,
-    pub memory_limit_bytes: Option<u64>,
-    /// Its median latency relative to its siblings', if that stands out.
-    pub times_slower: Option<f64>,
-}
-
-/// The requests from one service to another.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct CallUsage {
-    /// The calling service.
-    pub caller: String,
-    /// The called service.
-    pub service: String,
-    /// The request rate.
-    pub requests_per_second: f64,
-    /// The share of 5xx responses.
-    pub error_share: f64,
-}
 
 /// Stores a query result in an instance's row.
 type Setter = fn(&mut InstanceUsage, f64);

@@ -237,7 +237,13 @@ impl Registry {
     /// Returns the paths that an image declares with `VOLUME`. Blocks on network I/O.
     pub fn volumes(&self, image: &PinnedImage) -> Result<Vec<String>, String> {
         let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
-        let (config, _) = self.read_image(&digest).map_err(|e| e.to_string())?;
+        // A pull copies only the variants that the nodes run, and this computer may have another.
+        let mut read = self.read_image(&digest, std::env::consts::ARCH);
+        for arch in ["x86_64", "aarch64"].into_iter().filter(|arch| *arch != std::env::consts::ARCH)
+        {
+            read = read.or_else(|error| self.read_image(&digest, arch).map_err(|_| error));
+        }
+        let (config, _) = read.map_err(|e| e.to_string())?;
         Ok(ImageConfig::parse(&config)?.volumes())
     }
 
@@ -266,15 +272,15 @@ impl Registry {
 
     /// Returns the configuration and layers of an image that this machine can run.
     pub fn manifest(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
-        let (config, layers) = self.read_image(digest)?;
+        let (config, layers) = self.read_image(digest, std::env::consts::ARCH)?;
         match Platform::check_image(&config, &[std::env::consts::ARCH.to_owned()]) {
             Err(reason) if !has_emulator() => Err(io::Error::other(reason)),
             _ => Ok((config, layers)),
         }
     }
 
-    /// Returns an image's configuration and layers. For an index, selects this machine's platform.
-    fn read_image(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
+    /// Returns an image's configuration and layers. For an index, selects the variant for `arch`.
+    fn read_image(&self, digest: &Digest, arch: &str) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
         let read = |digest: &Digest| {
             let text = self.read_small_blob(digest, MANIFEST_MAX as u64)?;
             // The blob does not carry its media type, so try each.
@@ -284,7 +290,6 @@ impl Registry {
         };
         let manifest = match read(digest)? {
             Manifest::Index(manifests) => {
-                let arch = std::env::consts::ARCH;
                 let variant = Descriptor::select(&manifests, arch).ok_or_else(|| {
                     io::Error::other(format!("the image has no variant for linux/{arch}"))
                 })?;

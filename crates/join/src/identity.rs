@@ -5,8 +5,7 @@ use crate::messages::{
     CLUSTER_PATH, ClusterInfo, ENROLL_PATH, Enrollment, JoinRequest, RENEW_BALANCER_PATH,
     RENEW_PATH,
 };
-use crate::service::CERTIFICATE_LIFETIME;
-use crate::token::JoinToken;
+use crate::token::{CERTIFICATE_LIFETIME, JoinToken};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

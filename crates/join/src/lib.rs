@@ -16,17 +16,27 @@
 //!
 //! **Must not know**: the node's settings, how a task runs.
 
+// Both sides share the records, tokens and messages, and the full build finds what neither uses.
+#![cfg_attr(not(feature = "server"), allow(dead_code))]
+
+#[cfg(feature = "server")]
 mod admission;
+#[cfg(feature = "server")]
 mod attempts;
 pub mod credential;
+#[cfg(feature = "server")]
 mod etcd_access;
 pub mod identity;
+#[cfg(feature = "server")]
 mod issuing;
 pub mod machine;
 pub mod messages;
 mod records;
+#[cfg(feature = "server")]
 pub mod routes;
+#[cfg(feature = "server")]
 mod scope;
+#[cfg(feature = "server")]
 mod service;
 mod token;
 pub mod worker_args;

@@ -6,6 +6,7 @@ use crate::messages::{
 use crate::records::{
     TokenRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms, token_key, worker_key,
 };
+pub(super) use crate::token::CERTIFICATE_LIFETIME;
 use crate::token::JoinToken;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
@@ -39,8 +40,6 @@ const HOSTS_MAX: usize = 100;
 const HOST_BYTES_MAX: usize = 253;
 /// Maximum endpoints in a token's text.
 const TOKEN_ENDPOINTS_MAX: usize = 5;
-/// The lifetime of a worker's certificate.
-pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(90 * DAY_S);
 
 /// The reason that a request failed.
 #[derive(PartialEq, Eq, Debug)]

@@ -2,8 +2,12 @@
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use std::str::FromStr;
+use std::time::Duration;
 use synod_base::crc32c;
 use synod_tls::fingerprints;
+
+/// The lifetime of a worker's certificate.
+pub(super) const CERTIFICATE_LIFETIME: Duration = Duration::from_hours(90 * 24);
 
 const VERSION: &str = "synod1";
 /// The length of the CA's hash, and of the secret.

@@ -105,3 +105,9 @@ fn escape_query(text: &str) -> String {
 pub fn graph_link(expression: &str, table: bool) -> String {
     format!("/graph?g0.expr={}&g0.tab={}", escape_query(expression), u8::from(table))
 }
+
+/// File name and contents of the built-in alert rules for the cluster.
+pub const BUILTIN_ALERTS: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));
+
+/// The discovery label that holds a cluster node's name.
+pub const NODE: &str = "__meta_synod_node";

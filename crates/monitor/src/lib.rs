@@ -51,8 +51,6 @@ pub use scrape::manager::ClusterContext;
 pub use scrape::shares::SeriesQuotaFn;
 pub use scrape::targets::{APPLICATION, Health, INTERVAL, NODE, RELAY, Target, TargetStatus};
 pub use storage::disk_guard::DiskUsageFn;
+pub use synod_monitor_rules::BUILTIN_ALERTS;
 pub use traces::TRACE_PATHS;
 pub use transport::client::Client;
-
-/// File name and contents of the built-in alert rules for the cluster.
-pub const BUILTIN_ALERTS: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));

@@ -8,6 +8,7 @@
 //!
 //! **Must not know**: why a program is allowed to run, or until when.
 
+#[cfg(target_os = "linux")]
 mod callers;
 mod detached;
 mod group_guard;
@@ -15,8 +16,10 @@ mod pause;
 pub mod process_tree;
 mod program;
 pub mod shell;
+#[cfg(target_os = "linux")]
 pub mod sockets;
 
+#[cfg(target_os = "linux")]
 pub use callers::{CallerSlot, Callers};
 pub use detached::Detached;
 pub use group_guard::GroupGuard;

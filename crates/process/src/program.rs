@@ -67,7 +67,10 @@ struct State {
 impl Program {
     pub fn start(command: &mut Command, tracking: Tracking) -> io::Result<Program> {
         if tracking != Tracking::Group {
+            #[cfg(target_os = "linux")]
             rustix::process::set_child_subreaper(Some(getpid()))?;
+            #[cfg(not(target_os = "linux"))]
+            return Err(io::Error::other("only Linux can track a program's descendants"));
         }
         let mut inherited = Vec::new();
         if tracking == Tracking::Terminal {

@@ -1,7 +1,7 @@
 //! A blocking client for any S3-compatible store, and for image registries.
 //!
-//! **Why a crate**: jobs and MapReduce need a client, but no server. The server shares its
-//! signing, XML and time formats.
+//! **Why a crate**: jobs, backups and the commands need a client, but no server. The server shares its
+//! signing, its XML and time formats, and the records and messages that they read.
 //!
 //! **Invariants**
 //! - Each request's signature covers the SHA-256 of its body, so corruption in transit is detected.
@@ -9,12 +9,17 @@
 //! - An upload becomes visible atomically on [`S3Client::complete`].
 
 mod account;
+pub mod admin;
+pub mod backup;
+pub mod blob_id;
 pub mod cluster;
+mod exposure;
 mod images;
 mod nodes;
 mod objects;
 pub mod outbound;
 mod reader;
+pub mod records;
 pub mod signing;
 pub mod time;
 mod transport;
@@ -23,6 +28,8 @@ mod url;
 pub mod xml;
 
 pub use account::{ENV_VARIABLES, KeyPair, S3Account, parse_endpoint};
+pub use blob_id::BlobId;
+pub use exposure::count_sole_copies;
 pub use images::{
     DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
 };

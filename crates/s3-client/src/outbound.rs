@@ -1,8 +1,10 @@
-//! The HTTP client of image pulls, backups and [`crate::S3Client`].
+//! The HTTP client of image pulls, downloads, backups and [`crate::S3Client`].
 
 mod dialer;
+mod download;
 mod proxies;
 
+pub use download::download;
 pub(crate) use proxies::LoginUrl;
 pub use proxies::is_loopback;
 
@@ -72,7 +74,7 @@ pub struct Trust<'a> {
 }
 
 fn add_roots(roots: &mut RootCertStore, path: &Path) -> Result<(), Box<dyn Error>> {
-    for certificate in CertificateDer::pem_file_iter(path)? {
+    for certificate in CertificateDer::pem_slice_iter(&synod_tls::read_file(path)?) {
         roots.add(certificate?)?;
     }
     Ok(())

@@ -1,141 +1,38 @@
-//! The object store's support for backups: the blobs that keys refer to, their data, a hold on the
+//! The object store's support for backups: the data of blobs, a hold on the
 //! trash, and the files and records of a restored node.
 
-use crate::api::encryption::Encryption;
-use crate::api::query::{encode, encode_path};
 use crate::api::router::S3Request;
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
 use crate::disk::format::{BlobLabel, FrameEncoder, data_length, encode_header, frames};
 use crate::disk::store::BlobStore;
 use crate::error::{S3Error, S3Result};
-use crate::metadata::keyspace::{
-    self as keys, BlobRecord, KeyPair, KeyspaceError, NodeRecord, ObjectMeta, PartRecord,
-    WriteBatch,
-};
+use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, NodeRecord, WriteBatch};
 use crate::replicas::reader::read_range;
 use crate::time;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http::{Method, Response, StatusCode};
+use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_http::{Body, respond};
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
-use synod_s3_client::signing::sign_outgoing;
+pub use synod_s3_client::backup::BACKUP_PARAM;
+use synod_s3_client::backup::{
+    BackupRequest, BlobRange, BlobRef, HOLD_TTL_MS, READ_BYTES_MAX, READ_RANGES_MAX,
+};
 use synod_s3_placement::{Candidate, Redundancy, choose_holders};
 
-/// The query parameter of a [`BackupRequest`].
-pub const BACKUP_PARAM: &str = "synod-backup";
-/// The maximum number of bytes that one request reads.
-pub const READ_BYTES_MAX: u64 = 4 << 20;
-/// The maximum number of ranges that one request reads.
-pub const READ_RANGES_MAX: usize = 1_000;
 /// The number of blobs that one request reads at the same time.
 const CONCURRENT_READS: usize = 8;
 const REQUEST_BYTES_MAX: usize = 256 << 10;
-/// The time after which a hold ends unless it is renewed, in ms.
-pub const HOLD_TTL_MS: u64 = 30 * 60_000;
 /// A hold begins this much earlier than its backup, to allow for clock skew.
 const HOLD_SKEW_MS: u64 = 10 * 60_000;
 const HOLD_PAGE_SIZE: usize = 500;
-
-/// A blob that an object, a version or an uploaded part refers to.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BlobRef {
-    pub blob: BlobId,
-    /// Its length in bytes.
-    pub size: u64,
-    /// The object's bucket. Empty for a part of an unfinished upload.
-    pub bucket: String,
-    /// The object's key. Empty for a part of an unfinished upload.
-    pub key: String,
-    /// The ID of the multipart upload, and the number of the part.
-    pub upload: Option<(String, u32)>,
-    /// How its data is encrypted, if it is.
-    pub encryption: Option<BlobEncryption>,
-}
-
-/// The encryption record in an encrypted blob's label. It never holds an unsealed key.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BlobEncryption(Encryption);
-
-/// Returns whether the value of this key may refer to blobs.
-pub fn may_refer_to_blobs(key: &[u8]) -> bool {
-    let rest = key.strip_prefix(keys::ROOT.as_bytes()).unwrap_or_default();
-    ["object/", "version/", "part/"].iter().any(|kind| rest.starts_with(kind.as_bytes()))
-}
-
-/// Returns the blobs that a key-value pair refers to. The key must pass [`may_refer_to_blobs`].
-pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String> {
-    let text = String::from_utf8_lossy(key);
-    let invalid = |e: serde_json::Error| format!("the record {text:?} cannot be read: {e}");
-    let rest = text.strip_prefix(keys::ROOT).unwrap_or_default();
-    let (kind, rest) = rest.split_once('/').unwrap_or_default();
-    let (parent, name) = rest.split_once('/').unwrap_or_default();
-    if kind == "part" {
-        let part: PartRecord = serde_json::from_slice(value).map_err(invalid)?;
-        let upload = name.parse::<u32>().ok().map(|number| (parent.to_owned(), number));
-        let (bucket, key, size) = (String::new(), String::new(), part.size);
-        // The encryption key is in the upload's record. Recovery rejects a blob whose label has no
-        // key.
-        let encryption = part.encrypted.then(|| Encryption::Managed { key: String::new() });
-        let encryption = encryption.map(BlobEncryption);
-        let found = part.blob.map(|blob| BlobRef { blob, size, bucket, key, upload, encryption });
-        return Ok(Vec::from_iter(found));
-    }
-    let meta: ObjectMeta = serde_json::from_slice(value).map_err(invalid)?;
-    let name = name.split('\0').next().unwrap_or_default();
-    let pieces = meta.pieces.iter().zip(1_u32..).map(|(&(blob, size), number)| BlobRef {
-        blob,
-        size,
-        bucket: parent.to_owned(),
-        key: name.to_owned(),
-        upload: (!meta.upload.is_empty()).then(|| (meta.upload.clone(), number)),
-        encryption: meta.encryption.as_ref().map(|record| BlobEncryption(record.for_label())),
-    });
-    Ok(pieces.collect())
-}
-
-/// The bytes `from..to` of a blob.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct BlobRange {
-    pub blob: BlobId,
-    /// The length of the whole blob.
-    pub size: u64,
-    /// The first byte.
-    pub from: u64,
-    /// The end, which is exclusive.
-    pub to: u64,
-}
-
-/// The body of `POST /?synod-backup`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BackupRequest {
-    /// Keeps the data of objects that were deleted since a backup began, for [`HOLD_TTL_MS`].
-    Hold {
-        /// Identifies the hold.
-        id: BlobId,
-        /// How long ago the backup began.
-        age_ms: u64,
-    },
-    /// Ends a hold.
-    Release {
-        /// Identifies the hold.
-        id: BlobId,
-    },
-    /// Reads blobs, even of deleted objects. The response is the concatenation of the ranges.
-    Read {
-        /// At most [`READ_RANGES_MAX`], with at most [`READ_BYTES_MAX`] in all.
-        ranges: Vec<BlobRange>,
-    },
-}
 
 /// A backup's hold on the trash. Times are in Unix ms.
 #[derive(Serialize, Deserialize)]
@@ -377,82 +274,46 @@ impl RestoredBlobs {
     }
 }
 
-/// Returns the key of a bucket's record.
-pub fn bucket_key(bucket: &str) -> Vec<u8> {
-    keys::bucket(bucket)
-}
-
-/// Returns the key prefix of a bucket's current objects.
-pub fn object_prefix(bucket: &str) -> Vec<u8> {
-    keys::object(bucket, "")
-}
-
-/// The metadata needed to write an object again through the S3 API.
-pub struct ObjectRecord {
-    pub key: String,
-    /// Its length.
-    pub size: u64,
-    /// The request headers that give it its content type, metadata and tags.
-    pub headers: BTreeMap<String, String>,
-    /// The blobs that hold its data, in order.
-    pub blobs: Vec<BlobId>,
-    /// Whether the blobs hold ciphertext, which cannot be written through the API.
-    pub is_encrypted: bool,
-}
-
-fn encode_pairs<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let pairs = pairs.map(|(name, value)| format!("{}={}", encode(name), encode(value)));
-    pairs.collect::<Vec<_>>().join("&")
-}
-
-impl ObjectRecord {
-    /// Parses a record below [`object_prefix`]. `name` is the rest of its key.
-    pub fn parse(name: &[u8], value: &[u8]) -> Result<ObjectRecord, String> {
-        let key = String::from_utf8_lossy(name).into_owned();
-        let ObjectMeta { size, mut headers, tags, pieces, encryption, .. } =
-            serde_json::from_slice(value)
-                .map_err(|e| format!("the metadata of the object {key:?} cannot be read: {e}"))?;
-        if !tags.is_empty() {
-            let tags = tags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-            headers.insert("x-amz-tagging".into(), encode_pairs(tags));
-        }
-        let blobs = pieces.into_iter().map(|(blob, _)| blob).collect();
-        Ok(ObjectRecord { key, size, headers, blobs, is_encrypted: encryption.is_some() })
-    }
-}
-
-/// A request to a storage node that is not signed yet.
-pub struct UnsignedRequest<'a> {
-    pub method: Method,
-    /// `/BUCKET/KEY`, not encoded.
-    pub path: &'a str,
-    /// The query parameters.
-    pub query: &'a [(&'a str, &'a str)],
-    pub headers: &'a BTreeMap<String, String>,
-    pub body: Bytes,
-}
-
-impl UnsignedRequest<'_> {
-    /// Signs the request for the node at `host`.
-    pub fn sign(&self, key_pair: &KeyPair, host: &str) -> Result<http::Request<Bytes>, String> {
-        let (path, query) = (encode_path(self.path), encode_pairs(self.query.iter().copied()));
-        let uri = if query.is_empty() { path } else { format!("{path}?{query}") };
-        let mut request = http::Request::builder().method(&self.method).uri(uri);
-        for (name, value) in self.headers {
-            request = request.header(name.as_str(), value.as_bytes());
-        }
-        let request = request.header("host", host).body(self.body.clone());
-        let (mut head, body) = request.map_err(|e| e.to_string())?.into_parts();
-        sign_outgoing(&mut head, key_pair, "us-east-1", &body, time::now() / 1_000)?;
-        Ok(http::Request::from_parts(head, body))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::encryption::Encryption;
+    use crate::metadata::keyspace::{ObjectMeta, PartRecord};
     use crate::replicas::connector::PeerConnector;
     use crate::test_nodes::TestCluster;
+    use http::Method;
+    use synod_s3_client::backup::{
+        ObjectRecord, bucket_key, may_refer_to_blobs, object_prefix, referenced_blobs,
+    };
+
+    #[test]
+    fn backups_read_the_keys_and_records_that_the_store_writes() {
+        assert_eq!(
+            [bucket_key("b"), object_prefix("b")],
+            [keys::bucket("b"), keys::object("b", "")]
+        );
+        let blob = BlobId::new(0);
+        let meta = ObjectMeta {
+            size: 4,
+            pieces: vec![(blob, 4)],
+            upload: "u".into(),
+            headers: [("content-type".into(), "a/b".into())].into(),
+            tags: [("t".into(), "1".into())].into(),
+            ..ObjectMeta::default()
+        };
+        let meta = serde_json::to_vec(&meta).unwrap();
+        let read = ObjectRecord::parse(b"x", &meta).unwrap();
+        assert_eq!((read.size, read.blobs), (4, vec![blob]));
+        assert_eq!(Vec::from_iter(read.headers.values()), ["a/b", "t=1"]);
+        let (etag, sums) = Default::default();
+        let part =
+            PartRecord { size: 4, etag, modified: 0, sums, blob: Some(blob), encrypted: false };
+        let part = serde_json::to_vec(&part).unwrap();
+        for (key, record) in [(keys::object("b", "x"), meta), (keys::part("u", 1), part)] {
+            let found = referenced_blobs(&key, &record).unwrap().remove(0);
+            assert_eq!((found.blob, found.size, found.upload), (blob, 4, Some(("u".into(), 1))));
+        }
+    }
 
     async fn send(nodes: &TestCluster, request: &BackupRequest) -> (u16, String) {
         let body = serde_json::to_string(request).unwrap();

@@ -34,7 +34,6 @@ mod workers;
 
 pub use access::ActionDecision;
 pub use api::explain::{ObjectReport, PieceReport, ReplicaReport};
-pub use api::query::encode as encode_name;
 pub use auth::credentials::new_secrets;
 pub use auth::identity::{may_write, user_key_pair};
 pub use disk::blob_id::BlobId;
@@ -43,7 +42,6 @@ pub use metadata::keyspace::{
     ROOT, Snapshot, WorkerState, WriteBatch, bucket_grant_prefix,
 };
 pub use registry::quota::ImageQuota;
-pub use repair::exposure::count_sole_copies;
 pub use repair::quarantine::{
     MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
 };

@@ -8,7 +8,7 @@ use crate::plan::{self, Step};
 use crate::preflight::{self, FirewallArgs};
 use crate::protection::{self, Protection, ProtectionArgs};
 use crate::report::{Outcome, Plan};
-use crate::ssh::Host;
+use crate::ssh::{BinariesArg, Host};
 use crate::{inspect, system};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -73,6 +73,7 @@ pub(crate) struct Options {
 
 /// Arguments of `synod init`.
 #[derive(Args)]
+#[command(mut_arg("binaries", |arg| arg.requires("hosts")))]
 pub struct InitArgs {
     /// Set up these machines through `ssh` instead of this one, and log in. The first three become
     /// voters. =IP chooses the address at which the others reach a machine
@@ -88,6 +89,8 @@ pub struct InitArgs {
     protection: ProtectionArgs,
     #[command(flatten)]
     firewall: FirewallArgs,
+    #[command(flatten)]
+    binaries: BinariesArg,
     /// Only test the paths to the machines that standard input names
     #[arg(long, hide = true)]
     probe: bool,
@@ -134,7 +137,8 @@ impl InitArgs {
             return found(&self.options, protection);
         }
         let (logs_in, context) = (!self.no_login, self.context.as_deref());
-        RemoteInit { mode, protection, firewall: self.firewall, logs_in, context }.run(&self.hosts)
+        RemoteInit { mode, protection, firewall: self.firewall, logs_in, context }
+            .run(&self.hosts, &self.binaries)
     }
 }
 

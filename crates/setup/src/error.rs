@@ -9,6 +9,8 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 /// The reason that a command of this crate failed.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Error {
+    /// This program lacks the servers that it would install.
+    OnlyClient,
     NotRoot,
     NoSystemd,
     /// Another run holds the machine's lock.
@@ -71,6 +73,10 @@ fn list<T: ToString>(items: &[T], separator: &str) -> String {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Error::OnlyClient => f.write_str(
+                "this program is only the client, and cannot run this computer as a part of a cluster: \
+                 name other machines, as USER@HOST, or install the whole program (docs/operate/client.md)",
+            ),
             Error::NotRoot => f.write_str("this command adds system users and services: run it as root"),
             Error::NoSystemd => f.write_str(
                 "this machine does not run systemd: start `synod server`, `synod worker` and `synod \

@@ -42,6 +42,8 @@ enum MachineCommand {
         #[command(flatten)]
         firewall: FirewallArgs,
         #[command(flatten)]
+        binaries: ssh::BinariesArg,
+        #[command(flatten)]
         consent: Consent,
     },
     /// Move a machine's tasks away, and take away its vote and its credentials
@@ -55,6 +57,8 @@ enum MachineCommand {
         host: String,
         #[command(flatten)]
         firewall: FirewallArgs,
+        #[command(flatten)]
+        binaries: ssh::BinariesArg,
     },
     /// Reboot machines through `ssh`, each once the cluster has recovered from the last
     Reboot(RebootArgs),
@@ -112,7 +116,7 @@ pub struct RemoteInit<'a> {
 }
 
 impl RemoteInit<'_> {
-    pub fn run(self, destinations: &[String]) -> Result {
+    pub fn run(self, destinations: &[String], binaries: &ssh::BinariesArg) -> Result {
         let parsed = destinations.iter().map(|one| parse_destination(one));
         let parsed = parsed.collect::<Result<Vec<_>>>()?;
         if parsed.windows(2).any(|pair| pair[0].1.is_some() != pair[1].1.is_some()) {
@@ -121,7 +125,7 @@ impl RemoteInit<'_> {
             ));
         }
         self.context.map(context::check_name).transpose()?;
-        ssh::with_copies(destinations, |hosts| self.set_up(hosts))
+        ssh::with_copies(destinations, binaries, |hosts| self.set_up(hosts))
     }
 
     fn set_up(self, hosts: &[Host]) -> Result {
@@ -185,9 +189,11 @@ impl MachineArgs {
             MachineCommand::List(args) => {
                 system::block_on(args.run(connect))?.map_err(Error::Cluster)
             }
-            MachineCommand::Add { host, firewall, consent } => {
+            MachineCommand::Add { host, firewall, binaries, consent } => {
                 let mode = consent.mode(connect.is_json());
-                ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], firewall, mode))
+                ssh::with_copies(&[host], &binaries, |hosts| {
+                    replace(connect, None, &hosts[0], firewall, mode)
+                })
             }
             MachineCommand::Reboot(args) => args.run(connect),
             MachineCommand::Remove(old) => {
@@ -200,11 +206,11 @@ impl MachineArgs {
                 mode.confirm()?;
                 removal.carry_out(mode)
             }
-            MachineCommand::Replace { old, host, firewall } => {
+            MachineCommand::Replace { old, host, firewall, binaries } => {
                 let mode = old.consent.mode(connect.is_json());
                 // A refusal need not wait for the copy.
                 Removal::plan(connect, &old.name, old.leave_volumes)?;
-                ssh::with_copies(&[host], |hosts| {
+                ssh::with_copies(&[host], &binaries, |hosts| {
                     replace(connect, Some(&old), &hosts[0], firewall, mode)
                 })
             }

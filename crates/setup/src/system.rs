@@ -61,6 +61,9 @@ pub fn write(path: &str, mut content: impl Read, mode: u32, owner: Option<u32>) 
 /// Checks that this process may change the machine, and keeps other runs out until the file is closed.
 /// It waits for another run, because one that has lost its SSH connection goes on by itself.
 pub fn take_machine() -> Result<File> {
+    if !cfg!(feature = "server") {
+        return Err(Error::OnlyClient);
+    }
     if !rustix::process::geteuid().is_root() {
         return Err(Error::NotRoot);
     }

@@ -10,7 +10,6 @@ use super::signals::Signals;
 use crate::CliResult;
 use clap::Args;
 use rustix::process::{Pid, Signal, getppid};
-use std::ffi::CString;
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::CommandExt;
@@ -42,7 +41,8 @@ pub struct WatchdogArgs {}
 impl WatchdogArgs {
     /// Guards a command until its holder exits or its deadline passes.
     pub async fn run(self) -> CliResult {
-        let _ = CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
+        #[cfg(target_os = "linux")]
+        let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
         let holder = getppid();
         // Ignore termination signals meant for the command; the watchdog must outlive it.
         let _signals = Signals::listen()?;
@@ -163,6 +163,11 @@ pub struct Watchdog {
 impl Watchdog {
     /// Starts a watchdog and sends it the initial deadline.
     pub fn start(session: Option<&Session>) -> CliResult<Watchdog> {
+        if !cfg!(target_os = "linux") {
+            return Err(
+                "running a program under a lock, a leadership or a registration needs Linux".into(),
+            );
+        }
         // `/proc/self/exe` works even if the binary was replaced. The name and command line omit
         // `synod`, so that killing all holders by that name does not kill the watchdog.
         let mut command = Command::new("/proc/self/exe");

@@ -1,55 +1,24 @@
-//! The binary's entry point: command definitions, allocator and startup. The commands are
-//! implemented in the `server`, `setup`, `cli`, `cli-tools`, `supervisor` and `bench` crates.
+//! The binary's entry point: command definitions and startup. The commands are implemented in the
+//! `server`, `setup`, `cli`, `cli-backup`, `cli-tools`, `supervisor` and `bench` crates. Without the
+//! feature `server`, the binary is the client, which lacks the modules `servers` and `task`.
 
 mod cli_compat;
+mod client_limits;
 mod help;
+#[cfg(feature = "server")]
+mod servers;
+#[cfg(feature = "server")]
 mod task;
 
-/// The system allocator costs a tenth of a loaded node's time; see
-/// `docs/decisions/0002-dependencies.md`.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Milliseconds for which freed memory is kept for reuse before it is returned to the OS. Write
-/// buffers fill, flush and are freed within seconds. If they are returned immediately, zeroing the
-/// pages again costs a seventh of a loaded node's time.
-const KEEP_FREED_MS: std::ffi::c_long = 15_000;
-
-/// `mi_option_purge_delay` in mimalloc's `mi_option_t`, which the bindings omit.
-const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-
-#[allow(unsafe_code)]
-fn set_purge_delay() {
-    // SAFETY: sets a number in the allocator's table of options; callable at any time.
-    unsafe {
-        libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREED_MS);
-    }
-}
-
-/// Disables transparent huge pages, which the allocator requests. Zeroing 2 MiB on first touch
-/// stalls the core thread for milliseconds on a VM. With 4 KiB pages, puts use 8% less CPU and
-/// their p99 latency is a third lower.
-#[cfg(target_os = "linux")]
-fn disable_huge_pages() {
-    // This fails harmlessly on a kernel without huge pages.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
-}
-
 use clap::{CommandFactory, Parser, Subcommand};
-use std::collections::BTreeSet;
 use std::process::ExitCode;
-use synod_bench::BenchArgs;
-use synod_cli::{client, hadoop, job, manual, mapreduce, object};
-use synod_cli_tools::{
-    backup, certificate, config, demo, journal, series, sim, snapshot, takeover, up,
-};
-use synod_server::settings::{self, ServerArgs};
-use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
+use synod_cli::{client, job, manual, object};
+use synod_cli_backup as backup;
 use synod_supervisor::{access, note};
 
 /// Run a distributed application, and find out what is wrong with it.
 #[derive(Parser)]
-#[command(name = "synod", version, max_term_width = 100, propagate_version = true)]
+#[command(name = "synod", version = client_limits::VERSION, max_term_width = 100, propagate_version = true)]
 #[command(mut_subcommands(cli_compat::add_synonyms))]
 struct Cli {
     #[command(subcommand)]
@@ -59,10 +28,6 @@ struct Cli {
 #[derive(Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "there is one value for each process")]
 enum Command {
-    /// Run a small shop, break it, and watch Synod find the cause
-    Demo(demo::DemoArgs),
-    /// Start a local cluster, with each node in its own process
-    Up(up::UpArgs),
     /// Set up a secure cluster on this machine, or on several over SSH
     Init(synod_setup::InitArgs),
     /// Add this machine to a cluster, with a token from `synod init`
@@ -73,26 +38,11 @@ enum Command {
     Logout(synod_setup::LogoutArgs),
     /// List the clusters that you are logged in to, or switch between them
     Context(synod_setup::ContextArgs),
-    /// Install this program on a cluster's machines, one at a time
+    /// Install this version on a cluster's machines, one at a time
     Upgrade(synod_setup::UpgradeArgs),
     /// List, add, remove or replace machines
     #[command(aliases = ["machines", "node", "nodes"])]
     Machine(synod_setup::MachineArgs),
-    /// Benchmark any etcd-compatible endpoint
-    Bench(BenchArgs),
-    /// Run a cluster node configured with etcd's flags and ETCD_* variables
-    #[command(disable_help_flag = true, disable_version_flag = true)]
-    Etcd {
-        /// etcd flags; --help lists how each one is handled
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        flags: Vec<String>,
-    },
-    /// Create the cluster file that secures a new cluster; copy it to every node
-    ClusterFile(ClusterFileArgs),
-    /// Issue a user certificate for a cluster that has a cluster file
-    Certificate(certificate::CertificateCommand),
-    /// Validate a prometheus.yml, or translate a zoo.cfg
-    Config(config::ConfigArgs),
     /// Deploy or update a Compose file or a service
     #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
@@ -108,33 +58,10 @@ enum Command {
     /// List, move, copy and recover the volumes that store service data
     #[command(alias = "volumes")]
     Volume(Box<backup::VolumeArgs>),
-    /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
-    #[command(disable_help_flag = true, disable_version_flag = true)]
-    Hadoop {
-        /// Subcommand (jar, fs or version) and its arguments
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        words: Vec<String>,
-    },
-    /// Run your mapper and reducer programs locally, on the cluster or on Spark
-    Mapreduce(mapreduce::MapreduceArgs),
-    /// Run a load balancer for registered services
-    Proxy(ProxyArgs),
-    /// Run a worker node, which runs jobs but does not vote or store keys
-    Worker(WorkerArgs),
     /// Manage S3 object storage: access keys and replicas
     Object(object::ObjectArgs),
-    /// Inspect a node's journal
-    Journal(journal::JournalArgs),
-    /// Work with a node's time series blocks offline
-    Series(series::SeriesArgs),
-    /// Run a seeded fault simulation of a cluster and verify that no data is lost
-    Sim(sim::SimArgs),
     /// Back up all cells, users, secrets, objects and images, and restore them
     Backup(backup::BackupArgs),
-    /// Save, inspect and restore snapshots
-    Snapshot(snapshot::SnapshotArgs),
-    /// Migrate from a running etcd without losing writes
-    Takeover(takeover::TakeoverArgs),
     #[command(flatten)]
     Client(client::ClientCommand),
     /// Print a shell completion script
@@ -143,9 +70,9 @@ enum Command {
     Manual(manual::ManualArgs),
     /// Print the version
     Version,
-    /// Run a cluster node
-    #[command(mut_args(settings::allow_bare_bool))]
-    Server(Box<ServerArgs>),
+    #[cfg(feature = "server")]
+    #[command(flatten)]
+    Servers(servers::Command),
 }
 
 /// Exit code when stdout is closed, the same as after `SIGPIPE`.
@@ -183,22 +110,27 @@ fn unset_empty_env_vars() {
 
 fn main() -> ExitCode {
     unset_empty_env_vars();
-    set_purge_delay();
-    #[cfg(target_os = "linux")]
-    disable_huge_pages();
-    match task::parse(&Vec::from_iter(std::env::args_os())) {
-        Some(command) => {
-            task::run(&command).map_or_else(|e| report_failure(&e), |()| ExitCode::SUCCESS)
+    #[cfg(feature = "server")]
+    {
+        servers::tune_memory();
+        if let Some(command) = task::parse(&Vec::from_iter(std::env::args_os())) {
+            return task::run(&command).map_or_else(|e| report_failure(&e), |()| ExitCode::SUCCESS);
         }
-        None => run_command(),
     }
+    run_command()
 }
 
 /// Not inlined, so that keepers never touch its large stack frame.
 #[inline(never)]
 fn run_command() -> ExitCode {
-    let mut argv =
-        cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    let argv = std::env::args_os();
+    #[cfg(feature = "server")]
+    let argv = synod_cli::hadoop::expand_alias(argv);
+    let mut argv = cli_compat::normalize_args(Vec::from_iter(argv), Cli::command);
+    if let Some(refusal) = client_limits::refusal(&argv) {
+        cli_compat::tip_for_namesake(&argv).into_iter().for_each(note);
+        return report_failure(&refusal);
+    }
     cli_compat::tip_for_user(&argv).into_iter().for_each(note);
     let with_help = help::select(&mut argv);
     let command = match access::parse::<Cli>(
@@ -216,25 +148,14 @@ fn run_command() -> ExitCode {
     };
     cli_compat::tip_for_namesake(&argv).into_iter().for_each(note);
     match &command {
-        Command::Up(_)
-        | Command::Etcd { .. }
-        | Command::Server(_)
-        | Command::Proxy(_)
-        | Command::Worker(_) => {
-            set_private_umask();
-            sd_notify::take_socket();
-        }
-        Command::Demo(args) if args.starts_cluster() => set_private_umask(),
-        Command::Backup(_) | Command::Snapshot(_) | Command::Takeover(_) => set_private_umask(),
+        #[cfg(feature = "server")]
+        Command::Servers(command) => command.prepare_process(),
+        Command::Backup(_) => set_private_umask(),
         Command::Client(command) if command.holds_resource() => {}
         Command::Job(command) if command.holds_resource() => {}
-        // Mappers and reducers may exit before they have read all their input.
-        Command::Mapreduce(_) | Command::Hadoop { .. } => {}
         _ => exit_on_broken_pipe(),
     }
     let result = match command {
-        Command::Demo(args) => demo::run(args),
-        Command::Up(args) => up::run(args),
         Command::Init(args) => args.run().map_err(|e| e.to_string()),
         Command::Join(args) => args.run().map_err(|e| e.to_string()),
         Command::Login(args) => args.run().map_err(|e| e.to_string()),
@@ -242,31 +163,20 @@ fn run_command() -> ExitCode {
         Command::Context(args) => args.run().map_err(|e| e.to_string()),
         Command::Upgrade(args) => args.run().map_err(|e| e.to_string()),
         Command::Machine(args) => args.run().map_err(|e| e.to_string()),
-        Command::Bench(args) => synod_bench::run(args),
-        Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),
-        Command::ClusterFile(args) => args.run(),
-        Command::Certificate(args) => args.run(),
-        Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
         Command::Everyday(command) => command.run(),
         Command::Job(args) => match args.internal() {
+            #[cfg(feature = "server")]
             Some(command) => task::run(command),
+            #[cfg(not(feature = "server"))]
+            Some(_) => Err(client_limits::needs_servers("running a task")),
             None => job::run(*args),
         },
         Command::Application(args) => job::run_application(args),
         Command::Network(args) => job::network::run(args),
         Command::Volume(args) => args.run(),
-        Command::Mapreduce(args) => mapreduce::run(args),
-        Command::Hadoop { words: argv } => hadoop::run(&argv),
-        Command::Proxy(args) => synod_server::run_proxy(args),
-        Command::Worker(args) => synod_server::run_worker(args),
         Command::Object(args) => object::run(args),
-        Command::Journal(args) => journal::run(&args),
-        Command::Series(args) => series::run(&args),
-        Command::Sim(args) => args.run(),
         Command::Backup(args) => backup::run(args),
-        Command::Snapshot(args) => snapshot::run(args),
-        Command::Takeover(args) => takeover::run(args),
         Command::Client(client::ClientCommand::Doctor(ref args))
             if let Some(connect) = args.through_ssh() =>
         {
@@ -279,7 +189,8 @@ fn run_command() -> ExitCode {
             print!("{}", Cli::command().render_version());
             Ok(())
         }
-        Command::Server(args) => synod_server::run_server(&args, &known_env_vars()),
+        #[cfg(feature = "server")]
+        Command::Servers(command) => command.run(),
     };
     result.map_or_else(|e| report_failure(&e), |()| ExitCode::SUCCESS)
 }
@@ -288,10 +199,11 @@ fn run_command() -> ExitCode {
 fn report_failure(error: &str) -> ExitCode {
     note(error);
     access::hint_for(error).into_iter().for_each(note);
-    match synod_server::is_removal(error) {
-        true => synod_server::EXIT_REMOVED.into(),
-        false => ExitCode::FAILURE,
+    #[cfg(feature = "server")]
+    if synod_server::is_removal(error) {
+        return synod_server::EXIT_REMOVED.into();
     }
+    ExitCode::FAILURE
 }
 
 /// Sets the umask so that other local users cannot read keys, values or password hashes.
@@ -299,14 +211,10 @@ fn set_private_umask() {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
 }
 
-/// Returns the environment variables that any command reads.
-fn known_env_vars() -> BTreeSet<String> {
-    synod_server::variables_of(&Cli::command())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     /// An argument with the same id as a global option would be read as that option and crash the
     /// program.

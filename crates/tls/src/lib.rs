@@ -36,6 +36,7 @@ pub use log_limiter::LogLimiter;
 pub use options::{CipherPolicy, TlsOptions};
 pub use peer_certificate::PeerCertificate;
 pub use pem::certified_key;
+pub use pem::read_file;
 pub use provider::provider;
 pub use stream::Stream;
 pub use verify::server_verifier;

@@ -4,6 +4,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, InconsistentKeys};
+use std::io::Read;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -15,7 +17,7 @@ pub(crate) fn decode(bytes: Vec<u8>) -> Vec<u8> {
 }
 
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map(decode).map_err(|e| format!("cannot read {}: {e}", path.display()))
+    read_file(path).map(decode).map_err(|e| format!("cannot read {}: {e}", path.display()))
 }
 
 /// Parses a private key. The error message is meant to follow the file name.
@@ -53,6 +55,20 @@ pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
         rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",
         _ => "unsupported key type: use RSA, ECDSA or Ed25519",
     }
+}
+
+/// Reads a file from its beginning. On macOS, all who open `/dev/fd/N` share one offset, so a second
+/// `std::fs::read` would find the file empty.
+pub fn read_file(path: &Path) -> std::io::Result<Vec<u8>> {
+    let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
+    let metadata = file.metadata()?;
+    if path.starts_with("/dev/fd") && metadata.is_file() {
+        bytes.resize(metadata.len() as usize, 0);
+        file.read_exact_at(&mut bytes, 0)?;
+    } else {
+        file.read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 //! **Invariant**: unpacking writes only at or below the destination. It follows no link there,
 //! whether the stream has created it or not, and creates no device, hard link or setuid file.
 
+use crate::os;
 use rustix::fs::{self, AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
@@ -28,9 +29,9 @@ fn at(path: &Path, error: impl Into<io::Error>) -> io::Error {
 pub struct Descriptors(File);
 
 impl Descriptors {
-    /// Opens them in `/proc`.
+    /// Opens their directory.
     pub fn open() -> io::Result<Descriptors> {
-        File::open("/proc/self/fd").map(Descriptors)
+        File::open(os::DESCRIPTORS).map(Descriptors)
     }
 }
 
@@ -65,7 +66,7 @@ impl Packer {
         out: &mut dyn Write,
         on_skip: &mut dyn FnMut(&Path),
     ) -> io::Result<()> {
-        let top = fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        let top = fs::open(path, os::HANDLE, Mode::empty());
         let top = File::from(top.map_err(|e| at(path, e))?);
         if !top.metadata().is_ok_and(|top| top.is_dir() || top.is_file()) {
             return Err(at(path, io::Error::other("it is neither a file nor a directory")));
@@ -77,7 +78,6 @@ impl Packer {
         archive.get_mut().flush()
     }
 
-    /// `handle` is opened with `O_PATH`, because opening a device for reading could have effects.
     fn add(
         &self,
         archive: &mut Builder<&mut dyn Write>,
@@ -87,17 +87,13 @@ impl Packer {
     ) -> io::Result<()> {
         let (metadata, mut header) = (handle.metadata()?, Header::new_gnu());
         header.set_metadata(&metadata);
-        let open = || {
-            let (number, flags) =
-                (handle.as_raw_fd().to_string(), OFlags::RDONLY | OFlags::CLOEXEC);
-            fs::openat(&self.descriptors.0, number, flags, Mode::empty()).map_err(|e| at(path, e))
-        };
+        let open = || os::reopen(&self.descriptors.0, handle).map_err(|e| at(path, e));
         if metadata.is_file() {
-            let data = Exactly(File::from(open()?).take(metadata.len()));
+            let data = Exactly(open()?.take(metadata.len()));
             return archive.append_data(&mut header, name, data).map_err(|e| at(path, e));
         }
         if metadata.is_symlink() {
-            let target = fs::readlinkat(handle, "", Vec::new())?;
+            let target = os::link_target(handle)?;
             return archive.append_link(&mut header, name, OsStr::from_bytes(target.as_bytes()));
         }
         if !metadata.is_dir() {
@@ -111,11 +107,11 @@ impl Packer {
         for entry in Dir::new(open()?)? {
             let entry = entry?;
             let child = OsStr::from_bytes(entry.file_name().to_bytes());
-            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let (path, name) = (path.join(child), name.join(child));
-            match fs::openat(handle, child, flags, Mode::empty()) {
+            match os::open_entry(handle, child.as_bytes()) {
                 _ if child == "." || child == ".." => {}
-                Ok(child) => self.add(archive, &child.into(), (&path, &name), on_skip)?,
+                Ok(None) => on_skip(&path),
+                Ok(Some(child)) => self.add(archive, &child, (&path, &name), on_skip)?,
                 Err(Errno::NOENT) => {}
                 Err(e) => return Err(at(&path, e)),
             }
@@ -198,7 +194,7 @@ impl Destination {
         entry: &mut Entry<'_, impl Read>,
         descriptors: &Descriptors,
     ) -> io::Result<()> {
-        let mode = Mode::from_raw_mode(entry.header().mode()? & PERMISSIONS);
+        let mode = os::permissions(entry.header().mode()? & PERMISSIONS);
         if entry.header().entry_type() == EntryType::Directory {
             return match fs::mkdirat(dir, name, mode | Mode::RWXU) {
                 Err(Errno::EXIST) => open_dir(dir, name).map(drop),
@@ -238,7 +234,7 @@ fn write_new(
                 fs::openat(dir, name, flags, Mode::RUSR | Mode::WUSR)
             };
             // A file without a name vanishes if this process is killed. Some file systems have none.
-            let unnamed = open(".".as_ref(), OFlags::TMPFILE);
+            let unnamed = os::UNNAMED.map_or(Err(Errno::NOTSUP), |flags| open(".".as_ref(), flags));
             let needs_name = unnamed.is_ok();
             let mut file =
                 File::from(unnamed.or_else(|_| open(name, OFlags::CREATE | OFlags::EXCL))?);

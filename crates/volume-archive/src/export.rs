@@ -1,8 +1,8 @@
 //! Reads directories, and sends what differs from the previous pass.
 
 use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record, at_path};
-use crate::xattrs;
-use rustix::fs::{self, Dir, Mode, OFlags, SeekFrom};
+use crate::{os, xattrs};
+use rustix::fs::{self, Dir, SeekFrom};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{File, Metadata};
@@ -113,7 +113,7 @@ struct Walk<'a, 'b> {
 }
 
 fn reopen(handle: &File) -> io::Result<File> {
-    File::open(xattrs::path_of(handle))
+    File::open(os::path_of(handle)?)
 }
 
 /// Reads until the buffer is full or the file ends.
@@ -163,10 +163,9 @@ impl Walk<'_, '_> {
         for name in names.iter().filter(|name| *name != b"." && *name != b"..") {
             let child =
                 if path.is_empty() { name.clone() } else { [&path[..], b"/", name].concat() };
-            // Opening a device for reading could have effects.
-            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            match fs::openat(handle, &name[..], flags, Mode::empty()) {
-                Ok(handle) => self.visit(&handle.into(), child, depth + 1)?,
+            match os::open_entry(handle, name) {
+                Ok(Some(handle)) => self.visit(&handle, child, depth + 1)?,
+                Ok(None) => {}
                 Err(Errno::NOENT) if !self.pass.is_last => {}
                 Err(e) => return Err(at_path(&child, e.into())),
             }
@@ -197,8 +196,7 @@ impl Walk<'_, '_> {
             previous => previous.and_then(|sent| sent.blocks).filter(|_| metadata.is_file()),
         };
         let file = metadata.is_file().then(|| reopen(handle)).transpose()?;
-        let target =
-            metadata.is_symlink().then(|| fs::readlinkat(handle, "", Vec::new())).transpose()?;
+        let target = metadata.is_symlink().then(|| os::link_target(handle)).transpose()?;
         let attributes = Attributes {
             mode: metadata.mode(),
             uid: metadata.uid(),

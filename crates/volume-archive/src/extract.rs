@@ -1,7 +1,7 @@
 //! Applies a stream to new directories, which nothing else may use meanwhile.
 
 use crate::format::{Attributes, Decoder, Record, at_path, damaged};
-use crate::xattrs;
+use crate::{os, xattrs};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
@@ -26,8 +26,9 @@ pub fn extract(
             Tree { root: File::open(dir)?, dirs: BTreeMap::new(), file: None },
         );
     }
-    let sync =
-        |trees: &BTreeMap<_, Tree>| trees.values().try_for_each(|tree| fs::syncfs(&tree.root));
+    let sync = |trees: &BTreeMap<_, Tree>| {
+        trees.values().try_for_each(|tree| os::sync_file_system(&tree.root))
+    };
     let (mut decoder, mut current) = (Decoder::new(input)?, Vec::new());
     loop {
         match decoder.read()? {
@@ -78,7 +79,7 @@ impl Place<'_> {
     fn remove(&self) -> io::Result<()> {
         match self.kind()? {
             Some(FileType::Directory) => {
-                let dir = PathBuf::from(xattrs::path_of(&self.dir));
+                let dir = os::path_of(&self.dir)?;
                 std::fs::remove_dir_all(dir.join(OsStr::from_bytes(self.name)))
             }
             Some(_) => Ok(fs::unlinkat(&self.dir, self.name, AtFlags::empty())?),
@@ -93,17 +94,17 @@ impl Place<'_> {
 
     /// Creates a symbolic link, a FIFO or a device.
     fn create_special(&self, attributes: &Attributes) -> io::Result<()> {
-        let (Place { dir, name }, kind) = (self, FileType::from_raw_mode(attributes.mode));
+        let (Place { dir, name }, kind) = (self, os::file_type(attributes.mode));
         if kind == FileType::Symlink {
             fs::symlinkat(&attributes.target[..], dir, *name)?;
         } else {
-            fs::mknodat(dir, *name, kind, Mode::empty(), attributes.device)?;
+            os::create_node(dir, name, kind, attributes.device)?;
         }
         let (uid, gid) = owner(attributes);
         if_permitted(fs::chownat(dir, *name, uid, gid, AtFlags::SYMLINK_NOFOLLOW))?;
         if kind != FileType::Symlink {
-            xattrs::replace(&self.open_file(OFlags::PATH)?, &attributes.xattrs)?;
-            fs::chmodat(dir, *name, Mode::from_raw_mode(attributes.mode), AtFlags::empty())?;
+            xattrs::replace(&self.open_file(os::HANDLE)?, &attributes.xattrs)?;
+            fs::chmodat(dir, *name, os::permissions(attributes.mode), AtFlags::empty())?;
         }
         Ok(fs::utimensat(dir, *name, &times(attributes), AtFlags::SYMLINK_NOFOLLOW)?)
     }
@@ -160,7 +161,7 @@ impl Tree {
     }
 
     fn create(&mut self, path: &[u8], attributes: Attributes) -> io::Result<()> {
-        match FileType::from_raw_mode(attributes.mode) {
+        match os::file_type(attributes.mode) {
             FileType::Directory => {
                 if !path.is_empty() && self.place(path)?.kind()? != Some(FileType::Directory) {
                     let Place { dir, name } = self.clear(path)?;
@@ -222,6 +223,6 @@ fn set_attributes(file: &File, attributes: &Attributes) -> io::Result<()> {
     let (uid, gid) = owner(attributes);
     if_permitted(fs::fchown(file, uid, gid))?;
     xattrs::replace(file, &attributes.xattrs)?;
-    fs::fchmod(file, Mode::from_raw_mode(attributes.mode))?;
+    fs::fchmod(file, os::permissions(attributes.mode))?;
     Ok(fs::futimens(file, &times(attributes))?)
 }

@@ -15,6 +15,7 @@ pub mod copy;
 mod export;
 mod extract;
 mod format;
+mod os;
 pub mod tar_reader;
 mod tarball;
 #[cfg(test)]

@@ -2,8 +2,9 @@
 //! modes survive without root.
 
 use crate::format::{Attributes, BLOCK_BYTES, Decoder, Encoder, Record, at_path, damaged};
+use crate::os::{file_type, major, makedev, minor, mode_of};
 use crate::tar_reader::{Entry, TarReader, XATTR_PREFIX};
-use rustix::fs::{FileType, major, makedev, minor};
+use rustix::fs::FileType;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -59,7 +60,7 @@ fn attributes_of(entry: &Entry, kind: FileType) -> io::Result<Attributes> {
     let unescape = |name: &str| name.replace("%3D", "=").replace("%25", "%").into_bytes();
     let xattrs = entry.xattrs.iter().map(|(name, value)| (unescape(name), value.clone()));
     Ok(Attributes {
-        mode: kind.as_raw_mode() | entry.mode,
+        mode: mode_of(kind, entry.mode),
         uid: entry.uid,
         gid: entry.gid,
         modified: (entry.mtime, 0),
@@ -100,7 +101,7 @@ impl Importer<'_> {
         let slashes = (0..path.len()).filter(|at| path[*at] == b'/');
         for end in std::iter::once(0).chain(slashes) {
             if self.dirs.insert(path[..end].into()) {
-                let mode = FileType::Directory.as_raw_mode() | 0o755;
+                let mode = mode_of(FileType::Directory, 0o755);
                 self.send(&Record::Entry(
                     path[..end].into(),
                     Attributes { mode, xattrs: Vec::new(), ..child.clone() },
@@ -224,7 +225,7 @@ impl Spooled {
                 Record::End => return Ok(this),
                 Record::Volume(_) | Record::Checkpoint => {}
                 Record::Entry(path, attributes) => {
-                    if FileType::from_raw_mode(attributes.mode) != FileType::Directory {
+                    if file_type(attributes.mode) != FileType::Directory {
                         this.remove(&path);
                     }
                     current = this.inodes.len();
@@ -276,7 +277,7 @@ impl Spooled {
         for (path, number) in paths {
             let (inode, mut header) = (&self.inodes[*number], Header::new_gnu());
             let Attributes { mode, uid, gid, modified, device, target, .. } = &inode.attributes;
-            let kind = KINDS.iter().find(|kinds| kinds.1 == FileType::from_raw_mode(*mode));
+            let kind = KINDS.iter().find(|kinds| kinds.1 == file_type(*mode));
             let kind = kind.ok_or_else(|| damaged("unknown kind of file"))?.0;
             header.set_entry_type(kind);
             header.set_mode(mode & PERMISSIONS);

@@ -3,22 +3,18 @@
 
 use crate::extract::if_permitted;
 use crate::format::{XATTRS_MAX, is_portable_xattr};
+use crate::os::path_of;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{self, XattrFlags};
 use rustix::io::Errno;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::path::Path;
 
 /// Linux's limit on a value, and on the list of names.
 const BYTES_MAX: usize = 64 << 10;
 
-/// Returns a path to the file that a handle refers to, even if its name now leads elsewhere.
-pub(crate) fn path_of(handle: &File) -> String {
-    format!("/proc/self/fd/{}", handle.as_raw_fd())
-}
-
-fn names(path: &str) -> io::Result<Vec<Vec<u8>>> {
+fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // rustix caps the result at the buffer's length, so an empty buffer cannot ask for the size.
     let mut list = Vec::with_capacity(BYTES_MAX);
     match fs::listxattr(path, spare_capacity(&mut list)) {
@@ -33,7 +29,7 @@ fn names(path: &str) -> io::Result<Vec<Vec<u8>>> {
 }
 
 pub(crate) fn read(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
-    let (path, mut found) = (path_of(file), Vec::new());
+    let (path, mut found) = (path_of(file)?, Vec::new());
     let names = names(&path)?;
     if names.len() as u64 > XATTRS_MAX {
         return Err(io::Error::other(format!("it has more than {XATTRS_MAX} extended attributes")));
@@ -51,7 +47,7 @@ pub(crate) fn read(file: &File) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
 
 /// Also removes those of an earlier pass, and an ACL that the file has inherited.
 pub(crate) fn replace(file: &File, xattrs: &[(Vec<u8>, Vec<u8>)]) -> io::Result<()> {
-    let path = path_of(file);
+    let path = path_of(file)?;
     names(&path)?.iter().try_for_each(|name| fs::removexattr(&path, &name[..]))?;
     let mut xattrs = Vec::from_iter(xattrs.iter().filter(|(name, _)| is_portable_xattr(name)));
     // An ACL can take away the permission to set the others.

@@ -132,7 +132,7 @@ impl RulesArgs {
             RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
             RulesCommand::Test { files } => rules::test(&files),
             RulesCommand::Shipped => {
-                print!("{}", synod_monitor::BUILTIN_ALERTS.1);
+                print!("{}", synod_monitor_rules::BUILTIN_ALERTS.1);
                 Ok(())
             }
         }

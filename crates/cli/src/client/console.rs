@@ -158,18 +158,23 @@ impl Relay {
 }
 
 fn open_browser(link: &str) {
+    let is_mac = cfg!(target_os = "macos");
+    let opener = if is_mac { "open" } else { "xdg-open" };
     // Without a display, xdg-open would start a text browser in this terminal.
-    if ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().all(|name| std::env::var_os(name).is_none())
+    if !is_mac
+        && ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"]
+            .iter()
+            .all(|name| std::env::var_os(name).is_none())
     {
         return;
     }
-    let mut command = Command::new("xdg-open");
+    let mut command = Command::new(opener);
     command.arg(link).env_remove("SYNOD_CREDENTIAL").stdin(Stdio::null()).stdout(Stdio::null());
     // Ctrl-C must not close a browser that this starts.
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     std::thread::spawn(move || {
         if !command.stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
-            note("xdg-open cannot start a browser: open the link yourself");
+            note(&format!("{opener} cannot start a browser: open the link yourself"));
         }
     });
 }

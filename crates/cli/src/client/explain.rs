@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
-use synod_diagnose_collector::load_timeline;
 use synod_supervisor::{printable, scoped};
 
 /// Number of preceding events to show.
@@ -200,7 +199,7 @@ impl ExplainArgs {
         let mut recent = None;
         let mut diagnosis = match (&self.data_dir, self.at) {
             (Some(dir), _) if self.changes => {
-                serde_json::json!(load_timeline(&recorder_dir(dir)?).all())
+                serde_json::json!(load_timeline(&recorder_dir(dir)?)?.all())
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
             (Some(dir), time_ms) => diagnose_records(dir, time_ms.unwrap_or(u64::MAX))?,
@@ -326,7 +325,10 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
     events.reverse();
     let findings = last_report.map(|record| record.findings.clone()).unwrap_or_default();
     let mut diagnosis = analyze_with(nodes, &services, &findings);
-    load_timeline(&recorder).attach_suspects(&mut diagnosis, last.at_ms);
+    match load_timeline(&recorder) {
+        Ok(timeline) => timeline.attach_suspects(&mut diagnosis, last.at_ms),
+        Err(reason) => synod_supervisor::note(&format!("warning: {reason}")),
+    }
     let mut diagnosis = serde_json::json!(diagnosis);
     diagnosis["by"] = last.recorded_by.clone().into();
     diagnosis["at_ms"] = last.at_ms.into();
@@ -433,6 +435,15 @@ pub(super) fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> S
         out += &format!("  {}  {}\n", format_date(*time_ms), printable(event));
     }
     out
+}
+
+/// Reads the changes that a node has recorded.
+fn load_timeline(recorder: &Path) -> CliResult<synod_diagnose::Timeline> {
+    let file = recorder.join(synod_diagnose_recorder::TIMELINE_FILE);
+    match std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Default::default()),
+        read => read.map_err(|e| format!("cannot read the changes in {}: {e}", file.display())),
+    }
 }
 
 #[cfg(test)]

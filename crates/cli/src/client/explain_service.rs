@@ -7,11 +7,11 @@ use super::{ConnectArgs, table, top_service};
 use crate::CliResult;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use synod_api_records::usage::{StatementUsage, Statements};
 use synod_client::Change;
 use synod_diagnose::{
     Cause, INCIDENT_NOTES, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX, ReportedCause, ServiceVerdict,
 };
-use synod_diagnose_services::{StatementUsage, Statements};
 use synod_supervisor::{line, printable};
 
 /// The number of latest changes shown.

@@ -5,7 +5,7 @@ use crate::CliResult;
 use clap::Args;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
-use synod_monitor::NODE;
+use synod_monitor_rules::NODE;
 use synod_supervisor::line;
 
 /// Default number of steps in a range query, chosen to fit one line.

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use synod_api_records::routes::{NO_PROBE, ROUTES, RouteTarget, certificate_key, route_key};
 use synod_client::{Client, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::JobClient;
-use synod_proxy::{NO_PROBE, ROUTES, RouteTarget, certificate_key, route_key};
 use synod_supervisor::note;
 
 /// Arguments of `synod route`.

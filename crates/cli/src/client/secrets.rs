@@ -4,8 +4,8 @@ use super::ConnectArgs;
 use super::node_http::{HedgeFailure, get_hedged};
 use crate::CliResult;
 use clap::{Args, Subcommand};
+use synod_api_records::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_client::http::text_of;
-use synod_kv_services::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_supervisor::access::access;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;

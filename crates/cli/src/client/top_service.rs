@@ -3,8 +3,7 @@
 use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
 use crate::CliResult;
-use synod_diagnose_services::peers::PeerUsage;
-use synod_diagnose_services::{CallUsage, InstanceUsage, ServiceUsage, USAGE_PATH};
+use synod_api_records::usage::{CallUsage, InstanceUsage, PeerUsage, ServiceUsage, USAGE_PATH};
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::printable;
 

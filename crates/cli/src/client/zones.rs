@@ -2,7 +2,7 @@
 
 use super::ConnectArgs;
 use super::node_http::get_json;
-use synod_diagnose_services::{ZONES_PATH, ZoneLoss, ZoneReport};
+use synod_api_records::zones::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_supervisor::printable;
 
 /// Maximum number of services listed per zone in text output.
@@ -54,7 +54,7 @@ pub(super) fn format(report: &ZoneReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_s3::ObjectLoss;
+    use synod_s3_client::admin::ObjectLoss;
 
     #[test]
     fn each_zone_shows_its_quorum_objects_and_services() {

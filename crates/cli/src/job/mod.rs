@@ -42,6 +42,7 @@ pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use drain::drain_node;
 pub use everyday::EverydayCommand;
+#[cfg(feature = "server")]
 pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;
 use spec_args::JobSpecArgs;

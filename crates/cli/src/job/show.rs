@@ -71,7 +71,7 @@ pub(super) fn print_plan(connect: &ConnectArgs, job: &Job, dry_run: &DryRun) {
     }
     let waiting = job.count as usize - dry_run.placements.len();
     if waiting > 0 {
-        line!("{waiting} of {} would wait", crate::mapreduce::count(job.count.into(), "task"));
+        line!("{waiting} of {} would wait", crate::count(job.count.into(), "task"));
     }
     if let (Some(reason), true) = (&dry_run.pending_reason, dry_run.victims.is_empty()) {
         println!("{}", indent(&scoped(&reason.to_string()), "  "));

@@ -15,7 +15,7 @@ use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 pub use job_file::job_name;
 use screen::Screen;
-pub use screen::{OutputStyle, count, log_line};
+pub use screen::{OutputStyle, log_line};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;

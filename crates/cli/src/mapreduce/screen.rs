@@ -1,5 +1,6 @@
 //! Displays a job's progress and result.
 
+pub(super) use crate::count;
 use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -261,10 +262,6 @@ pub fn log_line(logger: &str, message: &str) {
     let (date, time) = now.trim_end_matches('Z').split_once('T').unwrap_or_default();
     let date = date.get(2..).unwrap_or_default().replace('-', "/");
     let _ = writeln!(std::io::stderr(), "{date} {time} INFO {logger}: {message}");
-}
-
-pub fn count(count: u64, noun: &str) -> String {
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 /// Formats a byte count.

@@ -7,7 +7,8 @@ use crate::client::node_http::get_json;
 use hyper::Method;
 use std::time::Duration;
 use synod_client::Client;
-use synod_s3::{KeyPair, NODES, NodeRecord};
+use synod_s3_client::KeyPair;
+use synod_s3_client::cluster::{NODES, NodeRecord};
 
 /// Prefix of every user's access key.
 const USER_KEY_PREFIX: &str = "user-";
@@ -16,7 +17,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
 pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliResult<KeyPair> {
-    match client.get(synod_s3::KEY_PAIR_KEY).await {
+    match client.get(synod_s3_client::records::KEY_PAIR_KEY).await {
         Err(error) if crate::client::routes::is_denied(&error) => {
             get_json(connect, "/synod/objects/key").await
         }
@@ -43,7 +44,7 @@ pub(super) async fn run(
 }
 
 fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
-    pair.access_key.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3::encode_name(user))
+    pair.access_key.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3_client::signing::encode(user))
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.

@@ -4,7 +4,7 @@ use super::Store;
 use crate::CliResult;
 use clap::Args;
 use std::time::{Duration, Instant};
-use synod_s3::{WORKER_PARAM, WorkerCommand, WorkerProgress};
+use synod_s3_client::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 use synod_supervisor::{note, progress::Progress};
 
 /// Polling interval for drain progress. Each poll makes a member read the data records of all

@@ -21,15 +21,6 @@ use synod_kv_coordination::{KEYRING, S3_ACCESS};
 use synod_kv_runtime::{HostView, MemberHandle};
 use synod_kv_state::{AuthStore, Command, KeyValue, Op, PublishedState, TxnRequest};
 
-/// The path at which a node reports and rotates its sealed secrets.
-pub const SECRETS_PATH: &str = "/synod/secrets";
-/// The response when secret files can be written.
-pub const SEALED: &str = "sealed";
-/// A rotation needs this header, which a form on another site cannot send.
-pub const CONFIRM_HEADER: &str = "synod-action";
-/// The query string that forces a rotation when the old key is lost.
-pub const LOST_KEY: &str = "lost-key";
-
 /// The delay between attempts to reach a quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

@@ -5,6 +5,7 @@ use crate::relabel::relabel;
 use crate::scrape::discovery::ADDRESS;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+pub use synod_monitor_rules::NODE;
 use synod_promql::{Labels, format_duration, parse_duration};
 
 /// The label that sets a target's scrape interval. Like the labels below, it comes from the job or
@@ -14,8 +15,6 @@ const TIMEOUT: &str = "__scrape_timeout__";
 pub(crate) const PATH: &str = "__metrics_path__";
 const SCHEME: &str = "__scheme__";
 const PARAM: &str = "__param_";
-/// The discovery label that holds a cluster node's name.
-pub const NODE: &str = "__meta_synod_node";
 /// The discovery label that holds the application of a deployed instance.
 pub const APPLICATION: &str = "__meta_synod_application";
 /// The discovery label that holds the `HOST:PORT/ID` of the relay that leads to an instance's address.

@@ -36,36 +36,14 @@ use rustls::sign::CertifiedKey;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use synod_diagnose::{CERTIFICATES, CertificateRecord};
+pub use synod_api_records::routes::{certificate_file, certificate_key};
+use synod_diagnose::CertificateRecord;
 use tokio_rustls::TlsAcceptor;
 
 /// The directory of Let's Encrypt, the default certificate authority.
 pub const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// The path prefix at which a CA fetches a challenge response; the token follows.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-const HOST_MAX: usize = 253;
-
-/// Returns the key of the record for a route's host, or why no CA would certify that host.
-pub fn certificate_key(route: &str) -> Result<String, String> {
-    let host = without_port(route.split('/').next().unwrap_or_default()).to_ascii_lowercase();
-    let is_label = |label: &str| {
-        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-    };
-    let is_address = host.parse::<std::net::IpAddr>().is_ok();
-    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address
-    {
-        return Err(format!(
-            "cannot get a certificate for {host:?}: expected a domain name such as shop.example.com"
-        ));
-    }
-    Ok(format!("{CERTIFICATES}{host}"))
-}
-
-/// Returns the name of the cluster's file with a host's certificate and private key. No
-/// application's name begins with a dot, so no application's role covers it.
-pub fn certificate_file(host: &str) -> String {
-    format!(".acme/certificate/{host}")
-}
 
 /// A certificate that is ready for handshakes.
 #[derive(Debug)]

@@ -19,9 +19,9 @@ use crate::metadata::versioning::{require_version, update_version};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
-use serde::{Deserialize, Serialize};
 use synod_http::Body;
 use synod_kv_coordination::txn::{key_exists, mod_revision_eq};
+pub use synod_s3_client::admin::ActionDecision;
 
 /// S3's size limit for a policy. An ACL with 100 grants is smaller.
 const MAX_DOCUMENT_BYTES: usize = 20 << 10;
@@ -31,17 +31,6 @@ const CANNED_ACL_HEADER: &str = "x-amz-acl";
 const OWNER_FULL_CONTROL: &str = "bucket-owner-full-control";
 /// The actions that `explain` reports on.
 const EXPLAINED_ACTIONS: [&str; 3] = ["GetObject", "PutObject", "DeleteObject"];
-
-/// An authorization decision for one action on an object.
-#[derive(Serialize, Deserialize, Debug)]
-pub struct ActionDecision {
-    /// The policy action name.
-    pub action: String,
-    /// Whether the action is allowed.
-    pub allowed: bool,
-    /// The deciding rule.
-    pub rule: String,
-}
 
 /// Returns a user's permissions on the requested object. An empty name means anonymous.
 pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<ActionDecision>> {

@@ -20,6 +20,7 @@ use http::{HeaderMap, Response};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use synod_http::Body;
+pub use synod_s3_client::records::{Encryption, KEY_BYTES};
 
 const SETTING: &str = "encryption";
 const ALGORITHM: &str = "AES256";
@@ -28,46 +29,6 @@ const HEADER: &str = "x-amz-server-side-encryption";
 /// source.
 pub const CUSTOMER_KEY_PREFIX: &str = "x-amz-server-side-encryption-customer";
 pub const SOURCE_CUSTOMER_KEY_PREFIX: &str = "x-amz-copy-source-server-side-encryption-customer";
-const KEY_BYTES: usize = 32;
-
-/// How an object's key is obtained. Bytes are in Base64.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Encryption {
-    /// A random key, sealed if the cluster's secrets are.
-    Managed { key: String },
-    /// The key is derived from the client's key and `salt`. `check` verifies that the client's key
-    /// is correct.
-    Customer { salt: String, check: String },
-}
-
-impl Encryption {
-    /// Returns the record to store in the label of the object's files, so that the object can be
-    /// recovered from them. An unsealed key is omitted.
-    pub fn for_label(&self) -> Encryption {
-        match self {
-            Encryption::Managed { key } if decode(key).is_none_or(|key| key.len() == KEY_BYTES) => {
-                Encryption::Managed { key: String::new() }
-            }
-            other => other.clone(),
-        }
-    }
-
-    /// Returns whether this cluster has what it needs to obtain the key.
-    pub fn can_unlock(&self, ctx: &StoreContext) -> bool {
-        match self {
-            Encryption::Managed { key } => {
-                decode(key).is_some_and(|sealed| ctx.keys.open_key(&sealed).is_ok())
-            }
-            Encryption::Customer { .. } => true,
-        }
-    }
-
-    /// Returns whether this record came from a label that omits the key.
-    pub fn lacks_key(&self) -> bool {
-        matches!(self, Encryption::Managed { key } if key.is_empty())
-    }
-}
 
 /// An object's key, with the record from which it is obtained.
 pub struct Unlocked {
@@ -84,6 +45,16 @@ impl Unlocked {
             md5.copy_from_slice(&keyed.as_ref()[..16]);
         }
         md5
+    }
+}
+
+/// Returns whether this cluster has what it needs to obtain the key.
+pub fn can_unlock(encryption: &Encryption, ctx: &StoreContext) -> bool {
+    match encryption {
+        Encryption::Managed { key } => {
+            decode(key).is_some_and(|sealed| ctx.keys.open_key(&sealed).is_ok())
+        }
+        Encryption::Customer { .. } => true,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reports the location and health of an object's replicas and shards.
 
-use crate::access::{self, ActionDecision};
+use crate::access::{self};
 use crate::api::router::S3Request;
 use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::require_bucket;
@@ -9,58 +9,12 @@ use crate::metadata::versioning::require_version;
 use crate::{replicas::peer_server, time};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use serde::{Deserialize, Serialize};
 use synod_http::Body;
+pub use synod_s3_client::admin::{ObjectReport, PieceReport, ReplicaReport};
 use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
 
 /// The maximum number of pieces checked, since every holder reads each in full.
 const PIECES_MAX: usize = 100;
-
-/// A diagnostic report on an object.
-#[derive(Serialize, Deserialize, Debug)]
-pub struct ObjectReport {
-    /// The size in bytes.
-    pub size: u64,
-    /// The ETag, without quotes.
-    pub etag: String,
-    /// The modification time, as in `1994-11-06T08:49:37.000Z`.
-    pub modified: String,
-    /// The keyspace revision of the last write.
-    pub revision: i64,
-    /// The total number of pieces, which may exceed those listed.
-    pub count: usize,
-    /// The pieces, in order.
-    pub pieces: Vec<PieceReport>,
-    /// A user's permissions on the object, with the deciding rules.
-    #[serde(default)]
-    #[serde(rename = "rights")]
-    pub permissions: Vec<ActionDecision>,
-}
-
-/// One piece of an object's bytes.
-#[derive(Serialize, Deserialize, Debug)]
-pub struct PieceReport {
-    /// The blob ID, which is also the file name.
-    pub blob: String,
-    /// The size in bytes.
-    pub size: u64,
-    /// A human-readable health summary.
-    pub verdict: String,
-    /// One entry per assigned holder.
-    pub copies: Vec<ReplicaReport>,
-}
-
-/// One replica or shard of a piece.
-#[derive(Serialize, Deserialize, Debug)]
-pub struct ReplicaReport {
-    /// The holder's name.
-    pub node: String,
-    /// `whole`, `missing`, `damaged` or `unknown`.
-    pub state: String,
-    /// The reason for the state.
-    #[serde(rename = "why")]
-    pub reason: String,
-}
 
 /// Has all holders verify the object's files, and returns the report.
 pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {

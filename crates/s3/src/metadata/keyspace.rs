@@ -36,6 +36,7 @@ use synod_kv_coordination::txn::{change_if, delete, put};
 use synod_kv_state::{AuthStore, Compare, KeyRange, TxnRequest};
 pub use synod_s3_client::KeyPair;
 pub use synod_s3_client::cluster::{Location, NodeRecord, WorkerState, is_default};
+pub use synod_s3_client::records::{BlobRecord, KEY_PAIR_KEY, ROOT};
 
 /// A boxed future for a keyspace operation.
 pub type KeyspaceFuture<'a, T> =
@@ -188,10 +189,6 @@ pub fn decode<T: DeserializeOwned>(pair: &KvPair) -> Result<T, KeyspaceError> {
         .map_err(|e| KeyspaceError::Corrupt(format!("{:?}: {e}", key())))
 }
 
-/// The prefix of all object store keys.
-pub const ROOT: &str = "synod/s3/";
-/// The key of the [`KeyPair`] record.
-pub const KEY_PAIR_KEY: &str = synod_kv_coordination::S3_ACCESS;
 /// The key of the [`ClusterSecret`] record.
 pub const SECRET_KEY: &str = synod_kv_coordination::S3_SECRET;
 
@@ -475,28 +472,6 @@ impl PartRecord {
     pub fn data_size(&self) -> u64 {
         data_size(self.size, self.encrypted)
     }
-}
-
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct BlobRecord {
-    pub size: u64,
-    /// The replica holders, or the shard holders in shard order.
-    pub nodes: Vec<String>,
-    /// The number of data shards; the rest are parity. 1 means plain replication.
-    #[serde(default = "one", skip_serializing_if = "is_one")]
-    #[serde(rename = "data")]
-    pub data_shards: usize,
-    /// The object's bucket and key, if they differ from those that the blob was written for.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub object: Option<(String, String)>,
-}
-
-fn one() -> usize {
-    1
-}
-
-fn is_one(data: &usize) -> bool {
-    *data == 1
 }
 
 #[cfg(test)]

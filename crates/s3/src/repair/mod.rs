@@ -1,7 +1,6 @@
 //! Background work: repair, scrubbing, garbage collection, expiration and recovery.
 
 pub(crate) mod expiration;
-pub(crate) mod exposure;
 pub(crate) mod gc;
 pub(crate) mod integrity;
 pub(crate) mod lost_nodes;

@@ -19,70 +19,14 @@ use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_http::{Body, respond};
+pub use synod_s3_client::admin::{
+    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+};
 
 /// A node ends its page after the subdirectory in which it reaches this many files.
 const PAGE_FILES: usize = 2_000;
 /// Enough for the 10,000 parts of the largest upload.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of blobs per discard request.
-pub const MAX_DISCARD_BLOBS: usize = DELETE_BATCH_SIZE;
-
-/// An operator's request: the body of `POST /?synod-quarantine`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum QuarantineRequest {
-    /// Lists one [`QuarantinePage`].
-    List {
-        /// 0, or the previous page's `next`.
-        from: u8,
-    },
-    /// Recovers an object from blobs; the response is a [`crate::RecoveredObject`].
-    Recover {
-        /// The object's pieces, in order.
-        blobs: Vec<BlobId>,
-        /// An existing bucket to use instead of the one in the headers.
-        #[serde(rename = "into")]
-        bucket: Option<String>,
-        /// Whether an object with the same key is replaced.
-        replace: bool,
-    },
-    /// Deletes the files of blobs on all nodes; the response is their number.
-    Discard {
-        /// At most [`MAX_DISCARD_BLOBS`].
-        blobs: Vec<BlobId>,
-    },
-}
-
-/// A quarantined blob, as the headers of its files describe it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct QuarantinedBlob {
-    /// The name of its files.
-    pub blob: BlobId,
-    /// Empty if all headers are damaged.
-    pub bucket: String,
-    /// The key that it was written for.
-    pub key: String,
-    /// When its upload began, as in `1994-11-06T08:49:37.000Z`.
-    pub written: String,
-    /// Bytes of data; `None` if too little is left to recover it.
-    pub size: Option<u64>,
-    /// The multipart upload that it belongs to, and its part number.
-    pub upload: Option<(String, u32)>,
-    /// The nodes that have a file.
-    pub nodes: Vec<String>,
-}
-
-/// One page of the quarantined blobs of all nodes.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct QuarantinePage {
-    /// The blobs, in no particular order.
-    pub blobs: Vec<QuarantinedBlob>,
-    /// Where the next page begins; `None` after the last one.
-    pub next: Option<u8>,
-    /// The unreachable nodes, each with its error.
-    #[serde(rename = "silent")]
-    pub unreachable: BTreeMap<String, String>,
-}
 
 /// One page of a node's quarantined files.
 #[derive(Debug, Serialize, Deserialize)]
@@ -179,6 +123,8 @@ async fn discard(ctx: &StoreContext, blobs: &[BlobId]) -> S3Result<u64> {
         )))
     }
 }
+
+const _: () = assert!(MAX_DISCARD_BLOBS <= DELETE_BATCH_SIZE, "a discard is one batch");
 
 impl StoreContext {
     async fn is_quarantined(&self, blob: BlobId) -> Result<bool, KeyspaceError> {

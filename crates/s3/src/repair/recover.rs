@@ -3,6 +3,7 @@
 //! The files stay in place: recovery verifies every byte and then writes the records.
 
 use crate::api::checksum::{ChecksumAlgorithm, ChecksumHasher};
+use crate::api::encryption::can_unlock;
 use crate::api::etag::EtagHasher;
 use crate::api::multipart::PARTS_MAX;
 use crate::api::preconditions::Preconditions;
@@ -17,22 +18,11 @@ use crate::repair::quarantine::first_label;
 use crate::{registry, replicas::reader, time};
 use http::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, StatusCode};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
-
-/// An object that was recovered.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RecoveredObject {
-    pub bucket: String,
-    pub key: String,
-    /// Its length in bytes.
-    pub size: u64,
-    /// The number of blobs that it was joined from.
-    pub parts: usize,
-}
+pub use synod_s3_client::admin::RecoveredObject;
 
 fn conflict(message: String) -> S3Error {
     S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
@@ -108,7 +98,7 @@ pub async fn recover(
                  which is missing. Restore a newer backup."
             )));
         }
-        if label.encryption.as_ref().is_some_and(|encryption| !encryption.can_unlock(ctx)) {
+        if label.encryption.as_ref().is_some_and(|encryption| !can_unlock(encryption, ctx)) {
             return Err(conflict(format!(
                 "Cannot decrypt the blob {blob}: its key was sealed after a `synod secrets rotate` \
                  that this cluster does not know of. Restore a newer backup."

@@ -11,47 +11,13 @@ use crate::repair::integrity::IntegrityAudit;
 use crate::time;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
-use serde::{Deserialize, Serialize};
 use synod_http::Body;
+pub use synod_s3_client::admin::ScrubProgress;
 
 /// The maximum number of failures reported by name.
 const MAX_REPORTED_FAILURES: usize = 10;
 /// Object versions per read.
 const VERSION_PAGE_SIZE: usize = 500;
-
-/// A node's scrub progress.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ScrubProgress {
-    /// The request time in Unix ms, or 0 if there was none since the node started.
-    #[serde(rename = "asked")]
-    pub requested_ms: u64,
-    /// The end time in Unix ms, or 0 if the scrub has not ended.
-    #[serde(rename = "ended")]
-    pub ended_ms: u64,
-    /// The number of replicas and shards checked.
-    pub checked: u64,
-    /// The number that were missing or corrupt and have been repaired.
-    #[serde(rename = "made")]
-    pub repaired: u64,
-    /// The number that cannot be repaired yet.
-    pub failed: u64,
-    /// The first failures, each with its object and error.
-    #[serde(rename = "why")]
-    pub errors: Vec<String>,
-}
-
-impl ScrubProgress {
-    /// Resets the progress to start or restart the scrub.
-    pub fn reset(&mut self) {
-        *self = ScrubProgress { requested_ms: self.requested_ms, ..ScrubProgress::default() };
-    }
-
-    /// Returns whether a scrub was requested and has not ended.
-    pub fn is_running(&self) -> bool {
-        self.requested_ms > 0 && self.ended_ms == 0
-    }
-}
 
 impl StoreContext {
     /// Starts a scrub on this node, unless one is running.

@@ -2,16 +2,16 @@
 
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
-use crate::metadata::keyspace::{Location, NodeRecord};
+use crate::metadata::keyspace::NodeRecord;
 use crate::repair::gc::QuarantineTotals;
 use crate::repair::integrity::IntegrityAudit;
 use crate::repair::scrub::ScrubProgress;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+pub use synod_s3_client::admin::{NodeStatus, StorageStatus};
 use tokio::sync::Notify;
 
 /// The maximum number of failed repairs tracked. Further ones count only as missing.
@@ -137,83 +137,6 @@ impl RepairState {
 
     pub fn set_expected(&self, count: u64) {
         self.expected.store(count, Relaxed);
-    }
-}
-
-/// A node's storage status.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StorageStatus {
-    /// The number of replica and shard files.
-    pub copies: u64,
-    /// The total size of these files.
-    pub bytes: u64,
-    /// The disk's size in bytes.
-    pub disk: u64,
-    /// The bytes available to objects.
-    pub free: u64,
-    /// The number of files awaiting repair.
-    pub missing: u64,
-    /// The number of missing files whose repair has failed so far.
-    pub lost: u64,
-    /// The number of late, lost or corrupt files rebuilt since startup.
-    #[serde(rename = "made")]
-    pub rebuilt: u64,
-    /// The bytes rebuilt since startup.
-    #[serde(rename = "made_bytes")]
-    pub rebuilt_bytes: u64,
-    /// The number of files that this node has rebalanced since startup.
-    pub moved: u64,
-    /// The last on-demand scrub.
-    pub scrub: ScrubProgress,
-    /// Files that no record refers to. They stay until an operator decides.
-    pub quarantined: u64,
-    /// Bytes of data in these files.
-    pub quarantined_bytes: u64,
-    /// Quarantined registry files that predate a restore.
-    pub quarantined_image_files: u64,
-    /// Objects whose data this node has found to be lost.
-    pub unreadable: u64,
-    /// The first of these, as `BUCKET/KEY`.
-    pub unreadable_objects: Vec<String>,
-    /// When the node's process opened the store, in Unix ms.
-    pub started_ms: u64,
-}
-
-/// A node's status as seen from another node.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct NodeStatus {
-    pub name: String,
-    /// The URL of the node's object store.
-    pub url: String,
-    /// Whether the node has been unreachable for so long that others rebuild its data.
-    pub lost: bool,
-    /// `None` if the node is unreachable.
-    pub status: Option<StorageStatus>,
-    /// The error if `status` is `None`.
-    #[serde(rename = "why")]
-    pub error: String,
-    /// The node's zone, or empty.
-    pub zone: String,
-    /// The node's rack, or empty.
-    pub rack: String,
-    /// Whether the node is a storage worker, not a member.
-    pub worker: bool,
-    /// Whether the node's data is being moved to other nodes.
-    pub draining: bool,
-}
-
-impl NodeStatus {
-    pub(crate) fn new(
-        name: String,
-        node: NodeRecord,
-        result: Result<StorageStatus, String>,
-    ) -> NodeStatus {
-        let (worker, draining) = (node.worker.is_some(), node.is_draining());
-        let NodeRecord { url, lost, location: Location { zone, rack }, .. } = node;
-        let error = result.as_ref().err().cloned().unwrap_or_default();
-        NodeStatus { name, url, lost, status: result.ok(), error, zone, rack, worker, draining }
     }
 }
 

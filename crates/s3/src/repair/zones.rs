@@ -3,21 +3,12 @@
 use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
 use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, ObjectMeta, Snapshot};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+pub use synod_s3_client::admin::ObjectLoss;
 
 /// The maximum number of objects and versions examined, and of queued repairs read.
 const EXAMINED_MAX: usize = 100_000;
 const PAGE_SIZE: usize = 500;
-
-/// The cost of losing one zone.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ObjectLoss {
-    /// Objects that could no longer be read.
-    pub unreadable: u64,
-    /// Objects that would stay readable, with fewer replicas or shards.
-    pub degraded: u64,
-}
 
 /// The cost of losing each zone that has storage nodes.
 #[derive(Clone, Default, Debug)]

@@ -6,40 +6,12 @@ use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::{self as keys, KeyspaceError, NodeRecord, WriteBatch};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
-use serde::{Deserialize, Serialize};
 use synod_http::{Body, respond};
 use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::{mod_revision_eq, single_key};
+pub use synod_s3_client::admin::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 
-/// The query parameter of a [`WorkerCommand`], whose value is the worker's name.
-pub const WORKER_PARAM: &str = "synod-worker";
 const REQUEST_BYTES_MAX: usize = 1 << 10;
-
-/// The body of `POST /?synod-worker=NAME`. The response is a [`WorkerProgress`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum WorkerCommand {
-    /// Starts moving the worker's data to other nodes.
-    Drain,
-    /// Lets the worker accept new data again.
-    CancelDrain,
-    /// Makes the members retry the remaining moves of a drain.
-    Progress,
-    /// Removes a stopped or revoked worker. Other nodes rebuild what it still holds.
-    Forget,
-}
-
-/// A storage worker's state after a [`WorkerCommand`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct WorkerProgress {
-    /// The worker's name.
-    pub worker: String,
-    /// Whether it is being drained.
-    pub draining: bool,
-    /// The number of replicas and shards that the records list on it.
-    #[serde(rename = "held")]
-    pub blob_count: u64,
-}
 
 fn conflict(message: String) -> S3Error {
     S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)

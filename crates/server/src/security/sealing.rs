@@ -9,14 +9,13 @@ use http::{Method, Response, StatusCode};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
+use synod_api_records::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
 use synod_diagnose::SealingProblem;
 use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::Keyspace;
 use synod_kv_services::access::{CallerContext, run_as_caller};
-use synod_kv_services::sealing::{
-    CONFIRM_HEADER, LOST_KEY, MasterKeys, SEALED, SECRETS_PATH, SealState, Sealer, rotate,
-};
+use synod_kv_services::sealing::{MasterKeys, SealState, Sealer, rotate};
 
 /// Minimum length of a line in a key file, in characters.
 const KEY_CHARS_MIN: usize = 32;

@@ -37,20 +37,25 @@ pub struct Context {
 /// The directory of the contexts.
 pub struct Store(PathBuf);
 
-/// Returns the path of a file that exists only in this process's memory, until the process ends.
-fn memory_file(text: &str) -> Result<PathBuf> {
+/// Returns the path of a file that only this process can reach, until it ends. Linux keeps it in memory.
+fn private_file(text: &str) -> Result<PathBuf> {
     let create = || -> io::Result<PathBuf> {
-        let mut file =
-            File::from(rustix::fs::memfd_create("synod", rustix::fs::MemfdFlags::CLOEXEC)?);
+        #[cfg(target_os = "linux")]
+        let (mut file, dir) = (
+            File::from(rustix::fs::memfd_create("synod", rustix::fs::MemfdFlags::CLOEXEC)?),
+            "/proc/self/fd",
+        );
+        #[cfg(not(target_os = "linux"))]
+        let (mut file, dir): (File, _) = (tempfile::tempfile()?, "/dev/fd");
         file.write_all(text.as_bytes())?;
-        Ok(format!("/proc/self/fd/{}", file.into_raw_fd()).into())
+        Ok(format!("{dir}/{}", file.into_raw_fd()).into())
     };
     create().map_err(io_error("load", "the credential"))
 }
 
 /// Returns the settings with which a credential connects, and the files of its CAs and its identity.
 pub fn open(credential: &Credential) -> Result<(Access, [PathBuf; 2])> {
-    let (ca, identity) = (memory_file(&credential.ca)?, memory_file(&credential.identity)?);
+    let (ca, identity) = (private_file(&credential.ca)?, private_file(&credential.identity)?);
     let access = Access::default().with_tls(&ca, Some((&identity, &identity)));
     let access =
         access.map_err(|e| Error::BadArgument(format!("the credential is damaged: {e}")))?;

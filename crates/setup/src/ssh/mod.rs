@@ -2,15 +2,17 @@
 
 mod mux;
 mod program;
+mod release;
 mod shared;
 pub mod tunnel;
 
+pub use program::BinariesArg;
 pub use shared::SharedConnection;
 
 use crate::error::{Error, Result};
 use crate::layout::BINARY;
 use crate::system::io_error;
-use program::Program;
+use program::{PASS_BINARIES, Program, Programs, VERSION};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader, IsTerminal, Read, Write};
@@ -258,16 +260,8 @@ impl Host {
         name + &self.address_option("--address")
     }
 
-    /// Copies this program, unless it is the installed one.
-    fn upload(&mut self, program: &Program) -> Result {
-        let own = format!("Linux {}", std::env::consts::ARCH);
-        if self.system != own {
-            return Err(self.error(format!(
-                "it runs {}, and this program is built for {own}. Fetching another build is not built: \
-                 copy one there, and run `synod init`, `synod join` or `synod upgrade --this-machine` there",
-                self.system
-            )));
-        }
+    /// Copies a program, unless it is the installed one.
+    fn upload(&mut self, program: &mut Program) -> Result {
         let script = format!(
             "sh -c 'rm -f {UPLOAD}; sha256sum {BINARY} 2>/dev/null; command -v gzip; true'"
         );
@@ -275,20 +269,34 @@ impl Host {
         if found.contains(&program.digest) {
             return Ok(());
         }
-        note(&format!("{}: copy this program", self.destination));
-        let (binary, unpack) = program.open(found.trim_end().ends_with("/gzip"))?;
-        let script = format!("umask 077 && {unpack} >{UPLOAD} && chmod 700 {UPLOAD}");
+        let (name, has_gzip) = (program.name, found.trim_end().ends_with("/gzip"));
+        note(&format!("{}: copy {name}", self.destination));
+        let (binary, unpack) = program.open(has_gzip)?;
+        let script =
+            format!("umask 077 && {unpack} >{UPLOAD} && chmod 700 {UPLOAD} && sha256sum {UPLOAD}");
         self.program = UPLOAD;
-        self.shell(&script, "copy this program", binary)?;
-        let started = self.shell(&format!("{UPLOAD} version"), "start", std::io::empty());
-        started.map(drop).map_err(|_| {
-            self.error(
-                "this program does not start there. If it lacks a library or a version of glibc, use the \
-                 packaged binary (docs/operate/install.md). If the home directory forbids programs, log in \
-                 as another user"
-                    .into(),
-            )
-        })
+        if !self.shell(&script, &format!("copy {name}"), binary)?.contains(&program.digest) {
+            return Err(self.error(format!("the copy of {name} there has the wrong checksum")));
+        }
+        Ok(())
+    }
+
+    /// Checks that the program starts there, and has this one's version.
+    fn check_version(&self, name: &str) -> Result {
+        let command = format!("{} version", self.program);
+        let printed = self.shell(&command, "start", std::io::empty()).map_err(|_| {
+            self.error(format!(
+                "{name} does not start there. If it lacks a library or a version of glibc, {PASS_BINARIES}. \
+                 If the home directory forbids programs, log in as another user"
+            ))
+        })?;
+        match printed.lines().last().unwrap_or_default() {
+            VERSION => Ok(()),
+            other => Err(self.error(format!(
+                "{name} is {other:?}, and this program installs only {VERSION:?}: use a client and binaries \
+                 of the same release"
+            ))),
+        }
     }
 
     /// Makes later commands log in again, because the machine is about to end the connection.
@@ -303,9 +311,10 @@ impl Host {
     }
 }
 
-/// Runs `work` while each machine has a copy of this program.
+/// Runs `work` while each machine has a copy of the program that fits it.
 pub fn with_copies<T>(
     destinations: &[String],
+    binaries: &BinariesArg,
     work: impl FnOnce(&[Host]) -> Result<T>,
 ) -> Result<T> {
     let mut hosts =
@@ -314,8 +323,15 @@ pub fn with_copies<T>(
     for host in &mut hosts {
         host.default_name = crate::plan::qualified_name(&host.host_name, &host_names);
     }
-    let program = Program::read()?;
-    let copied = hosts.iter_mut().try_for_each(|host| host.upload(&program));
+    let mut programs = Programs::new(binaries);
+    // A refusal need not wait for the copies to earlier machines.
+    for host in &hosts {
+        programs.get(&host.system).map_err(|e| host.error(e.to_string()))?;
+    }
+    let copied = hosts.iter_mut().try_for_each(|host| {
+        let program = programs.get(&host.system)?;
+        host.upload(program).and_then(|()| host.check_version(program.name))
+    });
     let result = copied.and_then(|()| work(&hosts));
     for host in hosts.iter().filter(|host| host.program == UPLOAD) {
         if let Err(e) = host.shell(&format!("rm -f {UPLOAD}"), "delete the copy", std::io::empty())

@@ -29,8 +29,10 @@ pub struct UpgradeArgs {
     #[arg(value_name = "USER@HOST")]
     hosts: Vec<String>,
     /// Upgrade only the machine that this command runs on, even if it is not healthy
-    #[arg(long, conflicts_with = "hosts")]
+    #[arg(long, conflicts_with_all = ["hosts", "binaries"])]
     this_machine: bool,
+    #[command(flatten)]
+    binaries: ssh::BinariesArg,
     #[command(flatten)]
     consent: Consent,
     /// Output format
@@ -50,7 +52,7 @@ impl UpgradeArgs {
             let reason = "name the machines, as in `synod upgrade root@a root@b root@c`, or pass --this-machine";
             return Err(Error::BadArgument(reason.into()));
         }
-        ssh::with_copies(&hosts, |hosts| upgrade_all(hosts, mode))
+        ssh::with_copies(&hosts, &self.binaries, |hosts| upgrade_all(hosts, mode))
     }
 }
 

@@ -3,9 +3,9 @@
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::json;
+use synod_api_records::routes::{certificate_file, certificate_key};
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
-use synod_proxy::{certificate_file, certificate_key};
 use synod_supervisor::printable;
 
 fn now_secs() -> i64 {

@@ -77,8 +77,8 @@ pub(super) async fn run(
     architectures: &[String],
 ) -> CliResult<Digest> {
     note(&format!("building {name} with {engine}"));
+    // The engine may run on another machine, so this computer's architecture says nothing about its default.
     let platform = match architectures {
-        [only] if only == std::env::consts::ARCH => None,
         [only] if only == "x86_64" => Some("linux/amd64"),
         [only] if only == "aarch64" => Some("linux/arm64"),
         _ => None,

@@ -99,8 +99,7 @@ pub(super) async fn pin(
         }
     }
     keep_team_names(&registry, project, view);
-    let is_foreign = !architectures.iter().any(|arch| arch == std::env::consts::ARCH);
-    let declared = declared_volumes(&registry, project, is_foreign, timeout).await?;
+    let declared = declared_volumes(&registry, project, timeout).await?;
     synod_compose::add_image_volumes(project, &declared, view);
     let advice = (!reasons.is_empty()).then(|| missing_advice(&registry, &reasons, &commands));
     Ok(Missing { names, advice })
@@ -217,13 +216,10 @@ fn keep_team_names(registry: &Registry, project: &mut Project, view: &JobSnapsho
     }
 }
 
-/// Returns the `VOLUME` paths of each pinned image, by image name. Images are read for this
-/// machine's architecture. If no node has that architecture (`is_foreign`), a failure is a finding
-/// instead of an error.
+/// Returns the `VOLUME` paths of each pinned image, by image name.
 async fn declared_volumes(
     registry: &Registry,
-    project: &mut Project,
-    is_foreign: bool,
+    project: &Project,
     timeout: Duration,
 ) -> CliResult<BTreeMap<String, Vec<String>>> {
     let mut declared = BTreeMap::new();
@@ -241,13 +237,6 @@ async fn declared_volumes(
         match read.map_err(|e| e.to_string())? {
             Ok(paths) => {
                 declared.insert(image.name.clone(), paths);
-            }
-            Err(error) if is_foreign => {
-                let message = format!(
-                    "{}; list those paths in `volumes` to keep their data",
-                    failure(&error)
-                );
-                project.findings.ignore(&format!("services.{}.image", service.name), message);
             }
             Err(error) => return Err(format!("nothing was deployed: {}", failure(&error))),
         }

@@ -3,12 +3,12 @@
 use super::dumps::{Plan, check_owner};
 use super::{Counts, Recovery, files};
 use crate::CliResult;
-use crate::backup::load::Loader;
-use crate::backup::saved::Saved;
+use crate::load::Loader;
+use crate::saved::Saved;
+use synod_api_records::routes::RouteTarget;
 use synod_client::{Change, Condition};
 use synod_jobs::{Job, JobSnapshot};
 use synod_kv_state::KeyValue;
-use synod_proxy::RouteTarget;
 use synod_supervisor::{note, printable};
 
 fn active_spec<'a>(view: &'a JobSnapshot, name: &str) -> Option<&'a Job> {

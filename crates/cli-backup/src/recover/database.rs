@@ -3,10 +3,10 @@
 use super::dumps::Plan;
 use super::files::restored_record;
 use crate::CliResult;
-use crate::backup::load::Loader;
-use crate::backup::saved::application_keys;
-use crate::backup::volumes::RemoteCommand;
-use crate::backup::{describe_copy, progress_printer, replicas};
+use crate::load::Loader;
+use crate::saved::application_keys;
+use crate::volumes::RemoteCommand;
+use crate::{describe_copy, progress_printer, replicas};
 use synod_backup::{Manifest, VolumeCopy};
 use synod_cli::job::volume_transfer::Reseeder;
 use synod_jobs::exec::VolumeOperation;

@@ -2,16 +2,16 @@
 
 use super::{Counts, Recovery};
 use crate::CliResult;
-use crate::backup::cluster::{
+use crate::cluster::{
     StorageNodes, TRANSFER_TIMEOUT, block_on, find_storage_nodes, s3_error, xml_text,
 };
-use crate::backup::progress_printer;
+use crate::progress_printer;
 use bytes::Bytes;
 use hyper::{Method, Response, StatusCode};
 use std::collections::BTreeMap;
 use synod_backup::BucketReader;
 use synod_client::address_of;
-use synod_s3::backup::{ObjectRecord, UnsignedRequest};
+use synod_s3_client::backup::{ObjectRecord, UnsignedRequest};
 use synod_supervisor::access::access;
 
 /// Larger objects are written in parts of at least this length.

@@ -1,10 +1,10 @@
 //! Stores dashboards in the keyspace, for `synod dashboard` and the console.
 //!
 //! **Invariant**: a dashboard's JSON and its index entry are written in one transaction. They are
-//! ordinary keys, so the caller's key permissions apply. `pages/dashboard_store.js` imports and
+//! ordinary keys, so the caller's key permissions apply. The console's `dashboard_store.js` imports and
 //! removes dashboards in the same way.
 
-use crate::{
+use crate::dashboard::{
     BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name,
 };
 use synod_client::{Change, Client, Condition};

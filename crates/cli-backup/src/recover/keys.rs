@@ -2,7 +2,7 @@
 
 use super::{Counts, Recovery};
 use crate::CliResult;
-use crate::backup::progress_printer;
+use crate::progress_printer;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use synod_api_proto::etcdserverpb::kv_client::KvClient;

@@ -4,11 +4,11 @@
 use super::dumps::Plan;
 use super::{Counts, Recovery, files};
 use crate::CliResult;
-use crate::backup::cluster::Jobs;
-use crate::backup::load::Loader;
-use crate::backup::saved::Saved;
-use crate::backup::transfer::{note_orphan, parse_key};
-use crate::backup::{KindArg, LocationArgs, SelectionArgs, new_runtime};
+use crate::cluster::Jobs;
+use crate::load::Loader;
+use crate::saved::Saved;
+use crate::transfer::{note_orphan, parse_key};
+use crate::{KindArg, LocationArgs, SelectionArgs, new_runtime};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volum
 use synod_supervisor::{line, note};
 
 #[derive(Args)]
-pub(in crate::backup) struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// Volume to restore. A replicated database is always restored as a whole
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
@@ -43,7 +43,7 @@ pub(in crate::backup) struct RestoreArgs {
 }
 
 #[derive(Args)]
-pub(in crate::backup) struct RecoverNodeArgs {
+pub(crate) struct RecoverNodeArgs {
     /// Node that is down
     node: String,
     #[command(flatten)]
@@ -180,7 +180,7 @@ impl RestoreArgs {
         report(connect, plan.into_counts(), &[], self.dry_run)
     }
 
-    pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
+    pub(crate) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let view = Jobs::connect(connect)?.view()?;
         let key = parse_key(&view, &self.volume)?;
         if let Some(job) = view.database_with(&key.0) {
@@ -341,7 +341,7 @@ impl RecoverNodeArgs {
         emptied
     }
 
-    pub(in crate::backup) fn run(&self, connect: &ConnectArgs) -> CliResult {
+    pub(crate) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let jobs = Jobs::connect(connect)?;
         let needs_copy = |lost: &LostVolume| {
             let may_start_empty =

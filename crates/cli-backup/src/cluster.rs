@@ -14,8 +14,9 @@ use synod_cli::object::call_node;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
 use synod_jobs::{JobClient, JobSnapshot};
-use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
-use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
+use synod_s3_client::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
+use synod_s3_client::cluster::{NODES, NodeRecord};
+use synod_s3_client::{BlobId, KeyPair};
 use synod_supervisor::access::{access, connect as connect_client};
 use synod_supervisor::note;
 use tokio::runtime::Runtime;
@@ -207,7 +208,7 @@ impl<'a> ClusterObjects<'a> {
     /// Call this before requesting the cells: the garbage collection hold covers data from this
     /// moment on.
     pub(super) fn new(runtime: &'a Runtime, connect: &'a ConnectArgs) -> ClusterObjects<'a> {
-        let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3::now()));
+        let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3_client::time::now()));
         ClusterObjects {
             runtime,
             connect,

@@ -1,12 +1,12 @@
 //! Reads the jobs and the routes in a backup.
 
 use crate::CliResult;
+use synod_api_records::routes::ROUTES;
 use synod_backup::{Manifest, Repository, read_keys};
 use synod_client::Entry;
 use synod_jobs::{ApplicationKeys, Entries, JobSnapshot, etcd_prefix};
 use synod_kv_coordination::JOBS;
 use synod_kv_state::KeyValue;
-use synod_proxy::ROUTES;
 use synod_supervisor::note;
 
 /// The state of the applications when a backup was made.

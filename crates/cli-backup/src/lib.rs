@@ -1,4 +1,8 @@
-//! `synod backup`: creates, checks, prunes and restores backups of a whole cluster.
+//! `synod backup`: creates, checks, prunes and restores backups of a whole cluster. `synod volume` is here
+//! too, because it recovers volumes from backups.
+//!
+//! **Must not know**: the server, except in `restore` and `verify`, which build a node's files. The
+//! client has neither.
 
 mod cluster;
 mod create;
@@ -9,15 +13,17 @@ mod location;
 mod postgres_wal;
 mod recover;
 mod replicas;
+#[cfg(feature = "server")]
+mod restore;
 mod saved;
 mod transfer;
+#[cfg(feature = "server")]
 mod trial;
+#[cfg(feature = "server")]
 mod verify;
 mod volume_command;
 mod volumes;
 
-use crate::CliResult;
-use crate::snapshot::NewNodeArgs;
 use clap::{Args, Subcommand};
 use location::{KeyFileArg, LocationArgs};
 use std::cell::Cell;
@@ -25,13 +31,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, BackupKey, Damage, History, Manifest, NewMember, PRUNE_DEFERRED_EXIT_CODE,
-    Repository, Retention, Selection, VolumeCopy,
+    BackupError, BackupKey, Damage, History, Manifest, PRUNE_DEFERRED_EXIT_CODE, Repository,
+    Retention, Selection, VolumeCopy,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
 use synod_jobs_placement::format_bytes;
-use synod_kv_state::REVISION_BUMP;
-use synod_supervisor::{note, printable, terminal};
+use synod_supervisor::{CliResult, note, printable, terminal};
 
 pub use volume_command::VolumeArgs;
 
@@ -79,6 +84,7 @@ enum BackupCommand {
     },
     /// Restore a backup into a temporary cluster, and compare every key and object; dumps of
     /// volumes are checked, and with --load also loaded
+    #[cfg(feature = "server")]
     Verify(Box<verify::VerifyArgs>),
     /// Write the last dump of one volume to a file, or its files to a directory, without a cluster
     Dump(dump::DumpArgs),
@@ -100,18 +106,8 @@ enum BackupCommand {
     /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
     Recover(Box<recover::RecoverArgs>),
     /// Check a backup and restore it into the data directory of one member of a new cluster
-    Restore {
-        #[command(flatten)]
-        source: SourceArgs,
-        #[command(flatten)]
-        selection: SelectionArgs,
-        #[command(flatten)]
-        node: NewNodeArgs,
-        /// Amount to increase the revisions by, so that none that clients have seen is reused; give
-        /// the same on all members
-        #[arg(long, default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(i64).range(1..=1 << 60))]
-        bump_revision: i64,
-    },
+    #[cfg(feature = "server")]
+    Restore(Box<restore::RestoreArgs>),
 }
 
 #[derive(Args)]
@@ -188,15 +184,15 @@ pub fn run(args: BackupArgs) -> CliResult {
         }
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
+        #[cfg(feature = "server")]
         BackupCommand::Verify(args) => verify::run(&args),
         BackupCommand::Dump(args) => dump::run(&args),
         BackupCommand::Prune { source, keep, cluster, dry_run } => {
             prune(&source, &keep, cluster.as_deref(), dry_run)
         }
         BackupCommand::Recover(args) => recover::run(&args),
-        BackupCommand::Restore { source, selection, node, bump_revision } => {
-            restore(&source, selection.get(), &node, bump_revision)
-        }
+        #[cfg(feature = "server")]
+        BackupCommand::Restore(args) => restore::run(&args),
     }
 }
 
@@ -419,80 +415,4 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     Err("the check found damaged files: if the cluster still has its data, delete the listed files from the target, \
          create a new backup, and check it"
         .into())
-}
-
-/// Warns if a cluster has reached the revision at which this one would start, as one that was
-/// restored earlier does.
-fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i64) {
-    let (backups, unreadable) = match repository.manifests() {
-        Ok(read) => read,
-        Err(e) => {
-            return note(&format!("warning: cannot check the revisions of the other backups: {e}"));
-        }
-    };
-    warn_of_unreadable(&unreadable);
-    let highest = backups.into_iter().max_by_key(Manifest::revision);
-    let Some(other) = highest.filter(|other| other.revision() - restored.revision() >= bump) else {
-        return;
-    };
-    let needed = ((other.revision() - restored.revision()) / REVISION_BUMP + 2) * REVISION_BUMP;
-    note(&format!(
-        "warning: cluster {} has reached revision {}. If its clients will use the new cluster, \
-         restore every member with --bump-revision {needed}",
-        other.cluster,
-        other.revision()
-    ));
-}
-
-fn restore(
-    source: &SourceArgs,
-    selection: Selection<'_>,
-    node: &NewNodeArgs,
-    revision_bump: i64,
-) -> CliResult {
-    let settings = node.settings();
-    let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
-    let member = NewMember {
-        data_dir: settings.data_dir.clone(),
-        name: settings.name.clone(),
-        members: members.into_iter().map(|(name, _)| name).collect(),
-        revision_bump,
-        is_temporary: false,
-    };
-    // Checking the backup may take hours, so the usual mistakes are caught first.
-    if !member.members.contains(&member.name) {
-        return Err(format!("--initial-cluster has no member {:?}", member.name));
-    }
-    if member.data_dir.join("member.json").exists() {
-        let dir = member.data_dir.display();
-        return Err(format!("{dir} already holds a node's data: choose another directory"));
-    }
-    let repository = source.location.open()?;
-    let manifest = repository.select(selection).map_err(|e| e.to_string())?;
-    note(&format!("restoring {}", describe(&manifest)));
-    warn_of_lower_revision(&repository, &manifest, revision_bump);
-    let progress = progress_printer();
-    let result =
-        synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
-    let revision = result.map_err(|e| e.to_string())?;
-    if manifest.sealed {
-        note(
-            "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",
-        );
-    }
-    if manifest.catalog.count > 0 {
-        note(
-            "the backup contains S3 objects: to serve them, start every member with --listen-s3-urls",
-        );
-    }
-    report_left_out(&manifest);
-    if !manifest.volumes.is_empty() {
-        note(&format!(
-            "the backup has volumes: once the cluster and its workers are running, \
-             load the volumes with `synod backup recover`, with the same --from and `--volumes --backup {}`",
-            manifest.id
-        ));
-    }
-    node.report((revision, Vec::new()), manifest.keys(), source.output);
-    Ok(())
 }

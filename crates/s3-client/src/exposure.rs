@@ -1,6 +1,6 @@
 //! Finds the data that depends on a single node, from the records alone.
 
-use crate::metadata::keyspace::BlobRecord;
+use crate::records::BlobRecord;
 use std::collections::BTreeMap;
 
 /// For each live node, counts the readable blobs that could not be read without it.

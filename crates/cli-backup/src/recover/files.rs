@@ -3,9 +3,9 @@
 
 use super::dumps::Plan;
 use crate::CliResult;
-use crate::backup::load::Loader;
-use crate::backup::volumes::RemoteCommand;
-use crate::backup::{describe_copy, progress_printer};
+use crate::load::Loader;
+use crate::volumes::RemoteCommand;
+use crate::{describe_copy, progress_printer};
 use std::collections::BTreeMap;
 use synod_backup::{Manifest, VolumeCopy};
 use synod_cli::job::volume_transfer;

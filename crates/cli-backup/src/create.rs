@@ -16,7 +16,7 @@ use synod_backup::{
 use synod_cli::client::{ConnectArgs, OutputFormat};
 use synod_jobs::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_jobs_placement::format_bytes;
-use synod_s3::backup::BlobRange;
+use synod_s3_client::backup::BlobRange;
 use synod_supervisor::access::connect as connect_client;
 use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;

@@ -1,9 +1,9 @@
 //! IDs of blobs, the units of storage and replication.
 
+pub use crate::signing::hex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
-pub use synod_s3_client::signing::hex;
 
 /// A blob ID: a timestamp plus random bytes, so generating one needs no coordination.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

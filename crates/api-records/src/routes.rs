@@ -1,0 +1,95 @@
+//! The keys and records of routes, and of their certificates.
+
+use serde::{Deserialize, Serialize};
+use synod_diagnose::CERTIFICATES;
+pub use synod_kv_coordination::ROUTES;
+
+/// Maximum length of host and path in bytes.
+const PATTERN_MAX: usize = 1_024;
+const HOST_MAX: usize = 253;
+
+/// Wildcard host.
+pub const ANY_HOST: &str = "*";
+
+/// A route's destination.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteTarget {
+    pub service: String,
+    /// Whether to strip the route's path prefix before forwarding.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub strip: bool,
+    /// The path that probes request in place of the route's own, or [`NO_PROBE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<String>,
+}
+
+/// The value of [`RouteTarget::probe`] that turns a route's probes off.
+pub const NO_PROBE: &str = "off";
+
+impl RouteTarget {
+    /// Returns the path that the probes of `route` request, if it has any.
+    pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
+        let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
+        let path = self.probe.as_deref().unwrap_or(path);
+        (host != ANY_HOST && path.starts_with('/')).then_some(path)
+    }
+}
+
+/// Returns the key of the route for `HOST/PATH`, or an error message. `*` matches all hosts. Any
+/// port is dropped, since lookups ignore ports.
+pub fn route_key(pattern: &str) -> Result<String, String> {
+    let (host, path) = pattern.split_once('/').map_or((pattern, ""), |(host, path)| (host, path));
+    if pattern.contains("://") {
+        return Err(format!("{pattern:?} is a URL; expected HOST/PATH"));
+    }
+    let host = without_port(host);
+    let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
+    if host != ANY_HOST && (host.is_empty() || !host.chars().all(is_host_char)) {
+        return Err(format!(
+            "{pattern:?} does not begin with a host name or * (any host); expected HOST/PATH"
+        ));
+    }
+    let path = path.trim_end_matches('/');
+    if pattern.len() > PATTERN_MAX || path.chars().any(|c| c.is_control() || c == '?' || c == '#') {
+        return Err(format!(
+            "the path in {pattern:?} contains ?, # or a control character, or is longer than {PATTERN_MAX} bytes"
+        ));
+    }
+    let slash = if path.is_empty() { "" } else { "/" };
+    Ok(format!("{ROUTES}{}{slash}{path}", host.to_ascii_lowercase()))
+}
+
+/// Strips a port. An IPv6 address has one only after brackets.
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port))
+            if port.parse::<u16>().is_ok() && (!name.contains(':') || name.ends_with(']')) =>
+        {
+            name
+        }
+        _ => host,
+    }
+}
+
+/// Returns the key of the record for a route's host, or why no CA would certify that host.
+pub fn certificate_key(route: &str) -> Result<String, String> {
+    let host = without_port(route.split('/').next().unwrap_or_default()).to_ascii_lowercase();
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+    };
+    let is_address = host.parse::<std::net::IpAddr>().is_ok();
+    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address
+    {
+        return Err(format!(
+            "cannot get a certificate for {host:?}: expected a domain name such as shop.example.com"
+        ));
+    }
+    Ok(format!("{CERTIFICATES}{host}"))
+}
+
+/// Returns the name of the cluster's file with a host's certificate and private key. No
+/// application's name begins with a dot, so no application's role covers it.
+pub fn certificate_file(host: &str) -> String {
+    format!(".acme/certificate/{host}")
+}
