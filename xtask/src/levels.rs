@@ -2,7 +2,7 @@
 
 use crate::package::{self, Arch, PROGRAM_ENV};
 use crate::runner::{ALL_TARGETS, Runner, Test, check_schedule, discover};
-use crate::{peers, previous_release, root, run, tidy};
+use crate::{client, peers, previous_release, root, run, tidy};
 use std::path::{Path, PathBuf};
 
 /// Test targets that the quick level leaves out.
@@ -115,9 +115,10 @@ pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
         peers::fetch(&root)?;
         peers::docker(&root)?;
     }
-    let releases = previous_release::for_tests(&root, tests)?;
+    let mut binaries = previous_release::for_tests(&root, tests)?;
+    binaries.extend(client::for_tests(&root, tests)?);
     let mut env = runner.env.to_vec();
-    env.extend(releases.iter().map(|(variable, binary)| (*variable, binary.as_str())));
+    env.extend(binaries.iter().map(|(variable, binary)| (*variable, binary.as_str())));
     Runner { env: &env, ..runner }.run(tests)
 }
 

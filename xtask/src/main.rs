@@ -1,5 +1,6 @@
 //! All automation: `cargo xtask <command>`.
 
+mod client;
 mod compare;
 mod dashboards;
 mod levels;
@@ -40,7 +41,7 @@ cargo xtask <command>
   proto            write crates/api-proto/src/generated after a change of a .proto file
   package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]
                    build a static program; a container image, a Debian package and a Python wheel of it
-  release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]...
+  release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]... [--mac-client FILE]...
                    make all files of a release page in target/package/release; without options for both machines
   python           write the generated part of python/synod after a change of a .proto file or of python/synod/aio
   manual           write the manual's page of settings

@@ -8,11 +8,17 @@ use std::process::Command;
 
 /// Builds and strips the binary, and returns its path.
 pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
-    strip(root, &compile(root, arch)?, arch)
+    strip(root, &compile(root, arch, &[])?, arch, arch.binary_path(root))
+}
+
+/// Like [`build`], but leaves the servers out.
+pub fn build_client(root: &Path, arch: Arch) -> Result<PathBuf, String> {
+    let stripped = output_dir(root)?.join(format!("synod-client-linux-{}", arch.name));
+    strip(root, &compile(root, arch, &["--no-default-features"])?, arch, stripped)
 }
 
 /// Builds the binary, and returns its path in Cargo's target directory.
-fn compile(root: &Path, arch: Arch) -> Result<PathBuf, String> {
+fn compile(root: &Path, arch: Arch, features: &[&str]) -> Result<PathBuf, String> {
     ensure_target(root, arch)?;
     let cargo_home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| {
         let home = std::env::var_os("HOME")?;
@@ -33,6 +39,7 @@ fn compile(root: &Path, arch: Arch) -> Result<PathBuf, String> {
         format!("--remap-path-prefix={}=crates", registry.display()),
     ];
     let args = ["build", "--profile", "dist", "--locked", "-p", "synod", "--bin", "synod"];
+    let args = [&args, features].concat();
     eprintln!("+ cargo {} --target {}  (the first time takes long)", args.join(" "), arch.target);
     let mut cargo = Command::new("cargo");
     clear_cargo_env(&mut cargo);
@@ -69,7 +76,7 @@ fn linker_dir(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// Returns Cargo's target directory.
-fn target_dir(root: &Path) -> Result<PathBuf, String> {
+pub fn target_dir(root: &Path) -> Result<PathBuf, String> {
     let out = Command::new("cargo")
         .args(["metadata", "--format-version", "1", "--no-deps", "--locked"])
         .current_dir(root)
@@ -94,9 +101,8 @@ pub fn ensure_target(root: &Path, arch: Arch) -> Result<(), String> {
     run(root, "rustup", &["target", "add", arch.target])
 }
 
-fn strip(root: &Path, built: &Path, arch: Arch) -> Result<PathBuf, String> {
+fn strip(root: &Path, built: &Path, arch: Arch, stripped: PathBuf) -> Result<PathBuf, String> {
     let dir = output_dir(root)?;
-    let stripped = arch.binary_path(root);
     let debug = stripped.with_extension("debug");
     let path = |p: &Path| p.display().to_string();
     let objcopy = arch.tool("objcopy");

@@ -9,7 +9,7 @@ mod tar;
 mod wheel;
 mod zip;
 
-pub use binary::build;
+pub use binary::{build, target_dir};
 
 use sha2::{Digest, Sha256};
 use std::io::Write;

@@ -1,8 +1,8 @@
 //! `cargo xtask release`: builds all release assets into one directory.
 
 use super::{
-    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, notices, output_dir, pack, read,
-    sha256, write,
+    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, gzip, notices, output_dir, pack,
+    read, sha256, write,
 };
 use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -10,6 +10,12 @@ use std::path::{Path, PathBuf};
 
 /// Files shipped with the image for users without a checkout.
 const VERBATIM_FILES: [&str; 2] = ["deploy/compose.yaml", "deploy/kubernetes.yaml"];
+const INSTALL_SCRIPT: &str = "install.sh";
+/// Names the URL below which the files will be published. The compiler reads it too.
+const URL_VARIABLE: &str = "SYNOD_RELEASE_URL";
+/// The first bytes of a Mach-O program, for each architecture.
+const MAC_HEADERS: [(&str, &[u8]); 2] =
+    [("amd64", b"\xcf\xfa\xed\xfe\x07\0\0\x01"), ("arm64", b"\xcf\xfa\xed\xfe\x0c\0\0\x01")];
 const NOTES: &str = "NOTES.md";
 const CHECKSUMS: &str = "SHA256SUMS";
 /// The `CHANGELOG.md` heading for untagged changes.
@@ -23,6 +29,8 @@ struct ReleaseArgs<'a> {
     archs: Vec<Arch>,
     /// Prebuilt binaries.
     programs: Vec<&'a str>,
+    /// Clients for macOS, which only a Mac can link.
+    mac_clients: Vec<&'a str>,
 }
 
 impl<'a> ReleaseArgs<'a> {
@@ -33,6 +41,7 @@ impl<'a> ReleaseArgs<'a> {
                 ["--tag", tag] => options.tag = Some(tag),
                 ["--arch", name] => options.archs.push(Arch::named(name)?),
                 ["--binary", file] => options.programs.push(file),
+                ["--mac-client", file] => options.mac_clients.push(file),
                 _ => return Err(format!("{}: `cargo xtask` shows what release takes", pair[0])),
             }
         }
@@ -51,6 +60,9 @@ pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
     let changes = String::from_utf8_lossy(&read(&root.join("CHANGELOG.md"))?).into_owned();
     let changes = section(&changes, options.tag.map_or(UNRELEASED, |_| source.version))?;
     options.archs.iter().try_for_each(|arch| binary::ensure_target(root, *arch))?;
+    let script = install_script(root, &std::env::var(URL_VARIABLE).unwrap_or_default())?;
+    let clients = options.mac_clients.iter().map(|file| load_mac_client(root, Path::new(file)));
+    let mut clients = clients.collect::<Result<Vec<_>, _>>()?;
 
     let mut programs = Vec::new();
     for path in &options.programs {
@@ -58,6 +70,7 @@ pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
     }
     for arch in &options.archs {
         programs.push(Program::load(binary::build(root, *arch)?, Some(*arch))?);
+        clients.push(build_linux_client(root, *arch)?);
     }
     for (number, program) in programs.iter().enumerate() {
         check_program(program, &programs[..number], &source)?;
@@ -74,11 +87,53 @@ pub fn run(root: &Path, describe: &[&str]) -> Result<(), String> {
         pack(root, &into, PackageKinds::ALL, (program, &copyright), &source)?;
         write_standalone(&into, program, &copyright)?;
     }
+    for Client { name, bytes, copyright } in &clients {
+        write_executable(&into.join(name), bytes)?;
+        write(&into.join(name).with_extension("copyright"), copyright.as_bytes())?;
+    }
+    write_executable(&into.join(INSTALL_SCRIPT), script.as_bytes())?;
     for file in VERBATIM_FILES.map(Path::new) {
         write(&into.join(file.file_name().unwrap_or_default()), &read(&root.join(file))?)?;
     }
     write(&into.join(NOTES), notes(&changes, &source).as_bytes())?;
     write(&into.join(CHECKSUMS), checksums(&into)?.as_bytes())
+}
+
+/// A build without the servers.
+struct Client {
+    name: String,
+    bytes: Vec<u8>,
+    copyright: String,
+}
+
+fn build_linux_client(root: &Path, arch: Arch) -> Result<Client, String> {
+    let program = Program::load(binary::build_client(root, arch)?, Some(arch))?;
+    program.require_static()?;
+    program.run(&["--version"])?;
+    let name = format!("synod-client-linux-{}", arch.name);
+    Ok(Client { name, bytes: program.bytes, copyright: notices::collect(root, arch)? })
+}
+
+fn load_mac_client(root: &Path, file: &Path) -> Result<Client, String> {
+    let bytes = read(file)?;
+    let found = MAC_HEADERS.into_iter().find(|(_, header)| bytes.starts_with(header));
+    let (arch, _) = found.ok_or_else(|| format!("{} is no program for macOS", file.display()))?;
+    let target = if arch == "arm64" { "aarch64-apple-darwin" } else { "x86_64-apple-darwin" };
+    let copyright = notices::collect(root, Arch { target, ..Arch::named(arch)? })?;
+    Ok(Client { name: format!("synod-client-macos-{arch}"), bytes, copyright })
+}
+
+/// Returns the install script, with `url` as its default source.
+fn install_script(root: &Path, url: &str) -> Result<String, String> {
+    let script = read(&root.join("deploy").join(INSTALL_SCRIPT))?;
+    let line = format!("published='{}'", url.replace('\'', "%27"));
+    Ok(String::from_utf8_lossy(&script).replace("published=''", &line))
+}
+
+fn write_executable(path: &Path, bytes: &[u8]) -> Result<(), String> {
+    write(path, bytes)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))
+        .map_err(|e| format!("{}: {e}", path.display()))
 }
 
 /// Checks that the tag matches the version and that the checkout is clean.
@@ -115,9 +170,8 @@ fn check_program(
 /// Writes the standalone binary with its licence notices and debug info.
 fn write_standalone(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
     let path = into.join(format!("synod-linux-{}", program.arch.name));
-    write(&path, &program.bytes)?;
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
-        .map_err(|e| format!("{}: {e}", path.display()))?;
+    write_executable(&path, &program.bytes)?;
+    write(&path.with_extension("gz"), &gzip(&program.bytes)?)?;
     write(&path.with_extension("copyright"), copyright.as_bytes())?;
     let debug = program.path.with_extension("debug");
     if debug.exists() { write(&path.with_extension("debug"), &read(&debug)?) } else { Ok(()) }
@@ -154,6 +208,7 @@ fn notes(changes: &str, source: &SourceRevision) -> String {
          | file | how to use it |\n\
          |---|---|\n\
          | `synod-{}-….whl` | `pip install FILE` installs the program and the Python package |\n\
+         | `{INSTALL_SCRIPT}` | `sh {INSTALL_SCRIPT}` installs `synod-client-SYSTEM-ARCH` on your Linux or macOS laptop |\n\
          | `synod-linux-ARCH` | the program: make it executable, and copy it to any Linux |\n\
          | `synod-ARCH.deb` | `dpkg -i FILE`, on Debian and Ubuntu |\n\
          | `synod-image-ARCH.tar` | `docker load -i FILE`; `compose.yaml` and `kubernetes.yaml` start it |\n\
@@ -179,6 +234,12 @@ fn checksums(dir: &Path) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn install_script_knows_its_release() {
+        let script = install_script(&crate::root(), "https://example.org/v1").unwrap();
+        assert!(script.contains("\npublished='https://example.org/v1'\n"));
+    }
 
     #[test]
     fn tag_requires_matching_version_changelog_and_clean_checkout() {

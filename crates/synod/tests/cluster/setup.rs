@@ -41,6 +41,23 @@ fn init_over_ssh_finishes_although_it_is_killed_five_times() {
     run_on_machines("machines.setup_ssh", &["deb/openssh-server", "deb/libwrap0", "deb/sudo"]);
 }
 
+#[test]
+fn install_script_installs_the_right_file_or_nothing() {
+    require_program("curl", "apt-get install curl");
+    require_program("openssl", "apt-get install openssl");
+    run("machines.install", &[], &[]);
+}
+
+#[test]
+fn client_sets_up_machines_from_a_release_and_deploys() {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("openssl", "apt-get install openssl");
+    let client =
+        std::env::var("TEST_CLIENT").expect("`cargo xtask test --cluster` sets TEST_CLIENT");
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/docker.io", "deb/containerd"];
+    run_case_on_machines("machines.client", &needs, &[client]);
+}
+
 fn operate(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

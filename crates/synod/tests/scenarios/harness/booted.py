@@ -14,7 +14,7 @@ import signal
 import subprocess
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -241,7 +241,7 @@ class Booted(Machine):
         self.power_off()
         self.disk.restore_power()
 
-    def push_busybox(self, name: str, tag: str) -> None:
+    def push_busybox(self, name: str, tag: str, volumes: Sequence[str] = (), has_index: bool = False) -> None:
         """Stores an image in the cluster's registry. The machine must be a member."""
         layer = io.BytesIO()
         with tarfile.open(fileobj=layer, mode="w") as archive:
@@ -260,11 +260,17 @@ class Booted(Machine):
         layers = [push(layer.getvalue(), "layer.v1.tar")]
         architecture = run("dpkg", "--print-architecture").strip()
         files = {"type": "layers", "diff_ids": [layers[0]["digest"]]}
-        config = {"os": "linux", "architecture": architecture, "rootfs": files, "config": {}}
+        settings: dict[str, object] = {"Volumes": {path: {} for path in volumes}}
+        config = {"os": "linux", "architecture": architecture, "rootfs": files, "config": settings}
         pushed = push(json.dumps(config).encode(), "config.v1+json")
         manifest = {"schemaVersion": 2, "config": pushed, "layers": layers}
         Path("share/upload").write_text(json.dumps(manifest))
         self.run(f"{curl} -X PUT -H 'Content-Type: {kind}.manifest.v1+json' {url}/manifests/{tag}")
+        if has_index:
+            variant = push(json.dumps(manifest).encode(), "manifest.v1+json")
+            variants = [{**variant, "platform": {"os": "linux", "architecture": architecture}}]
+            Path("share/upload").write_text(json.dumps({"schemaVersion": 2, "manifests": variants}))
+            self.run(f"{curl} -X PUT -H 'Content-Type: {kind}.index.v1+json' {url}/manifests/{tag}")
 
 
 @contextmanager
