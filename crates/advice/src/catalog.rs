@@ -57,6 +57,8 @@ commands! {
     logout_forget(context) = "logout --forget {context}";
     logs(service) = "logs {service}";
     machine_add(destination) = "machine add {destination}";
+    machine_recover(name) = "machine recover {name}";
+    machine_remove(name) = "machine remove {name}";
     machine_replace(name) = "machine replace {name} USER@HOST";
     mapreduce_replay(output, task) = "mapreduce replay {output} {task}";
     member_lead(name) = "member lead {name}";

@@ -3,7 +3,8 @@
 use super::schedule::RUNS_KEY;
 use super::status::{read_key, try_read_record};
 use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY};
-use synod_kv_coordination::txn::{change_if, mod_revision_eq, put};
+use synod_kv_coordination::txn::{change_if, mod_revision_eq, put, single_key};
+use synod_kv_runtime::{StartError, StateEditor};
 use synod_kv_services::Keyspace;
 use synod_kv_state::{Command, Outcome};
 
@@ -35,4 +36,16 @@ pub(super) async fn cluster_id(keyspace: &Keyspace) -> Result<String, String> {
             Err(e) => return Err(e.to_string()),
         }
     }
+}
+
+/// Lets a cluster continue its series of backups, although its members' ID changes from `old` to `new`.
+pub fn keep_identity(keys: &mut StateEditor<'_>, old: u64, new: u64) -> Result<(), StartError> {
+    let read = |key: &'static str| keys.pairs(single_key(key)).map(|mut found| found.pop());
+    let has_backups = read(LAST_BACKUP_KEY)?.or(read(RUNS_KEY)?).is_some();
+    let stored = read(IDENTITY_KEY)?.map(|pair| serde_json::from_slice(&pair.value)).transpose();
+    // An unreadable record stays as it is, and the next backup reports it.
+    let Ok(stored) = stored else { return Ok(()) };
+    let Some(id) = Identity::existing_id(stored, old, has_backups) else { return Ok(()) };
+    let kept = serde_json::json!(Identity { id, members: format!("{new:016x}") });
+    keys.put_all(vec![(IDENTITY_KEY.into(), kept.to_string().into())])
 }

@@ -9,6 +9,8 @@ mod identity;
 pub mod schedule;
 pub mod status;
 
+pub use identity::keep_identity;
+
 use std::path::PathBuf;
 use synod_jobs::Schedule;
 

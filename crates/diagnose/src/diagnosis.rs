@@ -391,7 +391,7 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
     // A member that lost its data needs a quorum to rejoin, so it cannot restore one.
     let can_help = |node: &&Node| node.signals.is_none() && !links::is_rejoining(node, nodes);
     let missing: Vec<&str> = nodes.iter().filter(can_help).map(|node| &*node.name).collect();
-    let (summary, remedy) = if majority {
+    let (summary, mut remedy) = if majority {
         (
             "The cluster has no leader, although a quorum of nodes is running",
             "run `synod status` again in a few seconds; if there is still no leader, check the links between the \
@@ -410,6 +410,12 @@ fn no_quorum(nodes: &[Node]) -> Option<Incident> {
             },
         )
     };
+    if let Some((last, _)) = reporting(nodes).next().filter(|_| responding == 1 && !majority) {
+        remedy += &format!(
+            ". If the other machines are gone for good, and `synod init` has set them up, {} says what may be lost, and continues without them",
+            synod_advice::machine_recover(&last.name)
+        );
+    }
     Some(Incident {
         cause: if majority { Cause::NoLeader } else { Cause::NoQuorum },
         node: String::new(),

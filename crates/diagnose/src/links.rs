@@ -154,7 +154,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     } else if all_peers(is_silent) {
         let remedy = format!(
             "check {0}'s machine and its network, then start the node. If your sites' DNS records \
-             point at it, point them at other machines. If it will not return, \
+             point at it, point them at other machines. If its address has changed, run \
+             `synod machine add USER@HOST`. If it will not return, \
              {1} replaces it (without `synod init`, see \
              docs/operate/members.md)",
             node.name,

@@ -84,7 +84,8 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
             .into(),
         evidence,
         remedy: format!(
-            "check {name}'s machine, its log and its network, and start it again; if it is retired, run \
+            "check {name}'s machine, its log and its network, and start it again; if its address has changed \
+             or its certificates have expired, run `synod machine add USER@HOST`; if it is retired, run \
              {forget}"
         ),
         since_ms: None,

@@ -3,7 +3,7 @@
 
 use crate::messages::{
     Admission, BACKUP_FILES, Enrollment, JoinRequest, MachineCredentials, MachineRequest, Members,
-    NodeSeed, PEER_PORT, TokenScope, VOTERS,
+    NodeSeed, PEER_PORT, Returning, Roster, TokenScope, VOTERS,
 };
 use crate::records::{MachineRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms};
 use crate::service::{JoinService, Refusal, choose_host, name_taken, parse_key};
@@ -47,6 +47,8 @@ enum Seat {
     New,
     /// An earlier request has added it.
     Reserved,
+    /// It returns as the member with this ID, perhaps at another address.
+    Kept(u64),
 }
 
 /// The facts about a machine that decide its seat.
@@ -80,6 +82,39 @@ fn choose_seat(members: &[MemberInfo], candidate: Candidate<'_>) -> Result<Seat,
     }
 }
 
+/// Chooses the seat of a machine that has proved that it is the one last seen at `old_url`.
+fn choose_seat_again(
+    members: &[MemberInfo],
+    candidate: Candidate<'_>,
+    old_url: &str,
+    Returning { has_node }: Returning,
+) -> Result<Seat, Refusal> {
+    let Candidate { name, peer_url, .. } = candidate;
+    let is_at = |member: &MemberInfo, url: &str| member.peer_urls.iter().any(|one| one == url);
+    // A member gets its name when it first starts.
+    let is_own = |member: &&MemberInfo| match member.name.is_empty() {
+        true => is_at(member, old_url),
+        false => member.name == name && (is_at(member, old_url) || is_at(member, peer_url)),
+    };
+    if members.iter().any(|member| is_at(member, peer_url) && !is_own(&member)) {
+        return Err(Refusal::Conflict(format!("another member has the address {peer_url}")));
+    }
+    match members.iter().find(is_own) {
+        Some(own) if has_node || !own.name.is_empty() => Ok(Seat::Kept(own.id.0)),
+        None if has_node => Err(Refusal::Conflict(format!(
+            "the node of {name} is no longer a member: run {}, and start over there (docs/operate/init.md)",
+            synod_advice::machine_remove(name)
+        ))),
+        _ => choose_seat(members, Candidate { is_founder: false, ..candidate }),
+    }
+}
+
+fn peer_url_of(host: &str) -> Result<String, Refusal> {
+    let address =
+        host.parse().map_err(|_| Refusal::Invalid("a machine needs an IP address".into()))?;
+    Ok(format!("https://{}", SocketAddr::new(address, PEER_PORT)))
+}
+
 /// Returns how many of the `ready` learners to promote. Two voters are worse than one, because the
 /// loss of either stops the cluster.
 fn promotions(voters: usize, ready: usize) -> usize {
@@ -90,6 +125,17 @@ fn promotions(voters: usize, ready: usize) -> usize {
 impl JoinService {
     fn members(&self) -> Vec<MemberInfo> {
         self.keyspace.handle().published().members().values().cloned().collect()
+    }
+
+    pub fn roster(&self) -> Result<Roster, Refusal> {
+        let id = self.keyspace.handle().id();
+        let (mut own, mut others): (Vec<_>, Vec<_>) =
+            self.members().into_iter().partition(|member| member.id == id);
+        let own =
+            own.pop().ok_or_else(|| Refusal::Unavailable("this node has not joined yet".into()))?;
+        others.sort_by(|a, b| a.name.cmp(&b.name));
+        let others = others.into_iter().map(|one| (one.name, one.client_urls.into_iter().next()));
+        Ok(Roster { name: own.name, others: others.collect() })
     }
 
     /// Admits a machine. A repeated request completes what an earlier one began, and counts as one
@@ -110,7 +156,9 @@ impl JoinService {
         });
         let is_known = known.is_some();
         let own = known.filter(|known| known.public_key == *public_key && known.machine == machine);
-        let has_used_token = own.as_ref().is_some_and(|own| own.token == *id);
+        let is_moved = request.returning.is_some()
+            && own.as_ref().is_some_and(|own| host.as_ref() != Some(&own.host));
+        let has_used_token = !is_moved && own.as_ref().is_some_and(|own| own.token == *id);
         if has_used_token {
             token.info.used = 0;
         }
@@ -124,8 +172,13 @@ impl JoinService {
             return Err(Refusal::Conflict(reason.into()));
         }
         let is_repeated = own.is_some();
-        let record = match own {
+        let mut record = match own {
             Some(own) => WorkerRecord { token: id.clone(), ..own },
+            None if request.returning.is_some() => {
+                return Err(Refusal::Conflict(format!(
+                    "{name} was removed from the cluster. To use it again, start over there (docs/operate/init.md)"
+                )));
+            }
             None => {
                 self.check_newcomer(request, is_known)?;
                 WorkerRecord {
@@ -137,16 +190,24 @@ impl JoinService {
                 }
             }
         };
-        let address = record.host.parse::<IpAddr>();
-        let address =
-            address.map_err(|_| Refusal::Invalid("a machine needs an IP address".into()))?;
-        let peer_url = format!("https://{}", SocketAddr::new(address, PEER_PORT));
+        let old_url = peer_url_of(&record.host)?;
+        if is_moved {
+            record.host = choose_host(host.as_deref(), from, &token.info)?;
+        }
+        let peer_url = peer_url_of(&record.host)?;
         let (scope, is_founder) = (token.info.scope, request.is_founder);
         let candidate = Candidate { name, peer_url: &peer_url, scope, is_founder, is_repeated };
-        let seat = choose_seat(&self.members(), candidate)?;
+        let seat = match request.returning {
+            Some(returning) => choose_seat_again(&self.members(), candidate, &old_url, returning)?,
+            None => choose_seat(&self.members(), candidate)?,
+        };
         let is_member = seat != Seat::None;
         if request.dry_run {
             return Ok(Admission { is_member, credentials: None });
+        }
+        if let (Seat::Kept(id), true) = (seat, is_moved) {
+            // This comes first, because a repeated request finds the member by the record's address.
+            members::update(&self.keyspace, id, vec![peer_url.clone()]).await?;
         }
         if !has_used_token {
             self.use_token((&mut token, token_revision), name, (&record, revision)).await?;
@@ -322,6 +383,25 @@ mod tests {
         assert_eq!(choose_seat(&members, founder("a", "1")), Ok(Seat::Founder));
         assert!(choose_seat(&members, founder("x", "1")).is_err());
         assert!(choose_seat(&members, founder("x", "9")).is_err());
+    }
+
+    #[test]
+    fn returning_machine_keeps_its_seat_or_takes_a_free_one() {
+        let seat = |names: &[&str], name, (old_url, peer_url), has_node, scope| {
+            let candidate = Candidate { name, peer_url, scope, is_repeated: true, ..NEWCOMER };
+            choose_seat_again(&members(names), candidate, old_url, Returning { has_node }).ok()
+        };
+        let (two, full, limited) = (&["a", "b"], TokenScope::Member, TokenScope::Machine);
+        for urls in [("2", "2"), ("2", "9"), ("9", "2")] {
+            assert_eq!(seat(two, "b", urls, true, limited), Some(Seat::Kept(0)));
+        }
+        assert_eq!(seat(two, "b", ("2", "1"), true, full), None);
+        assert_eq!(seat(two, "b", ("8", "9"), false, full), None);
+        assert_eq!(seat(two, "x", ("9", "9"), true, full), None);
+        assert_eq!(seat(two, "x", ("9", "9"), false, full), Some(Seat::New));
+        assert_eq!(seat(two, "x", ("9", "9"), false, limited), Some(Seat::None));
+        assert_eq!(seat(&["a", "b", ""], "x", ("3", "3"), false, full), Some(Seat::Reserved));
+        assert_eq!(seat(&["a", "b", ""], "x", ("9", "3"), false, full), None);
     }
 
     #[test]

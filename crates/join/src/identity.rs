@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
+use std::net::{IpAddr, TcpListener};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_client::{Access, address_of};
@@ -34,6 +36,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 /// The hint shown when a worker's certificate is unusable.
 const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`";
+/// The same for a whole machine.
+pub const ADD_AGAIN: &str = "run `synod machine add USER@HOST` for this machine on your own computer (docs/operate/machines.md)";
 
 /// The errors with which a revoked worker and a revoked balancer exit, or their beginnings.
 pub const WORKER_REVOKED: &str = "this worker is revoked";
@@ -193,6 +197,10 @@ fn save(dir: &Path, file: &str, text: &str) -> CliResult {
     let write = || -> std::io::Result<()> {
         std::fs::create_dir_all(dir)?;
         let mut temp_file = tempfile::NamedTempFile::new_in(dir)?;
+        if temp_file.as_file().metadata()?.uid() == 0 {
+            // Root also replaces the files of a balancer, which runs as another user.
+            fchown(temp_file.as_file(), Some(dir.metadata()?.uid()), None)?;
+        }
         temp_file.write_all(text.as_bytes())?;
         temp_file.as_file().sync_all()?;
         temp_file.persist(dir.join(file))?;
@@ -298,6 +306,50 @@ impl Identity {
         self.is_revoked
     }
 
+    /// Returns whether the holder cannot renew its certificate, because that has expired or is unreadable.
+    pub fn has_expired(&self) -> bool {
+        self.time_left().is_zero()
+    }
+
+    /// Returns whether one of the members that the holder knows accepts its certificate.
+    pub async fn is_accepted(&self) -> CliResult<bool> {
+        let access = self.access()?;
+        for endpoint in &self.endpoints {
+            if call::<ClusterInfo>(&access, endpoint, CLUSTER_PATH, None).await.is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Says how to replace a certificate that is of no use.
+    fn advice(&self) -> String {
+        match self.is_machine {
+            true => ADD_AGAIN.to_owned(),
+            false => format!("run {}, and {JOIN_AGAIN}", synod_advice::job_revoke_node(&self.name)),
+        }
+    }
+
+    fn revocation_error(&self) -> String {
+        match self.holder {
+            Holder::Worker if self.is_machine => format!(
+                "{WORKER_REVOKED}; to use this machine again, start over (docs/operate/init.md)"
+            ),
+            Holder::Worker => format!("{WORKER_REVOKED}; {JOIN_AGAIN}"),
+            Holder::Balancer => BALANCER_REVOKED.to_owned(),
+        }
+    }
+
+    /// Fails if a whole machine lacks the address on which its worker is to listen.
+    pub(crate) fn check_address(&self, address: IpAddr) -> CliResult {
+        match TcpListener::bind((address, 0)) {
+            Err(e) if self.is_machine && e.kind() == ErrorKind::AddrNotAvailable => Err(format!(
+                "this machine does not have the address {address}; if it has a new one, {ADD_AGAIN}"
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the certificates of the CAs that the holder trusts.
     pub fn ca(&self) -> CliResult<String> {
         Ok(load(&self.dir, CA_FILE)?.unwrap_or_default())
@@ -323,11 +375,10 @@ impl Identity {
             }
         }
         if stored.is_revoked {
-            return Err(format!("{WORKER_REVOKED}; {JOIN_AGAIN}"));
+            return Err(stored.revocation_error());
         }
-        let advice =
-            format!("run {}, and {JOIN_AGAIN}", synod_advice::job_revoke_node(&stored.name));
-        if stored.time_left().is_zero() {
+        let advice = stored.advice();
+        if stored.has_expired() {
             return Err(format!("this worker's certificate has expired; {advice}"));
         }
         if let Some(host) = options.host.filter(|host| *host != stored.host) {
@@ -341,7 +392,7 @@ impl Identity {
 
     /// Returns whether a new token should replace this identity.
     async fn is_replaceable(&mut self, token: &JoinToken, endpoints: &[String]) -> CliResult<bool> {
-        if self.is_revoked || self.time_left().is_zero() {
+        if self.is_revoked || self.has_expired() {
             return Ok(true);
         }
         if !token.is_for(&self.ca()?) {
@@ -443,10 +494,11 @@ impl Identity {
                 Err(CallError::Revoked) => break,
                 Err(e) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(
-                            error = e.into_text(),
-                            "cannot check this process's certificate"
-                        );
+                        let error = match self.has_expired() {
+                            true => format!("it has expired; {}", self.advice()),
+                            false => e.into_text(),
+                        };
+                        tracing::warn!(error, "cannot check this process's certificate");
                     }
                 }
             }
@@ -457,10 +509,7 @@ impl Identity {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         self.is_revoked = true;
-        let reason = match self.holder {
-            Holder::Worker => format!("{WORKER_REVOKED}; {JOIN_AGAIN}"),
-            Holder::Balancer => BALANCER_REVOKED.to_owned(),
-        };
+        let reason = self.revocation_error();
         Interruption::Revoked(self.save_record().err().unwrap_or(reason))
     }
 }

@@ -3,7 +3,8 @@
 use crate::identity::{CallError, Holder, Identity, JOIN_TIMEOUT, call, present_token, public_key};
 use crate::messages::{
     Admission, CLIENT_PORT, JoinRequest, MACHINE_PATH, MachineCredentials, MachineRequest, Members,
-    NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, Revocation, TOKENS_PATH, TokenRequest,
+    NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, ROSTER_PATH, Returning, Revocation, Roster,
+    TOKENS_PATH, TokenRequest,
 };
 use crate::records::{hash_secret, host_in, worker_key};
 use crate::token::JoinToken;
@@ -28,6 +29,12 @@ impl Token {
         JoinToken::parse(text).map(Token)
     }
 
+    /// Adds a member whose address the cluster may not know yet.
+    pub fn via(mut self, endpoint: String) -> Token {
+        self.0.endpoints.push(endpoint);
+        self
+    }
+
     /// Returns the addresses of the members.
     pub fn endpoints(&self) -> &[String] {
         &self.0.endpoints
@@ -46,6 +53,8 @@ pub struct Applicant<'a> {
     pub address: IpAddr,
     /// Whether it runs the cluster's first node.
     pub is_founder: bool,
+    /// Set if it has joined before.
+    pub returning: Option<Returning>,
     /// The data directories of its worker and its balancer.
     pub worker_dir: &'a Path,
     pub balancer_dir: &'a Path,
@@ -55,6 +64,8 @@ pub struct Applicant<'a> {
 pub struct Admitted {
     request: JoinRequest,
     credentials: MachineCredentials,
+    /// Whether the machine runs a node.
+    pub is_member: bool,
 }
 
 impl Applicant<'_> {
@@ -76,6 +87,7 @@ impl Applicant<'_> {
             proof: hash_secret(&worker_key),
             is_founder: self.is_founder,
             dry_run,
+            returning: self.returning,
         };
         let timeout = if dry_run { PREVIEW_TIMEOUT } else { JOIN_TIMEOUT };
         let body = json!(request).to_string();
@@ -94,6 +106,9 @@ impl Applicant<'_> {
     pub async fn enroll(&self, token: &Token) -> CliResult<Admitted> {
         let (request, admission) = self.request(token, false).await?;
         let mut credentials = admission.credentials.ok_or("the node sent no credentials")?;
+        if self.returning.is_some() && credentials.worker.host != self.address.to_string() {
+            return Err("the cluster's release cannot change a machine's address: upgrade the other machines first".into());
+        }
         // The cluster lists the machine's own node only once it has started.
         let own = SocketAddr::new(self.address, CLIENT_PORT).to_string();
         for enrollment in [&mut credentials.worker, &mut credentials.balancer] {
@@ -101,11 +116,11 @@ impl Applicant<'_> {
                 enrollment.cluster.endpoints.push(own.clone());
             }
         }
-        Ok(Admitted { request, credentials })
+        Ok(Admitted { request, credentials, is_member: admission.is_member })
     }
 
     /// Stores the identities of the balancer and, last, of the worker.
-    pub fn store(&self, Admitted { request, credentials }: &Admitted) -> CliResult {
+    pub fn store(&self, Admitted { request, credentials, .. }: &Admitted) -> CliResult {
         Identity::create(
             self.balancer_dir,
             Holder::Balancer,
@@ -132,9 +147,18 @@ pub(crate) async fn post<T: DeserializeOwned>(
     path: &str,
     body: &str,
 ) -> CliResult<T> {
+    ask(access, endpoints, path, Some(body)).await
+}
+
+async fn ask<T: DeserializeOwned>(
+    access: &Access,
+    endpoints: &[String],
+    path: &str,
+    body: Option<&str>,
+) -> CliResult<T> {
     let mut reasons = Vec::new();
     for endpoint in endpoints {
-        match call(access, endpoint, path, Some(body)).await {
+        match call(access, endpoint, path, body).await {
             Err(CallError::Unavailable(reason)) => reasons.push(reason),
             done => return done.map_err(CallError::into_text),
         }
@@ -154,6 +178,11 @@ pub async fn create_token(
 /// Has the cluster promote its learners if that makes three voters, as root.
 pub async fn promote(access: &Access, endpoints: &[String]) -> CliResult<Members> {
     post(access, endpoints, PROMOTE_PATH, "").await
+}
+
+/// Returns the members that the first node to answer knows, as root.
+pub async fn roster(access: &Access, endpoints: &[String]) -> CliResult<Roster> {
+    ask(access, endpoints, ROSTER_PATH, None).await
 }
 
 /// Returns the host of a machine or worker that has joined and is not revoked, as root.

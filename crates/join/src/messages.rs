@@ -14,6 +14,8 @@ pub const MACHINE_PATH: &str = "/synod/join/machine";
 pub const RENEW_BALANCER_PATH: &str = "/synod/join/renew-balancer";
 /// `POST` promotes the machines that are learners if that makes three voters, and returns [`Members`].
 pub const PROMOTE_PATH: &str = "/synod/join/promote";
+/// `GET` returns a [`Roster`], even on a learner and without a quorum.
+pub const ROSTER_PATH: &str = "/synod/join/roster";
 /// `GET` returns a list of [`TokenInfo`]. `POST` takes a [`TokenRequest`], and returns a [`NewToken`].
 pub const TOKENS_PATH: &str = "/synod/join/tokens";
 /// `POST` takes a [`Revocation`].
@@ -84,6 +86,16 @@ pub struct MachineRequest {
     pub is_founder: bool,
     /// Whether to check the request only, and change nothing.
     pub dry_run: bool,
+    /// Set if the machine has joined before. It may then have a new address, but is never admitted anew.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub returning: Option<Returning>,
+}
+
+/// The state of a machine that has joined before.
+#[derive(Serialize, Deserialize, Clone, Copy)]
+pub struct Returning {
+    /// Whether its node has data, with which it can only keep the seat that it has.
+    pub has_node: bool,
 }
 
 /// The response to a [`MachineRequest`].
@@ -121,6 +133,15 @@ pub struct NodeSeed {
 pub struct Members {
     pub voters: Vec<String>,
     pub learners: Vec<String>,
+}
+
+/// The members that one node knows.
+#[derive(Serialize, Deserialize)]
+pub struct Roster {
+    /// The node's own name.
+    pub name: String,
+    /// The name and client URL of each other member. One that has never started has neither.
+    pub others: Vec<(String, Option<String>)>,
 }
 
 /// The most that a token's holder can become.

@@ -5,7 +5,7 @@ use crate::attempts::Attempts;
 use crate::messages::{
     CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH,
     MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_CREDENTIAL_PATH,
-    REVOKE_PATH, Revocation, TOKENS_PATH,
+    REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH,
 };
 use crate::records::balancer_user;
 use crate::service::{JoinService, Refusal};
@@ -186,6 +186,7 @@ impl Routes {
                 let job = job.unwrap_or_default().to_owned();
                 Ok(json!(self.service.etcd_access(&job, &caller.identity).await?))
             }
+            (ROSTER_PATH, Method::GET) => Ok(json!(self.service.roster()?)),
             (PROMOTE_PATH, Method::POST) => Ok(json!(self.service.promote().await?)),
             (RENEW_BALANCER_PATH, Method::POST) => {
                 let name = balancer_name(&self.service.keyspace.users(), &caller.identity);

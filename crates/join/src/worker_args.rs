@@ -91,6 +91,7 @@ impl JoinArgs {
         let ip = identity.host.parse::<IpAddr>().ok();
         let listen =
             listen.unwrap_or((ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), DEFAULT_PORT).into());
+        identity.check_address(listen.ip())?;
         let port = listen.port();
         let address = match ip {
             Some(ip) => SocketAddr::new(ip, port).to_string(),

@@ -23,6 +23,7 @@ use crate::storage::journal_backlog::JournalBacklog;
 use crate::storage::journal_writer::{self, SegmentPreallocator};
 use crate::storage::rebuild;
 use crate::storage::restore::is_half_restored;
+use crate::storage::succession::{SUPERSEDED, mark_superseded, refuse_superseded};
 use crate::throttle::ThrottleTracker;
 use crate::ticks::{STATUS_INTERVAL, TickSchedule};
 use crate::wire::{Handshake, HandshakeResponse, PeerInfo};
@@ -168,6 +169,11 @@ async fn run(
             let result = core.run(responses).await;
             if let Err(reason) = &result {
                 tracing::error!(error = reason, "stopping the node");
+                if reason == SUPERSEDED
+                    && let Err(e) = mark_superseded(&handle.0.data_dir)
+                {
+                    tracing::warn!(error = %e, "cannot record that this member was removed");
+                }
             }
             handle.0.stopped.send_replace(Some(result));
         }
@@ -176,9 +182,9 @@ async fn run(
 }
 
 /// Holds the lock on the data directory until dropped.
-struct DirLock(#[allow(dead_code)] File);
+pub(crate) struct DirLock(#[allow(dead_code)] File);
 
-fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
+pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
     std::fs::create_dir_all(dir)
         .map_err(with_context(format!("cannot create the data directory {}", dir.display())))?;
     let path = dir.join("LOCK");
@@ -197,6 +203,7 @@ async fn prepare(
 ) -> Result<(CoreLoop, DirLock), StartError> {
     let dir = config.data_dir.clone();
     let lock = lock_dir(&dir)?;
+    refuse_superseded(&dir)?;
     let mut rebuild_reason = rebuild::prepare(&config)?;
     let rebuilding = rebuild_reason.is_some();
     crate::peer::server::listen(&config, &registry).await?;
@@ -408,7 +415,7 @@ async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result
 }
 
 /// Sends a request to each URL. Returns the responses and the last error.
-async fn query_peers(
+pub(crate) async fn query_peers(
     urls: &[String],
     handshake: &Handshake,
     tls: Option<&Tls>,
@@ -427,7 +434,10 @@ async fn query_peers(
 type MemberData = (Replica<DiskStore>, Journal<FileDisk>, SegmentIndex);
 
 /// Opens journal and state.
-fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberData, StartError> {
+pub(crate) fn open(
+    config: &MemberConfig,
+    identity: &mut MemberIdentity,
+) -> Result<MemberData, StartError> {
     let id = NodeId(identity.id);
     if let Some(problem) = identity.missing_data(&config.data_dir) {
         return Err(StartError(format!(
@@ -530,6 +540,7 @@ fn assemble(
         tls: config.tls.clone(),
         id,
         cluster: identity.cluster,
+        supersedes: identity.supersedes.clone(),
         protocol: identity.protocol.parse().map_err(StartError)?,
         started: SystemTime::now(),
         data_dir: config.data_dir.clone(),

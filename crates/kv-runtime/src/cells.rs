@@ -162,7 +162,7 @@ pub(crate) async fn wait_for_previous_cells(first: &MemberHandle, config: &Membe
     let _ = tokio::time::timeout(CELL_START_TIMEOUT, all_started).await;
 }
 
-fn cell_dir(data_dir: &Path, number: u32) -> std::path::PathBuf {
+pub(crate) fn cell_dir(data_dir: &Path, number: u32) -> std::path::PathBuf {
     data_dir.join("cells").join(number.to_string())
 }
 

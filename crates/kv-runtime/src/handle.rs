@@ -59,6 +59,8 @@ pub(crate) struct Shared {
     pub tls: Option<Arc<Tls>>,
     pub id: NodeId,
     pub cluster: u64,
+    /// The IDs of the clusters that this one continues.
+    pub supersedes: Vec<u64>,
     pub protocol: Protocol,
     pub started: SystemTime,
     pub data_dir: PathBuf,

@@ -128,6 +128,8 @@ async fn serve(settings: &Settings) -> CliResult {
     let listening = settings.listen()?;
     let mut config = settings.checked_member_config()?;
     config.cell.leases_paused = true;
+    let continued = synod_kv_runtime::continue_alone(&config, synod_backup_service::keep_identity);
+    continued.await.map_err(|e| e.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;

@@ -11,14 +11,15 @@ use crate::plan::Step;
 use crate::system::{self, OWN_BINARY, UnitState, io_error, run};
 use serde_json::json;
 use std::fs::File;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_client::{Access, Client};
 use synod_jobs::{NodeOffer, Registry};
 use synod_jobs_placement::{CONTAINER_ERROR_ATTRIBUTE, ISOLATION_ATTRIBUTE};
-use synod_join::identity::Identity;
+use synod_join::identity::{ADD_AGAIN, Identity};
 use synod_join::machine::{self, Applicant, Token};
-use synod_join::messages::{Members, NewToken, TokenRequest};
+use synod_join::messages::{Members, NewToken, Returning, TokenRequest};
 use synod_kv_coordination::JOBS;
 use synod_supervisor::note;
 use synod_tls::ClusterCa;
@@ -68,7 +69,7 @@ pub async fn wait_within<T>(
     }
 }
 
-fn root_access() -> Result<Access> {
+pub fn root_access() -> Result<Access> {
     let access = Access::default().with_cluster_file(Path::new(CLUSTER_FILE), "root");
     access.map_err(|e| Error::System(e.to_string()))
 }
@@ -83,6 +84,8 @@ pub struct Setup {
     pub machine: Machine,
     /// The token of `synod join`.
     pub token: Option<Token>,
+    /// Set if a machine that has joined is brought up to date.
+    pub returning: Option<Returning>,
     /// The members, once [`Step::Promote`] has asked for them.
     pub members: Option<Members>,
 }
@@ -93,6 +96,7 @@ impl Setup {
             name: &self.machine.name,
             address: self.machine.address,
             is_founder: self.machine.is_founder,
+            returning: self.returning,
             worker_dir: Path::new(WORKER_DIR),
             balancer_dir: Path::new(BALANCER_DIR),
         }
@@ -120,12 +124,15 @@ impl Setup {
                 write(service.settings_file(), &text)
             }
             Step::Start(service) => start(*service).await,
-            Step::FinishFounding => {
-                let file = Service::Node.settings_file();
-                let text = std::fs::read_to_string(file).map_err(io_error("read", file))?;
-                write(file, &text.replace(FOUNDING, FOUNDED))
+            Step::FinishFounding => edit_node_settings(|text| text.replace(FOUNDING, FOUNDED)),
+            Step::Enroll => self.enroll(None).await,
+            Step::Stop(service) => run("systemctl", &["stop", service.unit()]).map(drop),
+            Step::StopTasks => {
+                let local = [("SYNOD_CONTEXT", "local")].into_iter();
+                system::run_with(BINARY, &["job", "stop-remaining", WORKER_DIR], local).map(drop)
             }
-            Step::Enroll => self.enroll().await,
+            Step::MoveNode(old) => edit_node_settings(|text| self.machine.with_address(text, *old)),
+            Step::Readmit { is_member } => self.enroll(Some(*is_member)).await,
             Step::Promote => self.promote().await,
             Step::Verify => verify().await,
         }
@@ -139,8 +146,9 @@ impl Setup {
         hosts: Vec<String>,
     ) -> Result<NewToken> {
         let known = inspect::worker_identity()?.map(|identity| identity.endpoints);
-        let (access, endpoints) =
-            (root_access()?, known.unwrap_or_else(|| vec![self.machine.endpoint()]));
+        let endpoints =
+            Vec::from_iter(known.into_iter().flatten().chain([self.machine.endpoint()]));
+        let access = root_access()?;
         let request = TokenRequest { ttl_s, uses, hosts, storage: false, machines: true };
         wait_for(async || Ok(machine::create_token(&access, &endpoints, &request).await)).await
     }
@@ -152,7 +160,8 @@ impl Setup {
         crate::replicas::await_copies(&client, None).await.map_err(Error::Cluster)
     }
 
-    async fn enroll(&self) -> Result {
+    /// `is_member` is the answer on which the plan relies, if it does.
+    async fn enroll(&self, is_member: Option<bool>) -> Result {
         let token = match &self.token {
             Some(token) => token.clone(),
             // The first machine enrols as the others do, so that all get the same users and renewal.
@@ -163,8 +172,13 @@ impl Setup {
                     .ok_or_else(|| Error::Cluster("the node sent an invalid token".into()))?
             }
         };
+        let has_node = self.returning.is_some_and(|returning| returning.has_node);
+        let token = if has_node { token.via(self.machine.endpoint()) } else { token };
         let applicant = self.applicant();
         let admitted = applicant.enroll(&token).await.map_err(Error::Cluster)?;
+        if is_member.is_some_and(|expected| expected != admitted.is_member) {
+            return Err(Error::Cluster("the members have changed since the plan was made".into()));
+        }
         if let Some(seed) = admitted.node() {
             if !system::exists(CLUSTER_FILE)? {
                 write_secret(CLUSTER_FILE, &seed.cluster_file)?;
@@ -206,6 +220,18 @@ impl Setup {
         self.members = Some(wait_for(attempt).await?);
         Ok(())
     }
+}
+
+/// Changes the node's settings. They keep their owner and mode, because someone may have added secrets.
+pub fn edit_node_settings(edit: impl FnOnce(&str) -> String) -> Result {
+    let file = Service::Node.settings_file();
+    let text = std::fs::read_to_string(file).map_err(io_error("read", file))?;
+    let (edited, old) = (edit(&text), std::fs::metadata(file).map_err(io_error("read", file))?);
+    if edited == text {
+        return Ok(());
+    }
+    system::write(file, edited.as_bytes(), old.mode() & 0o777, Some(old.uid()))?;
+    chown(file, None, Some(old.gid())).map_err(io_error("write", file))
 }
 
 pub fn copy_program(from: &str, to: &str) -> Result {
@@ -270,7 +296,7 @@ pub fn write_secret(path: &str, text: &str) -> Result {
     system::write(path, text.as_bytes(), 0o400, Some(owner))
 }
 
-async fn start(service: Service) -> Result {
+pub async fn start(service: Service) -> Result {
     let unit = service.unit();
     run("systemctl", &["daemon-reload"])?;
     run("systemctl", &["enable", unit])?;
@@ -294,10 +320,19 @@ async fn start(service: Service) -> Result {
 /// Waits until the machine can do its work. It asks with the worker's credentials, which tests them too.
 pub async fn verify() -> Result {
     let identity = worker_identity()?;
+    if identity.has_expired() {
+        return Err(Error::System(format!("the worker's certificate has expired: {ADD_AGAIN}")));
+    }
     let access = identity.access().map_err(Error::System)?;
     let client = Client::connect_as(&identity.endpoints, &access).await;
     let client = client.map_err(|e| Error::Cluster(e.to_string()))?;
-    let offer = wait_for(async || Ok(worker_offer(&client, &identity.name).await)).await?;
+    let current = |offer: NodeOffer| match offer.address.contains(&identity.host) {
+        true => Ok(offer),
+        false => Err("the worker has not announced its new address".to_owned()),
+    };
+    let offer =
+        wait_for(async || Ok(worker_offer(&client, &identity.name).await.and_then(current)))
+            .await?;
     if !offer.attributes.contains_key(ISOLATION_ATTRIBUTE.0) {
         let reason = offer.attributes.get(CONTAINER_ERROR_ATTRIBUTE).map_or("", String::as_str);
         let unit = Service::Worker.unit();

@@ -2,9 +2,9 @@
 
 use crate::apply::Setup;
 use crate::error::{Error, Result};
-use crate::layout::{BACKUP_SETTINGS_FILE, Machine};
+use crate::layout::{BACKUP_SETTINGS_FILE, Machine, NODE_DIR};
 use crate::machines::RemoteInit;
-use crate::plan::{self, Step};
+use crate::plan::{self, Binary, Facts, Step};
 use crate::preflight::{self, FirewallArgs};
 use crate::protection::{self, Protection, ProtectionArgs};
 use crate::report::{Outcome, Plan};
@@ -17,8 +17,9 @@ use std::fmt::Display;
 use std::io::IsTerminal;
 use std::net::IpAddr;
 use synod_jobs_placement::validate_name;
+use synod_join::identity::{ADD_AGAIN, Identity};
 use synod_join::machine::Token;
-use synod_join::messages::VOTERS;
+use synod_join::messages::{Returning, VOTERS};
 use synod_supervisor::{line, note};
 
 /// The lifetime of the token that `synod init` prints.
@@ -94,6 +95,9 @@ pub struct InitArgs {
     /// Only schedule the backups that standard input describes
     #[arg(long, hide = true)]
     schedule_backups: bool,
+    /// Only put the members that standard input names into the node's settings
+    #[arg(long, hide = true)]
+    set_peers: bool,
     /// Only print the settings of backups, including their secrets
     #[arg(long, hide = true)]
     print_backups: bool,
@@ -108,8 +112,26 @@ pub struct JoinArgs {
     /// input. Without a token, --dry-run checks only this machine
     #[arg(env = "SYNOD_JOIN", hide_env_values = true)]
     token: Option<String>,
+    /// If this machine has joined before, give it what it lacks: new certificates, its new address, or a
+    /// free vote
+    #[arg(long)]
+    rejoin: bool,
+    /// Without a token, plan as if a vote were free
+    #[arg(long, hide = true, requires_all = ["rejoin", "dry_run"])]
+    free_vote: bool,
     #[command(flatten)]
     options: Options,
+}
+
+/// The kind of a run on this machine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Intent {
+    Found,
+    Join,
+    /// A join that also brings an enrolled machine up to date.
+    Rejoin {
+        free_vote: bool,
+    },
 }
 
 impl InitArgs {
@@ -119,7 +141,10 @@ impl InitArgs {
             return protection::schedule_backups();
         }
         if self.probe {
-            return preflight::probe(self.options.goal(true, None)?);
+            return preflight::probe(self.options.goal(Intent::Rejoin { free_vote: false }, None)?);
+        }
+        if self.set_peers {
+            return crate::peer_list::receive();
         }
         if self.print_backups {
             println!("{}", serde_json::json!(crate::BackupSettings::read()?));
@@ -141,7 +166,7 @@ impl InitArgs {
 /// Founds a cluster on this machine. Later members get the settings of backups when they join.
 fn found(options: &Options, protection: Protection) -> Result {
     protection.announce();
-    let Some(outcome) = set_up(options, true, None)? else { return Ok(()) };
+    let Some(outcome) = set_up(options, Intent::Found, None)? else { return Ok(()) };
     let is_alone =
         outcome.members.as_ref().is_some_and(|all| all.voters.len() + all.learners.len() == 1);
     if protection.has_backups() && !is_alone {
@@ -168,7 +193,9 @@ impl JoinArgs {
             Error::BadArgument(reason.into())
         };
         let token = text.map(|text| Token::parse(&text).ok_or_else(invalid)).transpose()?;
-        if let Some(outcome) = set_up(&self.options, false, token)? {
+        let intent =
+            if self.rejoin { Intent::Rejoin { free_vote: self.free_vote } } else { Intent::Join };
+        if let Some(outcome) = set_up(&self.options, intent, token)? {
             self.options.print_outcome(&outcome);
         }
         Ok(())
@@ -229,8 +256,16 @@ impl Options {
     }
 
     /// Returns what the machine is to become. An earlier run's choices are the defaults.
-    fn goal(&self, is_founder: bool, token: Option<&Token>) -> Result<Machine> {
-        let claim = inspect::claim()?;
+    fn goal(&self, intent: Intent, token: Option<&Token>) -> Result<Machine> {
+        let (mut claim, mut is_founder) = (inspect::claim()?, intent == Intent::Found);
+        if let (Some(claim), Some(identity)) = (&mut claim, inspect::worker_identity()?) {
+            let rejoins = matches!(intent, Intent::Rejoin { .. });
+            is_founder |= rejoins && claim.is_founder;
+            if self.address.is_none() && inspect::check_address(claim.address).is_err() {
+                claim.address = inspect::source_address(&identity.endpoints)
+                    .or_else(|_| inspect::source_address(&inspect::BEYOND_DEFAULT_ROUTE))?;
+            }
+        }
         let address = match (self.address.or(claim.as_ref().map(|claim| claim.address)), token) {
             (Some(address), _) => address,
             (None, Some(token)) => inspect::source_address(token.endpoints())?,
@@ -245,13 +280,23 @@ impl Options {
 }
 
 /// Returns `None` after a dry run.
-fn set_up(options: &Options, is_founder: bool, token: Option<Token>) -> Result<Option<Outcome>> {
+fn set_up(options: &Options, intent: Intent, token: Option<Token>) -> Result<Option<Outcome>> {
     let (_lock, mode) = (system::take_machine()?, options.mode());
+    let returning =
+        match matches!(intent, Intent::Rejoin { .. }) && inspect::worker_identity()?.is_some() {
+            true => Some(Returning { has_node: inspect::has_entries(NODE_DIR, &[])? }),
+            false => None,
+        };
     let mut setup =
-        Setup { machine: options.goal(is_founder, token.as_ref())?, token, members: None };
+        Setup { machine: options.goal(intent, token.as_ref())?, token, returning, members: None };
     system::block_on(async {
-        let (is_member, steps) = prepare(&setup, mode.dry_run).await?;
-        mode.print(&Plan::new(&setup.machine, is_member, &steps, mode.dry_run));
+        let facts = inspect::facts(setup.machine.address)?;
+        let (is_member, steps) = prepare(&setup, &facts, intent, mode.dry_run).await?;
+        let mut plan = Plan::new(&setup.machine, is_member, &steps, mode.dry_run);
+        plan.warnings.extend((facts.binary == Binary::Other).then(|| {
+            "it keeps another build of Synod than this one, until you run `synod upgrade`".into()
+        }));
+        mode.print(&plan);
         if mode.dry_run {
             return Ok(None);
         }
@@ -264,28 +309,51 @@ fn set_up(options: &Options, is_founder: bool, token: Option<Token>) -> Result<O
 }
 
 /// Returns whether the machine will be a member, and the steps that it needs.
-async fn prepare(setup: &Setup, dry_run: bool) -> Result<(bool, Vec<Step>)> {
-    let (goal, facts) = (&setup.machine, inspect::facts(setup.machine.address)?);
-    if facts.claim().is_some()
-        && inspect::worker_identity()?.is_some_and(|identity| identity.is_revoked())
-    {
+async fn prepare(
+    setup: &Setup,
+    facts: &Facts,
+    intent: Intent,
+    dry_run: bool,
+) -> Result<(bool, Vec<Step>)> {
+    let goal = &setup.machine;
+    let identity = inspect::worker_identity()?.filter(|_| facts.claim().is_some());
+    if identity.as_ref().is_some_and(Identity::is_revoked) {
         return Err(Error::Removed);
     }
-    plan::check(&facts, goal)?;
-    let is_member = match &setup.token {
-        Some(token) if facts.claim().is_some() && !token.is_for(&inspect::cluster_ca()?) => {
-            return Err(Error::AlreadySetUp("has joined another cluster than the token's".into()));
-        }
-        _ if facts.is_enrolled => facts.is_member(),
-        Some(token) => setup.applicant().preview(token).await.map_err(Error::Cluster)?,
-        None if goal.is_founder || dry_run => true,
-        None => {
-            let reason =
-                "pass the token that `synod init` or `synod join-token create --machines` printed";
-            return Err(Error::BadArgument(reason.into()));
-        }
+    if let Some(token) = &setup.token
+        && facts.claim().is_some()
+        && !token.is_for(&inspect::cluster_ca()?)
+    {
+        return Err(Error::AlreadySetUp("has joined another cluster than the token's".into()));
+    }
+    let preview =
+        async |token: &Token| setup.applicant().preview(token).await.map_err(Error::Cluster);
+    let no_token = || {
+        let reason =
+            "pass the token that `synod init` or `synod join-token create --machines` printed";
+        Err(Error::BadArgument(reason.into()))
     };
-    Ok((is_member, plan::plan(&facts, goal, is_member)?))
+    if let (Some(identity), Intent::Rejoin { free_vote }) = (&identity, intent) {
+        let is_member = match &setup.token {
+            Some(token) => preview(token).await?,
+            // A member creates its own token.
+            None if facts.is_member() || dry_run => facts.is_member() || free_vote,
+            None => return no_token(),
+        };
+        let certificates = inspect::certificates(identity).await?;
+        return Ok((is_member, plan::rejoin::plan(facts, certificates, goal, is_member)?));
+    }
+    plan::check(facts, goal)?;
+    if identity.is_some_and(|identity| identity.has_expired()) {
+        return Err(Error::AlreadySetUp(format!("has an expired certificate: {ADD_AGAIN}")));
+    }
+    let is_member = match &setup.token {
+        _ if facts.is_enrolled => facts.is_member(),
+        Some(token) => preview(token).await?,
+        None if goal.is_founder || dry_run => true,
+        None => return no_token(),
+    };
+    Ok((is_member, plan::plan(facts, goal, is_member)?))
 }
 
 async fn carry_out(setup: &mut Setup, mut steps: VecDeque<Step>) -> Result {
@@ -303,7 +371,9 @@ async fn carry_out(setup: &mut Setup, mut steps: VecDeque<Step>) -> Result {
 
 async fn conclude(setup: Setup) -> Result<Outcome> {
     let mut join = None;
-    if let Some(members) = setup.members.as_ref().filter(|_| setup.machine.is_founder) {
+    if let Some(members) =
+        setup.members.as_ref().filter(|_| setup.machine.is_founder && setup.returning.is_none())
+    {
         // The token is used up as soon as the cluster has all its members.
         let missing = VOTERS.saturating_sub(members.voters.len() + members.learners.len());
         join = Some(setup.create_token(missing.max(1) as u32, TOKEN_TTL_S, Vec::new()).await?);

@@ -5,6 +5,7 @@ use crate::layout::{
     BALANCER_DIR, BINARY, CLUSTER_FILE, FOUNDING, Machine, NODE_DIR, RECORD_FILE, Service, USERS,
     WORKER_DIR,
 };
+use crate::plan::rejoin::Certificates;
 use crate::plan::{Binary, Facts, ServiceFacts, Settings};
 use crate::system::{self, OWN_BINARY, UnitState, exists, has_program, io_error, optional};
 use std::fs::{self, File};
@@ -76,6 +77,21 @@ pub fn record() -> Result<Option<Machine>> {
 /// Returns the worker's identity, once the machine is enrolled.
 pub fn worker_identity() -> Result<Option<Identity>> {
     Identity::stored(Path::new(WORKER_DIR), Holder::Worker).map_err(Error::System)
+}
+
+/// Tries the certificates of an enrolled machine.
+pub async fn certificates(worker: &Identity) -> Result<Certificates> {
+    let balancer =
+        Identity::stored(Path::new(BALANCER_DIR), Holder::Balancer).map_err(Error::System)?;
+    let mut are_accepted = balancer.is_some();
+    for identity in balancer.iter().chain([worker]) {
+        are_accepted = are_accepted
+            && !identity.has_expired()
+            && identity.is_accepted().await.map_err(Error::System)?;
+    }
+    let no_address =
+        |_| Error::AlreadySetUp(format!("has a worker that joined as {}", worker.host));
+    Ok(Certificates { address: worker.host.parse().map_err(no_address)?, are_accepted })
 }
 
 /// Returns the machine's record, if later runs must keep it.
@@ -153,7 +169,7 @@ fn service_facts(service: Service, address: IpAddr) -> Result<ServiceFacts> {
 }
 
 /// Returns whether a directory holds anything but these names. It may be the root of a file system.
-fn has_entries(dir: &str, except: &[&str]) -> Result<bool> {
+pub fn has_entries(dir: &str, except: &[&str]) -> Result<bool> {
     for entry in optional(fs::read_dir(dir), dir)?.into_iter().flatten() {
         let name = entry.map_err(io_error("read", dir))?.file_name();
         if name != "lost+found" && except.iter().all(|excepted| name != *excepted) {

@@ -141,13 +141,40 @@ impl Machine {
         SocketAddr::new(self.address, CLIENT_PORT).to_string()
     }
 
+    /// Returns the value of `initial-cluster`.
+    fn member_list(&self, peers: &[(String, String)]) -> String {
+        let others = peers.iter().filter(|(name, _)| *name != self.name);
+        let others: String = others.map(|(name, url)| format!("{name}={url},")).collect();
+        let own = SocketAddr::new(self.address, PEER_PORT);
+        // The other members choose their names, so the list may need escapes. JSON's are TOML's too.
+        serde_json::json!(format!("{others}{}=https://{own}", self.name)).to_string()
+    }
+
+    /// Replaces the members in the node's settings, unless someone has given that line another form.
+    pub fn with_peers(&self, settings: &str, peers: &[(String, String)]) -> String {
+        const KEY: &str = "initial-cluster = ";
+        let replace = |line: &str| match line.strip_prefix(KEY).map(serde_json::from_str::<String>)
+        {
+            Some(Ok(_)) => format!("{KEY}{}\n", self.member_list(peers)),
+            _ => line.to_owned(),
+        };
+        settings.split_inclusive('\n').map(replace).collect()
+    }
+
+    /// Replaces the machine's `old` address in the URLs of the node's settings.
+    pub fn with_address(&self, settings: &str, old: IpAddr) -> String {
+        let [old, new] = [old, self.address].map(|address| match address {
+            IpAddr::V4(address) => format!("//{address}:"),
+            IpAddr::V6(address) => format!("//[{address}]:"),
+        });
+        settings.replace(&old, &new)
+    }
+
     /// Returns the node's settings. `peers` has the other members' names and peer URLs.
     pub fn node_settings(&self, peers: &[(String, String)]) -> String {
         let url = |port| format!("https://{}", SocketAddr::new(self.address, port));
         let (name, client, peer, s3) = (&self.name, url(CLIENT_PORT), url(PEER_PORT), url(S3_PORT));
-        let others: String = peers.iter().map(|(name, url)| format!("{name}={url},")).collect();
-        // The other members choose their names, so the list may need escapes. JSON's are TOML's too.
-        let members = serde_json::json!(format!("{others}{name}={peer}"));
+        let members = self.member_list(peers);
         let state = if self.is_founder { FOUNDING } else { FOUNDED };
         format!(
             r#"# This node's settings; `synod server --help` lists them all. `synod init` and `synod join` keep
@@ -256,6 +283,20 @@ mod tests {
         assert!(listens("10.0.0.1", true, false).contains(" [::]:443"));
         assert!(listens("10.0.0.1", true, true).contains(" 0.0.0.0:80 "));
         assert!(listens("10.0.0.1", false, false).contains(" 0.0.0.0:443"));
+    }
+
+    #[test]
+    fn new_addresses_leave_the_other_settings_alone() {
+        let at = |ip: &str| Machine {
+            name: "b".into(),
+            address: ip.parse().unwrap(),
+            is_founder: false,
+        };
+        let (old, new) = (at("10.0.0.1"), at("fd00::2"));
+        let peers = [("a".to_owned(), "https://10.0.0.11:2380".to_owned())];
+        let edited = |machine: &Machine, peers| machine.node_settings(peers) + "jobs = false";
+        assert_eq!(new.with_address(&edited(&old, &peers), old.address), edited(&new, &peers));
+        assert_eq!(new.with_peers(&edited(&new, &[]), &peers), edited(&new, &peers));
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! node, a container worker and a balancer.
 //!
 //! `inspect` gathers facts about the machine, `plan` turns them into the steps that are missing, and
-//! `apply` takes those steps. `plan`, `layout` and `report` are pure. `upgrade` and `removal` have pure
-//! plans too. `preflight` checks what lies between the machines.
+//! `apply` takes those steps. `plan`, `layout` and `report` are pure. `upgrade`, `removal` and `recovery` have
+//! pure plans too. `preflight` checks what lies between the machines.
 //! `context` holds the logins with which other computers reach the cluster.
 //!
 //! **Invariants**
@@ -16,6 +16,7 @@
 //!
 //! **Must not know**: the server, or how a task runs.
 
+mod addition;
 mod apply;
 mod backup_settings;
 mod command;
@@ -25,10 +26,12 @@ mod inspect;
 mod layout;
 mod machines;
 mod maintenance;
+mod peer_list;
 mod plan;
 mod preflight;
 mod protection;
 mod reboot;
+mod recovery;
 mod removal;
 mod replicas;
 mod report;

@@ -1,25 +1,21 @@
-//! Adds machines over SSH: `synod init USER@HOST...`, and `synod machine`, which also removes them.
+//! Sets up machines over SSH with `synod init USER@HOST...`, and defines `synod machine`.
 
+use crate::addition::Addition;
 use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
-use crate::plan::Step;
-use crate::preflight::{self, FirewallArgs, Preflight};
+use crate::preflight::{FirewallArgs, Preflight};
 use crate::protection::Protection;
 use crate::reboot::RebootArgs;
-use crate::removal::Removal;
+use crate::recovery::RecoverArgs;
+use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
 use crate::ssh::{self, Host, parse_destination};
 use crate::{context, system};
 use clap::{Args, Subcommand};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::NodesArgs;
-use synod_join::machine;
-use synod_join::messages::{NewToken, TokenRequest, VOTERS};
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
-
-/// The lifetime of a token that is used at once.
-const TOKEN_TTL_S: u64 = 3_600;
+use synod_join::messages::{NewToken, VOTERS};
+use synod_supervisor::line;
 
 /// Arguments of `synod machine`.
 #[derive(Args)]
@@ -34,7 +30,8 @@ pub struct MachineArgs {
 enum MachineCommand {
     /// List the machines, with their state and free resources
     List(NodesArgs),
-    /// Set up an empty machine through `ssh`. It gets a vote if the cluster has fewer than three
+    /// Set up an empty machine through `ssh`, or bring back one that has expired certificates or a new
+    /// address. It gets a vote if the cluster has fewer than three
     Add {
         /// The machine, optionally with the address at which the others reach it
         #[arg(value_name = "USER@HOST[=IP]")]
@@ -46,7 +43,7 @@ enum MachineCommand {
     },
     /// Move a machine's tasks away, and take away its vote and its credentials
     Remove(RemoveArgs),
-    /// Remove a machine, dead or alive, and add another
+    /// Remove a machine, dead or alive, and add another. A live one hands over its volumes first
     Replace {
         #[command(flatten)]
         old: RemoveArgs,
@@ -56,22 +53,24 @@ enum MachineCommand {
         #[command(flatten)]
         firewall: FirewallArgs,
     },
+    /// Continue from the last voter, after the others are lost for good. This can lose data
+    Recover(RecoverArgs),
     /// Reboot machines through `ssh`, each once the cluster has recovered from the last
     Reboot(RebootArgs),
 }
 
 #[derive(Args)]
-struct RemoveArgs {
+pub struct RemoveArgs {
     /// The machine's name (see `synod machine list`)
-    name: String,
+    pub name: String,
     /// Remove it although it holds volumes, or the only copy of objects. They are gone until you restore them
     #[arg(long)]
-    leave_volumes: bool,
+    pub leave_volumes: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
-fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
+pub fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
     let args = format!("{command} --dry-run{}", host.goal_options());
     Ok(Plan { dry_run: mode.dry_run, ..host.synod(&args, "")? })
 }
@@ -187,12 +186,16 @@ impl MachineArgs {
             }
             MachineCommand::Add { host, firewall, consent } => {
                 let mode = consent.mode(connect.is_json());
-                ssh::with_copies(&[host], |hosts| replace(connect, None, &hosts[0], firewall, mode))
+                ssh::with_copies(&[host], |hosts| {
+                    Addition { connect, host: &hosts[0], firewall, mode }.run(None)
+                })
             }
+            MachineCommand::Recover(args) => args.run(connect),
             MachineCommand::Reboot(args) => args.run(connect),
             MachineCommand::Remove(old) => {
                 let mode = old.consent.mode(connect.is_json());
-                let removal = Removal::plan(connect, &old.name, old.leave_volumes)?;
+                let removal =
+                    Removal::plan(connect, removal::facts(connect, &old.name)?, old.leave_volumes)?;
                 mode.print(&removal.report(mode, false));
                 if mode.dry_run {
                     return Ok(());
@@ -202,85 +205,12 @@ impl MachineArgs {
             }
             MachineCommand::Replace { old, host, firewall } => {
                 let mode = old.consent.mode(connect.is_json());
-                // A refusal need not wait for the copy.
-                Removal::plan(connect, &old.name, old.leave_volumes)?;
+                // The lack of a quorum need not wait for the copy.
+                removal::census(connect, &old.name)?;
                 ssh::with_copies(&[host], |hosts| {
-                    replace(connect, Some(&old), &hosts[0], firewall, mode)
+                    Addition { connect, host: &hosts[0], firewall, mode }.run(Some(&old))
                 })
             }
         }
     }
-}
-
-/// Adds a machine, after it has removed the `old` one. The new machine is checked first.
-fn replace(
-    connect: &ConnectArgs,
-    old: Option<&RemoveArgs>,
-    host: &Host,
-    firewall: FirewallArgs,
-    mode: Mode,
-) -> Result {
-    let mut plan = dry_run(host, "join", mode)?;
-    let removal =
-        old.map(|old| Removal::plan(connect, &old.name, old.leave_volumes)).transpose()?;
-    let address = host.address.map(|address| format!("={address}")).unwrap_or_default();
-    let add = synod_advice::machine_add(format!("{}{address}", host.destination));
-    let is_new = plan.steps.iter().any(|step| step.action == "enroll");
-    if removal.is_some() && !is_new {
-        // The old machine's name may be the new one's by now.
-        return Err(host
-            .error(format!("it has joined a cluster already; {add} finishes that, if necessary")));
-    }
-    let (members, is_taken) = crate::removal::census(connect, &plan.name)?;
-    // An interrupted `add` may have taken the name already.
-    let is_resumed =
-        old.is_none() && plan.steps.iter().all(|step| step.action != Step::WriteRecord.action());
-    if is_new && is_taken && old.is_none_or(|old| old.name != plan.name) && !is_resumed {
-        return Err(
-            host.error(format!("another machine has the name {}: change the host name", plan.name))
-        );
-    }
-    if !is_new && !plan.member && members < VOTERS {
-        plan.warnings.push(format!(
-            "a vote is free, but a worker cannot get it. Add another machine, or remove {}, start over there (docs/operate/init.md), and add it again",
-            plan.name
-        ));
-    }
-    if is_new
-        && members - usize::from(removal.as_ref().is_some_and(Removal::frees_a_seat)) >= VOTERS
-    {
-        plan.leave_out_node();
-    }
-    // A dead machine must not keep another from joining.
-    let (others, gaps) = preflight::known_machines(&[&plan.name, old.map_or("", |old| &old.name)])?;
-    plan.warnings.extend(gaps);
-    let new = (std::slice::from_ref(host), std::slice::from_mut(&mut plan));
-    let preflight = Preflight::check(new, &others, firewall, mode)?;
-    removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));
-    mode.print(&plan);
-    if mode.dry_run {
-        return Ok(());
-    }
-    mode.confirm()?;
-    preflight.open_firewalls()?;
-    removal.map(|removal| removal.carry_out(mode)).transpose()?;
-    let remember = |name: &str| {
-        context::change_hosts(|hosts| drop(hosts.insert(name.to_owned(), host.destination.clone())))
-    };
-    if is_new {
-        // The machine goes on if this process is killed, and the next upgrade must include it.
-        remember(&plan.name)?;
-    }
-    let hosts = host.address.iter().map(ToString::to_string).collect();
-    let request =
-        TokenRequest { ttl_s: TOKEN_TTL_S, uses: 1, hosts, storage: false, machines: true };
-    let create = async || Ok(machine::create_token(access(), &connect.endpoints, &request).await);
-    let outcome =
-        system::block_on(crate::apply::wait_for(create))?.and_then(|token| join(host, &token));
-    let outcome = outcome.map_err(|e| Error::Cluster(format!("{e}\nRun {add} to continue")))?;
-    remember(&outcome.name)?;
-    mode.print(&outcome);
-    let instead = old.map(|old| format!(", in place of that of {}", old.name)).unwrap_or_default();
-    note(&format!("put the public address of {} into your DNS records{instead}", outcome.name));
-    Ok(())
 }

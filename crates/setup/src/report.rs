@@ -56,6 +56,10 @@ impl Plan {
         Plan { name, address, member, dry_run, steps, warnings }
     }
 
+    pub fn has(&self, step: &Step) -> bool {
+        self.steps.iter().any(|planned| planned.action == step.action())
+    }
+
     /// Turns the plan of a joining member into that of a machine that comes too late for a vote.
     pub fn leave_out_node(&mut self) {
         let node_steps =

@@ -215,6 +215,58 @@ pub(super) async fn run(
     node: &str,
     health_timeout: Duration,
 ) -> CliResult {
+    move_group(connect, jobs, volume, node, health_timeout, OldData::Delete).await
+}
+
+/// Moves all volumes of a machine that is being replaced by `heir`. Their old directories stay.
+pub async fn hand_over_volumes(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    node: &str,
+    heir: &str,
+) -> CliResult {
+    let connect = &connect.reachable_first().await;
+    loop {
+        let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
+        let jobs = jobs.scoped(synod_jobs::Scope::Volumes);
+        let keys_on = |node: &str| {
+            let volumes =
+                view.volumes.iter().filter(|(_, v)| v.record.node == node && !v.record.removing);
+            Vec::from_iter(volumes.map(|(key, _)| key.clone()))
+        };
+        let Some(key) = keys_on(node).pop() else {
+            // An interrupted command may not have seen its last move succeed.
+            return wait_for_services(connect, &jobs, &keys_on(heir)).await;
+        };
+        if let Some(database) = view.database_with(&key.0) {
+            // A database that lacks two replicas takes no writes.
+            let others = Vec::from_iter(
+                database
+                    .replica_keys()
+                    .filter(|other| other.1 != key.1 && view.volumes.contains_key(other)),
+            );
+            wait_until_healthy(connect, &jobs, &others, false, HEALTH_TIMEOUT).await?;
+        }
+        let (label, target) = (volume_label(&key), view.plan_handover(&key, heir, now_ms())?.node);
+        move_group(connect, &jobs, &label, &target, HEALTH_TIMEOUT, OldData::Keep).await?;
+    }
+}
+
+/// The fate of a volume's old directory after a move.
+#[derive(PartialEq, Eq)]
+enum OldData {
+    Delete,
+    Keep,
+}
+
+async fn move_group(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    volume: &str,
+    node: &str,
+    health_timeout: Duration,
+    old_data: OldData,
+) -> CliResult {
     // The resources of all jobs decide whether the node has room.
     let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
     let key = select(&view, volume)?;
@@ -278,11 +330,12 @@ pub(super) async fn run(
         wait_until_healthy(connect, jobs, &Vec::from_iter(group.clone()), true, health_timeout)
             .await;
     let healthy = healthy.map_err(kept)?;
-    delete_replaced(connect, &view, from, sources.clone(), switch.created_ms).await.map_err(
-        |reason| {
+    if old_data == OldData::Delete {
+        let deleted = delete_replaced(connect, &view, from, sources.clone(), switch.created_ms);
+        deleted.await.map_err(|reason| {
             format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
-        },
-    )?;
+        })?;
+    }
     let (size, downtime) = (
         format_bytes(relay.bytes),
         if users.is_empty() { Duration::ZERO } else { healthy - stopped },

@@ -7,6 +7,7 @@ use crate::handle::MemberHandle;
 use crate::peer::receive::read_stream;
 use crate::peer::state_check::observed_state;
 use crate::peer::transport::configure_socket;
+use crate::storage::succession::SUPERSEDED;
 use crate::wire::{Handshake, HandshakeResponse, MAGIC, PeerInfo, read_json, write_json};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -159,6 +160,9 @@ async fn handle_handshake(
                 HandshakeResponse::Refused { reason: "cluster id mismatch".into() }
             };
             write_json(&mut stream, &response).await
+        }
+        Handshake::Stream { cluster, .. } if handle.0.supersedes.contains(&cluster) => {
+            write_json(&mut stream, &HandshakeResponse::Refused { reason: SUPERSEDED.into() }).await
         }
         Handshake::Stream { cluster, from, to, urls, incarnation, startup_state: held } => {
             if cluster != handle.cluster_id() || to != handle.id().0 {

@@ -8,6 +8,7 @@ use crate::metrics::{MemberMetrics, PeerMetrics};
 use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
 use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
 use crate::peer::state_check::WireDurableState;
+use crate::storage::succession::SUPERSEDED;
 use crate::wire::{Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, write_json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -450,6 +451,9 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
             }
             Ok(DialOutcome::LostPromises(problem)) => {
                 *queue.lost_promises.borrow_mut() = Some(problem)
+            }
+            Ok(DialOutcome::WrongMember(reason)) if reason == SUPERSEDED => {
+                context.mailbox.push(CoreMessage::Fatal(reason));
             }
             Ok(DialOutcome::WrongMember(reason)) => {
                 tracing::debug!(url = %url, error = reason, "a peer refuses")

@@ -29,6 +29,9 @@ pub struct MemberIdentity {
     /// Whether the journal has been created. From then on, a missing journal is an error.
     #[serde(default)]
     pub(crate) journal: bool,
+    /// The IDs of the clusters of which this member was the last survivor.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) supersedes: Vec<u64>,
 }
 
 /// Reads `member.json`, if it exists.
@@ -128,6 +131,7 @@ impl MemberIdentity {
             voters,
             seeds: Vec::new(),
             journal: false,
+            supersedes: Vec::new(),
         })
     }
 }

@@ -7,3 +7,4 @@ pub(crate) mod journal_writer;
 pub(crate) mod rebuild;
 pub(crate) mod restore;
 pub(crate) mod restore_editor;
+pub(crate) mod succession;

@@ -11,6 +11,8 @@ mod store;
 
 pub(crate) use command::log_in_after_init;
 pub use command::{ContextArgs, LoginArgs, LogoutArgs};
-pub(crate) use select::{change_hosts, default_hosts, login_for, selected_hosts, stored_hosts};
+pub(crate) use select::{
+    add_endpoint, change_hosts, default_hosts, login_for, selected_hosts, stored_hosts,
+};
 pub use select::{default_cluster, has_fallback_cluster};
 pub(crate) use store::check_name;

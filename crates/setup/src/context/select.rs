@@ -303,10 +303,24 @@ pub fn selected_hosts() -> Result<BTreeMap<String, String>> {
 
 /// Changes the SSH destinations of the context that this process uses, if it uses one.
 pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Result {
+    change_context(|context| change(&mut context.hosts))
+}
+
+/// Gives that context a member's address. If that is the only member, no other can tell it.
+pub fn add_endpoint(endpoint: String) -> Result {
+    change_context(|context| {
+        let endpoints = &mut context.credential.endpoints;
+        if !endpoints.contains(&endpoint) {
+            endpoints.push(endpoint);
+        }
+    })
+}
+
+fn change_context(change: impl FnOnce(&mut store::Context)) -> Result {
     let Some(name) = SELECTED.get() else { return Ok(()) };
     let store = Store::locate()?;
     let mut context = store.load(name)?;
-    change(&mut context.hosts);
+    change(&mut context);
     store.save(name, &context)
 }
 

@@ -3,10 +3,11 @@
 //! **Invariants**
 //! - A machine is *claimed* once it has a record and a credential of its cluster. Any other machine
 //!   must be empty, so the steps before the first credential write nothing that counts as data.
-//! - A claimed machine keeps its name, its address and its cluster.
+//! - A claimed machine keeps its name and its cluster. Only [`rejoin`] changes its address.
 //! - A cluster is founded at most once: the cluster file is created only on an empty machine, and the
 //!   node loses the right to found a cluster before any other machine can join.
 
+pub mod rejoin;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use crate::layout::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use synod_join::identity::ADD_AGAIN;
 
 /// The state of the installed binary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -116,6 +118,15 @@ pub enum Step {
     /// Gets the certificates of the worker and the balancer. A new member also gets the cluster file
     /// and its node's settings.
     Enroll,
+    Stop(Service),
+    /// Stops the worker's tasks, whose relays listen on the machine's old address.
+    StopTasks,
+    /// Replaces this address in the node's settings.
+    MoveNode(IpAddr),
+    /// Like [`Step::Enroll`], for a machine that the cluster knows. It fails if the seat is not as planned.
+    Readmit {
+        is_member: bool,
+    },
     /// Makes the learners voters, if that makes three.
     Promote,
     Verify,
@@ -135,6 +146,10 @@ impl Step {
             Step::Start(_) => "start",
             Step::FinishFounding => "finish_founding",
             Step::Enroll => "enroll",
+            Step::Stop(_) => "stop",
+            Step::StopTasks => "stop_tasks",
+            Step::MoveNode(_) => "move_node",
+            Step::Readmit { .. } => "readmit",
             Step::Promote => "promote",
             Step::Verify => "verify",
         }
@@ -166,6 +181,14 @@ impl fmt::Display for Step {
             Step::Enroll => {
                 f.write_str("get this machine's users and certificates from the cluster")
             }
+            Step::Stop(service) => write!(f, "stop {}", service.unit()),
+            Step::StopTasks => f.write_str("stop the containers, which restart at the new address"),
+            Step::MoveNode(old) => {
+                write!(f, "replace the address {old} in {}", Service::Node.settings_file())
+            }
+            Step::Readmit { .. } => {
+                f.write_str("tell the cluster this machine's address, and get new credentials")
+            }
             Step::Promote => f.write_str("make the members voters, once there are three"),
             Step::Verify => {
                 f.write_str("check that containers can run, and that the balancer serves")
@@ -185,6 +208,10 @@ pub fn check(facts: &Facts, goal: &Machine) -> Result {
         (false, true) => {
             "has joined a cluster; `synod join` finishes that, if necessary".to_owned()
         }
+        _ if claim.name == goal.name && claim != goal => format!(
+            "is set up as {} at {}, which cannot be changed with this command: {ADD_AGAIN}",
+            claim.name, claim.address
+        ),
         _ if claim != goal => {
             format!("is set up as {} at {}, which cannot be changed", claim.name, claim.address)
         }

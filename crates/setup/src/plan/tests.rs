@@ -52,7 +52,7 @@ fn states(facts: &Facts, goal: &Machine, is_member: bool, step: &Step) -> Vec<Fa
             assert!(facts.has_node_data);
             facts.may_found = false;
         }
-        Step::Enroll => {
+        Step::Enroll | Step::Readmit { .. } => {
             assert!(!facts.may_found);
             if is_member && !goal.is_founder {
                 facts.has_cluster_file = true;
@@ -62,6 +62,9 @@ fn states(facts: &Facts, goal: &Machine, is_member: bool, step: &Step) -> Vec<Fa
             }
             facts.is_enrolled = true;
         }
+        Step::Stop(which) => service(&mut facts, *which).is_running = false,
+        Step::MoveNode(_) => assert!(!facts.service(Service::Node).is_running),
+        Step::StopTasks => assert!(!facts.service(Service::Worker).is_running),
         Step::Promote | Step::Verify => {}
     }
     states.push(facts);
@@ -93,6 +96,45 @@ fn run_that_is_killed_anywhere_is_finished_by_the_next() {
         }
         assert_eq!(expected.is_member(), is_member);
         assert!(!plan(&expected, &goal, is_member).unwrap().iter().any(Step::is_change));
+    }
+}
+
+#[test]
+fn return_that_is_killed_anywhere_is_finished_by_the_next() {
+    let roles =
+        [(true, true, true), (false, true, true), (false, false, false), (false, false, true)];
+    let events = [(1, true), (1, false), (2, true), (2, false)];
+    for ((is_founder, was_member, is_member), (last, are_accepted)) in
+        roles.into_iter().flat_map(|role| events.map(|event| (role, event)))
+    {
+        let old = machine(is_founder);
+        let goal = Machine { address: [10, 0, 0, last].into(), ..old.clone() };
+        let fresh = rejoin::Certificates { address: goal.address, are_accepted: true };
+        let run = |first: (Facts, rejoin::Certificates)| {
+            let steps = rejoin::plan(&first.0, first.1, &goal, is_member).unwrap();
+            let mut all = vec![first];
+            for step in steps {
+                let (facts, held) = all.last().unwrap().clone();
+                assert!(!matches!(step, Step::Stop(_)) || last != 1 || !are_accepted);
+                assert!(step != Step::Start(Service::Worker) || held == fresh);
+                all.extend(
+                    states(&facts, &goal, is_member, &step).into_iter().map(|one| (one, held)),
+                );
+                if step == (Step::Readmit { is_member }) {
+                    all.push((all.last().unwrap().0.clone(), fresh));
+                }
+            }
+            all
+        };
+        let without_traces = |facts| Facts { other_traces: Vec::new(), ..facts };
+        let held = rejoin::Certificates { address: old.address, are_accepted };
+        for killed in run((finished(&old, was_member), held)) {
+            let (facts, held) = run(killed).pop().unwrap();
+            assert!(
+                !rejoin::plan(&facts, held, &goal, is_member).unwrap().iter().any(Step::is_change)
+            );
+            assert_eq!(without_traces(facts), without_traces(finished(&goal, is_member)));
+        }
     }
 }
 

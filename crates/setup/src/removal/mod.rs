@@ -1,12 +1,12 @@
 //! Removes a machine through the cluster's API, so it works for a dead machine too.
 
-mod plan;
+pub mod plan;
 
 use crate::apply::{Attempt, node_is_ready, wait_for};
 use crate::command::Mode;
 use crate::error::{Error, Result};
 use crate::report::{PlannedStep, write_steps};
-use crate::{context, replicas, system};
+use crate::{context, recovery, replicas, system};
 use plan::{Facts, Member, Step};
 use serde::Serialize;
 use std::fmt;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveRequest};
 use synod_cli::client::ConnectArgs;
-use synod_jobs::{Drain, JobClient, JobSnapshot, volume_label};
+use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_supervisor::access::{self, access};
@@ -24,7 +24,7 @@ use synod_supervisor::{CliResult, line, note};
 /// The removal of one machine.
 pub struct Removal {
     /// The connection to the members that remain.
-    connect: ConnectArgs,
+    pub connect: ConnectArgs,
     facts: Facts,
     steps: Vec<Step>,
 }
@@ -45,13 +45,21 @@ impl fmt::Display for Report {
 }
 
 /// Runs requests within the command's timeout.
-fn ask<T>(connect: &ConnectArgs, requests: impl Future<Output = CliResult<T>>) -> Result<T> {
+pub fn ask<T>(connect: &ConnectArgs, requests: impl Future<Output = CliResult<T>>) -> Result<T> {
     // The probes of dead members take a part of the time.
     let timeout = Duration::from_secs(connect.timeout.saturating_mul(3));
     let answer = system::block_on(async { tokio::time::timeout(timeout, requests).await })?;
-    let silence =
-        "the cluster does not answer; a machine can be added or removed only with a quorum";
-    answer.unwrap_or_else(|_| Err(silence.into())).map_err(Error::Cluster)
+    answer.unwrap_or_else(|_| Err("the cluster does not answer".into())).map_err(Error::Cluster)
+}
+
+/// Lists the members. If that fails for lack of a quorum, the error says how to go on.
+fn members_with_quorum(connect: &ConnectArgs) -> Result<Vec<pb::Member>> {
+    ask(connect, list_members(connect)).map_err(|e| match ask(connect, recovery::observe(connect)) {
+  Ok(seen) if !seen.has_quorum => Error::Cluster(format!(
+    "nothing was changed, because the cluster has no quorum. Start its other machines. If all but {} are gone for good, {} continues without them",
+    seen.name, synod_advice::machine_recover(&seen.name))),
+  _ => e,
+ })
 }
 
 pub async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
@@ -59,23 +67,30 @@ pub async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
     Ok(connect.call(client.member_list(MemberListRequest { linearizable: true })).await?.members)
 }
 
-async fn read_jobs(connect: &ConnectArgs) -> CliResult<(JobClient, JobSnapshot)> {
+pub async fn read_jobs(connect: &ConnectArgs) -> CliResult<(JobClient, JobSnapshot)> {
     let jobs = JobClient::new(access::connect(&connect.endpoints).await?);
     let view = jobs.view().await.map_err(|e| e.to_string())?;
     Ok((jobs, view))
 }
 
-/// Returns the number of members, and whether a member or a worker has this name.
-pub fn census(connect: &ConnectArgs, name: &str) -> Result<(usize, bool)> {
-    ask(connect, async {
-        let members = list_members(connect).await?;
-        let host = machine::host_of(&access::connect(&connect.endpoints).await?, name).await?;
-        Ok((members.len(), host.is_some() || members.iter().any(|member| member.name == name)))
-    })
+/// Returns the members, and whether a machine or a worker with this name has joined.
+pub fn census(connect: &ConnectArgs, name: &str) -> Result<(Vec<pb::Member>, bool)> {
+    let members = members_with_quorum(connect)?;
+    let host = ask(connect, async {
+        machine::host_of(&access::connect(&connect.endpoints).await?, name).await
+    })?;
+    Ok((members, host.is_some()))
 }
 
-async fn gather(connect: &ConnectArgs, name: &str) -> CliResult<Facts> {
-    let listed = list_members(connect).await?;
+/// Returns what the cluster knows about a machine.
+pub fn facts(connect: &ConnectArgs, name: &str) -> Result<Facts> {
+    if name.is_empty() {
+        return Err(Error::BadArgument("the machine's name is empty".into()));
+    }
+    ask(connect, gather(connect, name, members_with_quorum(connect)?))
+}
+
+async fn gather(connect: &ConnectArgs, name: &str, listed: Vec<pb::Member>) -> CliResult<Facts> {
     let (jobs, view) = read_jobs(connect).await?;
     let host = machine::host_of(&jobs.client(), name).await?;
     let address = host.as_ref().and_then(|host| host.parse().ok());
@@ -114,25 +129,21 @@ async fn gather(connect: &ConnectArgs, name: &str) -> CliResult<Facts> {
         is_connected: view.offers.contains_key(name),
         is_listed: view.offers.contains_key(name) || view.nodes.contains_key(name),
         volumes: volumes.map(|(key, _)| volume_label(key)).collect(),
+        heir: None,
     })
 }
 
 impl Removal {
     /// Fails if the machine must not be removed.
-    pub fn plan(connect: &ConnectArgs, name: &str, leave_volumes: bool) -> Result<Removal> {
-        if name.is_empty() {
-            return Err(Error::BadArgument("the machine's name is empty".into()));
+    pub fn plan(connect: &ConnectArgs, facts: Facts, leave_volumes: bool) -> Result<Removal> {
+        if let Some(heir) = &facts.heir {
+            plan::check_handover(ask(connect, read_jobs(connect))?.1, &facts, heir, now_ms())?;
         }
-        let facts = ask(connect, gather(connect, name))?;
         let steps = plan::plan(&facts, leave_volumes)?;
         let remaining = facts.others.iter().filter(|member| member.is_voter && member.is_up);
         let mut connect = connect.clone();
         connect.endpoints = remaining.filter_map(|member| member.endpoint.clone()).collect();
         Ok(Removal { connect, facts, steps })
-    }
-
-    pub fn frees_a_seat(&self) -> bool {
-        self.facts.member.is_some()
     }
 
     pub fn report(&self, mode: Mode, is_replaced: bool) -> Report {
@@ -167,28 +178,25 @@ impl Removal {
                 let client = access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;
                 replicas::await_copies(&client, Some(name)).await.map_err(Error::Cluster)
             }
+            Step::MoveVolumes => self.move_volumes().await.map_err(Error::Cluster),
             Step::Drain => self.drain().await.map_err(Error::Cluster),
             Step::RemoveMember(id) => wait_for(async || Ok(self.remove_member(id).await)).await,
-            Step::Revoke => {
-                wait_for(async || {
-                    let client =
-                        access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;
-                    Ok(match machine::host_of(&client, name).await {
-                        Ok(Some(_)) => machine::revoke(access(), &connect.endpoints, name).await,
-                        other => other.map(drop),
-                    })
-                })
-                .await
-            }
-            Step::Forget => wait_for(async || Ok(self.forget().await)).await,
+            Step::Revoke => wait_for(async || Ok(revoke(connect, name).await)).await,
+            Step::Forget => wait_for(async || Ok(forget(connect, name).await)).await,
         }
+    }
+
+    async fn move_volumes(&self) -> CliResult {
+        let (jobs, _) = read_jobs(&self.connect).await?;
+        let heir = self.facts.heir.as_ref().ok_or("no machine takes them")?;
+        synod_cli::job::hand_over_volumes(&self.connect, &jobs, &self.facts.name, heir).await
     }
 
     async fn drain(&self) -> CliResult {
         let ((jobs, view), name) = (read_jobs(&self.connect).await?, &self.facts.name);
         let earlier = view.drains.get(name).cloned().unwrap_or_default();
         // The cluster refuses if the machine has got its first volume since the plan.
-        let drain = Drain { leave_volumes: !self.facts.volumes.is_empty(), ..earlier };
+        let drain = Drain { leave_volumes: self.facts.abandons_volumes(), ..earlier };
         synod_cli::job::drain_node(&self.connect, &jobs, name, drain).await
     }
 
@@ -200,13 +208,21 @@ impl Removal {
         let mut client = ClusterClient::new(connect.open().await?);
         connect.call(client.member_remove(MemberRemoveRequest { id })).await.map(drop)
     }
+}
 
-    /// The cluster refuses until the worker's session has ended.
-    async fn forget(&self) -> Attempt<()> {
-        let ((jobs, view), name) = (read_jobs(&self.connect).await?, &self.facts.name);
-        if !view.offers.contains_key(name) && !view.nodes.contains_key(name) {
-            return Ok(());
-        }
-        jobs.forget_node(name).await.map_err(|e| e.to_string())
+/// Revokes a machine's worker and balancer, unless that is done.
+pub async fn revoke(connect: &ConnectArgs, name: &str) -> Attempt<()> {
+    match machine::host_of(&access::connect(&connect.endpoints).await?, name).await? {
+        Some(_) => machine::revoke(access(), &connect.endpoints, name).await,
+        None => Ok(()),
     }
+}
+
+/// Takes a worker off the list. The cluster refuses until its session has ended.
+pub async fn forget(connect: &ConnectArgs, name: &str) -> Attempt<()> {
+    let (jobs, view) = read_jobs(connect).await?;
+    if !view.offers.contains_key(name) && !view.nodes.contains_key(name) {
+        return Ok(());
+    }
+    jobs.forget_node(name).await.map_err(|e| e.to_string())
 }

@@ -7,6 +7,7 @@
 
 use crate::error::{Error, Result};
 use std::fmt;
+use synod_jobs::{JobSnapshot, volume_label};
 use synod_join::messages::VOTERS;
 
 #[derive(Clone, Debug, Default)]
@@ -36,10 +37,13 @@ pub struct Facts {
     pub volumes: Vec<String>,
     /// The pieces of objects that no other machine has, if its node is down.
     pub sole_copies: u64,
+    /// The machine that takes its volumes.
+    pub heir: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
+    MoveVolumes,
     AwaitReplicas,
     Drain,
     RemoveMember(u64),
@@ -52,6 +56,7 @@ impl Step {
     pub fn action(self) -> &'static str {
         match self {
             Step::AwaitReplicas => "await_replicas",
+            Step::MoveVolumes => "move_volumes",
             Step::Drain => "drain",
             Step::RemoveMember(_) => "remove_member",
             Step::Revoke => "revoke",
@@ -66,6 +71,7 @@ impl fmt::Display for Step {
             Step::AwaitReplicas => {
                 "check that the other members have their replicas of all objects"
             }
+            Step::MoveVolumes => "move its volumes to the new machine, once that has joined",
             Step::Drain => "move its tasks to other machines",
             Step::RemoveMember(_) => "remove its node from the members",
             Step::Revoke => "revoke its worker and its balancer",
@@ -75,6 +81,14 @@ impl fmt::Display for Step {
 }
 
 impl Facts {
+    pub fn exists(&self) -> bool {
+        self.member.is_some() || self.host.is_some() || self.is_listed
+    }
+
+    pub fn abandons_volumes(&self) -> bool {
+        !self.volumes.is_empty() && self.heir.is_none()
+    }
+
     fn other_voters(&self) -> impl Iterator<Item = &Member> {
         self.others.iter().filter(|member| member.is_voter)
     }
@@ -84,7 +98,7 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
     let Facts { name, member, volumes, .. } = facts;
     let refuse =
         |reason: String| Err(Error::Cluster(format!("nothing was changed, because {reason}")));
-    if member.is_none() && facts.host.is_none() && !facts.is_listed {
+    if !facts.exists() {
         return refuse(format!(
             "the cluster has no machine {name:?}. `synod machine list` lists them, and `synod machine add` adds one"
         ));
@@ -101,11 +115,12 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
             down.join(", ")
         ));
     }
-    if !volumes.is_empty() && !leave_volumes {
+    if facts.abandons_volumes() && !leave_volumes {
         let remedy = match facts.is_connected {
             true => &format!(
-                "Move them with {}, or pass --leave-volumes to give them up",
-                synod_advice::job_drain_moving_volumes(name)
+                "Move them to the other machines with {}, or to a new one of another name with {}, or pass --leave-volumes to give them up",
+                synod_advice::job_drain_moving_volumes(name),
+                synod_advice::machine_replace(name)
             ),
             false => {
                 "If the machine is lost for good, first run the `synod volume recover` that `synod explain` prints, or pass --leave-volumes to give them up"
@@ -123,6 +138,7 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
         ));
     }
     let steps = [
+        facts.heir.as_ref().map(|_| Step::MoveVolumes),
         member.as_ref().filter(|member| member.is_up).map(|_| Step::AwaitReplicas),
         facts.is_connected.then_some(Step::Drain),
         member.as_ref().map(|member| Step::RemoveMember(member.id)),
@@ -132,6 +148,22 @@ pub fn plan(facts: &Facts, leave_volumes: bool) -> Result<Vec<Step>> {
     Ok(steps.into_iter().flatten().collect())
 }
 
+/// Checks that each volume could leave. An heir that has yet to join counts as a twin of the old machine.
+pub fn check_handover(mut view: JobSnapshot, facts: &Facts, heir: &str, now_ms: u64) -> Result {
+    let name = &facts.name;
+    if let Some(mut twin) = view.offers.get(name).cloned() {
+        heir.clone_into(&mut twin.record.machine);
+        twin.record.attributes.insert("node".into(), heir.to_owned());
+        view.offers.entry(heir.to_owned()).or_insert(twin);
+    }
+    for key in view.volumes.keys().filter(|key| facts.volumes.contains(&volume_label(key))) {
+        view.plan_handover(key, heir, now_ms).map_err(|reason| Error::Cluster(format!(
+    "nothing was changed, because {name} has the only copy of these volumes: {}. {} cannot move: {reason}",
+    facts.volumes.join(", "), volume_label(key))))?;
+    }
+    Ok(())
+}
+
 /// Returns what the user must know before consenting. `is_replaced` says whether a machine is added.
 pub fn warnings(facts: &Facts, is_replaced: bool) -> Vec<String> {
     let had_vote = facts.member.as_ref().is_some_and(|member| member.is_voter);
@@ -139,14 +171,14 @@ pub fn warnings(facts: &Facts, is_replaced: bool) -> Vec<String> {
         (had_vote && !is_replaced && facts.other_voters().count() < VOTERS).then(|| {
             "the cluster will stop if it loses another voter, until `synod machine add` restores the third".into()
         }),
-        (!facts.volumes.is_empty()).then(|| {
+        facts.abandons_volumes().then(|| {
             format!("the instances that use {} stay down until you restore these volumes", facts.volumes.join(", "))
         }),
         (facts.sole_copies > 0).then(|| {
             format!("{} pieces of objects and images exist only on its disk: keep the disk, or restore them with `synod backup recover`", facts.sole_copies)
         }),
-        (is_replaced && facts.member.as_ref().is_some_and(|member| member.is_up)).then(|| {
-            "it works, and is removed first: make sure that no firewall blocks the new machine's ports 2378 to 2380 and 9000".into()
+        (facts.heir.is_some() && !facts.volumes.is_empty()).then(|| {
+            format!("the instances that use {} stop while their last changes are copied", facts.volumes.join(", "))
         }),
         facts.host.as_ref().map(|_| format!("{} will serve no requests: take it out of your DNS records", facts.name)),
         facts.member.as_ref().filter(|_| facts.sole_copies == 0).map(|_| {
@@ -199,6 +231,14 @@ mod tests {
             assert!(plan(&facts, false).is_err_and(|e| e.to_string().contains("db/0")));
             assert!(plan(&facts, true).is_ok() && warnings(&facts, true)[0].contains("db/0"));
         }
+    }
+
+    #[test]
+    fn volumes_reach_the_heir_before_anything_is_taken_away() {
+        let (volumes, heir) = (vec!["db/0".into()], Some("d".into()));
+        let facts = Facts { volumes, heir, ..machine(true, &[true, true]) };
+        assert_eq!(plan(&facts, false).unwrap()[0], Step::MoveVolumes);
+        assert!(!warnings(&facts, true).concat().contains("stay down"));
     }
 
     #[test]

@@ -63,6 +63,31 @@ fn no_request_fails_in_an_upgrade_a_replacement_or_a_removal() {
     operate("changes");
 }
 
+fn live_through(case: &str) {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("openssl", "apt-get install openssl");
+    run_case_on_machines(
+        "machines.life",
+        &["deb/openssh-server", "deb/libwrap0"],
+        &[case.to_owned()],
+    );
+}
+
+#[test]
+fn machines_return_with_expired_certificates_or_new_addresses_and_take_a_free_vote() {
+    live_through("returns");
+}
+
+#[test]
+fn database_outlives_a_replacement_and_the_loss_of_two_machines() {
+    live_through("losses");
+}
+
+#[test]
+fn only_machine_changes_its_address_and_a_learner_succeeds_it() {
+    live_through("small");
+}
+
 fn in_cloud(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

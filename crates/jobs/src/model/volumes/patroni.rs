@@ -11,6 +11,8 @@ pub type ApplicationKeys = BTreeMap<String, Bytes>;
 /// The keys that say who leads, who may lead, and how far the WAL has come.
 const ELECTION_KEYS: [&str; 7] =
     ["leader", "failover", "status", "optime/leader", "sync", "history", "failsafe"];
+/// Those of them that make a replica wait for others.
+const PEER_KEYS: [&str; 5] = ["failover", "status", "optime/leader", "sync", "failsafe"];
 
 /// Returns whether a text has the name of one of a job's instances, or of its replication slot.
 fn names_instance(text: &str, job: &Job) -> bool {
@@ -32,14 +34,13 @@ fn unpaused(config: &Bytes) -> Bytes {
     }
 }
 
-/// Returns the changes after which the only replica with data becomes the primary. There are none if
-/// the application has no Patroni. `is_alone` says that no other service uses the application's keys.
-pub(super) fn reset(
+/// Returns the prefixes of the keys of a job's Patroni.
+fn scopes<'a>(
     job: &Job,
     is_alone: bool,
-    live: &ApplicationKeys,
-    saved: &ApplicationKeys,
-) -> Result<Vec<Change>, String> {
+    live: &'a ApplicationKeys,
+    saved: &'a ApplicationKeys,
+) -> Result<BTreeSet<&'a str>, String> {
     let pairs = || live.iter().chain(saved);
     let all: BTreeSet<&str> =
         pairs().filter_map(|(key, _)| key.strip_suffix("/initialize")).collect();
@@ -63,8 +64,29 @@ pub(super) fn reset(
         }
         scopes = all;
     }
+    Ok(scopes)
+}
+
+/// Returns the changes after which a running replica may lead, although it reaches no other and may lag.
+pub(super) fn forget_peers(
+    job: &Job,
+    is_alone: bool,
+    live: &ApplicationKeys,
+) -> Result<Vec<Change>, String> {
+    let delete = |scope: &str| PEER_KEYS.map(|name| Change::Delete(format!("{scope}/{name}")));
+    Ok(scopes(job, is_alone, live, live)?.into_iter().flat_map(delete).collect())
+}
+
+/// Returns the changes after which the only replica with data becomes the primary. There are none if
+/// the application has no Patroni. `is_alone` says that no other service uses the application's keys.
+pub(super) fn reset(
+    job: &Job,
+    is_alone: bool,
+    live: &ApplicationKeys,
+    saved: &ApplicationKeys,
+) -> Result<Vec<Change>, String> {
     let mut changes = Vec::new();
-    for scope in scopes {
+    for scope in scopes(job, is_alone, live, saved)? {
         changes.extend(ELECTION_KEYS.map(|name| Change::Delete(format!("{scope}/{name}"))));
         changes.push(Change::DeleteAll(format!("{scope}/members/")));
         // Without this key, an empty replica would create a new database. While it is empty, the

@@ -151,12 +151,26 @@ impl JobSnapshot {
             switch.emptied.extend(empty.map(|record| (key, record)));
         }
         if job.uses_etcd() {
-            let others = self.jobs.values().map(|stored| &stored.record.job);
-            let mut others = others.filter(|other| other.name != job.name && other.uses_etcd());
-            let is_alone = others.all(|other| other.application_name() != job.application_name());
+            let is_alone = self.is_only_etcd_user(job);
             switch.other_changes = patroni::reset(job, is_alone, live_keys, saved_keys)?;
         }
         switch.check_size().map(|()| switch)
+    }
+
+    fn is_only_etcd_user(&self, job: &Job) -> bool {
+        let others = self.jobs.values().map(|stored| &stored.record.job);
+        let mut others = others.filter(|other| other.name != job.name && other.uses_etcd());
+        others.all(|other| other.application_name() != job.application_name())
+    }
+
+    /// Builds the write that lets a database's last replica become its primary, although it may lack commits.
+    pub fn elect_last_replica(
+        &self,
+        job: &Job,
+        keys: &ApplicationKeys,
+    ) -> Result<JobWrite, String> {
+        let changes = patroni::forget_peers(job, self.is_only_etcd_user(job), keys)?;
+        Ok(JobWrite { changes, ..JobWrite::default() })
     }
 
     /// Returns how far a database has come whose replica `seed` has got its data.

@@ -231,6 +231,17 @@ impl JobSnapshot {
         first_plan(others.map(|node| self.plan_move(key, node, now_ms)))
     }
 
+    /// Plans to move a volume's group to the node that replaces its own, or else to any other.
+    pub fn plan_handover(
+        &self,
+        key: &VolumeKey,
+        heir: &str,
+        now_ms: u64,
+    ) -> Result<VolumeSwitch, String> {
+        let preferred = self.plan_move(key, heir, now_ms);
+        preferred.or_else(|reason| self.plan_move_away(key, now_ms).map_err(|_| reason))
+    }
+
     /// Plans to give volumes new data, on the node of their group's intact volumes, or else on the
     /// one with the fewest volumes that has room.
     pub fn plan_replacement(

@@ -1,0 +1,26 @@
+"""What time and providers do to a booted machine."""
+
+from scenarios.harness.base import run, wait_for
+from scenarios.harness.booted import GATEWAY, Booted
+
+CERTIFICATES = ("synod-container-worker/identity/worker.pem", "synod-proxy/identity/balancer.pem", "synod/tls/node.pem")
+
+
+def expire_certificates(machine: Booted, voter: Booted) -> None:
+    """Signs the certificates of a machine that is off again, with the cluster's CA and no lifetime."""
+    files = [machine.root / "var/lib" / name for name in CERTIFICATES]
+    for file in files if machine.has("/etc/synod/cluster.pem") else files[:2]:
+        serial = run("openssl", "x509", "-in", file, "-noout", "-serial").strip().replace("serial=", "0x")
+        authority = voter.root / "etc/synod/cluster.pem"
+        file.write_text(run("openssl", "x509", "-in", file, "-CA", authority, "-set_serial", serial, "-days", "0"))
+    wait_for("the expiry", lambda: "will expire" in run("openssl", "x509", "-in", file, "-checkend", "0", check=False))
+
+
+def change_address(machine: Booted, laptop: Booted) -> None:
+    """Gives a machine its other address, and lets the laptop resolve its name to that."""
+    network, number = machine.address.rsplit(".", 1)
+    old, machine.address = machine.address, f"{network}.{int(number) ^ 128}"
+    run(*machine.enter, "ip", "address", "delete", f"{old}/24", "dev", "eth0")
+    run(*machine.enter, "ip", "address", "add", f"{machine.address}/24", "dev", "eth0")
+    run(*machine.enter, "ip", "route", "replace", "default", "via", GATEWAY)
+    laptop.run(f"sed -i 's/^{old} /{machine.address} /' /etc/hosts")
