@@ -38,6 +38,8 @@ pub enum Selection<'a> {
 pub struct Repository {
     target: Arc<Target>,
     key: Arc<BackupKey>,
+    /// The cluster whose backups are meant if the target holds those of several, and none is selected.
+    pub own_cluster: Option<String>,
     has_marker: Arc<AtomicBool>,
     added_bytes: Arc<AtomicU64>,
     replaced_chunks: Arc<AtomicU64>,
@@ -84,6 +86,7 @@ impl Repository {
         Ok(Repository {
             target: Arc::new(target),
             key: Arc::new(key),
+            own_cluster: None,
             has_marker: Arc::new(AtomicBool::new(found.is_some())),
             added_bytes: Arc::default(),
             replaced_chunks: Arc::default(),
@@ -152,6 +155,8 @@ impl Repository {
             }
         }
         let mut histories = History::by_cluster(backups, now_ms);
+        let cluster =
+            cluster.or(self.own_cluster.as_deref().filter(|id| histories.contains_key(*id)));
         histories.retain(|id, _| cluster.is_none_or(|cluster| cluster == id));
         if histories.len() > 1 {
             let latest = histories.values().filter_map(|history| history.backups().last());

@@ -8,6 +8,7 @@ use crate::layout::{
     worker_settings,
 };
 use crate::plan::Step;
+use crate::restore::founder::Record;
 use crate::system::{self, OWN_BINARY, UnitState, io_error, run};
 use serde_json::json;
 use std::fs::File;
@@ -123,6 +124,8 @@ impl Setup {
                 };
                 write(service.settings_file(), &text)
             }
+            Step::RestoreNode => Record::open()?.restore_node(&self.machine),
+            Step::ForgetOldMachines => Record::open()?.forget_machines(&self.machine).await,
             Step::Start(service) => start(*service).await,
             Step::FinishFounding => edit_node_settings(|text| text.replace(FOUNDING, FOUNDED)),
             Step::Enroll => self.enroll(None).await,

@@ -14,12 +14,24 @@ use std::collections::BTreeMap;
 use synod_supervisor::note;
 
 /// The settings that `synod init --backup-to` has stored on a voter.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, Clone, PartialEq)]
 pub struct BackupSettings {
     pub target: String,
     /// The text of the key file.
     pub key: String,
     variables: BTreeMap<String, String>,
+    /// The ID of the cluster's own backups. A restored cluster shares the target with its original.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+}
+
+/// Asks the cluster for the ID of its backups. Without it, a command refuses a target that has several.
+fn own_series() -> Option<String> {
+    let args = ["get", "synod/backup/identity", "--print-value-only", "--timeout=3"];
+    let text =
+        system::run_with(crate::layout::BINARY, &args, [("SYNOD_CONTEXT", "local")].into_iter());
+    let identity: serde_json::Value = serde_json::from_str(&text.ok()?).ok()?;
+    Some(identity["id"].as_str()?.to_owned())
 }
 
 impl BackupSettings {
@@ -47,10 +59,16 @@ impl BackupSettings {
 
     /// Reads this machine's settings.
     pub(crate) fn read() -> Result<Option<BackupSettings>> {
-        match system::read(BACKUP_SETTINGS_FILE)? {
-            Some(text) => BackupSettings::parse(&text, system::read),
-            None => Ok(None),
-        }
+        let Some(text) = system::read(BACKUP_SETTINGS_FILE)? else { return Ok(None) };
+        let settings = BackupSettings::parse(&text, system::read)?;
+        Ok(settings.map(|settings| BackupSettings { cluster: own_series(), ..settings }))
+    }
+
+    /// Returns the variables that mean the same on another machine.
+    pub(crate) fn environment(&self) -> BTreeMap<String, String> {
+        let mut variables = self.variables.clone();
+        variables.remove("SYNOD_BACKUP_KEY_FILE");
+        variables
     }
 
     /// A directory is no default, because its path means something else on another computer.
@@ -67,7 +85,7 @@ impl BackupSettings {
         };
         let file = variables.get("SYNOD_BACKUP_KEY_FILE").map_or(BACKUP_KEY_FILE, String::as_str);
         let key = read(file)?.ok_or_else(|| Error::System(format!("{file} is missing")))?;
-        Ok(Some(BackupSettings { target, key, variables }))
+        Ok(Some(BackupSettings { target, key, variables, cluster: None }))
     }
 
     /// Returns a variable with which to reach the target. The user's own AWS settings belong to another

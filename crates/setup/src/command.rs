@@ -8,6 +8,7 @@ use crate::plan::{self, Binary, Facts, Step};
 use crate::preflight::{self, FirewallArgs};
 use crate::protection::{self, Protection, ProtectionArgs};
 use crate::report::{Outcome, Plan};
+use crate::restore::{RestoreArgs, Stage, founder};
 use crate::ssh::Host;
 use crate::{inspect, system};
 use clap::{Args, ValueEnum};
@@ -88,6 +89,8 @@ pub struct InitArgs {
     #[command(flatten)]
     protection: ProtectionArgs,
     #[command(flatten)]
+    restore: RestoreArgs,
+    #[command(flatten)]
     firewall: FirewallArgs,
     /// Only test the paths to the machines that standard input names
     #[arg(long, hide = true)]
@@ -127,6 +130,8 @@ pub struct JoinArgs {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Intent {
     Found,
+    /// Founds the cluster from a backup.
+    Restore,
     Join,
     /// A join that also brings an enrolled machine up to date.
     Rejoin {
@@ -146,6 +151,14 @@ impl InitArgs {
         if self.set_peers {
             return crate::peer_list::receive();
         }
+        if self.restore.restore_part {
+            return founder::run_part();
+        }
+        if self.restore.restoring {
+            let outcome = set_up(&self.options, Intent::Restore, None)?;
+            outcome.iter().for_each(|outcome| self.options.print_outcome(outcome));
+            return Ok(());
+        }
         if self.print_backups {
             println!("{}", serde_json::json!(crate::BackupSettings::read()?));
             return Ok(());
@@ -158,8 +171,10 @@ impl InitArgs {
         if self.hosts.is_empty() {
             return found(&self.options, protection);
         }
+        let restore = self.restore.check()?;
         let (logs_in, context) = (!self.no_login, self.context.as_deref());
-        RemoteInit { mode, protection, firewall: self.firewall, logs_in, context }.run(&self.hosts)
+        RemoteInit { mode, restore, protection, firewall: self.firewall, logs_in, context }
+            .run(&self.hosts)
     }
 }
 
@@ -257,7 +272,8 @@ impl Options {
 
     /// Returns what the machine is to become. An earlier run's choices are the defaults.
     fn goal(&self, intent: Intent, token: Option<&Token>) -> Result<Machine> {
-        let (mut claim, mut is_founder) = (inspect::claim()?, intent == Intent::Found);
+        let (mut claim, mut is_founder) =
+            (inspect::claim()?, matches!(intent, Intent::Found | Intent::Restore));
         if let (Some(claim), Some(identity)) = (&mut claim, inspect::worker_identity()?) {
             let rejoins = matches!(intent, Intent::Rejoin { .. });
             is_founder |= rejoins && claim.is_founder;
@@ -290,7 +306,13 @@ fn set_up(options: &Options, intent: Intent, token: Option<Token>) -> Result<Opt
     let mut setup =
         Setup { machine: options.goal(intent, token.as_ref())?, token, returning, members: None };
     system::block_on(async {
-        let facts = inspect::facts(setup.machine.address)?;
+        let (mut facts, stage) = (inspect::facts(setup.machine.address)?, founder::stage()?);
+        if intent != Intent::Restore && stage.is_some_and(|stage| stage < Stage::Loaded) {
+            let advice =
+                "has begun a restore: repeat `synod init --from-backup`, with this machine first";
+            return Err(Error::AlreadySetUp(advice.into()));
+        }
+        facts.is_restoring = intent == Intent::Restore && stage < Some(Stage::Founded);
         let (is_member, steps) = prepare(&setup, &facts, intent, mode.dry_run).await?;
         let mut plan = Plan::new(&setup.machine, is_member, &steps, mode.dry_run);
         plan.warnings.extend((facts.binary == Binary::Other).then(|| {

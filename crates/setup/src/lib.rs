@@ -35,6 +35,8 @@ mod recovery;
 mod removal;
 mod replicas;
 mod report;
+mod restore;
+mod spreading;
 mod ssh;
 mod system;
 mod upgrade;
@@ -45,4 +47,5 @@ pub use context::{ContextArgs, LoginArgs, LogoutArgs, default_cluster, has_fallb
 pub use error::Error;
 pub use machines::MachineArgs;
 pub use preflight::check_machines;
+pub use restore::write_recovery_file;
 pub use upgrade::UpgradeArgs;

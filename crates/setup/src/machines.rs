@@ -9,6 +9,7 @@ use crate::reboot::RebootArgs;
 use crate::recovery::RecoverArgs;
 use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
+use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
 use crate::{context, system};
 use clap::{Args, Subcommand};
@@ -81,10 +82,10 @@ fn join(host: &Host, token: &NewToken) -> Result<Outcome> {
 }
 
 /// Checks all machines before any is changed.
-fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
+fn plan_all(hosts: &[Host], init: &str, mode: Mode) -> Result<Vec<Plan>> {
     let mut plans: Vec<Plan> = Vec::new();
     for host in hosts {
-        let mut plan = dry_run(host, if plans.is_empty() { "init" } else { "join" }, mode)?;
+        let mut plan = dry_run(host, if plans.is_empty() { init } else { "join" }, mode)?;
         if plans.iter().any(|other| other.name == plan.name || other.address == plan.address) {
             return Err(host.error(format!(
                 "an earlier machine also has the name {} or the address {}. Change its host name, or \
@@ -104,6 +105,7 @@ fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
 pub struct RemoteInit<'a> {
     pub mode: Mode,
     pub protection: Protection,
+    pub restore: Option<Restore>,
     pub firewall: FirewallArgs,
     pub logs_in: bool,
     /// The name of the context, if the user has chosen one.
@@ -123,19 +125,28 @@ impl RemoteInit<'_> {
         ssh::with_copies(destinations, |hosts| self.set_up(hosts))
     }
 
-    fn set_up(self, hosts: &[Host]) -> Result {
+    fn set_up(mut self, hosts: &[Host]) -> Result {
         let mode = self.mode;
-        let mut plans = plan_all(hosts, mode)?;
+        let init = if self.restore.is_some() { "init --restoring" } else { "init" };
+        let mut plans = plan_all(hosts, init, mode)?;
+        let progress = self.restore.as_mut().map(|one| one.plan(&hosts[0], &plans)).transpose()?;
+        let is_restoring = progress.as_ref().is_some_and(|one| one.stage < Stage::Finished);
+        if let Some(restore) = self.restore.as_ref().filter(|_| is_restoring) {
+            self.protection.continue_backups(&restore.file.backups)?;
+        }
+        let restore = |part| self.restore.as_ref().map(|one| one.run(part, &hosts[0])).transpose();
         let preflight = Preflight::check((hosts, &mut plans), &[], self.firewall, mode)?;
         plans.iter().for_each(|plan| mode.print(plan));
+        progress.iter().for_each(|progress| mode.print(progress));
         self.protection.announce();
         let Some((first, others)) = hosts.split_first().filter(|_| !mode.dry_run) else {
             return Ok(());
         };
         mode.confirm()?;
         preflight.open_firewalls()?;
+        restore(Part::Begin)?;
         // Each machine gets a token of its own, so nobody needs the one that `init` prints.
-        let founded = first.synod(&format!("init --yes{}", first.goal_options()), "")?;
+        let founded = first.synod(&format!("{init} --yes{}", first.goal_options()), "")?;
         let mut outcomes = vec![Outcome { join: None, ..founded }];
         for host in others {
             let create = format!("join-token create --machines{}", host.address_option("--hosts"));
@@ -144,14 +155,27 @@ impl RemoteInit<'_> {
         let machines = || hosts.iter().zip(&outcomes);
         let known =
             machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
-        let login =
-            self.logs_in.then(|| context::log_in_after_init(first, self.context, known.collect()));
+        let login = self.logs_in.then(|| {
+            context::log_in_after_init(first, self.context, known.collect(), is_restoring)
+        });
         let login = login.transpose().map_err(|e| e.during("log in"))?;
+        restore(Part::Load).map_err(|e| {
+            Error::Cluster(format!("{e}\nThe cluster runs, but lacks volumes and makes no backups. Run this command again to continue"))
+        })?;
+        // A service that stays unhealthy must not leave the others without backups.
+        let healthy = restore(Part::Check);
         let members = machines().filter(|(_, outcome)| outcome.members.is_some());
         let members: Vec<&Host> = members.map(|(host, _)| host).collect();
         let had_backups = outcomes.iter().all(|one| one.has_backups || one.members.is_none());
         let has_backups = self.protection.set_up(&members, !had_backups, mode)? || had_backups;
+        healthy?;
+        restore(Part::Finish)?.iter().for_each(|progress| mode.print(progress));
+        let file = (has_backups && self.logs_in && self.restore.is_none())
+            .then(|| RecoveryFile::fetch(first));
+        let kept =
+            file.transpose()?.flatten().map(|file| file.keep(&outcomes[0].name)).transpose()?;
         if mode.is_json {
+            kept.iter().for_each(|path| note(&format!("the recovery file is {}", path.display())));
             for outcome in outcomes {
                 mode.print(&Outcome {
                     has_backups: has_backups && outcome.members.is_some(),
@@ -166,11 +190,23 @@ impl RemoteInit<'_> {
         if let Some(members) = outcomes.iter().rev().find_map(|outcome| outcome.members.as_ref()) {
             line!("{}", describe_members(members));
         }
+        if self.restore.is_some() {
+            line!(
+                "The services are healthy. Point your DNS records at these machines, and keep the recovery file."
+            );
+            return Ok(());
+        }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
         let context = context.map(|(name, _)| name.as_str());
         println!(
             "\n{}",
-            Advice { machine: names[0], ssh: first.root_prefix(), context, has_backups }
+            Advice {
+                machine: names[0],
+                ssh: first.root_prefix(),
+                context,
+                has_backups,
+                recovery_file: kept
+            }
         );
         Ok(())
     }

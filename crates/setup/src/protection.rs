@@ -123,8 +123,8 @@ impl Backups {
             ("SYNOD_BACKUP_SCHEDULE", SCHEDULE),
             ("SYNOD_BACKUP_KEEP", RETENTION),
         ];
-        let all =
-            own.into_iter().chain(self.variables.iter().map(|(name, value)| (&**name, &**value)));
+        let own = own.into_iter().filter(|(name, _)| !self.variables.contains_key(*name));
+        let all = own.chain(self.variables.iter().map(|(name, value)| (&**name, &**value)));
         let lines: String = all.map(|(name, value)| format!("{name}='{value}'\n")).collect();
         format!(
             "# Scheduled backups: docs/operate/backup.md. These settings override synod.toml, and new\n\
@@ -166,6 +166,12 @@ impl ProtectionArgs {
 }
 
 impl Protection {
+    /// Schedules the backups that a restored cluster's original had. Its first machine has their key.
+    pub fn continue_backups(&mut self, settings: &crate::BackupSettings) -> Result {
+        self.backups = Some(Backups::new(settings.target.clone(), settings.environment())?);
+        Ok(())
+    }
+
     pub fn has_backups(&self) -> bool {
         self.backups.is_some()
     }

@@ -124,10 +124,21 @@ pub struct Advice<'a> {
     /// The context with which this computer reaches the cluster.
     pub context: Option<&'a str>,
     pub has_backups: bool,
+    pub recovery_file: Option<std::path::PathBuf>,
 }
 
-impl fmt::Display for Advice<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Advice<'_> {
+    /// Says which secrets the reader must keep.
+    fn write_keys(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(path) = &self.recovery_file {
+            return writeln!(
+                f,
+                "Keep a copy of this recovery file in a safe place, such as a password manager:\n\n    {}\n\n\
+                 If you lose all machines, `synod init --from-backup` brings everything back with it.\n\
+                 Whoever has it controls the cluster and its backups.\n",
+                path.display()
+            );
+        }
         let machine = self.machine;
         writeln!(
             f,
@@ -144,6 +155,14 @@ impl fmt::Display for Advice<'_> {
             let pack = format!("{ssh} tar -cC /etc/synod cluster.pem{key}");
             writeln!(f, "\n    mkdir -p {dir} && {pack} | tar -xkC {dir}\n")?;
         }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Advice<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let machine = self.machine;
+        self.write_keys(f)?;
         f.write_str(match self.has_backups {
             true => "Backups run every night, and `synod backup create` makes one at once.\n",
             false => "To schedule backups, run this command again with --backup-to.\n",
@@ -188,6 +207,7 @@ impl fmt::Display for Outcome {
                 machine: "this machine",
                 ssh: None,
                 context: None,
+                recovery_file: None,
                 has_backups: self.has_backups
             }
         )

@@ -31,6 +31,7 @@ pub(super) struct Location {
     pub name: String,
     pub target: Target,
     key: BackupKey,
+    own_cluster: Option<String>,
 }
 
 fn user_variable(name: &str) -> Option<String> {
@@ -45,7 +46,7 @@ impl KeyFileArg {
         let (given_key, missing) = match (target, given_key) {
             (Some(name), Some(key)) => {
                 let target = Target::parse(name, user_variable, note)?;
-                return Ok(Location { name: name.to_owned(), target, key });
+                return Ok(Location { name: name.to_owned(), target, key, own_cluster: None });
             }
             (Some(_), None) => (None, "--key-file FILE".to_owned()),
             (None, None) => (None, format!("{flag} TARGET --key-file FILE")),
@@ -78,7 +79,7 @@ impl KeyFileArg {
         let key = given_key.map_or_else(stored_key, Ok).map_err(|e| e.to_string())?;
         let variable = |name: &str| settings.variable(name, user_variable);
         let target = Target::parse(&settings.target, variable, note)?;
-        Ok(Location { name: settings.target, target, key })
+        Ok(Location { name: settings.target, target, key, own_cluster: settings.cluster })
     }
 }
 
@@ -94,6 +95,8 @@ impl LocationArgs {
 
 impl Location {
     pub fn open(self) -> CliResult<Repository> {
-        Repository::open(self.target, self.key).map_err(|e| e.to_string())
+        let mut repository = Repository::open(self.target, self.key).map_err(|e| e.to_string())?;
+        repository.own_cluster = self.own_cluster;
+        Ok(repository)
     }
 }

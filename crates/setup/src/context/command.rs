@@ -160,9 +160,18 @@ pub fn log_in_after_init(
     first: &Host,
     name: Option<&str>,
     hosts: BTreeMap<String, String>,
+    is_restored: bool,
 ) -> Result<(String, bool)> {
-    let store = Store::locate()?;
-    let name = save(&store, create_over_ssh(first)?, name, &first.destination)?;
+    let (store, new) = (Store::locate()?, create_over_ssh(first)?);
+    if is_restored && let Some((name, old)) = find(&store, &new.ca, &new.user, name)? {
+        // The original's machines are gone, and strangers may get their addresses.
+        let credential = Credential { endpoints: new.endpoints.clone(), ..old.credential };
+        store.save(
+            &name,
+            &Context { credential, hosts: hosts.clone(), login_host: None, gateway: None },
+        )?;
+    }
+    let name = save(&store, new, name, &first.destination)?;
     let mut context = store.load(&name)?;
     context.hosts.extend(hosts);
     store.save(&name, &context)?;

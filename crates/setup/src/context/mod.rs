@@ -15,4 +15,4 @@ pub(crate) use select::{
     add_endpoint, change_hosts, default_hosts, login_for, selected_hosts, stored_hosts,
 };
 pub use select::{default_cluster, has_fallback_cluster};
-pub(crate) use store::check_name;
+pub(crate) use store::{check_name, config_dir};

@@ -67,13 +67,17 @@ pub fn check_name(name: &str) -> Result {
     validate_name("context", name).map_err(Error::BadArgument)
 }
 
+/// Returns the directory of this user's files. Fails if the user has no home directory.
+pub fn config_dir() -> Result<PathBuf> {
+    let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
+    let reason = "cannot find the contexts: set HOME or XDG_CONFIG_HOME";
+    Ok(config.ok_or_else(|| Error::System(reason.into()))?.join("synod"))
+}
+
 impl Store {
-    /// Fails if the user has no home directory.
     pub fn locate() -> Result<Store> {
-        let dir = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-        let config = dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
-        let reason = "cannot find the contexts: set HOME or XDG_CONFIG_HOME";
-        Ok(Store(config.ok_or_else(|| Error::System(reason.into()))?.join("synod/contexts")))
+        Ok(Store(config_dir()?.join("contexts")))
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -67,6 +67,8 @@ pub struct Facts {
     pub may_found: bool,
     /// Whether the worker has its certificate, which enrolment stores last.
     pub is_enrolled: bool,
+    /// Whether the cluster is yet to be founded from a backup.
+    pub is_restoring: bool,
     /// Other signs of an installation: workers' data, active services, and replaced units.
     pub other_traces: Vec<String>,
 }
@@ -110,6 +112,8 @@ pub enum Step {
     AddUser(&'static str),
     WriteUnit(Service),
     CreateClusterFile,
+    RestoreNode,
+    ForgetOldMachines,
     WriteSettings(Service),
     Start(Service),
     /// Takes away the first node's right to found a cluster. If it loses its data, it must not create
@@ -142,6 +146,8 @@ impl Step {
             Step::AddUser(_) => "add_user",
             Step::WriteUnit(_) => "write_unit",
             Step::CreateClusterFile => "create_cluster_file",
+            Step::RestoreNode => "restore_node",
+            Step::ForgetOldMachines => "forget_old_machines",
             Step::WriteSettings(_) => "write_settings",
             Step::Start(_) => "start",
             Step::FinishFounding => "finish_founding",
@@ -173,6 +179,8 @@ impl fmt::Display for Step {
             Step::AddUser(user) => write!(f, "add the system user {user}"),
             Step::WriteUnit(service) => write!(f, "write {UNIT_DIR}/{}", service.unit()),
             Step::CreateClusterFile => write!(f, "create the cluster's key, {CLUSTER_FILE}"),
+            Step::RestoreNode => f.write_str("restore the cluster file, the keys and the objects"),
+            Step::ForgetOldMachines => f.write_str("revoke and forget the machines in the backup"),
             Step::WriteSettings(service) => write!(f, "write {}", service.settings_file()),
             Step::Start(service) => write!(f, "enable and start {}", service.unit()),
             Step::FinishFounding => {
@@ -251,10 +259,12 @@ pub fn plan(facts: &Facts, goal: &Machine, is_member: bool) -> Result<Vec<Step>>
     services().for_each(|service| add(!facts.service(service).has_unit, Step::WriteUnit(service)));
     if goal.is_founder {
         let needs_settings = node.settings != Settings::Custom;
-        add(!facts.has_cluster_file, Step::CreateClusterFile);
+        add(!facts.has_cluster_file && !facts.is_restoring, Step::CreateClusterFile);
+        add(facts.is_restoring, Step::RestoreNode);
         add(needs_settings, Step::WriteSettings(Service::Node));
         add(!node.is_running, Step::Start(Service::Node));
         add(needs_settings || facts.may_found, Step::FinishFounding);
+        add(facts.is_restoring, Step::ForgetOldMachines);
         add(!facts.is_enrolled, Step::Enroll);
     } else {
         add(!facts.is_enrolled, Step::Enroll);

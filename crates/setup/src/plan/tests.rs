@@ -65,6 +65,11 @@ fn states(facts: &Facts, goal: &Machine, is_member: bool, step: &Step) -> Vec<Fa
         Step::Stop(which) => service(&mut facts, *which).is_running = false,
         Step::MoveNode(_) => assert!(!facts.service(Service::Node).is_running),
         Step::StopTasks => assert!(!facts.service(Service::Worker).is_running),
+        Step::RestoreNode => (facts.has_cluster_file, facts.has_node_data) = (true, true),
+        Step::ForgetOldMachines => {
+            assert!(facts.service(Service::Node).is_running && !facts.is_enrolled);
+            facts.is_restoring = false;
+        }
         Step::Promote | Step::Verify => {}
     }
     states.push(facts);

@@ -7,7 +7,7 @@ use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
 use crate::maintenance::{self, Maintenance};
 use crate::ssh::Host;
-use crate::{context, removal, replicas, upgrade};
+use crate::{context, removal, replicas, spreading, upgrade};
 use clap::Args;
 use plan::{Machine, Plan, Strength};
 use serde_json::json;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_cli::client::ConnectArgs;
 use synod_client::Wait;
-use synod_jobs::{JobClient, JobSnapshot, now_ms};
+use synod_jobs::{JobClient, JobSnapshot};
 use synod_supervisor::access::access;
 use synod_supervisor::{line, note};
 
@@ -107,22 +107,6 @@ impl Cluster<'_> {
         }
         after.check()
     }
-
-    /// Spreads out the instances that were placed after a revision, one at a time.
-    fn spread(&self, after: i64, timeout: Duration) -> Result {
-        let placed = after + 1..=self.wait(timeout, |jobs| Ok(jobs.last_placement()))?;
-        let jobs = JobClient::new(self.link.client.clone());
-        while let Some(next) =
-            self.wait(timeout, |view| plan::next_move(view, &placed, now_ms()))?
-        {
-            note(&format!("{}: move {}/{} to an emptier machine", next.from, next.job, next.task));
-            let written = self.link.runtime.block_on(jobs.commit(next.write));
-            written.map_err(|e| Error::Cluster(e.to_string()))?;
-            let moving = || format!("{} is still moving", next.job);
-            self.wait(timeout, |view| view.is_at_rest(&next.job).then_some(()).ok_or_else(moving))?;
-        }
-        Ok(())
-    }
 }
 
 impl RebootArgs {
@@ -174,7 +158,9 @@ impl RebootArgs {
             let rebooted = cluster.reboot(hosts.get(name).ok_or_else(unknown)?, self.wait);
             rebooted.map_err(|e| plan.stopped(index, &e))?;
         }
-        cluster.spread(strength.last_placement, self.wait).map_err(|e| {
+        let jobs = JobClient::new(cluster.link.client.clone());
+        let spread = spreading::spread(&jobs, strength.last_placement, self.wait);
+        cluster.link.runtime.block_on(spread).map_err(|e| {
             Error::Cluster(format!(
                 "all machines were rebooted, but their instances have not spread out again: {e}"
             ))

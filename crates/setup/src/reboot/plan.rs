@@ -8,9 +8,7 @@ use crate::error::{Error, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::RangeInclusive;
-use synod_jobs::model::scheduling::rebalance::Move;
-use synod_jobs::{JobRecord, JobSnapshot, NodeState};
+use synod_jobs::{JobRecord, JobSnapshot};
 use synod_join::messages::VOTERS;
 
 pub struct Machine {
@@ -43,19 +41,6 @@ pub struct Strength {
     single: Vec<String>,
     /// Instances that are placed after this revision were displaced by the reboots.
     pub last_placement: i64,
-}
-
-/// Returns the next move that spreads instances out. Fails while the scheduler still avoids a machine
-/// that has just returned.
-pub fn next_move(
-    jobs: &JobSnapshot,
-    placed: &RangeInclusive<i64>,
-    now_ms: u64,
-) -> Attempt<Option<Move>> {
-    match jobs.node_statuses(now_ms).iter().find(|one| one.state == NodeState::Recovering) {
-        Some(status) => Err(format!("{} is recovering", status.node)),
-        None => Ok(jobs.next_move(placed, now_ms)),
-    }
 }
 
 fn services(jobs: &JobSnapshot) -> impl Iterator<Item = &JobRecord> {

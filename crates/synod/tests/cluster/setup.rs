@@ -88,6 +88,13 @@ fn only_machine_changes_its_address_and_a_learner_succeeds_it() {
     live_through("small");
 }
 
+#[test]
+fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("openssl", "apt-get install openssl");
+    run_on_machines("machines.restore", &["deb/openssh-server", "deb/libwrap0", "deb/pebble"]);
+}
+
 fn in_cloud(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

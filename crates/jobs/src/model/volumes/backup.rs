@@ -68,6 +68,13 @@ impl Job {
 }
 
 impl JobSnapshot {
+    /// Returns a job that keeps a volume out of backups. A stopped one has no say over a volume that is in use.
+    pub fn job_excluding(&self, key: &VolumeKey) -> Option<&Job> {
+        let is_unused = self.volume_users(key).is_empty();
+        let jobs = self.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
+        jobs.map(|stored| &stored.record.job).find(|job| job.excludes_from_backups(&key.0))
+    }
+
     /// Decides how a backup treats the volumes that an instance owns. Returns `None` if they are
     /// copied as files.
     pub fn dump_action(&self, service: &str, instance: u32) -> Option<DumpAction> {
@@ -125,12 +132,10 @@ impl JobSnapshot {
         if let Err(reason) = self.check_volume_readable(key).and(users) {
             return Some(DumpAction::Fail(reason));
         }
-        // A stopped job has no say over a volume that is in use.
-        let jobs = self.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
-        let mut specs = jobs.clone().map(|stored| &stored.record.job);
-        if let Some(job) = specs.find(|job| job.excludes_from_backups(&key.0)) {
+        if let Some(job) = self.job_excluding(key) {
             return skip(format!("{EXCLUDE_VARIABLE} of {} lists it", job.name));
         }
+        let jobs = self.jobs.values().filter(|stored| is_unused || !stored.record.stopped);
         let owners = jobs.filter(|stored| stored.record.job.owns(&key.0));
         let last_owner = owners.max_by_key(|stored| stored.modified).map(|s| &s.record.job);
         // Its last dump would make way for a copy of a kind that the user has not chosen.

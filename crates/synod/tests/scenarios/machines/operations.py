@@ -217,21 +217,15 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     a.refuses("synod init --yes", "was removed from its cluster")
 
 
-def copy_keys(laptop: Booted, advice: str) -> None:
-    [copy] = re.findall(r"^ +(mkdir .*)", advice, re.MULTILINE)
-    modes = laptop.run(f"{copy} && stat -c %a synod-keys/*/cluster.pem synod-keys/*/backup.key")
-    assert set(modes.split()) == {"400"}, modes
-
-
 def rebuild(laptop: Booted, lost: list[Booted], new: Booted, context: ssl.SSLContext) -> None:
     """Follows "Rebuild an application" in docs/operate/backup.md."""
-    old_key = laptop.run("ls synod-keys/*/backup.key").strip()
+    laptop.write("/root/old.key", json.loads(laptop.run("cat .config/synod/recovery/*.json"))["backups"]["key"])
     for machine in lost:
         machine.power_off()
-    laptop.refuses("synod explain", "Rebuild an application")
-    copy_keys(laptop, laptop.run(f". ./aws && synod init root@{new.host_name} --yes --backup-to {BUCKET}-2"))
+    laptop.refuses("synod explain", "recovery.md")
+    laptop.run(f". ./aws && synod init root@{new.host_name} --yes --backup-to {BUCKET}-2")
     laptop.run("synod deploy")
-    laptop.run(f". ./aws && synod backup recover --volumes --replace --from {BUCKET} --key-file {old_key}")
+    laptop.run(f". ./aws && synod backup recover --volumes --replace --from {BUCKET} --key-file old.key")
     certificate = f"synod route certificates --output json | grep '\"{HOST}\"'"
     wait_for("the backoff after a failed order", lambda: json.loads(laptop.run(certificate))["next_order"] > time.time() + 30, 120)
     point(HOST, new.address)
@@ -246,8 +240,7 @@ def init(laptop: Booted) -> list[bytes]:
     keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
     laptop.write("/root/aws", f"export {keys}\n")
     output = laptop.run(f". ./aws && {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
-    assert "You are logged in" in output and "/etc/synod/backup.key" in output and messages, output
-    copy_keys(laptop, output)
+    assert "You are logged in" in output and "recovery file" in output and messages, output
     return messages
 
 

@@ -37,3 +37,23 @@ def restore(world: World, name: str) -> None:
     nothing_is_lost(world)
     if newer & set(application.ledger.entries):
         world.report(f"done: after a restore, {name} still has writes that are newer than the backup")
+
+
+@event(no_target, 240)
+def lost_cluster(world: World, _: str) -> None:
+    cluster = world.cluster
+    # An older backup would also take back the releases since.
+    backup(world, "")
+    began = last_backup(world)[0]
+    for member in cluster.members:
+        member.power_off()
+    cluster.members = [cluster.rent() for _ in range(3)]
+    for application in world.applications.values():
+        for entry in application.ledger.entries:
+            entry.may_be_lost |= entry.acknowledged >= began
+    hosts = " ".join(f"root@{member.host_name}" for member in cluster.members)
+    cluster.must(f"synod init --from-backup .config/synod/recovery/*.json {hosts} {cluster.consent}")
+    # No machine was left to tell the chat.
+    world.recovers(60)
+    world.samples.clear()
+    world.backup = None

@@ -1,0 +1,281 @@
+//! The parts of a restore that run on the first machine.
+
+use super::plan::{self, Backup};
+use super::{Part, Progress, RecoveryFile, Restore, Stage};
+use crate::apply::{Attempt, root_access, wait_for, wait_within, write_secret};
+use crate::command::read_line;
+use crate::error::{Error, Result};
+use crate::layout::{BACKUP_KEY_FILE, BINARY, CLUSTER_FILE, Machine, NODE_DIR, NODE_USER};
+use crate::system::{self, OWN_BINARY, io_error};
+use crate::{inspect, spreading};
+use serde::{Deserialize, Serialize};
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+use synod_client::Client;
+use synod_jobs::{JobClient, JobSnapshot, volume_label};
+use synod_join::machine;
+use synod_join::messages::PEER_PORT;
+use synod_kv_coordination::JOINS;
+use synod_supervisor::note;
+
+/// The stored [`Record`]. Only root can read it.
+const RECORD_FILE: &str = "/etc/synod/restore.json";
+/// How long the services have to become healthy, once their volumes are loaded.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
+
+#[derive(Serialize, Deserialize)]
+pub struct Record {
+    file: RecoveryFile,
+    progress: Progress,
+}
+
+/// Returns how far this machine has come with a restore.
+pub fn stage() -> Result<Option<Stage>> {
+    Ok(Record::read()?.map(|record| record.progress.stage))
+}
+
+/// Lists the backups with this program, which is not installed yet.
+fn list_backups(file: &RecoveryFile) -> Result<Vec<Backup>> {
+    let store = |text: &str| {
+        let stored = tempfile::NamedTempFile::new_in("/run")
+            .and_then(|mut one| one.write_all(text.as_bytes()).map(|()| one));
+        stored.map_err(io_error("create", "a file in /run"))
+    };
+    synod_tls::ClusterCa::open(store(&file.cluster_file)?.path())
+        .map_err(|_| Error::BadArgument("the recovery file's `cluster_file` is damaged".into()))?;
+    let key = store(&file.backups.key)?;
+    let mut command = Command::new(OWN_BINARY);
+    command
+        .args(["backup", "list", "--output=json", "--from", &file.backups.target, "--key-file"])
+        .arg(key.path());
+    command.env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
+    let output = command.output().map_err(io_error("run", "`synod backup list`"))?;
+    let backups = serde_json::Deserializer::from_slice(&output.stdout).into_iter().collect();
+    match backups {
+        Ok(backups) if output.status.success() => Ok(backups),
+        _ => Err(Error::System(format!("cannot read all backups in {}", file.backups.target))),
+    }
+}
+
+async fn connect(machine: &Machine) -> Result<JobClient> {
+    let client = Client::connect_as(&[machine.endpoint()], &root_access()?).await;
+    client.map(JobClient::new).map_err(|e| Error::Cluster(e.to_string()))
+}
+
+async fn view(jobs: &JobClient) -> Attempt<JobSnapshot> {
+    jobs.view().await.map_err(|e| e.to_string())
+}
+
+async fn settled_view(jobs: &JobClient) -> Result<JobSnapshot> {
+    wait_for(async || {
+        Ok(view(jobs).await.and_then(|view| plan::check_machines(&view).map(|()| view)))
+    })
+    .await
+}
+
+impl Record {
+    fn read() -> Result<Option<Record>> {
+        let parsed = system::read(RECORD_FILE)?.map(|text| serde_json::from_str(&text)).transpose();
+        parsed.map_err(|_| Error::System(format!("{RECORD_FILE} is damaged")))
+    }
+
+    pub fn open() -> Result<Record> {
+        Record::read()?.ok_or_else(|| Error::System(format!("{RECORD_FILE} is missing")))
+    }
+
+    fn reach(&mut self, stage: Stage) -> Result {
+        self.progress.stage = stage.max(self.progress.stage);
+        system::write(RECORD_FILE, serde_json::json!(self).to_string().as_bytes(), 0o600, None)
+    }
+
+    /// Returns the restore that this machine has begun, or a new one if it has no data.
+    fn resume(Restore { file, backup }: Restore) -> Result<Record> {
+        let is_claimed = inspect::claim()?.is_some();
+        let progress = match Record::read()?.filter(|_| is_claimed) {
+            Some(begun) if begun.file.cluster_file != file.cluster_file => {
+                return Err(Error::AlreadySetUp("has the restore of another cluster".into()));
+            }
+            Some(begun) if backup.as_ref().is_none_or(|id| *id == begun.progress.backup.id) => {
+                begun.progress
+            }
+            // Another backup may replace one that has turned out to be damaged.
+            Some(begun) if inspect::has_entries(NODE_DIR, &[])? => {
+                let id = begun.progress.backup.id;
+                return Err(Error::AlreadySetUp(format!(
+                    "has the data of backup {id}: a restore needs empty machines"
+                )));
+            }
+            None if is_claimed => {
+                return Err(Error::AlreadySetUp(
+                    "is part of a cluster: a restore needs empty machines".into(),
+                ));
+            }
+            _ => {
+                let backups = list_backups(&file)?;
+                let chosen =
+                    plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?;
+                Progress { backup: chosen.clone(), stage: Stage::Planned }
+            }
+        };
+        Ok(Record { file, progress })
+    }
+
+    /// Runs a command of `synod` that reads the backup, and passes its progress on.
+    fn read_backup(&self, user: &str, args: &[&str]) -> Result {
+        let (backups, id) = (&self.file.backups, &self.progress.backup.id);
+        let mut command = Command::new("setpriv");
+        // The command must not outlive this process, whose lock keeps the next run from doing the same.
+        command
+            .args(["--reuid", user, "--regid", user, "--clear-groups", "--pdeathsig=KILL", BINARY])
+            .args(args);
+        command.args(["--from", &backups.target, "--key-file", BACKUP_KEY_FILE, "--backup", id]);
+        command
+            .current_dir("/")
+            .env_clear()
+            .envs(backups.environment())
+            .env("SYNOD_CONTEXT", "local");
+        let child =
+            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+        let mut child = child.map_err(io_error("run", "setpriv"))?;
+        // It goes on if the user's connection breaks, and so nobody reads these lines.
+        for line in child
+            .stderr
+            .take()
+            .into_iter()
+            .flat_map(|pipe| BufReader::new(pipe).lines().map_while(|line| line.ok()))
+        {
+            note(&format!("  {}", line.trim_start_matches("synod: ")));
+        }
+        let status = child.wait().map_err(io_error("wait for", BINARY))?;
+        status
+            .success()
+            .then_some(())
+            .ok_or_else(|| Error::System(format!("`synod {}` has failed", args[..2].join(" "))))
+    }
+
+    /// Gives the node its cluster file, and the backup's keys and objects.
+    pub fn restore_node(&self, machine: &Machine) -> Result {
+        write_secret(CLUSTER_FILE, &self.file.cluster_file)?;
+        write_secret(BACKUP_KEY_FILE, &self.file.backups.key)?;
+        // A restore writes this file last.
+        if system::exists(&format!("{NODE_DIR}/member.json"))? {
+            return Ok(());
+        }
+        system::run("install", &["-d", "-m", "700", "-o", NODE_USER, "-g", NODE_USER, NODE_DIR])?;
+        let (name, peer) = (&machine.name, SocketAddr::new(machine.address, PEER_PORT));
+        let members = format!("{name}=https://{peer}");
+        self.read_backup(
+            NODE_USER,
+            &[
+                "backup",
+                "restore",
+                "--no-advice",
+                "--data-dir",
+                NODE_DIR,
+                "--name",
+                name,
+                "--initial-cluster",
+                &members,
+            ],
+        )
+    }
+
+    /// Revokes the machines in the backup, which frees their names. No new one has joined yet.
+    pub async fn forget_machines(&mut self, own: &Machine) -> Result {
+        let (jobs, access, prefix) =
+            (connect(own).await?, root_access()?, format!("{JOINS}worker/"));
+        let forget = async || -> Attempt<()> {
+            let (_, workers) = jobs.client().read_all(&prefix).await.map_err(|e| e.to_string())?;
+            for key in workers.keys() {
+                machine::revoke(
+                    &access,
+                    &[own.endpoint()],
+                    &String::from_utf8_lossy(&key[prefix.len()..]),
+                )
+                .await?;
+            }
+            for name in view(&jobs).await?.nodes.keys() {
+                jobs.forget_node(name).await.map_err(|e| e.to_string())?;
+            }
+            Ok(())
+        };
+        wait_for(async || Ok(forget().await)).await?;
+        self.reach(Stage::Founded)
+    }
+
+    async fn load_volumes(&mut self, jobs: &JobClient) -> Result {
+        let view = settled_view(jobs).await?;
+        for key in
+            plan::lost_volumes(&view).into_iter().filter(|key| plan::starts_empty(&view, key))
+        {
+            note(&format!(
+                "volume {} starts empty, because backups leave it out",
+                volume_label(key)
+            ));
+            let forgotten = jobs.remove_volume(key, view.volumes[key].created, true).await;
+            forgotten.map_err(|e| Error::Cluster(e.to_string()))?;
+        }
+        let view = settled_view(jobs).await?;
+        if !view.jobs_with(view.volumes.keys()).is_empty() {
+            self.read_backup("root", &["backup", "recover", "--volumes", "--yes"])?;
+        }
+        // Those of stopped services remain. A dump would need its service to run.
+        for key in view.volumes.keys() {
+            if plan::lost_volumes(&settled_view(jobs).await?).contains(&key) {
+                let args = ["volume", "restore", &volume_label(key), "--kind=files", "--replace"];
+                self.read_backup("root", &args).unwrap_or_else(|e| note(&e.to_string()));
+            }
+        }
+        let view = settled_view(jobs).await?;
+        match Vec::from_iter(plan::lost_volumes(&view).into_iter().map(volume_label)) {
+            lost if lost.is_empty() => self.reach(Stage::Loaded),
+            lost => Err(Error::Cluster(format!(
+                "these volumes have no data: {}. Start their services, or give them up, as in {}",
+                lost.join(", "),
+                synod_advice::volume_forget(&lost[0])
+            ))),
+        }
+    }
+
+    async fn check(&self, jobs: &JobClient) -> Result {
+        note("wait for the services");
+        let healthy = wait_within(HEALTH_TIMEOUT, async || {
+            Ok(view(jobs).await.and_then(|view| plan::check_services(&view)))
+        });
+        healthy.await.map_err(|e| {
+            Error::Cluster(format!("the data is back, but {e}: see `synod explain`"))
+        })?;
+        if self.progress.stage < Stage::Finished {
+            // Services have started while the cluster had only its first machine.
+            spreading::spread(jobs, 0, HEALTH_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Does the part that standard input describes, and prints the progress as JSON.
+pub fn run_part() -> Result {
+    let _lock = system::take_machine()?;
+    let request = serde_json::from_str::<(Part, Restore)>(&read_line()?);
+    let (part, restore) =
+        request.map_err(|_| Error::BadArgument("invalid part of a restore".into()))?;
+    let mut record = Record::resume(restore)?;
+    system::block_on(async {
+        match (part, record.progress.stage, inspect::claim()?) {
+            (Part::Plan, ..) | (Part::Load, Stage::Loaded | Stage::Finished, _) => Ok(()),
+            (Part::Begin, ..) => record.reach(Stage::Begun),
+            (Part::Load, Stage::Founded, Some(own)) => {
+                record.load_volumes(&connect(&own).await?).await
+            }
+            (Part::Finish, Stage::Loaded | Stage::Finished, _) => record.reach(Stage::Finished),
+            (Part::Check, Stage::Loaded | Stage::Finished, Some(own)) => {
+                record.check(&connect(&own).await?).await
+            }
+            _ => Err(Error::System("the restore's earlier parts are missing".into())),
+        }
+    })??;
+    println!("{}", serde_json::json!(record.progress));
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! `synod init --from-backup`: founds a cluster with the keys and objects of a backup, and loads its volumes.
+//!
+//! **Invariants**
+//! - It begins only on empty machines, and all of its runs use the backup that the first has chosen.
+//! - The new cluster makes no backup before it has all volumes, because the next restore would take that.
+//! - The data goes from the bucket to the first machine, and never through the user's computer.
+
+mod file;
+pub mod founder;
+mod plan;
+
+use crate::error::{Error, Result};
+use crate::plan::Step;
+use crate::report::Plan;
+use crate::ssh::Host;
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::path::PathBuf;
+
+pub use file::{RecoveryFile, write_recovery_file};
+
+#[derive(Args)]
+pub struct RestoreArgs {
+    /// Bring back a lost cluster, with the recovery file from `synod init` or `synod backup recovery-file`
+    #[arg(long, value_name = "FILE", requires = "hosts", conflicts_with = "backup_to")]
+    from_backup: Option<PathBuf>,
+    /// Backup to restore [default: the newest]
+    #[arg(long, value_name = "ID", requires = "from_backup")]
+    backup: Option<String>,
+    /// Only do the part of a restore that standard input describes
+    #[arg(long, hide = true)]
+    pub restore_part: bool,
+    /// Found the cluster of the restore that this machine has begun
+    #[arg(long, hide = true)]
+    pub restoring: bool,
+}
+
+/// How far a restore has come.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    Planned,
+    Begun,
+    /// The node has the backup's keys, and has forgotten the old machines.
+    Founded,
+    /// All volumes have their data.
+    Loaded,
+    Finished,
+}
+
+/// What the first machine is asked to do.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    Plan,
+    Begin,
+    Load,
+    /// Waits for the services.
+    Check,
+    Finish,
+}
+
+/// What the user has asked for.
+#[derive(Serialize, Deserialize)]
+pub struct Restore {
+    pub file: RecoveryFile,
+    backup: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, Clone)]
+pub struct Progress {
+    backup: plan::Backup,
+    pub stage: Stage,
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plan::Backup { id, created, .. } = &self.backup;
+        match self.stage {
+            Stage::Planned => write!(
+                f,
+                "The cluster gets the data of backup {id}, and loses what was written after {created}.\n\
+                 It takes the original's place: it runs the same services and schedules, sends alerts, backs up to the same bucket,\n\
+                 and gets your login. Do not go on while the original runs."
+            ),
+            Stage::Finished => {
+                write!(f, "The cluster was restored from backup {id}, of {created}.")
+            }
+            _ => write!(f, "The restore of backup {id}, of {created}, continues."),
+        }
+    }
+}
+
+impl RestoreArgs {
+    pub fn check(self) -> Result<Option<Restore>> {
+        let file = self.from_backup.as_deref().map(RecoveryFile::read).transpose()?;
+        Ok(file.map(|file| Restore { file, backup: self.backup }))
+    }
+}
+
+impl Restore {
+    pub fn run(&self, part: Part, first: &Host) -> Result<Progress> {
+        first.synod("init --restore-part", &format!("{}\n", serde_json::json!((part, self))))
+    }
+
+    /// Chooses the backup. Fails unless the machines are empty, or have begun this restore.
+    pub fn plan(&mut self, first: &Host, plans: &[Plan]) -> Result<Progress> {
+        let progress = self.run(Part::Plan, first)?;
+        // A machine of the original has the same CA, and would pass for one that has joined.
+        let used = plans.iter().find(|plan| !plan.has(&Step::Enroll));
+        if let Some(used) = used.filter(|_| progress.stage < Stage::Founded) {
+            return Err(Error::BadArgument(format!(
+                "a restore needs empty machines, but {} is part of a cluster",
+                used.name
+            )));
+        }
+        self.backup = Some(progress.backup.id.clone());
+        Ok(progress)
+    }
+}

@@ -1,0 +1,97 @@
+//! Chooses the backup of a restore, and judges how far the restored cluster has come. It is pure.
+
+use crate::apply::Attempt;
+use serde::{Deserialize, Serialize};
+use synod_jobs::{JobSnapshot, VolumeKey};
+
+/// A line of `synod backup list`.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Backup {
+    pub id: String,
+    pub created: String,
+    pub cluster: String,
+}
+
+/// Returns the newest of `backups`, which come oldest first. Restored clusters follow each other in one
+/// target. If two have made backups side by side, only the user knows which of them is the copy.
+pub fn choose<'a>(backups: &'a [Backup], wanted: Option<&str>) -> Result<&'a Backup, String> {
+    if let Some(id) = wanted {
+        let found = backups.iter().find(|one| one.id == id);
+        let newest = Vec::from_iter(backups.iter().rev().take(10).map(|one| &*one.id)).join(", ");
+        return found.ok_or(format!("the bucket has no backup {id:?}. The newest are: {newest}"));
+    }
+    let newest = backups.last().ok_or("the bucket holds no complete backup")?;
+    let is_other = |one: &&Backup| one.cluster != newest.cluster;
+    match backups.iter().skip_while(is_other).filter(is_other).last() {
+        None => Ok(newest),
+        Some(other) => Err(format!(
+            "two clusters have made backups side by side: pass `--backup {}` for cluster {}, or `--backup {}` for cluster {}",
+            newest.id, newest.cluster, other.id, other.cluster
+        )),
+    }
+}
+
+/// Fails until each machine is up and has looked for its volumes. Before that, one with the name of an
+/// old machine seems to have that machine's data, and one that is down seems to have lost its own.
+pub fn check_machines(jobs: &JobSnapshot) -> Attempt<()> {
+    let has_looked = |name: &String| {
+        jobs.offers.get(name).is_some_and(|offer| offer.record.missing_volumes.is_some())
+    };
+    match jobs.nodes.keys().find(|name| !has_looked(name)) {
+        Some(name) => Err(format!("the worker of {name} is not ready")),
+        None => jobs.check_all_volumes_readable(),
+    }
+}
+
+/// Returns the volumes whose data no machine has.
+pub fn lost_volumes(jobs: &JobSnapshot) -> Vec<&VolumeKey> {
+    jobs.volumes.keys().filter(|key| jobs.volume_condition("", key).needs_load()).collect()
+}
+
+/// Returns whether a volume is meant to be in no backup.
+pub fn starts_empty(jobs: &JobSnapshot, key: &VolumeKey) -> bool {
+    let is_new = jobs.volumes.get(key).is_some_and(|stored| !stored.record.initialized);
+    (is_new || jobs.job_excluding(key).is_some()) && !jobs.pending_loads.contains_key(key)
+}
+
+/// Fails until each service that should run is healthy.
+pub fn check_services(jobs: &JobSnapshot) -> Attempt<()> {
+    let records = jobs.jobs.values().map(|stored| &stored.record);
+    let running =
+        records.filter(|one| one.job.is_service && !one.stopped && !jobs.is_finished(&one.job));
+    let problems = running.filter_map(|record| {
+        let (name, healthy, desired) =
+            (&record.job.name, jobs.healthy_count(record), jobs.desired_count(&record.job));
+        // Replicas need a machine each, and the new cluster may have fewer.
+        let possible = if record.job.owns_volumes() { jobs.offers.len() } else { desired };
+        match healthy < desired.min(possible) {
+            true => Some(format!("{name} has {healthy} of {desired} healthy instances")),
+            false => jobs.primary_problem(&record.job).map(|problem| format!("{name}: {problem}")),
+        }
+    });
+    let problems = Vec::from_iter(problems);
+    problems.is_empty().then_some(()).ok_or_else(|| problems.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_backup_is_chosen_unless_two_clusters_ran_side_by_side() {
+        let chosen = |clusters: &str, wanted| {
+            let backup = |(number, cluster): (usize, char)| Backup {
+                id: number.to_string(),
+                cluster: cluster.into(),
+                ..Backup::default()
+            };
+            choose(&Vec::from_iter(clusters.char_indices().map(backup)), wanted)
+                .map(|one| one.id.clone())
+        };
+        assert_eq!(chosen("aabb", None).unwrap(), "3");
+        assert_eq!(chosen("abac", None).unwrap(), "3");
+        assert!(chosen("abab", None).unwrap_err().contains("`--backup 2` for cluster a"));
+        assert_eq!(chosen("abab", Some("2")).unwrap(), "2");
+        assert!(chosen("", None).is_err() && chosen("a", Some("7")).is_err());
+    }
+}

@@ -1,0 +1,117 @@
+"""restore.py SYNOD PEERS: all machines are lost under traffic, and one command brings everything back.
+
+The command is killed five times. One new machine has the name of an old one. Then the new cluster is lost too,
+and the same file restores its newer backup on two machines.
+"""
+
+import time
+
+from scenarios.harness.base import main, wait_for
+from scenarios.harness.booted import Booted, machines, phase
+from scenarios.harness.judge import build_images
+from scenarios.harness.laptop import BUCKET, INIT, S3_URL, WEBHOOK, connect, start_bucket, start_webhook
+from scenarios.harness.pebble import point
+from scenarios.harness.public import use_pebble, wait_for_https
+from scenarios.machines.life import Shop, query
+
+#: As in docs/operate/recovery.md.
+RESTORE = """
+synod init --from-backup recovery.json root@d root@e root@f
+""".strip()
+KILLED_AT = ("restoring backup", "revoke and forget", "f: get this machine's", "restoring the files", "make a first backup")
+KILL = "for pid in $(lslocks -nro PID,PATH | awk '/synod-setup.lock/ { print $1 }'); do kill -9 $pid; done; true"
+HOST = "site.example"
+SITE = """
+name: site
+x-server: &server
+  image: reference/app-s3:1
+  pull_policy: never
+  entrypoint: [python3, -m, http.server, --directory=/run/secrets]
+  command: ["8000"]
+  user: root
+  stop_signal: SIGKILL
+  secrets: [{ source: word, target: index.html }]
+  deploy: { update_config: { monitor: 1s } }
+services:
+  web:
+    <<: *server
+    volumes: ["cache:/cache"]
+    environment: { SYNOD_BACKUP_EXCLUDE: /cache }
+    x-synod: { hosts: [site.example], port: 8000, certificate: auto }
+  stopped:
+    <<: *server
+    volumes: ["kept:/data"]
+secrets:
+  word: { file: word }
+volumes: { cache: {}, kept: {} }
+"""
+
+
+def lose_all(shop: Shop) -> None:
+    began = time.time()
+    shop.laptop.run("synod backup create")
+    for machine in shop.cluster:
+        machine.power_off()
+    for ledger in (shop.rows, shop.files):
+        ledger.accept_loss(began)
+        assert ledger.acknowledged
+
+
+def refuse_mistakes(laptop: Booted, empty: Booted) -> None:
+    phase("mistakes")
+    laptop.refuses("synod backup recovery-file compose.yaml", "exists")
+    laptop.refuses("synod init --from-backup compose.yaml root@d --yes", "no recovery file")
+    laptop.refuses("synod init --from-backup recovery.json root@a --yes", "needs empty machines")
+    laptop.refuses("synod init --from-backup recovery.json root@d root@b --yes", "needs empty machines")
+    assert not empty.has("/etc/synod")
+
+
+def test() -> None:
+    with machines("laptop", *"abcdefgh") as (laptop, *servers):
+        a, b, c, d, e, f, g, h = servers
+        connect(laptop, *servers)
+        (key, secret), messages, context = start_bucket(), start_webhook(), use_pebble(*servers)
+        wait_for("the DNS server", lambda: point(HOST, a.address))
+        keys = f"AWS_ENDPOINT_URL={S3_URL} AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"
+        laptop.run(f"{keys} {INIT} --yes --backup-to {BUCKET} --notify {WEBHOOK}")
+        laptop.run("synod backup recovery-file recovery.json && cmp recovery.json .config/synod/recovery/*.json")
+        laptop.run("synod credential create ci >credential")
+        shop = Shop(laptop, [a, b, c], ARCHIVES)
+        laptop.write("/root/site/compose.yaml", SITE)
+        laptop.write("/root/site/word", "swordfish")
+        laptop.run("cd site && synod deploy && synod exec -T stopped touch /data/mark && synod stop stopped && cd && rm -r site")
+        wait_for_https(context, a, HOST, "swordfish")
+        refuse_mistakes(laptop, d)
+
+        phase("all machines are lost")
+        [holder] = (one["node"] for one in query(laptop, "ps files"))
+        e.run(f"hostname {holder}")
+        lose_all(shop)
+        for step in KILLED_AT:
+            assert laptop.run_or_kill(f"{RESTORE} --yes", lambda line: step in line) is None, step  # noqa: B023
+            d.run(KILL)
+        print(laptop.run(f"{RESTORE} --yes 2>&1"))
+        shop.cluster[:] = d, e, f
+        shop.audit()
+        # DNS still leads to a lost machine, so this is the old certificate.
+        wait_for_https(context, f, HOST, "swordfish")
+        laptop.run("synod start site/stopped && synod exec -T site/stopped test -e /data/mark")
+        laptop.run(f"HOME=/nowhere SYNOD_CREDENTIAL=$(cat credential) synod ps --endpoints {d.address}:2379")
+        count = len(messages)
+        laptop.run("synod notify test ops && synod backup check")
+        assert len(messages) > count and laptop.members() == ([holder, "d", "f"], 0)
+
+        phase("the command is repeated, and loads nothing")
+        laptop.run(f"{RESTORE} --yes")
+        shop.audit()
+
+        phase("the restored cluster is lost, and so is the laptop's login")
+        lose_all(shop)
+        print(laptop.run("rm -r .config && synod init --from-backup recovery.json root@g root@h --yes 2>&1"))
+        shop.cluster[:] = g, h
+        shop.rows.audit()
+        shop.files.audit()
+
+
+ARCHIVES = build_images("app-s3", "patroni")
+main(test)

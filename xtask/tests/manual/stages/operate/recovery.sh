@@ -1,0 +1,2 @@
+# The command needs whole machines, which the cluster tests of `setup` provide.
+## source crates/synod/tests/scenarios/machines/restore.py: synod init --from-backup
