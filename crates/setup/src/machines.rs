@@ -1,25 +1,22 @@
-//! Adds machines over SSH: `synod init USER@HOST...`, and `synod machine`, which also removes them.
+//! Sets up machines over SSH with `synod init USER@HOST...`, and defines `synod machine`.
 
+use crate::addition::Addition;
 use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
-use crate::plan::Step;
-use crate::preflight::{self, FirewallArgs, Preflight};
+use crate::preflight::{FirewallArgs, Preflight};
 use crate::protection::Protection;
 use crate::reboot::RebootArgs;
-use crate::removal::Removal;
+use crate::recovery::RecoverArgs;
+use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
+use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
 use crate::{context, system};
 use clap::{Args, Subcommand};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::NodesArgs;
-use synod_join::machine;
-use synod_join::messages::{NewToken, TokenRequest, VOTERS};
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
-
-/// The lifetime of a token that is used at once.
-const TOKEN_TTL_S: u64 = 3_600;
+use synod_join::messages::{NewToken, VOTERS};
+use synod_supervisor::line;
 
 /// Arguments of `synod machine`.
 #[derive(Args)]
@@ -34,7 +31,8 @@ pub struct MachineArgs {
 enum MachineCommand {
     /// List the machines, with their state and free resources
     List(NodesArgs),
-    /// Set up an empty machine through `ssh`. It gets a vote if the cluster has fewer than three
+    /// Set up an empty machine through `ssh`, or bring back one that has expired certificates or a new
+    /// address. It gets a vote if the cluster has fewer than three
     Add {
         /// The machine, optionally with the address at which the others reach it
         #[arg(value_name = "USER@HOST[=IP]")]
@@ -48,7 +46,7 @@ enum MachineCommand {
     },
     /// Move a machine's tasks away, and take away its vote and its credentials
     Remove(RemoveArgs),
-    /// Remove a machine, dead or alive, and add another
+    /// Remove a machine, dead or alive, and add another. A live one hands over its volumes first
     Replace {
         #[command(flatten)]
         old: RemoveArgs,
@@ -60,22 +58,24 @@ enum MachineCommand {
         #[command(flatten)]
         binaries: ssh::BinariesArg,
     },
+    /// Continue from the last voter, after the others are lost for good. This can lose data
+    Recover(RecoverArgs),
     /// Reboot machines through `ssh`, each once the cluster has recovered from the last
     Reboot(RebootArgs),
 }
 
 #[derive(Args)]
-struct RemoveArgs {
+pub struct RemoveArgs {
     /// The machine's name (see `synod machine list`)
-    name: String,
+    pub name: String,
     /// Remove it although it holds volumes, or the only copy of objects. They are gone until you restore them
     #[arg(long)]
-    leave_volumes: bool,
+    pub leave_volumes: bool,
     #[command(flatten)]
     consent: Consent,
 }
 
-fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
+pub fn dry_run(host: &Host, command: &str, mode: Mode) -> Result<Plan> {
     let args = format!("{command} --dry-run{}", host.goal_options());
     Ok(Plan { dry_run: mode.dry_run, ..host.synod(&args, "")? })
 }
@@ -86,10 +86,10 @@ fn join(host: &Host, token: &NewToken) -> Result<Outcome> {
 }
 
 /// Checks all machines before any is changed.
-fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
+fn plan_all(hosts: &[Host], init: &str, mode: Mode) -> Result<Vec<Plan>> {
     let mut plans: Vec<Plan> = Vec::new();
     for host in hosts {
-        let mut plan = dry_run(host, if plans.is_empty() { "init" } else { "join" }, mode)?;
+        let mut plan = dry_run(host, if plans.is_empty() { init } else { "join" }, mode)?;
         if plans.iter().any(|other| other.name == plan.name || other.address == plan.address) {
             return Err(host.error(format!(
                 "an earlier machine also has the name {} or the address {}. Change its host name, or \
@@ -109,6 +109,7 @@ fn plan_all(hosts: &[Host], mode: Mode) -> Result<Vec<Plan>> {
 pub struct RemoteInit<'a> {
     pub mode: Mode,
     pub protection: Protection,
+    pub restore: Option<Restore>,
     pub firewall: FirewallArgs,
     pub logs_in: bool,
     /// The name of the context, if the user has chosen one.
@@ -128,19 +129,28 @@ impl RemoteInit<'_> {
         ssh::with_copies(destinations, binaries, |hosts| self.set_up(hosts))
     }
 
-    fn set_up(self, hosts: &[Host]) -> Result {
+    fn set_up(mut self, hosts: &[Host]) -> Result {
         let mode = self.mode;
-        let mut plans = plan_all(hosts, mode)?;
+        let init = if self.restore.is_some() { "init --restoring" } else { "init" };
+        let mut plans = plan_all(hosts, init, mode)?;
+        let progress = self.restore.as_mut().map(|one| one.plan(&hosts[0], &plans)).transpose()?;
+        let is_restoring = progress.as_ref().is_some_and(|one| one.stage < Stage::Finished);
+        if let Some(restore) = self.restore.as_ref().filter(|_| is_restoring) {
+            self.protection.continue_backups(&restore.file.backups)?;
+        }
+        let restore = |part| self.restore.as_ref().map(|one| one.run(part, &hosts[0])).transpose();
         let preflight = Preflight::check((hosts, &mut plans), &[], self.firewall, mode)?;
         plans.iter().for_each(|plan| mode.print(plan));
+        progress.iter().for_each(|progress| mode.print(progress));
         self.protection.announce();
         let Some((first, others)) = hosts.split_first().filter(|_| !mode.dry_run) else {
             return Ok(());
         };
         mode.confirm()?;
         preflight.open_firewalls()?;
+        restore(Part::Begin)?;
         // Each machine gets a token of its own, so nobody needs the one that `init` prints.
-        let founded = first.synod(&format!("init --yes{}", first.goal_options()), "")?;
+        let founded = first.synod(&format!("{init} --yes{}", first.goal_options()), "")?;
         let mut outcomes = vec![Outcome { join: None, ..founded }];
         for host in others {
             let create = format!("join-token create --machines{}", host.address_option("--hosts"));
@@ -149,14 +159,27 @@ impl RemoteInit<'_> {
         let machines = || hosts.iter().zip(&outcomes);
         let known =
             machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
-        let login =
-            self.logs_in.then(|| context::log_in_after_init(first, self.context, known.collect()));
+        let login = self.logs_in.then(|| {
+            context::log_in_after_init(first, self.context, known.collect(), is_restoring)
+        });
         let login = login.transpose().map_err(|e| e.during("log in"))?;
+        restore(Part::Load).map_err(|e| {
+            Error::Cluster(format!("{e}\nThe cluster runs, but lacks volumes and makes no backups. Run this command again to continue"))
+        })?;
+        // A service that stays unhealthy must not leave the others without backups.
+        let healthy = restore(Part::Check);
         let members = machines().filter(|(_, outcome)| outcome.members.is_some());
         let members: Vec<&Host> = members.map(|(host, _)| host).collect();
         let had_backups = outcomes.iter().all(|one| one.has_backups || one.members.is_none());
         let has_backups = self.protection.set_up(&members, !had_backups, mode)? || had_backups;
+        healthy?;
+        restore(Part::Finish)?.iter().for_each(|progress| mode.print(progress));
+        let file = (has_backups && self.logs_in && self.restore.is_none())
+            .then(|| RecoveryFile::fetch(first));
+        let kept =
+            file.transpose()?.flatten().map(|file| file.keep(&outcomes[0].name)).transpose()?;
         if mode.is_json {
+            kept.iter().for_each(|path| note(&format!("the recovery file is {}", path.display())));
             for outcome in outcomes {
                 mode.print(&Outcome {
                     has_backups: has_backups && outcome.members.is_some(),
@@ -171,11 +194,23 @@ impl RemoteInit<'_> {
         if let Some(members) = outcomes.iter().rev().find_map(|outcome| outcome.members.as_ref()) {
             line!("{}", describe_members(members));
         }
+        if self.restore.is_some() {
+            line!(
+                "The services are healthy. Point your DNS records at these machines, and keep the recovery file."
+            );
+            return Ok(());
+        }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
         let context = context.map(|(name, _)| name.as_str());
         println!(
             "\n{}",
-            Advice { machine: names[0], ssh: first.root_prefix(), context, has_backups }
+            Advice {
+                machine: names[0],
+                ssh: first.root_prefix(),
+                context,
+                has_backups,
+                recovery_file: kept
+            }
         );
         Ok(())
     }
@@ -192,13 +227,15 @@ impl MachineArgs {
             MachineCommand::Add { host, firewall, binaries, consent } => {
                 let mode = consent.mode(connect.is_json());
                 ssh::with_copies(&[host], &binaries, |hosts| {
-                    replace(connect, None, &hosts[0], firewall, mode)
+                    Addition { connect, host: &hosts[0], firewall, mode }.run(None)
                 })
             }
+            MachineCommand::Recover(args) => args.run(connect),
             MachineCommand::Reboot(args) => args.run(connect),
             MachineCommand::Remove(old) => {
                 let mode = old.consent.mode(connect.is_json());
-                let removal = Removal::plan(connect, &old.name, old.leave_volumes)?;
+                let removal =
+                    Removal::plan(connect, removal::facts(connect, &old.name)?, old.leave_volumes)?;
                 mode.print(&removal.report(mode, false));
                 if mode.dry_run {
                     return Ok(());
@@ -208,85 +245,12 @@ impl MachineArgs {
             }
             MachineCommand::Replace { old, host, firewall, binaries } => {
                 let mode = old.consent.mode(connect.is_json());
-                // A refusal need not wait for the copy.
-                Removal::plan(connect, &old.name, old.leave_volumes)?;
+                // The lack of a quorum need not wait for the copy.
+                removal::census(connect, &old.name)?;
                 ssh::with_copies(&[host], &binaries, |hosts| {
-                    replace(connect, Some(&old), &hosts[0], firewall, mode)
+                    Addition { connect, host: &hosts[0], firewall, mode }.run(Some(&old))
                 })
             }
         }
     }
-}
-
-/// Adds a machine, after it has removed the `old` one. The new machine is checked first.
-fn replace(
-    connect: &ConnectArgs,
-    old: Option<&RemoveArgs>,
-    host: &Host,
-    firewall: FirewallArgs,
-    mode: Mode,
-) -> Result {
-    let mut plan = dry_run(host, "join", mode)?;
-    let removal =
-        old.map(|old| Removal::plan(connect, &old.name, old.leave_volumes)).transpose()?;
-    let address = host.address.map(|address| format!("={address}")).unwrap_or_default();
-    let add = synod_advice::machine_add(format!("{}{address}", host.destination));
-    let is_new = plan.steps.iter().any(|step| step.action == "enroll");
-    if removal.is_some() && !is_new {
-        // The old machine's name may be the new one's by now.
-        return Err(host
-            .error(format!("it has joined a cluster already; {add} finishes that, if necessary")));
-    }
-    let (members, is_taken) = crate::removal::census(connect, &plan.name)?;
-    // An interrupted `add` may have taken the name already.
-    let is_resumed =
-        old.is_none() && plan.steps.iter().all(|step| step.action != Step::WriteRecord.action());
-    if is_new && is_taken && old.is_none_or(|old| old.name != plan.name) && !is_resumed {
-        return Err(
-            host.error(format!("another machine has the name {}: change the host name", plan.name))
-        );
-    }
-    if !is_new && !plan.member && members < VOTERS {
-        plan.warnings.push(format!(
-            "a vote is free, but a worker cannot get it. Add another machine, or remove {}, start over there (docs/operate/init.md), and add it again",
-            plan.name
-        ));
-    }
-    if is_new
-        && members - usize::from(removal.as_ref().is_some_and(Removal::frees_a_seat)) >= VOTERS
-    {
-        plan.leave_out_node();
-    }
-    // A dead machine must not keep another from joining.
-    let (others, gaps) = preflight::known_machines(&[&plan.name, old.map_or("", |old| &old.name)])?;
-    plan.warnings.extend(gaps);
-    let new = (std::slice::from_ref(host), std::slice::from_mut(&mut plan));
-    let preflight = Preflight::check(new, &others, firewall, mode)?;
-    removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));
-    mode.print(&plan);
-    if mode.dry_run {
-        return Ok(());
-    }
-    mode.confirm()?;
-    preflight.open_firewalls()?;
-    removal.map(|removal| removal.carry_out(mode)).transpose()?;
-    let remember = |name: &str| {
-        context::change_hosts(|hosts| drop(hosts.insert(name.to_owned(), host.destination.clone())))
-    };
-    if is_new {
-        // The machine goes on if this process is killed, and the next upgrade must include it.
-        remember(&plan.name)?;
-    }
-    let hosts = host.address.iter().map(ToString::to_string).collect();
-    let request =
-        TokenRequest { ttl_s: TOKEN_TTL_S, uses: 1, hosts, storage: false, machines: true };
-    let create = async || Ok(machine::create_token(access(), &connect.endpoints, &request).await);
-    let outcome =
-        system::block_on(crate::apply::wait_for(create))?.and_then(|token| join(host, &token));
-    let outcome = outcome.map_err(|e| Error::Cluster(format!("{e}\nRun {add} to continue")))?;
-    remember(&outcome.name)?;
-    mode.print(&outcome);
-    let instead = old.map(|old| format!(", in place of that of {}", old.name)).unwrap_or_default();
-    note(&format!("put the public address of {} into your DNS records{instead}", outcome.name));
-    Ok(())
 }

@@ -3,10 +3,11 @@
 //! **Invariants**
 //! - A machine is *claimed* once it has a record and a credential of its cluster. Any other machine
 //!   must be empty, so the steps before the first credential write nothing that counts as data.
-//! - A claimed machine keeps its name, its address and its cluster.
+//! - A claimed machine keeps its name and its cluster. Only [`rejoin`] changes its address.
 //! - A cluster is founded at most once: the cluster file is created only on an empty machine, and the
 //!   node loses the right to found a cluster before any other machine can join.
 
+pub mod rejoin;
 #[cfg(test)]
 mod tests;
 
@@ -17,6 +18,7 @@ use crate::layout::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use synod_join::identity::ADD_AGAIN;
 
 /// The state of the installed binary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -65,6 +67,8 @@ pub struct Facts {
     pub may_found: bool,
     /// Whether the worker has its certificate, which enrolment stores last.
     pub is_enrolled: bool,
+    /// Whether the cluster is yet to be founded from a backup.
+    pub is_restoring: bool,
     /// Other signs of an installation: workers' data, active services, and replaced units.
     pub other_traces: Vec<String>,
 }
@@ -108,6 +112,8 @@ pub enum Step {
     AddUser(&'static str),
     WriteUnit(Service),
     CreateClusterFile,
+    RestoreNode,
+    ForgetOldMachines,
     WriteSettings(Service),
     Start(Service),
     /// Takes away the first node's right to found a cluster. If it loses its data, it must not create
@@ -116,6 +122,15 @@ pub enum Step {
     /// Gets the certificates of the worker and the balancer. A new member also gets the cluster file
     /// and its node's settings.
     Enroll,
+    Stop(Service),
+    /// Stops the worker's tasks, whose relays listen on the machine's old address.
+    StopTasks,
+    /// Replaces this address in the node's settings.
+    MoveNode(IpAddr),
+    /// Like [`Step::Enroll`], for a machine that the cluster knows. It fails if the seat is not as planned.
+    Readmit {
+        is_member: bool,
+    },
     /// Makes the learners voters, if that makes three.
     Promote,
     Verify,
@@ -131,10 +146,16 @@ impl Step {
             Step::AddUser(_) => "add_user",
             Step::WriteUnit(_) => "write_unit",
             Step::CreateClusterFile => "create_cluster_file",
+            Step::RestoreNode => "restore_node",
+            Step::ForgetOldMachines => "forget_old_machines",
             Step::WriteSettings(_) => "write_settings",
             Step::Start(_) => "start",
             Step::FinishFounding => "finish_founding",
             Step::Enroll => "enroll",
+            Step::Stop(_) => "stop",
+            Step::StopTasks => "stop_tasks",
+            Step::MoveNode(_) => "move_node",
+            Step::Readmit { .. } => "readmit",
             Step::Promote => "promote",
             Step::Verify => "verify",
         }
@@ -158,6 +179,8 @@ impl fmt::Display for Step {
             Step::AddUser(user) => write!(f, "add the system user {user}"),
             Step::WriteUnit(service) => write!(f, "write {UNIT_DIR}/{}", service.unit()),
             Step::CreateClusterFile => write!(f, "create the cluster's key, {CLUSTER_FILE}"),
+            Step::RestoreNode => f.write_str("restore the cluster file, the keys and the objects"),
+            Step::ForgetOldMachines => f.write_str("revoke and forget the machines in the backup"),
             Step::WriteSettings(service) => write!(f, "write {}", service.settings_file()),
             Step::Start(service) => write!(f, "enable and start {}", service.unit()),
             Step::FinishFounding => {
@@ -165,6 +188,14 @@ impl fmt::Display for Step {
             }
             Step::Enroll => {
                 f.write_str("get this machine's users and certificates from the cluster")
+            }
+            Step::Stop(service) => write!(f, "stop {}", service.unit()),
+            Step::StopTasks => f.write_str("stop the containers, which restart at the new address"),
+            Step::MoveNode(old) => {
+                write!(f, "replace the address {old} in {}", Service::Node.settings_file())
+            }
+            Step::Readmit { .. } => {
+                f.write_str("tell the cluster this machine's address, and get new credentials")
             }
             Step::Promote => f.write_str("make the members voters, once there are three"),
             Step::Verify => {
@@ -185,6 +216,10 @@ pub fn check(facts: &Facts, goal: &Machine) -> Result {
         (false, true) => {
             "has joined a cluster; `synod join` finishes that, if necessary".to_owned()
         }
+        _ if claim.name == goal.name && claim != goal => format!(
+            "is set up as {} at {}, which cannot be changed with this command: {ADD_AGAIN}",
+            claim.name, claim.address
+        ),
         _ if claim != goal => {
             format!("is set up as {} at {}, which cannot be changed", claim.name, claim.address)
         }
@@ -224,10 +259,12 @@ pub fn plan(facts: &Facts, goal: &Machine, is_member: bool) -> Result<Vec<Step>>
     services().for_each(|service| add(!facts.service(service).has_unit, Step::WriteUnit(service)));
     if goal.is_founder {
         let needs_settings = node.settings != Settings::Custom;
-        add(!facts.has_cluster_file, Step::CreateClusterFile);
+        add(!facts.has_cluster_file && !facts.is_restoring, Step::CreateClusterFile);
+        add(facts.is_restoring, Step::RestoreNode);
         add(needs_settings, Step::WriteSettings(Service::Node));
         add(!node.is_running, Step::Start(Service::Node));
         add(needs_settings || facts.may_found, Step::FinishFounding);
+        add(facts.is_restoring, Step::ForgetOldMachines);
         add(!facts.is_enrolled, Step::Enroll);
     } else {
         add(!facts.is_enrolled, Step::Enroll);
