@@ -62,6 +62,14 @@ enum BackupCommand {
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
         output: OutputFormat,
     },
+    /// Write the one file with which `synod init --from-backup` brings back this cluster
+    RecoveryFile {
+        /// Path of the file; an existing one is never replaced
+        file: PathBuf,
+        /// Output format
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+        output: OutputFormat,
+    },
     /// Back up a running cluster, sending only data that the target does not have yet
     Create {
         /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: the
@@ -178,6 +186,14 @@ impl SelectionArgs {
 pub fn run(args: BackupArgs) -> CliResult {
     match args.command {
         BackupCommand::Key { file, output } => generate_key(&file, output),
+        BackupCommand::RecoveryFile { file, output } => {
+            synod_setup::write_recovery_file(&file).map_err(|e| e.to_string())?;
+            print_created(&file, output);
+            note(
+                "keep it away from the cluster: whoever has it controls the cluster and its backups",
+            );
+            Ok(())
+        }
         BackupCommand::Create { to, key, connect } => {
             let location = key.locate(to.as_deref(), "--to")?;
             create::run(location, key.key_file.as_deref(), &cluster::reachable_first(&connect)?)
@@ -196,12 +212,16 @@ pub fn run(args: BackupArgs) -> CliResult {
     }
 }
 
-fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
-    BackupKey::generate(file).map_err(|e| e.to_string())?;
+fn print_created(file: &Path, output: OutputFormat) {
     match output {
         OutputFormat::Json => println!("{}", serde_json::json!({ "file": file.to_string_lossy() })),
         OutputFormat::Text => println!("created {}", file.display()),
     }
+}
+
+fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
+    BackupKey::generate(file).map_err(|e| e.to_string())?;
+    print_created(file, output);
     note(
         "store a copy of this key separately from the cluster and the backups: no backup can be \
          read without it",

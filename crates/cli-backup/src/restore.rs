@@ -21,6 +21,9 @@ pub(super) struct RestoreArgs {
     /// the same on all members
     #[arg(long, default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(i64).range(1..=1 << 60))]
     bump_revision: i64,
+    /// Do not print the next steps, because `synod init` takes them
+    #[arg(long, hide = true)]
+    no_advice: bool,
 }
 
 /// Warns if a cluster has reached the revision at which this one would start, as one that was
@@ -47,7 +50,7 @@ fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i6
 }
 
 pub(super) fn run(
-    RestoreArgs { source, selection, node, bump_revision }: &RestoreArgs,
+    RestoreArgs { source, selection, node, bump_revision, no_advice }: &RestoreArgs,
 ) -> CliResult {
     let (selection, revision_bump) = (selection.get(), *bump_revision);
     let settings = node.settings();
@@ -75,6 +78,10 @@ pub(super) fn run(
     let result =
         synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
     let revision = result.map_err(|e| e.to_string())?;
+    report_left_out(&manifest);
+    if *no_advice {
+        return Ok(());
+    }
     if manifest.sealed {
         note(
             "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",
@@ -85,7 +92,6 @@ pub(super) fn run(
             "the backup contains S3 objects: to serve them, start every member with --listen-s3-urls",
         );
     }
-    report_left_out(&manifest);
     if !manifest.volumes.is_empty() {
         note(&format!(
             "the backup has volumes: once the cluster and its workers are running, \
