@@ -264,8 +264,7 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
             Ok(handle) => {
                 tracing::info!(cell = number, "joined a cell");
                 match handle.stopped().await {
-                    // This node was removed from the cell, for example because its addresses
-                    // changed. It rejoins as a new member.
+                    // This node was removed from the cell. It rejoins as a new member.
                     Err(reason)
                         if reason == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() =>
                     {
@@ -325,6 +324,13 @@ async fn reconcile_all(first: &MemberHandle) {
         let members = first.published().members().clone();
         let first_membership = first.status().consensus.membership.clone();
         let cell_members = handle.published().members().clone();
+        if let Some(moved) = moved_member(&members, &cell_members) {
+            let update = WriteRequest::Command(Command::MemberUpdate(moved).encode());
+            if let Err(e) = handle.propose(update).await {
+                tracing::debug!(cell = handle.cell(), error = ?e, "cannot change the members of a cell");
+            }
+            continue;
+        }
         let membership = handle.status().consensus.membership.clone();
         let token = cell_token(first.cluster_id(), handle.cell());
         let change = next_membership_change(
@@ -348,8 +354,23 @@ async fn reconcile_all(first: &MemberHandle) {
 
 type Members = BTreeMap<NodeId, MemberInfo>;
 
+fn has_same_urls(a: &MemberInfo, b: &MemberInfo) -> bool {
+    BTreeSet::from_iter(&a.peer_urls) == BTreeSet::from_iter(&b.peer_urls)
+}
+
+/// Returns a cell's member with the address that its node now has in the first cell. A namesake without
+/// its data gains nothing by that: it rejoins as a learner, like any member that has lost its disk.
+fn moved_member(first: &Members, cell_members: &Members) -> Option<MemberInfo> {
+    let is_among = |all: &Members, one: &MemberInfo| all.values().any(|o| has_same_urls(one, o));
+    let mut strays = cell_members.values().filter(|o| !o.name.is_empty() && !is_among(first, o));
+    strays.find_map(|old| {
+        let new = first.values().find(|m| m.name == old.name && !is_among(cell_members, m))?;
+        Some(MemberInfo { peer_urls: new.peer_urls.clone(), ..old.clone() })
+    })
+}
+
 /// Returns the next change that moves a cell's membership towards the first cell's. Members are
-/// matched by address, so a machine that reuses a name is a different member.
+/// matched by address.
 fn next_membership_change(
     first: &Members,
     first_membership: &Membership,
@@ -360,9 +381,6 @@ fn next_membership_change(
     if membership.is_joint() || first.is_empty() {
         return None;
     }
-    let has_same_urls = |a: &MemberInfo, b: &MemberInfo| {
-        BTreeSet::from_iter(&a.peer_urls) == BTreeSet::from_iter(&b.peer_urls)
-    };
     // A member without a name has not started yet.
     let missing = first
         .values()
@@ -569,6 +587,17 @@ mod tests {
         let info =
             MemberInfo { id: NodeId(id), name: name.into(), peer_urls, ..Default::default() };
         (NodeId(id), info)
+    }
+
+    #[test]
+    fn member_of_a_cell_follows_its_node_to_a_new_address() {
+        let (mut first, in_cell): (Members, Members) =
+            ([member(1, "a")].into(), [member(11, "a")].into());
+        assert_eq!(moved_member(&first, &in_cell), None);
+        assert_eq!(moved_member(&[member(2, "b")].into(), &in_cell), None);
+        first.values_mut().for_each(|one| one.peer_urls = vec!["new".into()]);
+        let moved = moved_member(&first, &in_cell).unwrap();
+        assert_eq!((moved.id, moved.peer_urls), (NodeId(11), vec!["new".into()]));
     }
 
     #[test]

@@ -126,7 +126,7 @@ fn run_at(destination: &str, connect: &ConnectArgs, mode: Mode) -> Result {
     mode.confirm()?;
     let outcome: Outcome = host.synod("machine recover --yes", "")?;
     // The cluster is asked, because the survivor may have finished an earlier run by itself.
-    if seen.is_some_and(|seen| seen.name == outcome.survivor) {
+    if seen.as_ref().is_some_and(|seen| seen.name == outcome.survivor) {
         for name in context::selected_hosts()?.into_keys() {
             if !removal::census(connect, &name)?.1 {
                 context::change_hosts(|hosts| drop(hosts.remove(&name)))?;

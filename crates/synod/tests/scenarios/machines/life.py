@@ -175,7 +175,7 @@ def wait_until_stopped(machine: Booted) -> None:
 
 
 def returns(archives: list[str], laptop: Booted, a: Booted, b: Booted, c: Booted, d: Booted) -> None:
-    laptop.run(f"{INIT} --yes")
+    laptop.run(f"{INIT} --yes && synod cell create events --prefix events/")
     shop, log = Shop(laptop, [a, b, c], archives), "journalctl -b -n 30 -u synod-container-worker"
     laptop.run("synod machine add root@d --yes && synod volume move shop_files d")
     shop.cluster.append(d)
@@ -208,6 +208,8 @@ def returns(archives: list[str], laptop: Booted, a: Booted, b: Booted, c: Booted
     shop.cluster.remove(c)
     wait_for_advice(laptop, "synod explain", "volume recover c")
     laptop.run(f"synod volume remove shop_db-replicas/{replica['name'][-1]} --forget && synod machine remove c --yes")
+    # This needs the vote of the machine that has moved.
+    laptop.run("synod put events/kept 1")
     expire_certificates(c, a)
     boot(laptop, c)
     laptop.refuses("synod machine add root@c --yes", "was removed")
@@ -274,6 +276,7 @@ def losses(archives: list[str], laptop: Booted, a: Booted, b: Booted, c: Booted,
 
 def small(_: list[str], laptop: Booted, a: Booted, b: Booted) -> None:
     laptop.run("synod init root@a --yes && synod put kept 1")
+    laptop.run("synod cell create events --prefix events/ && synod put events/kept 2")
     phase("the only machine boots with a new address")
     a.shut_down()
     change_address(a, laptop)
@@ -282,7 +285,7 @@ def small(_: list[str], laptop: Booted, a: Booted, b: Booted) -> None:
     check_members(laptop, a)
 
     phase("a learner that is only cut off must not continue")
-    laptop.run("synod cell create events --prefix events/ && synod put events/kept 2 && synod machine add root@b --yes")
+    laptop.run("synod machine add root@b --yes")
     run(*b.enter, "ip", "route", "add", "blackhole", a.address)
     laptop.refuses("synod machine recover b --yes", "a is running")
     run(*b.enter, "ip", "route", "delete", "blackhole", a.address)
