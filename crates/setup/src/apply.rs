@@ -69,7 +69,7 @@ pub async fn wait_within<T>(
     }
 }
 
-pub fn root_access() -> Result<Access> {
+fn root_access() -> Result<Access> {
     let access = Access::default().with_cluster_file(Path::new(CLUSTER_FILE), "root");
     access.map_err(|e| Error::System(e.to_string()))
 }
@@ -131,7 +131,10 @@ impl Setup {
                 let local = [("SYNOD_CONTEXT", "local")].into_iter();
                 system::run_with(BINARY, &["job", "stop-remaining", WORKER_DIR], local).map(drop)
             }
-            Step::MoveNode(old) => edit_node_settings(|text| self.machine.with_address(text, *old)),
+            Step::MoveNode(old) => {
+                edit_node_settings(|text| self.machine.with_address(text, *old))?;
+                run("systemctl", &["start", "--no-block", Service::Node.unit()]).map(drop)
+            }
             Step::Readmit { is_member } => self.enroll(Some(*is_member)).await,
             Step::Promote => self.promote().await,
             Step::Verify => verify().await,
@@ -296,7 +299,7 @@ pub fn write_secret(path: &str, text: &str) -> Result {
     system::write(path, text.as_bytes(), 0o400, Some(owner))
 }
 
-pub async fn start(service: Service) -> Result {
+async fn start(service: Service) -> Result {
     let unit = service.unit();
     run("systemctl", &["daemon-reload"])?;
     run("systemctl", &["enable", unit])?;

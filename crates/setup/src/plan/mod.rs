@@ -121,7 +121,8 @@ pub enum Step {
     Stop(Service),
     /// Stops the worker's tasks, whose relays listen on the machine's old address.
     StopTasks,
-    /// Replaces this address in the node's settings.
+    /// Replaces this address in the node's settings, and launches the node, which may be the only voter.
+    /// Any other becomes ready only after [`Step::Readmit`].
     MoveNode(IpAddr),
     /// Like [`Step::Enroll`], for a machine that the cluster knows. It fails if the seat is not as planned.
     Readmit {

@@ -53,11 +53,8 @@ pub fn plan(
     let mut steps = super::plan(&stopped, goal, is_member)?;
 
     if is_cut_off || is_member && !has_node {
-        // An existing node starts first, because it may be the only voter.
-        let needs_credentials = |step: &Step| match step {
-            Step::Start(Service::Node) => !has_node,
-            step => matches!(step, Step::Start(_) | Step::Promote | Step::Verify),
-        };
+        let needs_credentials =
+            |step: &Step| matches!(step, Step::Start(_) | Step::Promote | Step::Verify);
         let at = steps.iter().take_while(|step| !needs_credentials(step)).count();
         let record = old_address.map(|_| Step::WriteRecord);
         steps.splice(at..at, [Step::Readmit { is_member }].into_iter().chain(record));

@@ -2,14 +2,15 @@
 
 use super::plan::{self, Recovery, Step, Volume};
 use super::{Outcome, Report, observe};
-use crate::apply::{self, Attempt, wait_for};
+use crate::apply::{self, Attempt, wait_for, wait_within};
 use crate::command::Mode;
 use crate::error::{Error, Result};
 use crate::inspect;
 use crate::layout::{CLUSTER_FILE, Machine, NODE_DIR, Service};
 use crate::removal::{self, read_jobs};
 use crate::report::PlannedStep;
-use crate::system::{self, io_error};
+use crate::system::{self, UnitState, io_error};
+use std::time::Duration;
 use synod_api_proto::etcdserverpb::RangeRequest;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_cli::client::ConnectArgs;
@@ -22,6 +23,10 @@ use synod_supervisor::{CliResult, note};
 const RECOVERY_FILE: &str = "/etc/synod/recovery.json";
 /// The file in the node's directory that makes it found a new cluster with its keys.
 const REQUEST_FILE: &str = "CONTINUE-ALONE";
+/// How long the node may take to copy its keys.
+const COPY_TIMEOUT: Duration = Duration::from_secs(900);
+/// How long a node has to answer that an interrupted run may have restarted.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads the volumes from the node's own replica.
 async fn read_volumes(connect: &ConnectArgs) -> CliResult<Vec<Volume>> {
@@ -58,7 +63,8 @@ pub fn run(connect: &ConnectArgs, mode: Mode) -> Result {
     };
     let (_lock, mut connect) = (system::take_machine()?, connect.clone());
     connect.endpoints = vec![machine.endpoint()];
-    let seen = removal::ask(&connect, observe(&connect)).map_err(|e| {
+    let seen = wait_within(START_TIMEOUT, async || Ok(observe(&connect).await));
+    let seen = system::block_on(seen)?.map_err(|e| {
         Error::Cluster(format!(
             "{e}\nThe survivor's node must run: see `systemctl status synod` on {}",
             machine.name
@@ -111,16 +117,22 @@ async fn continue_alone(machine: &Machine, connect: &ConnectArgs) -> Result {
     apply::edit_node_settings(|text| machine.with_peers(text, &[]))?;
     apply::write_secret(&format!("{NODE_DIR}/{REQUEST_FILE}"), "")?;
     let failed = |e| Error::System(format!("{e}. Its log ends with:{}", system::log_tail(unit)));
+    let before = UnitState::of(unit)?.process;
     // One job of systemd, so that the node runs even if this command is killed.
-    system::run("systemctl", &["restart", unit]).map_err(failed)?;
-    let is_alone = async || match observe(connect).await {
-        Ok(seen) if !seen.others.is_empty() => {
-            Err(Error::Cluster("the node has kept its peers".into()))
+    system::run("systemctl", &["restart", "--no-block", unit])?;
+    let is_alone = async || {
+        if [0, before].contains(&UnitState::of(unit)?.process) {
+            return Ok(Err("the node has not restarted".into()));
         }
-        Ok(seen) if !seen.has_quorum => Ok(Err("the node does not lead".into())),
-        other => Ok(other.map(drop)),
+        match observe(connect).await {
+            Ok(seen) if !seen.others.is_empty() => {
+                Err(Error::Cluster("the node has kept its peers".into()))
+            }
+            Ok(seen) if !seen.has_quorum => Ok(Err("the node does not lead".into())),
+            other => Ok(other.map(drop)),
+        }
     };
-    wait_for(is_alone).await.map_err(failed)
+    wait_within(COPY_TIMEOUT, is_alone).await.map_err(failed)
 }
 
 async fn elect(connect: &ConnectArgs, name: &str) -> Attempt<()> {

@@ -130,7 +130,7 @@ class Booted(Machine):
     def has(self, path: str) -> bool:
         return (self.root / path.lstrip("/")).exists()
 
-    def boot(self) -> None:
+    def boot(self, target: str = "multi-user.target") -> None:
         self.plug(True)
         Path(f"{self.host_name}.log").unlink(missing_ok=True)
         for group in self.groups:
@@ -148,7 +148,7 @@ class Booted(Machine):
         variables = {"PATH": PATH, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
         self.container = start(self.host_name, *self.enter, *nspawn, "-D", self.root, env=variables)
         log = Path(f"{self.host_name}.log")
-        wait_for("the boot", lambda: "multi-user.target" in log.read_text(errors="replace"), 120)
+        wait_for("the boot", lambda: target in log.read_text(errors="replace"), 120)
         pid = self.container.pid
         self.init = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 

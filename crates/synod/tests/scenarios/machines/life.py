@@ -94,14 +94,23 @@ def query(laptop: Booted, arguments: str) -> list[Any]:
     return [json.loads(line) for line in laptop.run(f"synod {arguments} --output json").splitlines()]
 
 
+def interrupt(laptop: Booted, command: str, machine: Booted, step: str) -> None:
+    """Kills a command at a step, with its part on a machine, which would go on by itself."""
+
+    def is_due(line: str) -> bool:
+        if step in line:
+            machine.run("lslocks -nro PID,PATH | awk '$1 > 1 && /synod-setup.lock/ { print $1 }' | xargs -r kill -9; true")
+        return step in line
+
+    assert laptop.run_or_kill(f"{command} || {{ sleep 5; false; }}", is_due) is None
+
+
 def change(laptop: Booted, command: str, *interruptions: tuple[Booted, str]) -> Any:
     """Runs a `synod machine` dry, killed at these steps, in full, and once more. Returns its first plan."""
     phase(f"  $ synod machine {command}")
     plan = query(laptop, f"machine {command} --dry-run")[0]
     for machine, step in interruptions:
-        assert laptop.run_or_kill(f"synod machine {command} --yes", lambda line: step in line) is None  # noqa: B023
-        # The machine's part would go on by itself.
-        machine.run("for pid in $(lslocks -nro PID,PATH | awk '/synod-setup.lock/ { print $1 }'); do kill -9 $pid; done; true")
+        interrupt(laptop, f"synod machine {command} --yes", machine, step)
     print(laptop.run(f"synod machine {command} --yes"))
     again = query(laptop, f"machine {command} --yes")[0]
     assert {step["action"] for step in again["steps"]} <= {"promote", "verify"}, again
@@ -146,7 +155,8 @@ class Shop:
 
 def boot(laptop: Booted, *servers: Booted) -> None:
     for server in servers:
-        server.boot()
+        # A node without a quorum holds up the later targets.
+        server.boot("basic.target")
         wait_for_sshd(laptop, server)
 
 
@@ -259,7 +269,7 @@ def losses(archives: list[str], laptop: Booted, a: Booted, b: Booted, c: Booted,
     boot(laptop, *lost)
     for machine in lost:
         wait_until_stopped(machine)
-        laptop.refuses(f"synod machine add root@{machine.host_name} --yes", "cannot run")
+        laptop.refuses(f"synod machine add root@{machine.host_name} --yes", "was removed")
         machine.power_off()
 
     phase("the cluster grows again")
@@ -290,12 +300,12 @@ def small(_: list[str], laptop: Booted, a: Booted, b: Booted) -> None:
     laptop.refuses("synod machine recover b --yes", "a is running")
     run(*b.enter, "ip", "route", "delete", "blackhole", a.address)
     b.refuses("synod machine recover --yes", "a answers too")
+    wait_for("the news of the learner", lambda: a.run("cat /var/lib/synod-*/identity/*.json").count(f"{b.address}:") == 2)
 
     phase("both lose their power, and only the learner returns")
     a.power_off()
     b.power_off()
     boot(laptop, b)
-    wait_for("its node", lambda: b.run("systemctl is-active synod"), 60)
     laptop.refuses("synod machine recover b", "pass --yes")
     change(laptop, "recover root@b", (b, "restart its node"))
     assert [laptop.run(f"synod get {key} --print-value-only").strip() for key in ("kept", "events/kept")] == ["1", "2"]

@@ -10,7 +10,7 @@ from scenarios.year.world import World
 
 
 def bring_back(world: World, machine: Booted) -> None:
-    machine.boot()
+    machine.boot("basic.target")
     wait_for_sshd(world.cluster.laptop, machine)
     command = advice.wait_for_command(world, "synod machine add")
     advice.follow(world, f"{command.replace('USER@HOST', f'root@{machine.host_name}')} --yes")
