@@ -11,8 +11,9 @@ def expire_certificates(machine: Booted, voter: Booted) -> None:
     files = [machine.root / "var/lib" / name for name in CERTIFICATES]
     for file in files if machine.has("/etc/synod/cluster.pem") else files[:2]:
         serial = run("openssl", "x509", "-in", file, "-noout", "-serial").strip().replace("serial=", "0x")
-        authority = voter.root / "etc/synod/cluster.pem"
-        file.write_text(run("openssl", "x509", "-in", file, "-CA", authority, "-set_serial", serial, "-days", "0"))
+        request = run("openssl", "x509", "-x509toreq", "-in", file, "-key", file.with_suffix(".key"), "-copy_extensions", "copy")
+        signing = ["-CA", str(voter.root / "etc/synod/cluster.pem"), "-set_serial", serial, "-days", "0"]
+        file.write_text(run("openssl", "x509", "-req", "-copy_extensions", "copy", *signing, input=request))
     wait_for("the expiry", lambda: "will expire" in run("openssl", "x509", "-in", file, "-checkend", "0", check=False))
 
 
