@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::NodesArgs;
 use synod_join::messages::{NewToken, VOTERS};
-use synod_supervisor::line;
+use synod_supervisor::{line, note};
 
 /// Arguments of `synod machine`.
 #[derive(Args)]

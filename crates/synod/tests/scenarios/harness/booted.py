@@ -139,7 +139,7 @@ class Booted(Machine):
         self.write("/etc/meminfo", "".join(f"{name}: {size << 10} kB\n" for name, size in sizes.items()))
         self.write("/etc/systemd/system/cgroups.service.d/memory.conf", "[Service]\nExecStart=mount --bind /etc/meminfo /proc/meminfo\n")
 
-    def boot(self) -> None:
+    def boot(self, target: str = "multi-user.target") -> None:
         self.plug(True)
         Path(f"{self.host_name}.log").unlink(missing_ok=True)
         for group in self.groups:
@@ -159,7 +159,7 @@ class Booted(Machine):
         variables = {"PATH": PATH, "SYSTEMD_NSPAWN_API_VFS_WRITABLE": "network"}
         self.container = start(self.host_name, *self.enter, *nspawn, "-D", self.root, env=variables)
         log = Path(f"{self.host_name}.log")
-        wait_for("the boot", lambda: "multi-user.target" in log.read_text(errors="replace"), 120)
+        wait_for("the boot", lambda: target in log.read_text(errors="replace"), 120)
         pid = self.container.pid
         self.init = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
 
