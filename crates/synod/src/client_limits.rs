@@ -47,7 +47,9 @@ fn find_missing(argv: &[OsString]) -> Option<&'static str> {
 
 /// Returns why this build cannot run a command line.
 pub fn refusal(argv: &[OsString]) -> Option<String> {
-    find_missing(argv).filter(|_| IS_CLIENT).map(|name| needs_servers(&format!("`synod {name}`")))
+    find_missing(argv)
+        .filter(|_| IS_CLIENT)
+        .map(|name| needs_servers(&format!("the command `{name}`")))
 }
 
 #[cfg(all(test, feature = "server"))]

@@ -77,6 +77,7 @@ def check_refusals(laptop: Booted, a: Booted, b: Booted, url: str) -> None:
 def deploy(laptop: Booted, member: Booted) -> None:
     start_docker(f"--host={ENGINE}", "--tls=false", "--bridge=none", "--iptables=false")
     shutil.copy(packaged("docker.io", "usr/bin/docker"), "share")
+    laptop.run("rm -f /usr/bin/docker")
     laptop.write("/usr/bin/docker", '#!/bin/sh\necho "$@" >>/root/docker.log\nexec /mnt/docker "$@"\n')
     laptop.write("/root/shop/compose.yaml", COMPOSE)
     laptop.write("/root/shop/Dockerfile", "FROM scratch\nCOPY busybox /\n")
