@@ -70,7 +70,7 @@ pub async fn wait_within<T>(
     }
 }
 
-fn root_access() -> Result<Access> {
+pub fn root_access() -> Result<Access> {
     let access = Access::default().with_cluster_file(Path::new(CLUSTER_FILE), "root");
     access.map_err(|e| Error::System(e.to_string()))
 }

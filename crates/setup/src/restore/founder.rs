@@ -20,12 +20,17 @@ use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
 use synod_supervisor::note;
 
-/// The stored [`Record`]. Only root can read it.
+/// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";
 /// How long the services have to become healthy, once their volumes are loaded.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(360);
 
 #[derive(Serialize, Deserialize)]
+struct Stored {
+    file: Option<RecoveryFile>,
+    progress: Progress,
+}
+
 pub struct Record {
     file: RecoveryFile,
     progress: Progress,
@@ -36,8 +41,8 @@ pub fn stage() -> Result<Option<Stage>> {
     Ok(Record::read()?.map(|record| record.progress.stage))
 }
 
-/// Lists the backups with this program, which is not installed yet.
-fn list_backups(file: &RecoveryFile) -> Result<Vec<Backup>> {
+/// Lists the backups with this program, which is not installed yet. An unreadable one may be the newest.
+fn list_backups(file: &RecoveryFile, wanted: Option<&str>) -> Result<Vec<Backup>> {
     let store = |text: &str| {
         let stored = tempfile::NamedTempFile::new_in("/run")
             .and_then(|mut one| one.write_all(text.as_bytes()).map(|()| one));
@@ -52,11 +57,19 @@ fn list_backups(file: &RecoveryFile) -> Result<Vec<Backup>> {
         .arg(key.path());
     command.env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
     let output = command.output().map_err(io_error("run", "`synod backup list`"))?;
-    let backups = serde_json::Deserializer::from_slice(&output.stdout).into_iter().collect();
-    match backups {
-        Ok(backups) if output.status.success() => Ok(backups),
-        _ => Err(Error::System(format!("cannot read all backups in {}", file.backups.target))),
+    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    let backups = lines.collect::<serde_json::Result<Vec<Backup>>>();
+    let backups = backups.map_err(|e| Error::System(format!("unexpected list of backups: {e}")))?;
+    if output.status.success() || backups.iter().any(|one| Some(&*one.id) == wanted) {
+        return Ok(backups);
     }
+    let advice =
+        backups.last().map(|one| format!(": `--backup {}` takes the newest readable one", one.id));
+    Err(Error::System(format!(
+        "cannot read all backups in {}{}",
+        file.backups.target,
+        advice.unwrap_or_default()
+    )))
 }
 
 async fn connect(machine: &Machine) -> Result<JobClient> {
@@ -76,26 +89,30 @@ async fn settled_view(jobs: &JobClient) -> Result<JobSnapshot> {
 }
 
 impl Record {
-    fn read() -> Result<Option<Record>> {
+    fn read() -> Result<Option<Stored>> {
         let parsed = system::read(RECORD_FILE)?.map(|text| serde_json::from_str(&text)).transpose();
         parsed.map_err(|_| Error::System(format!("{RECORD_FILE} is damaged")))
     }
 
     pub fn open() -> Result<Record> {
-        Record::read()?.ok_or_else(|| Error::System(format!("{RECORD_FILE} is missing")))
+        let record = Record::read()?
+            .and_then(|one| Some(Record { file: one.file?, progress: one.progress }));
+        record.ok_or_else(|| Error::System(format!("{RECORD_FILE} is missing")))
     }
 
     fn reach(&mut self, stage: Stage) -> Result {
         self.progress.stage = stage.max(self.progress.stage);
-        system::write(RECORD_FILE, serde_json::json!(self).to_string().as_bytes(), 0o600, None)
+        let file = (self.progress.stage < Stage::Founded).then(|| self.file.clone());
+        let stored = Stored { file, progress: self.progress.clone() };
+        system::write(RECORD_FILE, serde_json::json!(stored).to_string().as_bytes(), 0o600, None)
     }
 
     /// Returns the restore that this machine has begun, or a new one if it has no data.
     fn resume(Restore { file, backup }: Restore) -> Result<Record> {
         let is_claimed = inspect::claim()?.is_some();
         let progress = match Record::read()?.filter(|_| is_claimed) {
-            Some(begun) if begun.file.cluster_file != file.cluster_file => {
-                return Err(Error::AlreadySetUp("has the restore of another cluster".into()));
+            Some(_) if system::read(CLUSTER_FILE)?.as_ref() != Some(&file.cluster_file) => {
+                return Err(Error::AlreadySetUp("has another cluster file than the recovery file. To restore anew, start over there (docs/operate/init.md)".into()));
             }
             Some(begun) if backup.as_ref().is_none_or(|id| *id == begun.progress.backup.id) => {
                 begun.progress
@@ -113,7 +130,7 @@ impl Record {
                 ));
             }
             _ => {
-                let backups = list_backups(&file)?;
+                let backups = list_backups(&file, backup.as_deref())?;
                 let chosen =
                     plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?;
                 Progress { backup: chosen.clone(), stage: Stage::Planned }
@@ -214,15 +231,17 @@ impl Record {
                 "volume {} starts empty, because backups leave it out",
                 volume_label(key)
             ));
-            let forgotten = jobs.remove_volume(key, view.volumes[key].created, true).await;
-            forgotten.map_err(|e| Error::Cluster(e.to_string()))?;
+            // A machine with the old one's name keeps trying to start the service, which holds the volume meanwhile.
+            let forget = || jobs.remove_volume(key, view.volumes[key].created, true);
+            wait_for(async || Ok(forget().await.map_err(|e| e.to_string()))).await?;
         }
         let view = settled_view(jobs).await?;
         if !view.jobs_with(view.volumes.keys()).is_empty() {
             self.read_backup("root", &["backup", "recover", "--volumes", "--yes"])?;
         }
-        // Those of stopped services remain. A dump would need its service to run.
-        for key in view.volumes.keys() {
+        // Those of stopped services remain. A dump or a replicated database would need its service to run.
+        let files = view.volumes.keys().filter(|key| self.progress.backup.has_files(key));
+        for key in files.filter(|key| view.database_with(&key.0).is_none()) {
             if plan::lost_volumes(&settled_view(jobs).await?).contains(&key) {
                 let args = ["volume", "restore", &volume_label(key), "--kind=files", "--replace"];
                 self.read_backup("root", &args).unwrap_or_else(|e| note(&e.to_string()));
@@ -249,7 +268,10 @@ impl Record {
         })?;
         if self.progress.stage < Stage::Finished {
             // Services have started while the cluster had only its first machine.
-            spreading::spread(jobs, 0, HEALTH_TIMEOUT).await?;
+            let spread = spreading::spread(jobs, 0, HEALTH_TIMEOUT).await;
+            spread.unwrap_or_else(|e| {
+                note(&format!("warning: the instances have not spread out: {e}"))
+            });
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ pub mod founder;
 mod plan;
 
 use crate::error::{Error, Result};
+use crate::layout::BINARY;
 use crate::plan::Step;
 use crate::report::Plan;
 use crate::ssh::Host;
@@ -17,6 +18,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
+use synod_kv_coordination::JOINS;
 
 pub use file::{RecoveryFile, write_recovery_file};
 
@@ -108,12 +110,20 @@ impl Restore {
     pub fn plan(&mut self, first: &Host, plans: &[Plan]) -> Result<Progress> {
         let progress = self.run(Part::Plan, first)?;
         // A machine of the original has the same CA, and would pass for one that has joined.
-        let used = plans.iter().find(|plan| !plan.has(&Step::Enroll));
-        if let Some(used) = used.filter(|_| progress.stage < Stage::Founded) {
-            return Err(Error::BadArgument(format!(
-                "a restore needs empty machines, but {} is part of a cluster",
-                used.name
-            )));
+        for Plan { name, address, .. } in
+            plans.iter().skip(1).filter(|plan| !plan.has(&Step::Enroll))
+        {
+            let key = synod_advice::quote(&format!("{JOINS}worker/{name}"), "NAME");
+            let get = format!("env SYNOD_CONTEXT=local {BINARY} get --print-value-only {key}");
+            if progress.stage < Stage::Founded
+                || !first
+                    .as_root(&get, "look up a machine", "")?
+                    .contains(&format!("\"{address}\""))
+            {
+                return Err(Error::BadArgument(format!(
+                    "a restore needs empty machines, but {name} is part of a cluster"
+                )));
+            }
         }
         self.backup = Some(progress.backup.id.clone());
         Ok(progress)

@@ -10,6 +10,26 @@ pub struct Backup {
     pub id: String,
     pub created: String,
     pub cluster: String,
+    volumes: Vec<SavedVolumes>,
+}
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+struct SavedVolumes {
+    names: Vec<String>,
+    instance: u32,
+    /// `files` or `dump`, unless they were left out.
+    kind: Option<String>,
+}
+
+impl Backup {
+    fn has_copy(&self, name: &String) -> bool {
+        self.volumes.iter().any(|one| one.kind.is_some() && one.names.contains(name))
+    }
+
+    pub fn has_files(&self, (name, instance): &VolumeKey) -> bool {
+        let mut files = self.volumes.iter().filter(|one| one.kind.as_deref() == Some("files"));
+        files.any(|one| one.instance == *instance && one.names.contains(name))
+    }
 }
 
 /// Returns the newest of `backups`, which come oldest first. Restored clusters follow each other in one
@@ -22,13 +42,21 @@ pub fn choose<'a>(backups: &'a [Backup], wanted: Option<&str>) -> Result<&'a Bac
     }
     let newest = backups.last().ok_or("the bucket holds no complete backup")?;
     let is_other = |one: &&Backup| one.cluster != newest.cluster;
-    match backups.iter().skip_while(is_other).filter(is_other).last() {
-        None => Ok(newest),
-        Some(other) => Err(format!(
-            "two clusters have made backups side by side: pass `--backup {}` for cluster {}, or `--backup {}` for cluster {}",
-            newest.id, newest.cluster, other.id, other.cluster
-        )),
-    }
+    let Some(other) = backups.iter().rfind(is_other) else { return Ok(newest) };
+    let is_lacking = |name: &&String| {
+        other.has_copy(name) && backups.iter().all(|one| is_other(&one) || !one.has_copy(name))
+    };
+    let reason = match newest.volumes.iter().flat_map(|one| &one.names).find(is_lacking) {
+        Some(name) => format!("only the earlier of two clusters has saved volume {name}"),
+        None if backups.iter().skip_while(is_other).any(|one| is_other(&one)) => {
+            "two clusters have made backups side by side".into()
+        }
+        None => return Ok(newest),
+    };
+    Err(format!(
+        "{reason}: pass `--backup {}` for cluster {}, or `--backup {}` for cluster {}",
+        newest.id, newest.cluster, other.id, other.cluster
+    ))
 }
 
 /// Fails until each machine is up and has looked for its volumes. Before that, one with the name of an
@@ -38,7 +66,10 @@ pub fn check_machines(jobs: &JobSnapshot) -> Attempt<()> {
         jobs.offers.get(name).is_some_and(|offer| offer.record.missing_volumes.is_some())
     };
     match jobs.nodes.keys().find(|name| !has_looked(name)) {
-        Some(name) => Err(format!("the worker of {name} is not ready")),
+        Some(name) => Err(format!(
+            "the worker of {name} is not ready. If the machine is lost, run {} first",
+            synod_advice::machine_remove(name)
+        )),
         None => jobs.check_all_volumes_readable(),
     }
 }
@@ -76,6 +107,24 @@ pub fn check_services(jobs: &JobSnapshot) -> Attempt<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_first_backup_of_a_restored_cluster_hides_no_copy() {
+        let is_clear = |kinds: [Option<&str>; 2]| {
+            let backup = |(kind, cluster): (Option<&str>, &str)| Backup {
+                cluster: cluster.into(),
+                volumes: vec![SavedVolumes {
+                    names: vec!["db".into()],
+                    instance: 0,
+                    kind: kind.map(Into::into),
+                }],
+                ..Backup::default()
+            };
+            choose(&Vec::from_iter(kinds.into_iter().zip(["a", "b"]).map(backup)), None).is_ok()
+        };
+        let dump = Some("dump");
+        assert_eq!([[dump, dump], [None, None], [dump, None]].map(is_clear), [true, true, false]);
+    }
 
     #[test]
     fn newest_backup_is_chosen_unless_two_clusters_ran_side_by_side() {

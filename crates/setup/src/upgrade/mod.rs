@@ -99,7 +99,7 @@ fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
         mode.confirm()?;
         lock = take_lock(hosts)?;
     }
-    let result = upgrade_in_order(hosts, &before, order, mode);
+    let result = upgrade_in_order(hosts, &before, order, &mut lock, mode);
     lock.into_iter().for_each(Maintenance::close);
     result
 }
@@ -122,9 +122,21 @@ fn take_lock(hosts: &[Host]) -> Result<Option<Maintenance>> {
     }
 }
 
-fn upgrade_in_order(hosts: &[Host], before: &[Report], order: Vec<usize>, mode: Mode) -> Result {
+fn upgrade_in_order(
+    hosts: &[Host],
+    before: &[Report],
+    order: Vec<usize>,
+    lock: &mut Option<Maintenance>,
+    mode: Mode,
+) -> Result {
     let mut done: Vec<&str> = Vec::new();
     for index in order {
+        // The laptop may have slept, or the only voter may have restarted.
+        if let Some(lost) = lock.take_if(|held| !held.has_lock()) {
+            lost.close();
+            *lock = take_lock(hosts)
+                .map_err(|_| stopped("another command has taken the cluster's lock", &done))?;
+        }
         let upgraded = hosts[index].synod_lines("upgrade --this-machine --yes", "");
         upgraded.map_err(|e| stopped(&e.to_string(), &done))?;
         done.push(&before[index].name);

@@ -2,6 +2,7 @@
 
 from scenarios.harness.base import run, wait_for
 from scenarios.harness.booted import GATEWAY, Booted
+from scenarios.harness.conditions import GATEWAY_V6, translate
 
 CERTIFICATES = ("synod-container-worker/identity/worker.pem", "synod-proxy/identity/balancer.pem", "synod/tls/node.pem")
 
@@ -17,11 +18,13 @@ def expire_certificates(machine: Booted, voter: Booted) -> None:
     wait_for("the expiry", lambda: "will expire" in run("openssl", "x509", "-in", file, "-checkend", "0", check=False))
 
 
-def change_address(machine: Booted, laptop: Booted) -> None:
+def change_address(machine: Booted, laptop: Booted, has_nat: bool = False) -> None:
     """Gives a machine its other address, and lets the laptop resolve its name to that."""
-    network, number = machine.address.rsplit(".", 1)
-    old, machine.address = machine.address, f"{network}.{int(number) ^ 128}"
-    run(*machine.enter, "ip", "address", "delete", f"{old}/24", "dev", "eth0")
-    run(*machine.enter, "ip", "address", "add", f"{machine.address}/24", "dev", "eth0")
-    run(*machine.enter, "ip", "route", "replace", "default", "via", GATEWAY)
-    laptop.run(f"sed -i 's/^{old} /{machine.address} /' /etc/hosts")
+    separator, bits, gateway = (":", 64, GATEWAY_V6) if ":" in machine.address else (".", 24, GATEWAY)
+    network, number = machine.address.rsplit(separator, 1)
+    old, machine.address = machine.address, f"{network}{separator}{int(number) ^ 128}"
+    run(*machine.enter, "ip", "address", "delete", f"{old}/{bits}", "dev", "eth0")
+    run(*machine.enter, "ip", "address", "add", f"{machine.address}/{bits}", "dev", "eth0")
+    run(*machine.enter, "ip", "route", "replace", "default", "via", gateway)
+    public = translate(machine) if has_nat else machine.address
+    laptop.run(f"sed -i 's/.* {machine.host_name}$/{public} {machine.host_name}/' /etc/hosts")

@@ -12,14 +12,13 @@ from scenarios.harness.judge import build_images
 from scenarios.harness.laptop import BUCKET, INIT, S3_URL, WEBHOOK, connect, start_bucket, start_webhook
 from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble, wait_for_https
-from scenarios.machines.life import Shop, query
+from scenarios.machines.life import Shop, interrupt, query
 
 #: As in docs/operate/recovery.md.
 RESTORE = """
 synod init --from-backup recovery.json root@d root@e root@f
 """.strip()
 KILLED_AT = ("restoring backup", "revoke and forget", "f: get this machine's", "restoring the files", "make a first backup")
-KILL = "for pid in $(lslocks -nro PID,PATH | awk '/synod-setup.lock/ { print $1 }'); do kill -9 $pid; done; true"
 HOST = "site.example"
 SITE = """
 name: site
@@ -88,8 +87,8 @@ def test() -> None:
         e.run(f"hostname {holder}")
         lose_all(shop)
         for step in KILLED_AT:
-            assert laptop.run_or_kill(f"{RESTORE} --yes", lambda line: step in line) is None, step  # noqa: B023
-            d.run(KILL)
+            phase(f"  killed at: {step}")
+            interrupt(laptop, f"{RESTORE} --yes", f if step.startswith("f:") else d, step)
         print(laptop.run(f"{RESTORE} --yes 2>&1"))
         shop.cluster[:] = d, e, f
         shop.audit()

@@ -13,7 +13,7 @@ def bring_back(world: World, machine: Booted) -> None:
     machine.boot("basic.target")
     wait_for_sshd(world.cluster.laptop, machine)
     command = advice.wait_for_command(world, "synod machine add")
-    advice.follow(world, f"{command.replace('USER@HOST', f'root@{machine.host_name}')} --yes")
+    advice.follow(world, f"{command.replace('USER@HOST', f'root@{machine.host_name}')} {world.cluster.consent}")
 
 
 @event(a_machine, 130)
@@ -28,5 +28,5 @@ def expired_certificates(world: World, target: str) -> None:
 def changed_address(world: World, target: str) -> None:
     machine = choose(world, target)
     machine.shut_down()
-    change_address(machine, world.cluster.laptop)
+    change_address(machine, world.cluster.laptop, "nat" in world.cluster.conditions)
     bring_back(world, machine)
