@@ -123,13 +123,19 @@ pub fn run_node(settings: &Settings) -> CliResult {
     result
 }
 
-async fn serve(settings: &Settings) -> CliResult {
-    certificates::prepare(settings)?;
-    let listening = settings.listen()?;
+/// Returns the member's configuration, after any recovery that is due in its data directory.
+async fn prepare_member(settings: &Settings) -> CliResult<synod_kv_runtime::MemberConfig> {
     let mut config = settings.checked_member_config()?;
     config.cell.leases_paused = true;
     let continued = synod_kv_runtime::continue_alone(&config, synod_backup_service::keep_identity);
     continued.await.map_err(|e| e.to_string())?;
+    Ok(config)
+}
+
+async fn serve(settings: &Settings) -> CliResult {
+    certificates::prepare(settings)?;
+    let listening = settings.listen()?;
+    let config = prepare_member(settings).await?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;

@@ -336,10 +336,8 @@ async fn move_group(
             format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
         })?;
     }
-    let (size, downtime) = (
-        format_bytes(relay.bytes),
-        if users.is_empty() { Duration::ZERO } else { healthy - stopped },
-    );
+    let size = format_bytes(relay.bytes);
+    let downtime = if users.is_empty() { Duration::ZERO } else { healthy - stopped };
     report(
         format!(
             "moved {names} to {node}: {size} copied, {:.1} s of downtime",
