@@ -95,7 +95,7 @@ fn remedy(jobs: &JobSignals, node: &str) -> String {
         .option("--start-empty", (!empty.is_empty()).then(|| empty.join(",")));
     let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
     format!(
-        "start {node}, which loses nothing. If it will not return, {command} moves its services to other nodes: {}",
+        "start {node}, which loses nothing. If its certificates have expired or its address has changed, run `synod machine add USER@HOST`. If it will not return, {command} moves its services to other nodes: {}",
         losses.join("; ")
     )
 }

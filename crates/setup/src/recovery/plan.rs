@@ -122,7 +122,7 @@ pub fn plan(
     steps.extend(lost.iter().cloned().map(Step::Forget));
     let warnings = vec![
         format!(
-            "if you can start any of {names} again, do that instead, which loses nothing. Afterwards they can join only as empty machines"
+            "if you can start a lost machine again, do that instead, which loses nothing. Afterwards, {names} must be erased to join again"
         ),
         format!(
             "the keys, releases, revocations and objects that {name} has not received are lost: those of the last moments, or all since it was last in touch with the others"
