@@ -130,7 +130,10 @@ class Booted(Machine):
     def has(self, path: str) -> bool:
         return (self.root / path.lstrip("/")).exists()
 
-    def boot(self, target: str = "multi-user.target") -> None:
+    def boot(self) -> None:
+        self.boot_to("multi-user.target")
+
+    def boot_to(self, target: str) -> None:
         self.plug(True)
         Path(f"{self.host_name}.log").unlink(missing_ok=True)
         for group in self.groups:

@@ -156,7 +156,7 @@ class Shop:
 def boot(laptop: Booted, *servers: Booted) -> None:
     for server in servers:
         # A node without a quorum holds up the later targets.
-        server.boot("basic.target")
+        server.boot_to("basic.target")
         wait_for_sshd(laptop, server)
 
 

@@ -1,6 +1,7 @@
 """Machines that cannot return by themselves."""
 
 from scenarios.harness.ageing import change_address, expire_certificates
+from scenarios.harness.base import wait_for
 from scenarios.harness.booted import Booted
 from scenarios.harness.laptop import wait_for_sshd
 from scenarios.year import advice
@@ -10,9 +11,11 @@ from scenarios.year.world import World
 
 
 def bring_back(world: World, machine: Booted) -> None:
-    machine.boot("basic.target")
+    machine.boot_to("basic.target")
     wait_for_sshd(world.cluster.laptop, machine)
-    command = advice.wait_for_command(world, "synod machine add")
+    # The diagnosis misses a worker that has stopped in order and has no volumes, but its log says what to do.
+    log = "journalctl -b -n 30 -u synod-container-worker"
+    [command] = wait_for("the worker's advice", lambda: advice.commands(machine.run(log)), 60)
     advice.follow(world, f"{command.replace('USER@HOST', f'root@{machine.host_name}')} --yes")
 
 
