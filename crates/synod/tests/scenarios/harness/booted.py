@@ -139,7 +139,10 @@ class Booted(Machine):
         self.write("/etc/meminfo", "".join(f"{name}: {size << 10} kB\n" for name, size in sizes.items()))
         self.write("/etc/systemd/system/cgroups.service.d/memory.conf", "[Service]\nExecStart=mount --bind /etc/meminfo /proc/meminfo\n")
 
-    def boot(self, target: str = "multi-user.target") -> None:
+    def boot(self) -> None:
+        self.boot_to("multi-user.target")
+
+    def boot_to(self, target: str) -> None:
         self.plug(True)
         Path(f"{self.host_name}.log").unlink(missing_ok=True)
         for group in self.groups:
