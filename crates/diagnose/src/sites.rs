@@ -167,9 +167,15 @@ pub(crate) fn balancer_incidents(nodes: &[Node]) -> Vec<Incident> {
         let summary = "No load balancer serves the public hosts".to_owned();
         down("", summary, "visitors cannot reach any site", "each machine")
     });
+    // A worker that has stopped in order has no incident of its own, so its balancer counts.
     let is_away = |name: &String| {
         nodes.iter().any(|node| node.name == *name && node.signals.is_none())
-            || leader_jobs(nodes).is_some_and(|jobs| jobs.absent_nodes.contains(name))
+            || leader_jobs(nodes).is_some_and(|jobs| {
+                let lost = &jobs.lost_workers;
+                let has_unnamed = lost.count > lost.recent.len() as u64;
+                lost.recent.iter().any(|(one, _)| one == name)
+                    || has_unnamed && jobs.absent_nodes.contains(name)
+            })
     };
     let each = sites.missing.iter().filter(|name| !is_away(name)).map(|name| {
         let summary = format!("The load balancer on {name} is not running");
@@ -319,6 +325,17 @@ mod tests {
         let upgrading =
             Balancers { outdated: 1, machines: machines(), had_public: true, reports: Vec::new() };
         assert_eq!(places(&upgrading), [""; 0]);
+    }
+
+    #[test]
+    fn machine_that_stays_off_after_a_clean_shutdown_is_reported() {
+        let mut nodes = cluster();
+        let leader = nodes[0].signals.as_mut().unwrap();
+        leader.sites = Some(SiteSignals { missing: vec!["w".into()], ..SiteSignals::default() });
+        leader.jobs.absent_nodes = vec!["w".into()];
+        assert_eq!(balancer_incidents(&nodes).len(), 1);
+        nodes[0].signals.as_mut().unwrap().jobs.lost_workers.recent = vec![("w".into(), 9)];
+        assert!(balancer_incidents(&nodes).is_empty());
     }
 
     #[test]

@@ -111,9 +111,13 @@ impl Addition<'_> {
             is_known,
             has_seat: members.iter().any(is_own),
         };
-        let mut facts = old.map(|old| removal::facts(self.connect, &old.name)).transpose()?;
-        if let Some(gone) = facts.take_if(|old| !old.exists() && is_known) {
-            note(&format!("the cluster has no machine {:?}, so none is removed", gone.name));
+        let facts = old.map(|old| removal::facts(self.connect, &old.name)).transpose()?;
+        if let Some(gone) = facts.as_ref().filter(|old| !old.exists() && is_known) {
+            return Err(Error::BadArgument(format!(
+                "the cluster has no machine {:?}. If an earlier run has removed it, {} does what may be left",
+                gone.name,
+                synod_advice::machine_add(&self.host.destination)
+            )));
         }
         let course =
             plan::plan(new, facts.as_ref(), members.len()).map_err(|e| self.host.error(e))?;

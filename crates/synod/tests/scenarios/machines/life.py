@@ -112,6 +112,9 @@ def change(laptop: Booted, command: str, *interruptions: tuple[Booted, str]) -> 
     for machine, step in interruptions:
         interrupt(laptop, f"synod machine {command} --yes", machine, step)
     print(laptop.run(f"synod machine {command} --yes"))
+    if command.startswith("replace"):
+        laptop.refuses(f"synod machine {command} --yes", "has no machine")
+        command = f"add {command.split()[-1]}"
     again = query(laptop, f"machine {command} --yes")[0]
     assert {step["action"] for step in again["steps"]} <= {"promote", "verify"}, again
     return plan

@@ -284,7 +284,7 @@ def changes() -> None:
             upgrade(laptop, [a, b, c])
 
         phase("a dead machine is replaced")
-        laptop.refuses("synod machine replace b root@d --yes", "the only copy of these volumes")
+        laptop.refuses("synod machine remove b --yes", "the only copy of these volumes")
         with traffic(context, [a, b, c, d], HOST):
             c.power_off()
             wait_for("its loss", lambda: laptop.run("synod job nodes --state lost").startswith("c "))

@@ -13,7 +13,7 @@ from scenarios.year.world import World
 def bring_back(world: World, machine: Booted) -> None:
     machine.boot_to("basic.target")
     wait_for_sshd(world.cluster.laptop, machine)
-    # The diagnosis misses a worker that has stopped in order and has no volumes, but its log says what to do.
+    # Only the machine itself knows why it cannot return.
     log = "journalctl -b -n 30 -u synod-container-worker"
     [command] = wait_for("the worker's advice", lambda: advice.commands(machine.run(log)), 60)
     advice.follow(world, f"{command.replace('USER@HOST', f'root@{machine.host_name}')} {world.cluster.consent}")
