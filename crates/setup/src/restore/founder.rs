@@ -169,7 +169,7 @@ impl Record {
         status
             .success()
             .then_some(())
-            .ok_or_else(|| Error::System(format!("`synod {}` has failed", args[..2].join(" "))))
+            .ok_or_else(|| Error::System(format!("cannot restore from backup {id}")))
     }
 
     /// Gives the node its cluster file, and the backup's keys and objects.
