@@ -28,8 +28,9 @@ impl JoinService {
         let record = record.ok_or_else(|| {
             Refusal::Invalid("this node has no task of such a job with `x-synod.etcd`".into())
         })?;
+        // A learner accepts connections and refuses their calls, so a gateway would never leave it.
         let urls = |scheme: &str| {
-            self.endpoints().iter().map(|address| format!("{scheme}://{address}")).collect()
+            self.endpoints_of(false).iter().map(|address| format!("{scheme}://{address}")).collect()
         };
         let published = self.keyspace.handle().published();
         let mut advertised = published.members().values().flat_map(|member| &member.client_urls);

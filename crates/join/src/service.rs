@@ -137,11 +137,16 @@ impl JoinService {
 
     /// Returns the members' client addresses. Learners come last, because they refuse most calls.
     pub fn endpoints(&self) -> Vec<String> {
+        [self.endpoints_of(false), self.endpoints_of(true)].concat()
+    }
+
+    /// Returns the client addresses of either the learners or the voters.
+    pub fn endpoints_of(&self, are_learners: bool) -> Vec<String> {
         let published = self.keyspace.handle().published();
         let learners = &self.keyspace.handle().status().consensus.membership.learners;
-        let mut members: Vec<_> = published.members().values().collect();
-        members.sort_by_key(|member| learners.contains(&member.id));
-        let urls = members.into_iter().filter_map(|member| member.client_urls.first());
+        let members =
+            published.members().values().filter(|one| learners.contains(&one.id) == are_learners);
+        let urls = members.filter_map(|member| member.client_urls.first());
         urls.map(|url| address_of(url).to_owned()).collect()
     }
 
