@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 pub const ROOT: &str = "synod/backup/";
 pub const IDENTITY_KEY: &str = "synod/backup/identity";
 pub const LAST_BACKUP_KEY: &str = "synod/backup/last";
+/// Exists in a cluster that was restored as a rehearsal, which must not write to the backups.
+pub const REHEARSAL_KEY: &str = "synod/backup/rehearsal";
 
 /// The ID under which a cluster's backups are stored and pruned.
 ///
