@@ -120,14 +120,18 @@ def change(laptop: Booted, command: str, *interruptions: tuple[Booted, str]) -> 
     return plan
 
 
+def push_images(voter: Booted, archives: list[str]) -> None:
+    key = voter.run("synod object key --output json")
+    trusted = os.environ | {"SSL_CERT_FILE": str(voter.root / "etc/synod/cluster.pem")}
+    run(sys.executable, REFERENCE / "push.py", f"https://{voter.address}:9000", *archives, input=key, env=trusted)
+
+
 class Shop:
     """A replicated database and a plain volume, under traffic."""
 
     def __init__(self, laptop: Booted, cluster: list[Booted], archives: list[str]) -> None:
-        self.laptop, self.cluster, first = laptop, cluster, cluster[0]
-        key = first.run("synod object key --output json")
-        trusted = os.environ | {"SSL_CERT_FILE": str(first.root / "etc/synod/cluster.pem")}
-        run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:9000", *archives, input=key, env=trusted)
+        self.laptop, self.cluster = laptop, cluster
+        push_images(cluster[0], archives)
         for file in (Path(__file__).with_name("notebook.py"), ROOT / "deploy/postgres.yaml"):
             laptop.write(f"/root/{file.name}", file.read_text())
         laptop.write("/root/compose.yaml", COMPOSE)
