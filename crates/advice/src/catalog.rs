@@ -28,6 +28,7 @@ commands! {
     application_forget(application) = "application forget {application}";
     application_set(application) = "application set {application}";
     application_show(application) = "application show {application}";
+    backup_operation(id) = "backup operations {id}";
     cell_change_quota(cell, bytes) = "cell change {cell} --quota-bytes {bytes}";
     compact(revision) = "compact {revision}";
     console(page) = "console {page}";

@@ -55,7 +55,7 @@ pub(crate) struct Permissions<'a> {
 }
 
 impl Permissions<'_> {
-    fn allows(&self, action: AuthAction<'_>) -> bool {
+    pub fn allows(&self, action: AuthAction<'_>) -> bool {
         check_access(self.users, self.principal, action, ResourcePolicy::Abstains).is_ok()
     }
 

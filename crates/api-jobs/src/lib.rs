@@ -14,6 +14,7 @@ mod log_archive;
 mod log_search;
 mod log_view;
 mod logs;
+mod operations;
 pub mod output;
 mod overview;
 mod reads;
@@ -60,6 +61,8 @@ pub struct Config {
     /// Opens the log archive's bucket.
     pub open_bucket: OpenBucket,
     pub series_of: SeriesOf,
+    /// The operations that this node accepts, because it could run them itself.
+    pub operations: synod_jobs::model::volumes::operations::Abilities,
 }
 
 /// Registers the endpoints that every member has.

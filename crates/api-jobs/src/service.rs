@@ -31,6 +31,7 @@ pub struct JobApi {
     pub(super) in_process: Arc<OnceLock<InProcess>>,
     pub(super) open_bucket: crate::OpenBucket,
     pub(super) series_of: crate::SeriesOf,
+    pub(super) abilities: synod_jobs::model::volumes::operations::Abilities,
 }
 
 /// Converts an error of the keyspace.
@@ -76,6 +77,7 @@ impl JobApi {
             in_process: Arc::default(),
             open_bucket: config.open_bucket.clone(),
             series_of: config.series_of.clone(),
+            abilities: config.operations,
         };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
@@ -163,6 +165,9 @@ impl JobApi {
             "applications" => json!(self.applications(parse(request)?, caller).await?),
             "release" => json!(self.release(parse(request)?, caller).await?),
             "releases" => json!(self.releases(parse(request)?, caller).await?),
+            "operate" => json!(self.operate(parse(request)?, caller).await?),
+            "operations" => json!(self.operations(parse(request)?, caller).await?),
+            "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),

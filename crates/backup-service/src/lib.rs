@@ -6,6 +6,7 @@
 
 pub mod endpoint;
 mod identity;
+pub mod operations;
 pub mod schedule;
 pub mod status;
 

@@ -35,6 +35,11 @@ pub trait ClusterSource: ObjectSource {
 
     /// Opens a [stream](crate::stream) of all cells as they are now. An error is final.
     fn open_cells(&mut self) -> Result<Box<dyn Read + '_>, String>;
+
+    /// Returns the application, if only its volumes are backed up.
+    fn application(&self) -> Option<&str> {
+        None
+    }
 }
 
 /// A new backup.
@@ -168,6 +173,10 @@ pub fn create(
     };
     let Inventory { cluster, cells, blobs, blob_bytes: total, sealed, stores_target, .. } =
         inventory;
+    let (cluster, blobs) = match source.application() {
+        Some(name) => (format!("{cluster}/{name}"), Sorter::new(SORT_RUN_BYTES)),
+        None => (cluster, blobs),
+    };
     // A backup is worth more, not less, if the earlier ones are out of reach.
     let (mut backups, read_error) = match repository.manifests() {
         Ok((backups, unreadable)) => (backups, unreadable.into_values().next_back()),

@@ -92,11 +92,19 @@ fn sizes(backup: &Manifest) -> BTreeMap<Part, Option<u64>> {
 }
 
 impl History {
-    /// Groups backups by their cluster's ID.
+    /// Groups backups by their series: a cluster's, or an application's.
     pub fn by_cluster(backups: Vec<Manifest>, now_ms: u64) -> BTreeMap<String, History> {
+        History::grouped(backups, |backup| &backup.cluster, now_ms)
+    }
+
+    pub(crate) fn grouped(
+        backups: Vec<Manifest>,
+        group: fn(&Manifest) -> &str,
+        now_ms: u64,
+    ) -> BTreeMap<String, History> {
         let mut clusters: BTreeMap<String, Vec<Manifest>> = BTreeMap::new();
         for backup in backups {
-            clusters.entry(backup.cluster.clone()).or_default().push(backup);
+            clusters.entry(group(&backup).to_owned()).or_default().push(backup);
         }
         clusters.into_iter().map(|(id, backups)| (id, History::new(backups, now_ms))).collect()
     }
@@ -178,7 +186,9 @@ impl History {
         let (mut last, mut found) = (BTreeMap::<Part, (&Manifest, u64)>::new(), Vec::new());
         for backup in &self.backups {
             let mut sizes = sizes(backup);
-            for removed in last.keys() {
+            let is_whole = backup.application().is_none();
+            sizes.retain(|part, _| is_whole || matches!(part, Part::Volume(_)));
+            for removed in last.keys().filter(|_| is_whole) {
                 sizes.entry(removed.clone()).or_insert(Some(0));
             }
             for (part, size) in sizes {

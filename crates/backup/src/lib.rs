@@ -14,6 +14,7 @@
 //!
 //! **Must not know**: how the cluster is reached, consensus.
 
+mod application;
 mod bucket;
 mod check;
 mod codec;

@@ -70,19 +70,22 @@ pub fn prune(
     }
     let ids = repository.list()?;
     let backups: Result<Vec<_>> = ids.iter().map(|id| repository.strict_manifest(id)).collect();
-    let histories = History::by_cluster(backups?, synod_s3_client::time::now());
+    let now_ms = synod_s3_client::time::now();
+    let histories = History::by_cluster(backups?, now_ms);
     if cluster.is_some_and(|cluster| !histories.contains_key(cluster)) {
         return Err(BackupError::no_backup(cluster));
     }
     let (mut kept, mut removed, mut protected) = (Vec::new(), Vec::new(), BTreeMap::new());
+    // A cluster's series sorts before those of its applications.
     for (id, history) in &histories {
-        if cluster.is_some_and(|only| only != id) {
+        if cluster.is_some_and(|only| only != id && id.split('/').next() != Some(only)) {
             kept.extend(history.backups());
             continue;
         }
         let reasons = rules.keep(history);
         for backup in history.backups() {
             let reason = reasons.get(backup.id.as_str()).copied();
+            let reason = reason.filter(|_| !backup.is_outlived(&kept, now_ms));
             if reason.is_some() { &mut kept } else { &mut removed }.push(backup);
             let exception = reason.filter(|reason| *reason != KeepReason::Rule);
             protected.extend(exception.map(|reason| (backup.id.clone(), reason)));

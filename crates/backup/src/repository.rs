@@ -40,6 +40,7 @@ pub struct Repository {
     key: Arc<BackupKey>,
     /// The cluster whose backups are meant if the target holds those of several, and none is selected.
     pub own_cluster: Option<String>,
+    pub(crate) has_application_backups: bool,
     has_marker: Arc<AtomicBool>,
     added_bytes: Arc<AtomicU64>,
     replaced_chunks: Arc<AtomicU64>,
@@ -87,6 +88,7 @@ impl Repository {
             target: Arc::new(target),
             key: Arc::new(key),
             own_cluster: None,
+            has_application_backups: false,
             has_marker: Arc::new(AtomicBool::new(found.is_some())),
             added_bytes: Arc::default(),
             replaced_chunks: Arc::default(),
@@ -120,7 +122,7 @@ impl Repository {
     /// Reads the manifest of the selected backup.
     pub fn select(&self, selection: Selection<'_>) -> Result<Manifest> {
         if let Selection::Backup(id) = selection {
-            return self.manifest(id);
+            return self.selected(id);
         }
         let history = self.history(selection)?;
         history.backups().last().cloned().ok_or_else(|| BackupError::no_backup(None))
@@ -131,10 +133,12 @@ impl Repository {
         let now_ms = synod_s3_client::time::now();
         let cluster = match selection {
             Selection::Backup(id) => {
-                let selected = self.manifest(id)?;
+                let selected = self.selected(id)?;
                 let (mut backups, mut unreadable) = self.manifests()?;
                 unreadable.retain(|other, _| other.as_str() < id);
-                backups.retain(|backup| backup.cluster == selected.cluster && backup.id != id);
+                backups.retain(|backup| {
+                    backup.cluster_id() == selected.cluster_id() && backup.id != id
+                });
                 backups.push(selected);
                 return Ok(History::new(backups, now_ms).ending_with(id).lacking(unreadable));
             }
@@ -145,7 +149,7 @@ impl Repository {
         for id in self.list()?.iter().rev() {
             let is_later = |b: &Manifest| Some(&*b.cluster) == cluster && b.created_ms() <= now_ms;
             match self.read_candidate(id) {
-                Ok(backup) => backups.push(backup),
+                Ok(backup) => backups.extend(self.shows(&backup).then_some(backup)),
                 Err(e @ BackupError::Damaged { .. }) if backups.iter().any(is_later) => {
                     unreadable.insert(id.clone(), e.to_string());
                 }
@@ -154,13 +158,13 @@ impl Repository {
                 Err(e) => return Err(e),
             }
         }
-        let mut histories = History::by_cluster(backups, now_ms);
+        let mut histories = History::grouped(backups, Manifest::cluster_id, now_ms);
         let cluster =
             cluster.or(self.own_cluster.as_deref().filter(|id| histories.contains_key(*id)));
         histories.retain(|id, _| cluster.is_none_or(|cluster| cluster == id));
         if histories.len() > 1 {
             let latest = histories.values().filter_map(|history| history.backups().last());
-            let latest = latest.map(|backup| (backup.cluster.clone(), backup.id.clone()));
+            let latest = latest.map(|backup| (backup.cluster_id().to_owned(), backup.id.clone()));
             return Err(BackupError::SeveralClusters(latest.collect()));
         }
         histories
@@ -187,7 +191,7 @@ impl Repository {
         let (mut manifests, mut unreadable) = (Vec::new(), Unreadable::new());
         for id in self.list()? {
             match self.manifest(&id) {
-                Ok(manifest) => manifests.push(manifest),
+                Ok(manifest) => manifests.extend(self.shows(&manifest).then_some(manifest)),
                 // A prune has deleted it meanwhile.
                 Err(BackupError::NotFound(_)) => {}
                 Err(e) => drop(unreadable.insert(id, e.to_string())),

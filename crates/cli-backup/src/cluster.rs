@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 use synod_backup::stream::STATE_PATH;
 use synod_backup::{ObjectSource, ReadError};
 use synod_cli::client::{ConnectArgs, unreachable_message};
+use synod_cli::job::operations::run_in_cluster;
 use synod_cli::object::call_node;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
+use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_s3_client::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
 use synod_s3_client::cluster::{NODES, NodeRecord};
@@ -87,6 +89,20 @@ impl<'a> Jobs<'a> {
 
     pub fn view(&self) -> CliResult<JobSnapshot> {
         self.call(self.client.view())
+    }
+
+    /// Reads the volumes that the user may see, and their jobs.
+    pub fn volumes(&self) -> CliResult<JobSnapshot> {
+        self.call(self.client.scoped(synod_jobs::Scope::Volumes).view())
+    }
+
+    /// See [`run_in_cluster`].
+    pub fn submit(
+        &self,
+        kind: (Kind, Option<&str>),
+        options: &impl serde::Serialize,
+    ) -> CliResult<bool> {
+        self.runtime.block_on(run_in_cluster(self.connect, &self.client, kind, options))
     }
 }
 

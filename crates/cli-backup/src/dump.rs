@@ -116,7 +116,7 @@ pub(super) fn run(DumpArgs { volume, file, source, selection, kind }: &DumpArgs)
     if !is_stdout && file.symlink_metadata().is_ok() {
         return Err(format!("{} already exists: choose another name", file.display()));
     }
-    let repository = source.location.open()?;
+    let repository = source.location.open()?.for_volumes();
     let history = kind.filter(selection.history(&repository)?);
     let copy = match is_replicated(&repository, &history, volume)? {
         true => super::replicas::choose(&repository, &history, volume, None)?.0,

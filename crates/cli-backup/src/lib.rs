@@ -5,11 +5,13 @@
 //! client has neither.
 
 mod cluster;
+mod copies;
 mod create;
 mod dump;
 mod interrupt;
 mod load;
 mod location;
+mod operation;
 mod postgres_wal;
 mod recover;
 mod replicas;
@@ -25,7 +27,8 @@ mod volume_command;
 mod volumes;
 
 use clap::{Args, Subcommand};
-use location::{KeyFileArg, LocationArgs};
+use location::LocationArgs;
+use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -71,16 +74,12 @@ enum BackupCommand {
         output: OutputFormat,
     },
     /// Back up a running cluster, sending only data that the target does not have yet
-    Create {
-        /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: the
-        /// bucket of `synod init --backup-to`]
-        #[arg(long, value_name = "TARGET")]
-        to: Option<String>,
-        #[command(flatten)]
-        key: KeyFileArg,
-        #[command(flatten)]
-        connect: ConnectArgs,
-    },
+    Create(Box<create::CreateArgs>),
+    /// List the backups, moves and restores that commands have given to the cluster, or follow or cancel one
+    Operations(Box<synod_cli::job::operations::OperationsArgs>),
+    /// Carry out the operation on standard input, for a node
+    #[command(hide = true)]
+    RunOperation(Box<operation::RunArgs>),
     /// List the complete backups in a target, oldest first
     List(SourceArgs),
     /// Read and authenticate all data of a backup without restoring it, and list damaged files
@@ -112,7 +111,12 @@ enum BackupCommand {
         dry_run: bool,
     },
     /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
-    Recover(Box<recover::RecoverArgs>),
+    Recover {
+        #[command(flatten)]
+        args: Box<recover::RecoverArgs>,
+        #[command(flatten)]
+        connect: Box<ConnectArgs>,
+    },
     /// Check a backup and restore it into the data directory of one member of a new cluster
     #[cfg(feature = "server")]
     Restore(Box<restore::RestoreArgs>),
@@ -127,7 +131,8 @@ struct SourceArgs {
     output: OutputFormat,
 }
 
-#[derive(Args)]
+#[derive(Args, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct SelectionArgs {
     /// Backup to read; restore all members from the same one [default: the latest, if the target
     /// holds backups of only one cluster]
@@ -138,13 +143,15 @@ struct SelectionArgs {
     cluster: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 enum CopyKind {
     Files,
     Dump,
 }
 
-#[derive(Args)]
+#[derive(Args, Default, Serialize, Deserialize)]
+#[serde(transparent)]
 struct KindArg {
     /// Kind of copy to take, for a database that has both
     #[arg(long, value_enum)]
@@ -194,10 +201,9 @@ pub fn run(args: BackupArgs) -> CliResult {
             );
             Ok(())
         }
-        BackupCommand::Create { to, key, connect } => {
-            let location = key.locate(to.as_deref(), "--to")?;
-            create::run(location, key.key_file.as_deref(), &cluster::reachable_first(&connect)?)
-        }
+        BackupCommand::Create(args) => args.run(),
+        BackupCommand::Operations(args) => new_runtime()?.block_on(args.run()),
+        BackupCommand::RunOperation(args) => args.run(),
         BackupCommand::List(source) => list(&source),
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
         #[cfg(feature = "server")]
@@ -206,7 +212,9 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::Prune { source, keep, cluster, dry_run } => {
             prune(&source, &keep, cluster.as_deref(), dry_run)
         }
-        BackupCommand::Recover(args) => recover::run(&args),
+        BackupCommand::Recover { args, connect } => {
+            args.submit(&cluster::reachable_first(&connect)?)
+        }
         #[cfg(feature = "server")]
         BackupCommand::Restore(args) => restore::run(&args),
     }

@@ -7,7 +7,7 @@ use synod_backup::{BackupKey, Repository, Target};
 use synod_setup::BackupSettings;
 use synod_supervisor::{note, printable};
 
-#[derive(Args)]
+#[derive(Args, Clone, Default)]
 pub(super) struct KeyFileArg {
     /// Backup encryption key file, from `synod backup key` [default: the key of `synod init
     /// --backup-to`, for that bucket]
@@ -15,7 +15,7 @@ pub(super) struct KeyFileArg {
     pub key_file: Option<PathBuf>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone, Default)]
 pub(super) struct LocationArgs {
     /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: the
     /// bucket of `synod init --backup-to`]
@@ -23,6 +23,9 @@ pub(super) struct LocationArgs {
     pub from: Option<String>,
     #[command(flatten)]
     key: KeyFileArg,
+    /// The ID of the cluster's own backups, if a node has named its target.
+    #[arg(skip)]
+    pub own_cluster: Option<String>,
 }
 
 /// A target, and the key of its backups.
@@ -85,7 +88,26 @@ impl KeyFileArg {
 
 impl LocationArgs {
     pub fn locate(&self) -> CliResult<Location> {
-        self.key.locate(self.from.as_deref(), "--from")
+        let location = self.key.locate(self.from.as_deref(), "--from")?;
+        Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
+    }
+
+    pub fn is_named_by_user(&self) -> bool {
+        self.from.is_some() && self.own_cluster.is_none()
+    }
+
+    /// Fails if a history is that of another cluster in the target, whose applications a team's is not.
+    pub fn check_own(&self, history: &synod_backup::History) -> CliResult {
+        let own = self.own_cluster.as_deref();
+        match history.backups().iter().all(|backup| Some(backup.cluster_id()) == own) {
+            true => Ok(()),
+            false => Err("only an administrator may read the backups of another cluster".into()),
+        }
+    }
+
+    /// Returns whether the user means the cluster's own target, which the cluster can reach by itself.
+    pub fn is_default(&self) -> bool {
+        self.from.is_none() && self.key.key_file.is_none()
     }
 
     pub fn open(&self) -> CliResult<Repository> {

@@ -14,15 +14,22 @@ pub(super) mod volume;
 use super::{LocationArgs, SelectionArgs, describe, format_age, new_runtime};
 use crate::CliResult;
 use clap::{ArgGroup, Args};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write};
 use synod_backup::{History, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
 use synod_jobs::VolumeKey;
+use synod_jobs::model::volumes::operations::Kind;
 use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
-#[derive(Args)]
+/// Begins the error with which a stored recovery asks its user. The backup's ID follows.
+const UNAPPROVED: &str =
+    "nothing was changed, because the user must first approve the plan for backup ";
+
+#[derive(Args, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 #[command(group(
     ArgGroup::new("part")
         .required(true)
@@ -30,7 +37,8 @@ use tokio::runtime::Runtime;
 ))]
 pub(super) struct RecoverArgs {
     #[command(flatten)]
-    location: LocationArgs,
+    #[serde(skip)]
+    pub location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Recover the keys that begin with this prefix, in all cells
@@ -63,8 +71,20 @@ pub(super) struct RecoverArgs {
     /// Do not ask before overwriting or abandoning data. Without a terminal, nothing is asked
     #[arg(long, short)]
     yes: bool,
-    #[command(flatten)]
-    connect: ConnectArgs,
+    #[arg(skip)]
+    approval: Approval,
+}
+
+/// The way to a user's consent, before anything is destroyed.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Approval {
+    #[default]
+    Given,
+    /// The user is at this process's terminal.
+    Ask,
+    /// The user watches a stored operation, and has approved the plan for this backup, if any.
+    Remote(Option<String>),
 }
 
 /// The outcome of recovering a set of keys, objects, services, routes or dumps.
@@ -97,8 +117,7 @@ struct Recovery<'a> {
     connect: &'a ConnectArgs,
     replace: bool,
     dry_run: bool,
-    /// Whether to ask before destroying anything.
-    asks: bool,
+    approval: Approval,
     /// If set, only these volumes are recovered, and each gets a new directory.
     only: Option<BTreeSet<VolumeKey>>,
     /// The replica whose copy a database gets, instead of the primary's.
@@ -118,17 +137,14 @@ impl Recovery<'_> {
     /// Prints a plan, and asks for approval if it is destructive. Returns false in a dry run.
     fn review(&self, plan: &[String], is_destructive: bool) -> CliResult<bool> {
         plan.iter().for_each(|line| note(&printable(line)));
-        if self.dry_run || !(is_destructive && self.asks) {
-            return Ok(!self.dry_run);
+        match &self.approval {
+            _ if self.dry_run || !is_destructive => Ok(!self.dry_run),
+            Approval::Ask => ask_to_continue().map(|()| true),
+            Approval::Remote(id) if id.as_ref() != Some(&self.manifest.id) => {
+                Err(format!("{UNAPPROVED}{}", self.manifest.id))
+            }
+            _ => Ok(true),
         }
-        let _ = write!(
-            std::io::stderr(),
-            "Data that is newer than the backup will be lost. Continue? [y/N] "
-        );
-        let answer = synod_supervisor::input::read_line()
-            .map_err(|e| format!("cannot read the answer: {e}"))?;
-        let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
-        if is_approved { Ok(true) } else { Err("nothing was changed".into()) }
     }
 
     /// Reviews the recovery of keys or objects, of which `count` returns how many are missing and
@@ -139,7 +155,7 @@ impl Recovery<'_> {
         kind: &str,
         count: impl FnOnce() -> CliResult<(u64, u64)>,
     ) -> CliResult<Option<Counts>> {
-        if !(self.dry_run || self.replace && self.asks) {
+        if !(self.dry_run || self.replace && self.approval != Approval::Given) {
             return Ok(None);
         }
         let (missing, existing) = count()?;
@@ -153,14 +169,45 @@ impl Recovery<'_> {
     }
 }
 
-pub(super) fn run(args: &RecoverArgs) -> CliResult {
+fn ask_to_continue() -> CliResult {
+    let _ = write!(
+        std::io::stderr(),
+        "Data that is newer than the backup will be lost. Continue? [y/N] "
+    );
+    let answer =
+        synod_supervisor::input::read_line().map_err(|e| format!("cannot read the answer: {e}"))?;
+    let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    if is_approved { Ok(()) } else { Err("nothing was changed".into()) }
+}
+
+impl RecoverArgs {
+    /// Lets the cluster recover from its own target, and recovers from any other here.
+    pub fn submit(mut self, connect: &ConnectArgs) -> CliResult {
+        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        self.approval = if asks { Approval::Remote(None) } else { Approval::Given };
+        while self.location.is_default() {
+            let kind = (Kind::BackupRecover, self.application.as_deref());
+            match super::cluster::Jobs::connect(connect)?.submit(kind, &self) {
+                Ok(true) => return Ok(()),
+                Ok(false) => break,
+                Err(error) => {
+                    let Some(id) = error.strip_prefix(UNAPPROVED) else { return Err(error) };
+                    ask_to_continue()?;
+                    self.approval = Approval::Remote(Some(id.to_owned()));
+                }
+            }
+        }
+        self.approval = if asks { Approval::Ask } else { Approval::Given };
+        run(&self, connect)
+    }
+}
+
+pub(super) fn run(args: &RecoverArgs, connect: &ConnectArgs) -> CliResult {
     let repository = &args.location.open()?;
     let history = &args.selection.history(repository)?;
     let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
     note(&format!("recovering from {}", describe(manifest)));
-    let RecoverArgs { replace, dry_run, yes, .. } = *args;
-    let connect = &super::cluster::reachable_first(&args.connect)?;
-    let asks = !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let RecoverArgs { replace, dry_run, .. } = *args;
     let runtime = new_runtime()?;
     let recovery = Recovery {
         repository,
@@ -170,7 +217,7 @@ pub(super) fn run(args: &RecoverArgs) -> CliResult {
         connect,
         replace,
         dry_run,
-        asks,
+        approval: args.approval.clone(),
         only: None,
         replica: None,
     };

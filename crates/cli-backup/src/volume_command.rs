@@ -1,11 +1,14 @@
 //! `synod volume`: the commands that need backups or the user's files, and those of `synod-cli`.
 
+use super::cluster::Jobs;
+use super::copies::CopiesArgs;
 use super::recover::volume::{RecoverNodeArgs, RestoreArgs};
 use super::transfer::{ExportArgs, ImportArgs};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::VolumeCommand;
+use synod_jobs::model::volumes::operations::Kind;
 
 /// Arguments of `synod volume`.
 #[derive(Args)]
@@ -24,6 +27,8 @@ enum Command {
     Import(ImportArgs),
     /// Write a volume's files, as they are at one moment, to a directory or a tar archive
     Export(ExportArgs),
+    /// List the backups that have a copy of a volume
+    Backups(CopiesArgs),
     /// Give a volume the data of its last copy in a backup
     Restore(RestoreArgs),
     /// Start the services of a lost node on other nodes, with their volumes' last copies. `synod
@@ -40,8 +45,13 @@ impl VolumeArgs {
             Command::Basic(command) => synod_cli::job::run_volume(command, connect),
             Command::Import(args) => args.run(&reachable()?),
             Command::Export(args) => args.run(&reachable()?),
-            Command::Restore(args) => args.run(&reachable()?),
-            Command::Recover(args) => args.run(&reachable()?),
+            Command::Backups(args) => args.submit(&reachable()?),
+            Command::Restore(args) => args.submit(&reachable()?),
+            Command::Recover(args) => {
+                let connect = &reachable()?;
+                let submit = || Jobs::connect(connect)?.submit((Kind::VolumeRecover, None), &args);
+                if args.location.is_default() && submit()? { Ok(()) } else { args.run(connect) }
+            }
         }
     }
 }

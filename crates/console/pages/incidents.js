@@ -4,6 +4,7 @@
 import { cached, fetch_json } from "./api.js";
 import { bad, definitions, duration, format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
 import { describe_change, incident_item, past } from "./diagnosis.js";
+import { operations } from "./operations.js";
 
 /** Number of incidents that each list shows in full. The others get one line with a link. */
 const IN_FULL = 10;
@@ -62,7 +63,7 @@ export const incidents = {
       search(route, "Search incidents and changes"),
       make(
         "div.halves",
-        make("div.stack", ...(wrong.length ? sections : [section("Incidents", quiet(none))]), records(find)),
+        make("div.stack", ...(wrong.length ? sections : [section("Incidents", quiet(none))]), records(find), find ? "" : operations()),
         section("Changes", timed_list(changes.map((one) => [format_time(one.at_ms), describe_change(one)]), "None recorded."), pages),
       ),
     ];

@@ -19,7 +19,7 @@ const FILES: &[(&str, &[u8])] = files! {
     "dashboard_store.js" "dashboards.js" "diagnosis.js" "errors.js" "fields.js" "frames.js"
     "grafana.js" "graph.js" "graphs.css" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js"
     "log_lines.js" "logs.js" "machines.js" "navigation.js" "nodes.js" "now.js" "objects.js"
-    "panel_graph.js" "panel_table.js" "panels.js" "parts.js" "patch.js" "pattern_worker.js"
+    "operations.js" "panel_graph.js" "panel_table.js" "panels.js" "parts.js" "patch.js" "pattern_worker.js"
     "patterns.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "silences.js"
     "statements.js" "time_picker.js" "traffic.js" "transformations.js" "units.js" "usage.js"
     "variables.js" "workers.js" "zookeeper.js" "zoom.js"

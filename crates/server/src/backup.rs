@@ -5,6 +5,7 @@ use crate::security::certificates::own_address;
 use crate::settings::Settings;
 use synod_backup_service::Config;
 use synod_http::{InProcess, ListenConfig};
+use synod_jobs::model::volumes::operations::Abilities;
 use synod_kv_services::Keyspace;
 
 pub(crate) fn config(settings: &Settings) -> Config {
@@ -41,6 +42,14 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
     Ok(())
 }
 
+/// A node with a target has a login, because its scheduled backups need one too.
+pub(crate) fn abilities(settings: &Settings) -> Abilities {
+    let has_backups = !settings.backup_to.is_empty();
+    let has_certificate = !settings.cluster_file.as_os_str().is_empty()
+        && settings.listen_client_urls.starts_with("https://");
+    Abilities { has_login: has_backups || has_certificate, has_backups }
+}
+
 pub(crate) fn start_schedule(
     settings: &Settings,
     keyspace: &Keyspace,
@@ -48,6 +57,16 @@ pub(crate) fn start_schedule(
     in_process: InProcess,
 ) -> CliResult {
     let endpoint = listening.first().map(|listener| own_address(settings, listener));
+    if let Some(endpoint) = &endpoint {
+        let (config, inside) = (config(settings), in_process.clone());
+        synod_backup_service::operations::start(
+            config,
+            abilities(settings),
+            keyspace,
+            endpoint,
+            inside,
+        )?;
+    }
     synod_backup_service::schedule::start(&config(settings), keyspace, endpoint, in_process)
 }
 

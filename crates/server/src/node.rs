@@ -293,6 +293,7 @@ async fn start_apis(
     synod_backup_service::endpoint::route(&mut router, keyspace);
     let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
+    router.register_metrics(synod_backup_service::operations::write_metrics);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
@@ -375,6 +376,7 @@ fn job_api_config(
         has_object_store: !settings.listen_s3_urls.is_empty(),
         open_bucket: Arc::new(move |name| objects.system_bucket(name)),
         series_of: Arc::new(move |name| Some(monitor.as_ref()?.application_series(name))),
+        operations: crate::backup::abilities(settings),
     }
 }
 

@@ -1,6 +1,8 @@
 //! `synod volume restore` and `synod volume recover`. Neither writes to a directory that has data:
 //! whatever they displace remains as an orphan.
 
+mod stored;
+
 use super::dumps::Plan;
 use super::{Counts, Recovery, files};
 use crate::CliResult;
@@ -10,6 +12,7 @@ use crate::saved::Saved;
 use crate::transfer::{note_orphan, parse_key};
 use crate::{KindArg, LocationArgs, SelectionArgs, new_runtime};
 use clap::Args;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
@@ -19,13 +22,15 @@ use synod_cli::job::wait_for_services;
 use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
 use synod_supervisor::{line, note};
 
-#[derive(Args)]
+#[derive(Args, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct RestoreArgs {
     /// Volume to restore. A replicated database is always restored as a whole
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
     #[command(flatten)]
-    location: LocationArgs,
+    #[serde(skip)]
+    pub location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     #[command(flatten)]
@@ -37,17 +42,26 @@ pub(crate) struct RestoreArgs {
     /// primary's]
     #[arg(long, value_name = "NUMBER")]
     replica: Option<u32>,
+    /// The creation time of the directory that the volume had when the restore was submitted.
+    #[arg(skip)]
+    seen_ms: Option<u64>,
+    /// Whether the user may not start a stopped service, whose spec an administrator may have written.
+    #[arg(skip)]
+    #[serde(skip)]
+    is_confined: bool,
     /// Show what would be restored, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
-#[derive(Args)]
+#[derive(Args, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct RecoverNodeArgs {
     /// Node that is down
     node: String,
     #[command(flatten)]
-    location: LocationArgs,
+    #[serde(skip)]
+    pub location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Accept the loss of what was written since this time, such as 2026-03-01T03:00:00Z. Nothing is
@@ -85,7 +99,7 @@ impl<'a> Recovery<'a> {
             connect,
             replace,
             dry_run,
-            asks: false,
+            approval: super::Approval::Given,
             only,
             replica: None,
         })
@@ -150,7 +164,7 @@ fn report(connect: &ConnectArgs, counts: Counts, emptied: &[String], dry_run: bo
 
 impl RestoreArgs {
     fn open(&self) -> CliResult<(Repository, History)> {
-        let repository = self.location.open()?;
+        let repository = self.location.open()?.for_volumes();
         let history = self.selection.history(&repository)?;
         Ok((repository, self.kind.filter(history)))
     }
@@ -222,6 +236,9 @@ impl RestoreArgs {
         let mut plan = recovery.plan(&loader, &jobs)?;
         // Only a running service can load a dump.
         let must_start = !is_used && !plan.loads.is_empty();
+        if must_start && self.is_confined {
+            return Err(stored::start_first(job));
+        }
         plan.lines.extend(must_start.then(|| format!("service {}: start", job.name)));
         if recovery.review(&plan.lines, false)? {
             files::restore_all(&mut plan, &loader);
@@ -349,8 +366,9 @@ impl RecoverNodeArgs {
             lost.node == self.node && lost.has_data && !may_start_empty
         };
         let needs_backups =
-            self.location.from.is_some() || jobs.view()?.lost_volumes().iter().any(needs_copy);
+            self.location.is_named_by_user() || jobs.view()?.lost_volumes().iter().any(needs_copy);
         let repository = needs_backups.then(|| self.location.open()).transpose()?;
+        let repository = repository.map(Repository::for_volumes);
         let history = repository.as_ref().map(|repository| self.selection.history(repository));
         let (history, view) = (history.transpose()?, jobs.view()?);
         let [empty, restored] = self.divide(&view, history.as_ref())?;

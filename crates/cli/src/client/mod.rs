@@ -27,7 +27,7 @@ mod members;
 pub(crate) mod node_http;
 pub(crate) mod notify;
 mod observe;
-mod output;
+pub(crate) mod output;
 pub(crate) mod password;
 mod query;
 mod ready;

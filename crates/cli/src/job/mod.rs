@@ -18,6 +18,7 @@ mod logs;
 pub mod network;
 mod node_list;
 mod nodes;
+pub mod operations;
 pub(crate) mod output;
 mod placement_bench;
 mod ready;
@@ -54,7 +55,7 @@ use synod_jobs_placement::Explanation;
 use synod_join::messages::Revocation;
 use synod_supervisor::{note, terminal};
 pub use volume_command::{VolumeCommand, run as run_volume};
-pub use volume_move::{hand_over_volumes, select as select_volume, wait_for_services};
+pub use volume_move::{VolumeMove, hand_over_volumes, select as select_volume, wait_for_services};
 
 pub use synod_jobs::TRIAL_VARIABLE;
 

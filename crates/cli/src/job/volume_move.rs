@@ -1,12 +1,14 @@
 //! `synod volume move`: copies a volume to another node while its services run, and stops them only
 //! for the last changes.
 
-use super::{volume_transfer, with_timeout};
+use super::{operations, volume_transfer, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_jobs::exec::{FrameKind, VolumeOperation};
+use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, now_ms, volume_label};
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note};
@@ -253,10 +255,42 @@ pub async fn hand_over_volumes(
 }
 
 /// The fate of a volume's old directory after a move.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 enum OldData {
     Delete,
     Keep,
+}
+
+/// The options of a stored move.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VolumeMove {
+    volume: String,
+    node: String,
+    health_timeout_s: u64,
+    old_data: OldData,
+}
+
+impl VolumeMove {
+    /// Moves the volumes through this process. An earlier attempt may have switched them, without seeing
+    /// their services healthy.
+    pub async fn run_here(
+        &self,
+        connect: &ConnectArgs,
+        jobs: &JobClient,
+        is_repeated: bool,
+    ) -> CliResult {
+        let jobs = &jobs.scoped(synod_jobs::Scope::Volumes);
+        // The resources of all jobs decide whether the node has room.
+        let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
+        let key = select(&view, &self.volume)?;
+        if is_repeated && view.volumes[&key].record.node == self.node {
+            note("the old data may remain as an orphan: see `synod volume list`");
+            wait_for_services(connect, jobs, &Vec::from_iter(view.volume_group(&key))).await?;
+        }
+        copy_and_switch(connect, jobs, &view, &key, self).await
+    }
 }
 
 async fn move_group(
@@ -267,10 +301,26 @@ async fn move_group(
     health_timeout: Duration,
     old_data: OldData,
 ) -> CliResult {
-    // The resources of all jobs decide whether the node has room.
-    let view = with_timeout(connect, jobs.scoped(synod_jobs::Scope::All).view()).await?;
-    let key = select(&view, volume)?;
-    let (group, from) = (view.volume_group(&key), &view.volumes[&key].record.node);
+    let view = with_timeout(connect, jobs.view()).await?;
+    let (key, health_timeout_s) = (select(&view, volume)?, health_timeout.as_secs());
+    let one =
+        VolumeMove { volume: volume_label(&key), node: node.into(), health_timeout_s, old_data };
+    let kind = (Kind::VolumeMove, Some(view.volumes[&key].record.application_name()));
+    if operations::run_in_cluster(connect, jobs, kind, &one).await? {
+        return Ok(());
+    }
+    one.run_here(connect, jobs, false).await
+}
+
+async fn copy_and_switch(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    key: &VolumeKey,
+    VolumeMove { node, health_timeout_s, old_data, .. }: &VolumeMove,
+) -> CliResult {
+    let health_timeout = Duration::from_secs(*health_timeout_s);
+    let (group, from) = (view.volume_group(key), &view.volumes[key].record.node);
     let labels: Vec<String> = group.iter().map(volume_label).collect();
     let names = labels.join(", ");
     let report = |text: String, bytes: u64, downtime: Duration| match connect.is_json() {
@@ -284,15 +334,15 @@ async fn move_group(
         report(format!("{names}: already on {node}"), 0, Duration::ZERO);
         return Ok(());
     }
-    let switch = view.plan_move(&key, node, now_ms())?;
+    let switch = view.plan_move(key, node, now_ms())?;
     let sources: Vec<VolumeId> =
         group.iter().map(|key| VolumeId::new(key, &view.volumes[key].record)).collect();
     note(&format!("copying {names} from {from} to {node}"));
     let not_moved = |reason| format!("nothing was moved: {reason}");
-    let source = Remote::start(connect, &view, from, (VolumeOperation::Send, sources.clone()))
+    let source = Remote::start(connect, view, from, (VolumeOperation::Send, sources.clone()))
         .await
         .map_err(not_moved)?;
-    let target = Remote::start(connect, &view, node, (VolumeOperation::Receive, switch.copies()))
+    let target = Remote::start(connect, view, node, (VolumeOperation::Receive, switch.copies()))
         .await
         .map_err(not_moved)?;
     let mut relay = Relay { source, target, bytes: 0 };
@@ -330,8 +380,8 @@ async fn move_group(
         wait_until_healthy(connect, jobs, &Vec::from_iter(group.clone()), true, health_timeout)
             .await;
     let healthy = healthy.map_err(kept)?;
-    if old_data == OldData::Delete {
-        let deleted = delete_replaced(connect, &view, from, sources.clone(), switch.created_ms);
+    if *old_data == OldData::Delete {
+        let deleted = delete_replaced(connect, view, from, sources.clone(), switch.created_ms);
         deleted.await.map_err(|reason| {
             format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
         })?;

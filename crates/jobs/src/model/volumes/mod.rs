@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod databases;
 pub(crate) mod load;
+pub mod operations;
 pub(crate) mod orphans;
 pub(crate) mod patroni;
 pub mod placement;

@@ -203,6 +203,11 @@ fn files_of_running_programs_are_backed_up_and_moved_intact() {
     run("data.copies", &[], &[crate::common::postgres::programs().display().to_string()]);
 }
 
+#[test]
+fn stored_operations_confine_teams_and_outlive_commands_and_nodes() {
+    run("data.operations", &["deb/busybox-static"], &[]);
+}
+
 fn data(case: &str) {
     run("data.volumes", &["deb/busybox-static"], &[case.to_owned()]);
 }

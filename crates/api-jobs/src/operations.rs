@@ -1,0 +1,189 @@
+//! The job API's methods for backups, moves and restores. They store a record, which `backup-service`
+//! carries out as root, so this is where a submitter's rights are checked.
+
+use crate::access::Permissions;
+use crate::replica::Replica;
+use crate::service::JobApi;
+use crate::writes::transaction;
+use synod_client::{Change, Condition};
+use synod_http::Caller;
+use synod_jobs::model::state::records::encode;
+use synod_jobs::model::volumes::operations::{
+    ACTIVE, ENDED, Kind, Operation, OperationQuery, OperationRequest, Status,
+};
+use synod_jobs::{JobError, now_ms};
+use synod_kv_coordination::{AuthAction, RequiredAccess, prefix_range};
+use synod_kv_state::KeyPermission;
+
+/// A cancellation competes with the running operation's own writes.
+const CANCEL_ATTEMPTS_MAX: usize = 10;
+
+/// Makes the count of unfinished operations exact, for the requests to one node.
+static SUBMISSION: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+impl Permissions<'_> {
+    fn administers(&self, kind: Kind) -> bool {
+        let is_move = kind == Kind::VolumeMove;
+        let access = if is_move { RequiredAccess::WRITE_JOBS } else { RequiredAccess::Root };
+        self.allows(AuthAction::Call(access))
+    }
+
+    fn is_team_of(&self, request: &OperationRequest, permission: KeyPermission) -> bool {
+        request.application.as_ref().is_some_and(|name| self.has_application(name, permission))
+    }
+
+    /// Checks the right to submit or cancel an operation.
+    fn check_operation(&self, one: &Operation) -> Result<(), JobError> {
+        let kind = one.request.kind;
+        let is_own = one.is_confined && self.is_team_of(&one.request, KeyPermission::Write);
+        if self.administers(kind) || kind.is_for_teams() && is_own {
+            return Ok(());
+        }
+        let needed = match kind {
+            Kind::VolumeMove => "WRITE on all jobs",
+            Kind::VolumeRestore | Kind::VolumeBackups if one.is_confined => {
+                "the role root, or a volume of an application that you may change"
+            }
+            Kind::BackupCreate if one.is_confined => {
+                "the role root, or --application with an application that you may change"
+            }
+            _ => "the role root",
+        };
+        Err(JobError::Denied(format!("this {} needs {needed}", kind.command())))
+    }
+
+    /// Returns what the caller may see of an operation. An administrator's output may name anything.
+    fn redact(&self, mut one: Operation) -> Option<Operation> {
+        if self.administers(one.request.kind) {
+            return Some(one);
+        }
+        if !one.is_confined {
+            (one.status.output, one.status.error) = Default::default();
+        }
+        self.is_team_of(&one.request, KeyPermission::Read).then_some(one)
+    }
+}
+
+/// Leaves out the records that only a newer release can read.
+fn read_all(replica: &Replica, prefix: &str) -> Result<Vec<Operation>, JobError> {
+    let range = prefix_range(prefix.as_bytes());
+    let entries = replica.reader()(range.key, range.end, 0)?.into_values();
+    Ok(entries.filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect())
+}
+
+/// Returns an operation, and the revision of its record.
+fn find(replica: &Replica, id: &str) -> Result<Option<(Operation, i64)>, JobError> {
+    let get = |prefix: &str| replica.get(format!("{prefix}{id}").as_bytes());
+    let Some(entry) = get(ACTIVE)?.or(get(ENDED)?) else { return Ok(None) };
+    let invalid = |e| JobError::Invalid(format!("operation {id} cannot be read: {e}"));
+    Ok(Some((serde_json::from_slice(&entry.value).map_err(invalid)?, entry.modified)))
+}
+
+fn not_found(id: &str) -> JobError {
+    JobError::Invalid(format!("operation {id:?} not found; see `synod backup operations`"))
+}
+
+impl JobApi {
+    /// Stores an operation. Returns false if the client must do the work itself.
+    pub(crate) async fn operate(
+        &self,
+        request: OperationRequest,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        request.validate().map_err(JobError::Invalid)?;
+        let (_turn, is_able) = (SUBMISSION.lock().await, self.abilities.include(request.kind));
+        let user = caller.identity.user().map(ToString::to_string);
+        let planned = self.with_state(caller, move |replica, permissions| {
+            let is_confined = !permissions.administers(request.kind);
+            let status = Status { updated_ms: now_ms(), ..Status::default() };
+            let one = Operation { request, user, is_confined, submitted_ms: now_ms(), status };
+            permissions.check_operation(&one)?;
+            match find(replica, &one.request.id)? {
+                Some((known, _)) if known.request == one.request && known.user == one.user => {
+                    Ok(None)
+                }
+                Some(_) => Err(JobError::Invalid("another operation has this ID".into())),
+                None if is_confined && !is_able => Err(JobError::Invalid(
+                    "the cluster has no target for backups: ask an administrator to set one up"
+                        .into(),
+                )),
+                None => {
+                    one.check_room(&read_all(replica, ACTIVE)?).map_err(JobError::Invalid)?;
+                    Ok(Some(one))
+                }
+            }
+        });
+        let Some(one) = planned.await? else { return Ok(true) };
+        if is_able {
+            // If these fail, the same request has arrived at another node.
+            let is_new = [ACTIVE, ENDED].map(|prefix| Condition::Created(one.key(prefix), 0));
+            match self.store_operation(&one, &is_new, "Operate", caller).await {
+                // A cluster that refuses writes, as a full one does, must still be backed up.
+                Err(JobError::Invalid(_)) if !one.is_confined => return Ok(false),
+                stored => stored?,
+            };
+        }
+        Ok(is_able)
+    }
+
+    async fn store_operation(
+        &self,
+        one: &Operation,
+        conditions: &[Condition],
+        method: &str,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let write = transaction(conditions, &[Change::Put(one.key(ACTIVE), encode(one), 0)]);
+        let check = |permissions: Permissions<'_>| permissions.check_operation(one);
+        self.commit_for(caller, write, (method, &one.request.title()), check).await
+    }
+
+    pub(crate) async fn operations(
+        &self,
+        OperationQuery { id, after }: OperationQuery,
+        caller: &Caller,
+    ) -> Result<Vec<Operation>, JobError> {
+        let read = self.with_state(caller, move |replica, permissions| {
+            if let Some(id) = id {
+                let found = find(replica, &id)?.and_then(|(one, _)| permissions.redact(one));
+                let mut one = found.ok_or_else(|| not_found(&id))?;
+                one.status.output.skip_to(after);
+                return Ok(vec![one]);
+            }
+            let all = read_all(replica, ENDED)?.into_iter().chain(read_all(replica, ACTIVE)?);
+            let listed = all.filter(|one| !(one.has_ended() && one.request.is_read_only()));
+            let mut listed = Vec::from_iter(listed.filter_map(|one| permissions.redact(one)));
+            listed.iter_mut().for_each(|one| one.status.output.skip_to(usize::MAX));
+            listed.sort_by_key(|one| one.submitted_ms);
+            Ok(listed)
+        });
+        read.await
+    }
+
+    /// Asks an operation to stop. Returns false if it has ended.
+    pub(crate) async fn cancel_operation(
+        &self,
+        query: OperationQuery,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let id = query.id.unwrap_or_default();
+        for _ in 0..CANCEL_ATTEMPTS_MAX {
+            let id = id.clone();
+            let read = self.with_state(caller, move |replica, permissions| {
+                let is_visible =
+                    |(one, _): &(Operation, i64)| permissions.redact(one.clone()).is_some();
+                find(replica, &id)?.filter(is_visible).ok_or_else(|| not_found(&id))
+            });
+            let (mut one, revision) = read.await?;
+            if one.has_ended() {
+                return Ok(false);
+            }
+            one.status.is_cancelled = true;
+            let unchanged = [Condition::Modified(one.key(ACTIVE), revision)];
+            if self.store_operation(&one, &unchanged, "CancelOperation", caller).await? {
+                return Ok(true);
+            }
+        }
+        Err(JobError::Contended(id))
+    }
+}

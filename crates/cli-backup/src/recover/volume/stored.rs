@@ -1,0 +1,126 @@
+//! `synod volume restore` as a stored operation: what a team may restore, and what a second attempt does.
+
+use super::RestoreArgs;
+use crate::CliResult;
+use crate::cluster::Jobs;
+use crate::operation::{check_owner, owner_of};
+use crate::transfer::parse_key;
+use serde_json::json;
+use synod_backup::Manifest;
+use synod_cli::client::ConnectArgs;
+use synod_cli::job::wait_for_services;
+use synod_jobs::model::volumes::operations::Kind;
+use synod_jobs::{Job, JobSnapshot, VolumeKey, VolumeRecord, volume_label};
+use synod_supervisor::line;
+
+/// No quota counts orphans, so a team's restores must not pile them up.
+const ORPHANS_MAX: usize = 3;
+
+pub(super) fn start_first(job: &Job) -> String {
+    format!(
+        "nothing was changed: service {} must run to take this copy, so start it first",
+        job.name
+    )
+}
+
+fn changed(key: &VolumeKey) -> String {
+    let label = volume_label(key);
+    format!(
+        "volume {label} was moved or restored meanwhile: check its data before you restore it again"
+    )
+}
+
+/// Returns the records of a volume, or of all replicas of its database.
+fn records<'a>(view: &'a JobSnapshot, key: &VolumeKey) -> Vec<&'a VolumeRecord> {
+    let keys =
+        view.database_with(&key.0).map_or(vec![key.clone()], |job| job.replica_keys().collect());
+    keys.iter().filter_map(|key| Some(&view.volumes.get(key)?.record)).collect()
+}
+
+fn newest_ms(view: &JobSnapshot, key: &VolumeKey) -> Option<u64> {
+    records(view, key).iter().map(|record| record.created_ms).max()
+}
+
+impl RestoreArgs {
+    /// Lets the cluster restore from its own target, and restores from any other here.
+    pub(crate) fn submit(mut self, connect: &ConnectArgs) -> CliResult {
+        if self.location.is_default() {
+            let jobs = Jobs::connect(connect)?;
+            let view = jobs.volumes()?;
+            let key = parse_key(&view, &self.volume)?;
+            self.seen_ms = newest_ms(&view, &key);
+            if jobs.submit((Kind::VolumeRestore, owner_of(&view, &key.0)), &self)? {
+                return Ok(());
+            }
+        }
+        self.run(connect)
+    }
+
+    fn check_confined(&self, view: &JobSnapshot, key: &VolumeKey) -> CliResult {
+        self.location.check_own(&self.open()?.1)?;
+        let is_stopped = |job: &&Job| view.jobs.get(&job.name).is_none_or(|it| it.record.stopped);
+        if let Some(job) = view.database_with(&key.0).filter(is_stopped) {
+            return Err(start_first(job));
+        }
+        let orphans = view.orphaned_volumes().filter(|(_, id)| id.key() == *key);
+        let times = Vec::from_iter(orphans.map(|(_, id)| id.created_ms.to_string()));
+        if self.replace && times.len() >= ORPHANS_MAX {
+            let remove = synod_advice::volume_remove_orphan(volume_label(key), times.join(","));
+            return Err(format!(
+                "nothing was changed: the volume has {} orphans with earlier data. Ask an administrator to delete some: {remove}",
+                times.len()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Restores on behalf of a user, who may be confined to the application `team`.
+    pub(crate) fn run_stored(
+        mut self,
+        connect: &ConnectArgs,
+        team: Option<&str>,
+        is_repeated: bool,
+    ) -> CliResult {
+        let jobs = Jobs::connect(connect)?;
+        let view = jobs.view()?;
+        check_owner(&view, &self.volume, team)?;
+        let key = parse_key(&view, &self.volume)?;
+        // Clients may have written since an earlier attempt switched, so nothing is replaced twice.
+        if newest_ms(&view, &key) != self.seen_ms {
+            if !is_repeated {
+                return Err(changed(&key));
+            }
+            self.replace = false;
+            let records = records(&view, &key);
+            if !view.pending_loads.contains_key(&key) && !records.iter().any(|it| it.is_unconfirmed)
+            {
+                let history = self.open()?.1;
+                let has_copy = |backup: &&Manifest| backup.dumps().any(|(v, _)| v.has(&key.0));
+                let backup = history.backups().iter().rfind(has_copy);
+                let backup = backup.filter(|b| records.iter().any(|it| it.loaded_from == b.id));
+                return confirm(&jobs, connect, &key, &backup.ok_or_else(|| changed(&key))?.id);
+            }
+        }
+        self.is_confined = team.is_some();
+        if self.is_confined {
+            self.check_confined(&view, &key)?;
+        }
+        self.run(connect)
+    }
+}
+
+/// Finishes a restore that was interrupted after its data was in place.
+fn confirm(jobs: &Jobs<'_>, connect: &ConnectArgs, key: &VolumeKey, backup: &str) -> CliResult {
+    let label = volume_label(key);
+    jobs.runtime.block_on(wait_for_services(connect, &jobs.client, std::slice::from_ref(key)))?;
+    if connect.is_json() {
+        let volume =
+            json!({ "names": [key.0], "instance": key.1, "backup": backup, "loaded": true });
+        println!("{}", json!({ "volumes": [volume], "emptied": [], "dry_run": false }));
+    } else {
+        line!(
+            "{label} has the data of backup {backup}, and what was written to it since the interruption"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,195 @@
+//! Submits backups, moves and restores to the cluster, and watches them: `synod backup operations`.
+
+use super::with_timeout;
+use crate::CliResult;
+use crate::client::output::format_timestamp;
+use crate::client::{ConnectArgs, table};
+use clap::Args;
+use serde::Serialize;
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant};
+use synod_jobs::model::volumes::operations::{
+    Kind, Line, Operation, OperationQuery, OperationRequest, State,
+};
+use synod_jobs::{DEFAULT_APPLICATION, JobClient, JobError};
+use synod_supervisor::{line, note, printable};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a watch outlasts a cluster that does not answer.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// The time in the queue after which a watch says why nothing happens.
+const QUEUED_NOTICE_DELAY: Duration = Duration::from_secs(5);
+const TOO_OLD: &str = "the node is too old for stored operations: upgrade it";
+
+/// Runs a command in the cluster, and prints its output. Returns false if the cluster has not taken it, so
+/// that it must run here.
+pub async fn run_in_cluster(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    (kind, application): (Kind, Option<&str>),
+    options: &impl Serialize,
+) -> CliResult<bool> {
+    let id = format!("{:012x}", RandomState::new().hash_one(()) >> 16);
+    let request = OperationRequest {
+        id: id.clone(),
+        kind,
+        application: application.filter(|name| *name != DEFAULT_APPLICATION).map(Into::into),
+        options: serde_json::to_value(options).map_err(|e| e.to_string())?,
+        json: connect.is_json(),
+    };
+    let advice = || synod_advice::backup_operation(&id);
+    let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
+    match connect.await_quorum(jobs.call("operate", &request, None)).await.map_err(unknown)? {
+        Ok(Some(true)) => {}
+        Ok(_) => return Ok(false),
+        Err(e @ JobError::Cluster(_)) => return Err(unknown(e.to_string())),
+        Err(e) => return Err(e.to_string()),
+    }
+    if !request.is_read_only() {
+        let cancel = advice().flag("--cancel");
+        note(&format!(
+            "this runs in the cluster, and goes on without this command; {cancel} stops it"
+        ));
+    }
+    outcome(&watch(jobs, &id, true).await?).map(|()| true)
+}
+
+fn print(line: &Line) {
+    match line {
+        // JSON has escaped its control characters in its own way.
+        Line::Stdout(text) if text.starts_with('{') && !text.contains(|c: char| c < ' ') => {
+            println!("{text}")
+        }
+        Line::Stdout(text) => line!("{}", synod_supervisor::scoped(text)),
+        Line::Stderr(text) => note(text.strip_prefix("synod: ").unwrap_or(text)),
+    }
+}
+
+/// Waits for an operation's end. Unless it `prints` the output, the result has it.
+async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation> {
+    let (mut query, mut answered) =
+        (OperationQuery { id: Some(id.into()), after: 0 }, Instant::now());
+    let mut has_gap = false;
+    let mut notice_at = Some(Instant::now() + QUEUED_NOTICE_DELAY);
+    loop {
+        let answer = jobs.call::<[Operation; 1]>("operations", &query, None);
+        match tokio::time::timeout(OUTAGE_MAX, answer).await {
+            Ok(Ok(Some([one]))) => {
+                let output = &one.status.output;
+                if prints {
+                    has_gap |= output.skipped > query.after && one.request.json;
+                    if output.skipped > query.after {
+                        note(&format!(
+                            "{} lines of output were not kept",
+                            output.skipped - query.after
+                        ));
+                    }
+                    output.lines.iter().for_each(print);
+                    query.after = output.skipped + output.lines.len();
+                }
+                if one.status.state == State::Succeeded && has_gap {
+                    return Err(
+                        "the operation has succeeded, but its JSON was too long to keep".into()
+                    );
+                }
+                if one.has_ended() {
+                    return Ok(one);
+                }
+                answered = Instant::now();
+                if one.status.state == State::Queued
+                    && notice_at.take_if(|at| answered > *at).is_some()
+                {
+                    note("waiting for earlier operations: see `synod backup operations`");
+                }
+            }
+            Ok(Err(e)) if !matches!(e, JobError::Cluster(_)) => return Err(e.to_string()),
+            _ if answered.elapsed() < OUTAGE_MAX => {}
+            _ => {
+                let advice = synod_advice::backup_operation(id);
+                return Err(format!(
+                    "the cluster does not answer; {advice} shows the outcome later"
+                ));
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn outcome(one: &Operation) -> CliResult {
+    match one.status.state {
+        State::Succeeded => Ok(()),
+        State::Cancelled => Err(cancellation(one)),
+        _ => Err(one.status.error.clone().unwrap_or_else(|| "the operation has failed".into())),
+    }
+}
+
+fn cancellation(one: &Operation) -> String {
+    let is_harmless = one.status.attempts == 0 || one.request.kind == Kind::BackupCreate;
+    let rest = if is_harmless { "" } else { ", and may be partly done: see `synod volume list`" };
+    format!("operation {} was cancelled{rest}", one.request.id)
+}
+
+/// Arguments of `synod backup operations`.
+#[derive(Args)]
+pub struct OperationsArgs {
+    /// Operation to follow until it ends [default: list the recent ones]
+    id: Option<String>,
+    /// Stop the operation. What it has already done stays
+    #[arg(long, requires = "id")]
+    cancel: bool,
+    #[command(flatten)]
+    connect: ConnectArgs,
+}
+
+impl OperationsArgs {
+    pub async fn run(&self) -> CliResult {
+        let OperationsArgs { id, cancel, connect } = self;
+        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let query = OperationQuery { id: id.clone(), after: usize::MAX };
+        let found = with_timeout(connect, jobs.call("operations", &query, None)).await?;
+        let found: Vec<Operation> = found.ok_or(TOO_OLD)?;
+        let Some(id) = id else {
+            list(connect, &found);
+            return Ok(());
+        };
+        if *cancel {
+            let asked = jobs.call::<bool>("cancel-operation", &query, None);
+            with_timeout(connect, asked).await?.ok_or(TOO_OLD)?;
+        }
+        let one = watch(&jobs, id, !cancel && !connect.is_json()).await?;
+        if connect.is_json() {
+            println!("{}", serde_json::json!(one));
+        }
+        match one.status.state {
+            _ if !cancel => return outcome(&one),
+            State::Cancelled => note(&cancellation(&one)),
+            state => return Err(format!("too late: operation {id} has {}", state.name())),
+        }
+        Ok(())
+    }
+}
+
+fn list(connect: &ConnectArgs, operations: &[Operation]) {
+    if connect.is_json() {
+        return operations.iter().for_each(|one| println!("{}", serde_json::json!(one)));
+    }
+    if operations.is_empty() {
+        return note(
+            "there are no recent operations; `synod backup list` has the scheduled backups",
+        );
+    }
+    let row = |Operation { request, user, submitted_ms, status, .. }: &Operation| {
+        [
+            request.id.clone(),
+            format_timestamp(*submitted_ms),
+            status.state.name().to_owned(),
+            request.application.clone().unwrap_or_default(),
+            user.clone().unwrap_or_default(),
+            status.node.clone(),
+            request.title(),
+        ]
+        .map(|text| if text.is_empty() { "-".into() } else { printable(&text) })
+    };
+    let rows = Vec::from_iter(operations.iter().map(row));
+    table::print(["ID", "SUBMITTED", "STATE", "APPLICATION", "USER", "NODE", "COMMAND"], &rows);
+}

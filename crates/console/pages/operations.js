@@ -1,0 +1,33 @@
+// @ts-check
+// The backups, moves and restores that the cluster runs.
+
+import { cached, fetch_json } from "./api.js";
+import { bad, definitions, format_time, make, section, timed_list } from "./base.js";
+
+const REFRESH_MS = 5000;
+const SHOWN_MAX = 20;
+
+/**
+ * @typedef {{request: {id: string, kind: string, application: string | null, options: {volume?: string} | null}, user: string | null,
+ *   submitted_ms: number, status: {state: string, node: string, error: string | null}}} Operation
+ */
+
+/** @param {Operation} operation */
+function operation_item({ request, user, submitted_ms, status }) {
+  const what = `${request.kind.replace("_", " ")} ${request.options?.volume ?? request.application ?? ""}`;
+  const facts = definitions([
+    ["User", user ?? ""],
+    ["Node", status.node],
+    ["Error", status.error ? make("pre", status.error) : ""],
+    ["Command", make("code", `synod backup operations ${request.id}`)],
+  ]);
+  const summary = make("summary", status.state === "failed" ? bad(what) : what, make("span.quiet", ` (${status.state})`));
+  return /** @type {[string, Node]} */ ([format_time(submitted_ms), make("details", summary, facts)]);
+}
+
+export function operations() {
+  /** @type {() => Promise<Operation[]>} */
+  const get = () => fetch_json("/synod/v1/job/operations", {});
+  const latest = (cached("operations", REFRESH_MS, get).value ?? []).slice(-SHOWN_MAX).reverse();
+  return latest.length ? section("Backups, moves and restores", timed_list(latest.map(operation_item), "")) : "";
+}

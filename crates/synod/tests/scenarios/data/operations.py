@@ -1,0 +1,138 @@
+"""operations.py SYNOD PEERS: backups, moves and restores run in the cluster, also for a team.
+
+They outlive their command and their node, and never replace what was written after their first attempt.
+"""
+
+import base64
+import http.client
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import Any
+
+from scenarios.data.volumes import BACKUP, deploy, refused, shell, volumes
+from scenarios.harness.base import SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.harness.boxes import IDLE, box, check, push_box
+from scenarios.harness.users import add_team, enable_passwords
+
+ANN, BOB = "--user=ann:ann", "--user=bob:bob"
+DUMPED = {
+    "SYNOD_BACKUP_DUMP": "while [ -e /rows/hold ]; do touch /rows/held; sleep 0.2; done; cat /rows/all",
+    "SYNOD_BACKUP_RESTORE": "cat >/rows/all && touch /rows/loading && sleep 6",
+}
+
+
+def query(*command: str) -> list[Any]:
+    return [json.loads(line) for line in synod(*command, "--output=json").splitlines()]
+
+
+def latest() -> Any:
+    return query("backup", "operations")[-1]
+
+
+def forge(machine: Machine, kind: str, application: str, options: object) -> str:
+    """Submits what no command would, as bob. Returns the refusal or the output."""
+    request = {"id": os.urandom(6).hex(), "kind": kind, "application": application, "options": options}
+    connection = http.client.HTTPConnection(machine.address, 2379)
+    connection.request("POST", "/synod/v1/job/operate", json.dumps(request), {"Authorization": f"Basic {base64.b64encode(b'bob:bob').decode()}"})
+    answer = connection.getresponse().read().decode()
+    return synod("backup", "operations", str(request["id"]), BOB, check=False) if answer == "true" else answer
+
+
+def teams(machine: Machine) -> None:
+    [whole] = query("backup", "create")
+    shell("web", "echo saved >/data/text")
+    [own] = query("backup", "create", "--application=shop", ANN)
+    assert {name for one in own["volumes"] for name in one["names"]} == {"shop_data", "shop_rows"}, own
+    assert [one["backup"] for one in query("volume", "backups", "shop_data", ANN)][-2:] == [whole["id"], own["id"]]
+    shell("web", "echo wrong >/data/text")
+    refused("--replace", "volume", "restore", "shop_data", ANN)
+    print(synod("volume", "restore", "shop_data", "--replace", ANN, check=False))
+    assert shell("web", "cat /data/text") == "saved"
+    refused("not found", "backup", "operations", latest()["request"]["id"], BOB)
+    assert not query("backup", "operations", BOB)
+
+    refused("--application", "backup", "create", ANN)
+    refused("role root", "backup", "create", "--application=shop", BOB)
+    refused("role root", "volume", "restore", "shop_data", "--replace", BOB)
+    refused("role root", "backup", "recover", "--application=shop", ANN)
+    refused("WRITE on all jobs", "volume", "move", "shop_data", "n1", ANN)
+    for kind in ("volume_restore", "volume_backups"):
+        assert "of its own" in forge(machine, kind, "blog", {"volume": "shop_data"})
+    assert "does not accept" in forge(machine, "volume_restore", "blog", {"volume": "blog_data", "location": {"from": "backups"}})
+
+    # A team's backup never stands in for the cluster's.
+    assert query("backup", "check", "--from", *BACKUP)[0]["backup"]["id"] == whole["id"]
+    refused("only the volumes", "backup", "verify", "--from", *BACKUP, f"--backup={own['id']}")
+    assert query("backup", "prune", "--from", *BACKUP, "--keep=last=1,min-age=0s,before-shrink=0s")[0]["kept"] == [whole["id"], own["id"]]
+
+
+def held_backup() -> subprocess.Popen[bytes]:
+    shell("db", "rm -f /rows/held; touch /rows/hold")
+    command = start("command", SYNOD, "backup", "create", "--application=shop", ANN)
+    wait_for("the dump", lambda: shell("db", "ls /rows/held"))
+    return command
+
+
+def crash_runner(machines: list[Machine]) -> None:
+    status = latest()["status"]
+    assert status["state"] == "running", status
+    next(one for one in machines if one.name == status["node"]).crash()
+
+
+def interruptions(machines: list[Machine]) -> None:
+    command = held_backup()
+    synod("backup", "operations", latest()["request"]["id"], "--cancel", ANN)
+    assert command.wait(30) == 1 and latest()["status"]["state"] == "cancelled"
+    assert not any(Path("backups/locks").iterdir())
+
+    held_backup().kill()
+    crash_runner(machines)
+    wait_for("the instance", lambda: shell("db", "rm /rows/hold; echo done"))
+    assert "created backup" in synod("backup", "operations", latest()["request"]["id"], ANN)
+    assert latest()["status"]["attempts"] == 2
+
+    shell("db", "echo wrong >/rows/all")
+    command = start("command", SYNOD, "volume", "restore", "shop_rows", "--replace", ANN)
+    wait_for("the load", lambda: shell("db", "ls /rows/loading"), 60)
+    crash_runner(machines)
+    assert command.wait(120) == 0 and shell("db", "cat /rows/all") == "rows" and latest()["status"]["attempts"] == 2
+
+    shell("web", "echo wrong >/data/text")
+    command = start("command", SYNOD, "volume", "restore", "shop_data", "--replace", ANN)
+    wait_for("the switch", lambda: shell("web", "grep saved /data/text && echo newer >/data/text"), 60)
+    crash_runner(machines)
+    assert command.wait(120) == 0 and latest()["status"]["attempts"] == 2
+    assert shell("web", "cat /data/text") == "newer"
+
+    target = next(one.name for one in machines if one.name != volumes()["shop_data/0"]["node"])
+    command = start("command", SYNOD, "volume", "move", "shop_data", target)
+    wait_for("the move", lambda: latest()["request"]["kind"] == "volume_move")
+    command.kill()
+    assert "moved shop_data/0" in synod("backup", "operations", latest()["request"]["id"])
+    assert volumes()["shop_data/0"]["node"] == target and shell("web", "cat /data/text") == "newer"
+    print(Path("command.log").read_text(), synod("backup", "operations"))
+
+
+def test() -> None:
+    synod("backup", "key", "backup.key")
+    Path("backups").mkdir()
+    schedule = [f"--backup-to={Path('backups').resolve()}", f"--backup-key-file={Path('backup.key').resolve()}", "--backup-schedule=@yearly"]
+    # The nodes pass this login on to their operations.
+    os.environ["SYNOD_USER"] = "root:root"
+    machines = start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", *schedule, is_apart=True, has_ids=True)
+    push_box(f"{machines[0].address}:9000", key_pair())
+    web = box(f"sleep 5; touch /ready; {IDLE}", "data:/data", healthcheck=check("test -e /ready"))
+    deploy({"web": web, "db": box(IDLE, "rows:/rows", environment=DUMPED)}, data={}, rows={})
+    synod("deploy", "blog-web", "--application=blog", "--volume=blog_data", "--no-port", "--cores=0.1", "--min-healthy-time=1s", "--command", "sleep", "900")
+    shell("db", "echo rows >/rows/all")
+    enable_passwords()
+    for team, application in (("ann", "shop"), ("bob", "blog")):
+        add_team(team)
+        synod("role", "grant-application", team, application)
+    teams(machines[0])
+    interruptions(machines)
+
+
+main(test)
