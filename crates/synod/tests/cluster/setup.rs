@@ -118,6 +118,13 @@ fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
     run_on_machines("machines.restore", &["deb/openssh-server", "deb/libwrap0", "deb/pebble"]);
 }
 
+#[test]
+fn shop_wordpress_and_gitea_return_after_the_loss_of_all_machines() {
+    require_program("ssh", "apt-get install openssh-client");
+    require_program("mmdebstrap", "apt-get install mmdebstrap zstd");
+    run_on_machines("machines.disaster", &["deb/openssh-server", "deb/libwrap0", "deb/pebble"]);
+}
+
 fn in_cloud(case: &str) {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");
