@@ -98,8 +98,8 @@ impl Checker<'_> {
         let repository = self.repository;
         for (_, dump) in manifest.dumps() {
             if self.collect(dump.verify(repository))?.is_none() {
-                for chunk in dump.read(repository) {
-                    self.collect(chunk)?;
+                for id in &dump.chunks {
+                    self.collect(repository.chunk(*id))?;
                 }
             }
         }

@@ -62,23 +62,33 @@ impl DumpWriter {
     /// Waits until the dump is stored.
     pub fn finish(mut self) -> Result<Dump> {
         self.flush()?;
-        Ok(Dump { bytes: self.bytes, chunks: self.uploader.finish(&self.uploads)? })
+        Ok(Dump { bytes: self.bytes, chunks: self.uploader.finish(&self.uploads)?, packed: None })
     }
 }
 
 impl Dump {
-    /// Reads and authenticates the dump, one chunk at a time.
+    /// Returns about how many bytes a restore writes.
+    pub fn content_bytes(&self) -> u64 {
+        self.packed.as_ref().map_or(self.bytes, |packed| packed.content_bytes)
+    }
+
+    /// Reads and authenticates the dump, one piece at a time.
     pub fn read<'a>(
         &'a self,
         repository: &'a Repository,
-    ) -> impl Iterator<Item = Result<Bytes>> + 'a {
-        self.chunks.iter().map(move |id| repository.chunk(*id))
+    ) -> Box<dyn Iterator<Item = Result<Bytes>> + Send + 'a> {
+        match self.packed.as_ref().map(|packed| crate::packed::unpack(repository, self, packed)) {
+            None => Box::new(self.chunks.iter().map(move |id| repository.chunk(*id))),
+            Some(Ok(stream)) => Box::new(stream),
+            Some(Err(e)) => Box::new(std::iter::once(Err(e))),
+        }
     }
 
     /// Reads the whole dump, and fails if it is damaged.
     pub fn verify(&self, repository: &Repository) -> Result<()> {
         let lengths = self.read(repository).map(|chunk| chunk.map(|data| data.len() as u64));
-        if lengths.sum::<Result<u64>>()? == self.bytes {
+        // Unpacking compares each block with the catalog.
+        if lengths.sum::<Result<u64>>()? == self.bytes || self.packed.is_some() {
             Ok(())
         } else {
             Err(BackupError::damaged("a volume's dump", "unexpected length"))

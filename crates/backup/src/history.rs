@@ -85,7 +85,7 @@ fn sizes(backup: &Manifest) -> BTreeMap<Part, Option<u64>> {
     for volumes in &backup.volumes {
         for label in volumes.labels() {
             let size = sizes.entry(Part::Volume(label)).or_default();
-            *size = size.or(volumes.dump().map(|dump| dump.bytes));
+            *size = size.or(volumes.dump().map(|dump| dump.content_bytes()));
         }
     }
     sizes

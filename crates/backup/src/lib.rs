@@ -10,7 +10,8 @@
 //!   an earlier one. Pruning deletes only chunks that no manifest needs, while no backup runs.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
-//! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs.
+//! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs. It does
+//!   grow with the number of files in the largest volume.
 //!
 //! **Must not know**: how the cluster is reached, consensus.
 
@@ -29,6 +30,7 @@ mod location;
 mod lock;
 mod manifest;
 mod objects;
+mod packed;
 mod prune;
 mod reading;
 mod records;
@@ -55,9 +57,11 @@ pub use extract::{BucketReader, read_keys};
 pub use history::{CLOCK_SKEW_MAX_MS, History, Shrinkage, Unreadable, VolumeCopy};
 pub use key::BackupKey;
 pub use manifest::{
-    CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, RecordList, UnreadableBlob, VolumeData,
+    CellManifest, ChunkId, Dump, InstanceVolumes, Manifest, Packed, RecordList, UnreadableBlob,
+    VolumeData,
 };
 pub use objects::{ObjectSource, ReadError};
+pub use packed::PackedWriter;
 pub use prune::{PRUNE_DEFERRED_EXIT_CODE, PruneReport, prune};
 pub use repository::{Repository, Selection};
 #[cfg(feature = "server")]

@@ -75,10 +75,29 @@ impl CellManifest {
 /// The output of a dump command, or a stream of files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Dump {
-    /// Its length.
+    /// The total length of the chunks' contents.
     pub bytes: u64,
     /// The chunks, in order.
     pub chunks: Vec<ChunkId>,
+    /// Set if the chunks are a catalog and packs, from which [`Dump::read`] makes the stream of files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub packed: Option<Packed>,
+}
+
+/// The layout of a copy of files on which a later backup can build.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Packed {
+    /// The number of chunks that hold the catalog. Each further chunk is a pack.
+    pub catalog_chunks: usize,
+    /// The length of the catalog and of the files' data, in which equal blocks count each time.
+    pub content_bytes: u64,
+    /// The total length of the packs' files.
+    pub stored_bytes: u64,
+    /// The first four bytes of the ID from which the next backup authenticates packs.
+    pub next_check: u32,
+    /// Set if the pause for this copy was near its limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// An instance's volume dump, or the reason why the backup has none.
@@ -198,6 +217,14 @@ impl Manifest {
     /// Returns the dumps, each with its instance.
     pub fn dumps(&self) -> impl Iterator<Item = (&InstanceVolumes, &Dump)> + Clone {
         self.volumes.iter().filter_map(|volumes| Some((volumes, volumes.dump()?)))
+    }
+
+    /// Returns a warning for each copy whose pause was near its limit.
+    pub fn pause_warnings(&self) -> impl Iterator<Item = String> {
+        self.dumps().filter_map(|(volumes, dump)| {
+            let warning = dump.packed.as_ref()?.warning.as_ref()?;
+            Some(format!("volume {}: {warning}", volumes.labels().join(", ")))
+        })
     }
 
     /// Formats a Unix time in ms as the field `created` has it.

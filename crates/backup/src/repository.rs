@@ -286,6 +286,16 @@ impl Repository {
         Ok(length == Some(expected_len))
     }
 
+    /// Returns the length of a chunk's file, which must exist, and must be intact if it `is_checked`.
+    pub(crate) fn chunk_length(&self, id: ChunkId, is_checked: bool) -> Result<u64> {
+        let name = id.file_name();
+        let length = match is_checked {
+            true => self.authenticate(&name)?,
+            false => self.target.length(&name).map_err(BackupError::Target)?,
+        };
+        length.ok_or_else(|| BackupError::damaged(&name, "the file is missing"))
+    }
+
     /// Authenticates a file, and returns its length if it exists.
     fn authenticate(&self, name: &str) -> Result<Option<u64>> {
         let Some(mut file) = read_file(&self.target, name)? else { return Ok(None) };

@@ -217,7 +217,7 @@ mod tests {
     }
 
     fn with_dump(time: &str, bytes: u64) -> Manifest {
-        with_volume(time, VolumeData::Dump(Dump { bytes, chunks: Vec::new() }))
+        with_volume(time, VolumeData::Dump(Dump { bytes, chunks: Vec::new(), packed: None }))
     }
 
     fn with_revision(time: &str, revision: i64) -> Manifest {

@@ -18,6 +18,11 @@ const UPLOAD_NICE: i32 = 5;
 pub(crate) struct Upload(Arc<OnceLock<(ChunkId, u64)>>);
 
 impl Upload {
+    /// Stands for a chunk that the target already has.
+    pub fn done(stored: (ChunkId, u64)) -> Upload {
+        Upload(Arc::new(stored.into()))
+    }
+
     /// Returns the chunk's ID and the length of its file, once it is stored.
     pub fn stored(&self) -> Option<(ChunkId, u64)> {
         self.0.get().copied()

@@ -43,7 +43,7 @@ impl ClusterSource for RunningCluster<'_> {
         repository: &Repository,
         progress: ProgressFn<'_>,
     ) -> Result<Vec<InstanceVolumes>, BackupError> {
-        volumes::dump_all(self.runtime, self.connect, repository, progress)
+        volumes::dump_all(self.runtime, self.connect, repository, None, progress)
     }
 
     fn open_cells(&mut self) -> CliResult<Box<dyn Read + '_>> {

@@ -66,7 +66,7 @@ fn write(repository: &Repository, dump: &Dump, mut to: impl Write, name: &Path) 
         let chunk = chunk.map_err(|e| e.to_string())?;
         to.write_all(&chunk).map_err(failed)?;
         done += chunk.len() as u64;
-        progress("writing the dump", done, Some(dump.bytes));
+        progress("writing the dump", done, Some(dump.content_bytes().max(done)));
     }
     to.flush().map_err(failed)
 }

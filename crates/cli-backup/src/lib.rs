@@ -250,7 +250,7 @@ fn to_json(manifest: &Manifest) -> serde_json::Value {
     });
     let cells: Vec<serde_json::Value> = cells.collect();
     let volumes = manifest.volumes.iter().map(|volumes| {
-        let bytes = volumes.dump().map(|dump| dump.bytes);
+        let bytes = volumes.dump().map(|dump| dump.content_bytes());
         serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
             "dump_bytes": bytes, "kind": bytes.map(|_| kind_of(volumes)), "left_out": volumes.omission_reason(),
@@ -318,7 +318,8 @@ fn format_age(ms: u64) -> String {
 }
 
 fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
-    let (size, age) = (format_bytes(copy.dump.bytes), format_age(history.age_ms(copy.backup)));
+    let (size, age) =
+        (format_bytes(copy.dump.content_bytes()), format_age(history.age_ms(copy.backup)));
     format!("the {} in backup {} ({size}, {age} old)", kind_of(copy.volumes), copy.backup.id)
 }
 

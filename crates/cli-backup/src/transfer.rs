@@ -199,7 +199,7 @@ impl ImportArgs {
         } else if self.source.is_dir() {
             let mut exporter = Exporter::new([(label.to_owned(), self.source.clone())]);
             exporter.pass(out, &Pass { is_last: true, ..Pass::default() })?;
-            return exporter.finish(out);
+            return exporter.finish(out).map(drop);
         } else {
             Box::new(File::open(&self.source)?)
         };

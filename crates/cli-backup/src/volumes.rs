@@ -1,11 +1,16 @@
 //! Saves and restores the data in volumes, with the commands of their services or as files.
 
+mod earlier;
+mod output;
+
 use super::cluster::{block_on, with_retries};
 use crate::CliResult;
+use earlier::EarlierCopies;
+use output::{Output, Stored};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, Dump, DumpWriter, InstanceVolumes, ProgressFn, Repository, VolumeData,
+    BackupError, Dump, InstanceVolumes, PackedWriter, ProgressFn, Repository, VolumeData,
 };
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
@@ -15,7 +20,7 @@ use synod_jobs::{
     JobSnapshot, PrimaryCheck, Script, VolumeId,
 };
 use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::note;
+use synod_supervisor::{note, printable};
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -161,61 +166,17 @@ impl RemoteCommand {
         progress: ProgressFn<'_>,
     ) -> CliResult {
         let mut done = 0;
-        'input: for chunk in dump.read(repository) {
+        for chunk in dump.read(repository) {
             for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
                 if !self.send(piece)? {
-                    break 'input;
+                    self.finish()?;
+                    return Err("the command exited without reading the whole dump".into());
                 }
                 done += piece.len() as u64;
-                progress("loading a dump", done, Some(dump.bytes));
+                progress("loading a dump", done, Some(dump.content_bytes().max(done)));
             }
         }
-        self.finish()?;
-        if done < dump.bytes {
-            return Err("the command exited without reading the whole dump".into());
-        }
-        Ok(())
-    }
-
-    /// Stores the command's output. The inner error comes from the command, the outer one from the
-    /// backup target.
-    fn dump(
-        mut self,
-        repository: &Repository,
-        budget: &mut DumpBudget,
-        progress: ProgressFn<'_>,
-    ) -> Result<CliResult<Dump>, BackupError> {
-        let mut writer = DumpWriter::new(repository);
-        // The queue has room, so this neither waits nor discards any output.
-        let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
-        let next = loop {
-            let (started, stdout) = (Instant::now(), &mut self.stdout);
-            let limit = budget.time.min(IDLE_TIMEOUT);
-            let next =
-                self.runtime.block_on(async { tokio::time::timeout(limit, stdout.recv()).await });
-            let end = match next {
-                Ok(None) => Some(Ok(())),
-                Err(_) if limit == IDLE_TIMEOUT => Some(Err(stall_error())),
-                Ok(Some(data)) if data.len() as u64 > budget.bytes => {
-                    Some(Err(budget.exceeded("size", "--dump-size")))
-                }
-                Ok(Some(data)) if !limit.is_zero() => {
-                    budget.bytes -= data.len() as u64;
-                    progress("saving a dump", writer.write(&data)?, None);
-                    None
-                }
-                _ => Some(Err(budget.exceeded("time", "--dump-time"))),
-            };
-            budget.time = budget.time.saturating_sub(started.elapsed());
-            if let Some(end) = end {
-                break end;
-            }
-        };
-        let dump = writer.finish()?;
-        Ok(next.and_then(|()| self.finish()).and_then(|()| match dump.bytes {
-            0 => Err("the command wrote nothing to stdout".into()),
-            _ => Ok(dump),
-        }))
+        self.finish()
     }
 }
 
@@ -229,23 +190,28 @@ struct VolumeSaver<'a> {
     read_at: Instant,
     /// The budgets by application, by unrelated service, and by whether the dumps are automatic.
     budgets: BTreeMap<(String, Option<String>, bool), DumpBudget>,
+    earlier: EarlierCopies,
 }
 
-/// Saves all volumes, and lists those that are left out with the reason.
+/// Saves all volumes, or those of one application, and lists those that are left out with the reason.
 pub(super) fn dump_all(
     runtime: &Runtime,
     connect: &ConnectArgs,
     repository: &Repository,
+    application: Option<&str>,
     progress: ProgressFn<'_>,
 ) -> Result<Vec<InstanceVolumes>, BackupError> {
     let first = read_view(runtime, connect)?;
     let (view, read_at, budgets) = (first.clone(), Instant::now(), BTreeMap::new());
-    let mut saver = VolumeSaver { runtime, connect, repository, progress, view, read_at, budgets };
+    let earlier = EarlierCopies::default();
+    let mut saver =
+        VolumeSaver { runtime, connect, repository, progress, view, read_at, budgets, earlier };
     let database_of = |target: &DumpTarget| {
         let job = first.database_with(target.volumes.keys().next()?)?;
         (job.name == target.service && !matches!(target.action, DumpAction::Skip(_))).then_some(job)
     };
-    let (targets, mut volumes, mut saved) = (first.dump_targets(), Vec::new(), BTreeSet::new());
+    let (mut targets, mut volumes, mut saved) = (first.dump_targets(), Vec::new(), BTreeSet::new());
+    targets.retain(|target| application.is_none_or(|name| target.application == name));
     for target in &targets {
         match database_of(target) {
             None => volumes.extend(saver.save(target)?),
@@ -342,16 +308,41 @@ impl VolumeSaver<'_> {
         target: &DumpTarget,
         is_automatic: bool,
         started: CliResult<RemoteCommand>,
-    ) -> Result<CliResult<Dump>, BackupError> {
+        files: Option<PackedWriter>,
+    ) -> Stored {
         let DumpTarget { application, service, .. } = target;
         // The services without an application are unrelated, so each has its own budget.
         let unrelated = (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone());
         let budget = self.budgets.entry((application.clone(), unrelated, is_automatic));
         let budget = budget.or_insert_with(|| DumpBudget::new(&self.view, application));
-        match started {
-            Ok(running) => running.dump(self.repository, budget, self.progress),
-            Err(reason) => Ok(Err(reason)),
+        match (started.map(|running| Output::new(running, budget, self.progress)), files) {
+            (Ok(output), Some(writer)) => output.store_files(self.repository, writer),
+            (Ok(output), None) => output.store_whole(self.repository, &[]),
+            (Err(reason), _) => Ok(Err(reason)),
         }
+    }
+
+    /// Copies what has changed since an earlier copy, or everything if that copy is damaged.
+    fn copy_files(&mut self, target: &DumpTarget, node: &str, ids: &[VolumeId]) -> Stored {
+        let repository = self.repository;
+        let earlier = self.earlier.find(repository, target);
+        let incremental = earlier.map(|earlier| PackedWriter::since(repository, earlier));
+        let mut copy = |writer: PackedWriter| {
+            let request = (VolumeOperation::Snapshot, ids.to_vec());
+            let started = RemoteCommand::open(false, |frames| {
+                volume_transfer::start_with(self.connect, &self.view, node, request, true, frames)
+            });
+            self.store(target, false, started, Some(writer))
+        };
+        match incremental.map(|writer| writer.and_then(&mut copy)) {
+            Some(Err(e @ BackupError::Damaged { .. })) => note(&printable(&format!(
+                "copying all files of {}, because an earlier backup is of no use: {e}",
+                Vec::from_iter(target.volumes.keys().cloned()).join(", ")
+            ))),
+            Some(stored) => return stored,
+            None => {}
+        }
+        copy(PackedWriter::new(repository))
     }
 
     fn attempt(
@@ -360,23 +351,24 @@ impl VolumeSaver<'_> {
         action: &DumpAction,
     ) -> Result<VolumeData, BackupError> {
         let (connect, view, service) = (self.connect, &self.view, &target.service);
-        let (started, what) = match action {
+        let (stored, what) = match action {
             DumpAction::Skip(reason) => return Ok(VolumeData::Skipped(reason.clone())),
             DumpAction::Fail(reason) => return Ok(VolumeData::Failed(reason.clone())),
             DumpAction::Run(command) => {
                 let script = Script { command: command.clone(), input: String::new() };
                 let started =
                     RemoteCommand::start(connect, view, (service, target.instance), &script);
-                (started, format!("the dump of service {service}"))
+                (
+                    self.store(target, false, started, None)?,
+                    format!("the dump of service {service}"),
+                )
             }
             DumpAction::CopyFiles(node, ids) => {
-                let request = (VolumeOperation::Snapshot, ids.clone());
-                let started = RemoteCommand::start_transfer(connect, view, node, request);
-                (started, format!("copying its files from {node}"))
+                (self.copy_files(target, node, ids)?, format!("copying its files from {node}"))
             }
         };
         let failed = |reason| VolumeData::Failed(format!("{what} failed: {reason}"));
-        Ok(self.store(target, false, started)?.map_or_else(failed, VolumeData::Dump))
+        Ok(stored.map_or_else(failed, VolumeData::Dump))
     }
 
     /// Saves the volumes of one instance.
@@ -419,7 +411,7 @@ impl VolumeSaver<'_> {
             let mut run = |script: &Script| {
                 let started =
                     RemoteCommand::start(self.connect, &self.view, (&job.name, 0), script);
-                self.store(target, true, started)
+                self.store(target, true, started, None)
             };
             let probed = probe.as_ref().map(&mut run).transpose()?;
             let is_proven = matches!(probed, Some(Ok(_)));
@@ -539,7 +531,7 @@ mod tests {
             names: vec!["data".into()],
             created_ms: Default::default(),
             data: match is_saved {
-                true => VolumeData::Dump(Dump { bytes: 1, chunks: Vec::new() }),
+                true => VolumeData::Dump(Dump { bytes: 1, chunks: Vec::new(), packed: None }),
                 false => VolumeData::Failed("no".into()),
             },
             is_files,

@@ -4,18 +4,20 @@
 //! **Invariants**
 //! - A received directory gets its final name only when it is complete and durable, and never that of
 //!   an existing one.
-//! - Tasks are paused only for work on the local disk, and for at most [`PAUSE_MAX`].
+//! - Tasks are paused only for work on the local disk, and for at most [`synod_volume_archive::PAUSE_MAX`].
 
 mod connection;
+mod snapshot;
 
 use crate::adopt::shims_with;
 use crate::task_runner::AgentContext;
 use crate::volumes::{DATA_DIR, delete_dir, lock_unused};
 use connection::Connection;
-use std::collections::{BTreeMap, BTreeSet};
+use rustix::process::Pid;
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,13 +25,11 @@ use synod_disk::WriteClass;
 use synod_jobs::exec::{FrameKind, VOLUMES_DIR, VolumeOperation, VolumeRequest};
 use synod_jobs::model::state::keys;
 use synod_jobs::{JobSnapshot, VolumeId};
-use synod_process::{Pause, mapped_inodes};
-use synod_volume_archive::{Exporter, Pass, extract};
+use synod_process::OpenFiles;
+use synod_volume_archive::{Exporter, Index, Pass, extract};
 use tokio::net::UnixStream;
 use tokio::sync::Semaphore;
 
-/// The longest time for which a backup pauses a volume's tasks.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A pass that takes longer than this is followed by another while the tasks still run.
 const SHORT_PASS: Duration = Duration::from_secs(3);
 const LIVE_PASSES_MAX: usize = 3;
@@ -40,8 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const TRANSFERS_MAX: usize = 8;
 /// The name of a volume's data while it is being received.
 const INCOMING_DIR: &str = "incoming";
-/// The file that holds the last pass of a snapshot. It is unlinked at once.
-const SPOOL_FILE: &str = "spool";
 /// The number of bytes between checks of the disk's reserve.
 const CLAIM_STEP: usize = 512 << 10;
 
@@ -79,7 +77,10 @@ async fn session(
         connection.run(|input, output| {
             checked.map_err(io::Error::other)?;
             match request.operation {
-                VolumeOperation::Snapshot => transfer.snapshot(output),
+                VolumeOperation::Snapshot if request.is_incremental => {
+                    transfer.update(input, output)
+                }
+                VolumeOperation::Snapshot => transfer.snapshot(Index::empty(), output).map(drop),
                 VolumeOperation::Send => transfer.send(input, output),
                 VolumeOperation::Receive => transfer.receive(input, output),
                 VolumeOperation::DeleteReplaced { .. } => {
@@ -172,6 +173,15 @@ impl<T: Write> Write for WithinReserve<'_, T> {
     }
 }
 
+/// Describes the files that the tasks of these shims have open, and returns whether one uses io_uring.
+fn inspect(shims: &[Pid]) -> io::Result<(Pass, bool)> {
+    let before = Pass::default();
+    let OpenFiles { mapped, protected, open, has_aio, has_ring, is_partial, .. } =
+        OpenFiles::of_descendants(shims)?;
+    let (is_async, has_unlisted) = (has_aio || has_ring, is_partial || has_ring);
+    Ok((Pass { mapped, protected, open, is_async, has_unlisted, ..before }, has_ring))
+}
+
 /// The volumes of one request.
 struct Transfer {
     jobs_dir: PathBuf,
@@ -189,68 +199,27 @@ impl Transfer {
         names.zip(self.dirs().map(|dir| dir.join(entry))).collect()
     }
 
-    /// Sends the files while the tasks run. Returns the inodes that were mapped when the last of
-    /// these passes began.
-    fn copy_live(&self, output: &mut dyn Write) -> io::Result<(Exporter, BTreeSet<u64>)> {
-        let (mut exporter, mut earlier) = (Exporter::new(self.entries(DATA_DIR)), BTreeSet::new());
+    /// Sends the files while the tasks run, until a pass is short.
+    fn copy_live(
+        &self,
+        exporter: &mut Exporter,
+        short_pass: Duration,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
         for _ in 0..LIVE_PASSES_MAX {
-            let (started, now) =
-                (Instant::now(), mapped_inodes(&shims_with(&self.jobs_dir, &self.volumes)?)?);
-            let mapped = &std::mem::replace(&mut earlier, now) | &earlier;
-            exporter.pass(output, &Pass { mapped, ..Pass::default() })?;
-            if started.elapsed() < SHORT_PASS {
+            let (pass, _) = inspect(&shims_with(&self.jobs_dir, &self.volumes)?)?;
+            let started = Instant::now();
+            exporter.pass(output, &pass)?;
+            if started.elapsed() < short_pass {
                 break;
             }
         }
-        Ok((exporter, earlier))
-    }
-
-    fn snapshot(&self, output: &mut dyn Write) -> io::Result<()> {
-        let (mut exporter, mut mapped) = self.copy_live(output)?;
-        let dir = self.jobs_dir.join(VOLUMES_DIR);
-        let path = dir.join(format!("{SPOOL_FILE}.{:?}", std::thread::current().id()));
-        let mut spool = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&path)?;
-        fs::remove_file(path)?;
-        let (shims, started) = (shims_with(&self.jobs_dir, &self.volumes)?, Instant::now());
-        let deadline = started + PAUSE_MAX;
-        let copied = Pause::new(&shims, deadline).and_then(|pause| {
-            mapped.extend(mapped_inodes(&shims)?);
-            let pass =
-                Pass { mapped, is_last: true, deadline: (!shims.is_empty()).then_some(deadline) };
-            let mut spool = BufWriter::new(WithinReserve::new(&spool, &dir));
-            exporter.pass(&mut spool, &pass)?;
-            spool.flush()?;
-            let is_quiet = pause.covers(&shims_with(&self.jobs_dir, &self.volumes)?);
-            if is_quiet {
-                Ok(())
-            } else {
-                Err(io::Error::other(
-                    "a task or a command started or stopped in it during the pause: try again",
-                ))
-            }
-        });
-        let took_ms = started.elapsed().as_millis() as u64;
-        tracing::info!(file = %self.dirs().next().unwrap_or_default().display(), took_ms, "paused the tasks of a volume for a backup");
-        copied.map_err(|e| match e.kind() {
-            ErrorKind::TimedOut => io::Error::other(format!(
-                "too much of it changes to be copied within a pause of {} s: give its service a dump command",
-                PAUSE_MAX.as_secs()
-            )),
-            _ => e,
-        })?;
-        spool.rewind()?;
-        io::copy(&mut spool, output)?;
-        exporter.finish(output)
+        Ok(())
     }
 
     fn send(&self, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
-        let (mut exporter, mapped) = self.copy_live(output)?;
+        let mut exporter = Exporter::new(self.entries(DATA_DIR));
+        self.copy_live(&mut exporter, SHORT_PASS, output)?;
         exporter.checkpoint(output)?;
         io::copy(input, &mut io::sink())?;
         let deadline = Instant::now() + UNLOCK_TIMEOUT;
@@ -262,8 +231,8 @@ impl Transfer {
                 locks => break locks?,
             }
         };
-        exporter.pass(output, &Pass { mapped, is_last: true, deadline: None })?;
-        exporter.finish(output)
+        exporter.pass(output, &Pass { is_last: true, ..Pass::default() })?;
+        exporter.finish(output).map(drop)
     }
 
     fn receive(&self, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {

@@ -100,6 +100,21 @@ pub struct VolumeRequest {
     /// secrets, and must not act on the original's node of the same name.
     pub started_ms: u64,
     pub volumes: Vec<crate::VolumeId>,
+    /// For a snapshot: the node answers [`INCREMENTAL_GREETING`], and reads the index of an earlier copy.
+    /// It then sends the changes, the new index and a [`PauseReport`]. An older node ignores this field,
+    /// and sends all files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incremental: bool,
+}
+
+/// The first output of a node that makes an incremental snapshot.
+pub const INCREMENTAL_GREETING: &[u8] = b"synod update 1\n";
+
+/// The last output of an incremental snapshot.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct PauseReport {
+    /// Set if the pause was near its limit.
+    pub warning: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]

@@ -12,6 +12,7 @@
 mod callers;
 mod detached;
 mod group_guard;
+mod open_files;
 mod pause;
 pub mod process_tree;
 mod program;
@@ -23,7 +24,8 @@ pub mod sockets;
 pub use callers::{CallerSlot, Callers};
 pub use detached::Detached;
 pub use group_guard::GroupGuard;
-pub use pause::{Pause, mapped_inodes};
+pub use open_files::OpenFiles;
+pub use pause::Pause;
 pub use program::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, Program, Tracking, exit_code_of,
 };

@@ -80,31 +80,6 @@ impl Drop for Pause {
     }
 }
 
-/// Returns the inodes of the files that descendants of `roots` have mapped shared and writable.
-pub fn mapped_inodes(roots: &[Pid]) -> io::Result<BTreeSet<u64>> {
-    let mut inodes = BTreeSet::new();
-    for process in descendants_of_all(roots) {
-        match std::fs::read(format!("/proc/{}/maps", process.pid.as_raw_pid())) {
-            Ok(maps) => {
-                inodes.extend(String::from_utf8_lossy(&maps).lines().filter_map(written_inode))
-            }
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied && !process.is_stopped() => {
-                return Err(e);
-            }
-            // The process has exited.
-            Err(_) => {}
-        }
-    }
-    Ok(inodes)
-}
-
-/// Parses a line of the form `RANGE PERMISSIONS OFFSET DEVICE INODE PATH`.
-fn written_inode(line: &str) -> Option<u64> {
-    let mut fields = line.split_whitespace();
-    let permissions = fields.nth(1)?;
-    fields.nth(2)?.parse().ok().filter(|_| permissions.contains('w') && permissions.ends_with('s'))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,13 +114,5 @@ mod tests {
         kill_process(Pid::from_raw(child.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
         shell.wait().unwrap();
         assert!(!pause.covers(&roots));
-    }
-
-    #[test]
-    fn only_shared_writable_mappings_count() {
-        let line =
-            |permissions: &str| format!("7f00-7f01 {permissions} 00000000 fe:00 42   /data/a b");
-        let inodes = ["rw-s", "r--s", "rw-p"].map(|permissions| written_inode(&line(permissions)));
-        assert_eq!(inodes, [Some(42), None, None]);
     }
 }

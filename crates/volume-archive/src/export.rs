@@ -1,87 +1,303 @@
-//! Reads directories, and sends what differs from the previous pass.
+//! Runs the passes of a copy, and decides where each must look.
+//!
+//! **Invariants**
+//! - A pass skips a path only if the kernel reported no change to it, and no process could have written
+//!   to it unreported. Without complete reports, it visits every path.
+//! - A visit skips a file's contents only if its `ctime` is the same as at the last read, and no write
+//!   with that `ctime` could still have followed that read ([`Pass::settles`]).
 
-use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record, at_path};
-use crate::{os, xattrs};
-use rustix::fs::{self, Dir, SeekFrom};
-use rustix::io::Errno;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use crate::format::{Encoder, Record};
+use crate::index::{FileId, Index, Tree};
+use crate::kernel::{self, Changes, Watcher};
+use crate::walk::{Cloned, Scope, Sender, Walk};
+use rustix::time::{ClockId, clock_gettime};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
-use xxhash_rust::xxh3::xxh3_128;
 
-/// Maximum number of entries in a volume. Each takes about 200 bytes of memory.
-const ENTRIES_MAX: usize = 5_000_000;
-const PATH_MAX: usize = 4_096;
-const DEPTH_MAX: usize = 256;
+pub(crate) const SECOND_NS: i64 = 1_000_000_000;
 /// File times are coarse, so a file that changed shortly before a pass can change again unnoticed.
-const TIME_MARGIN_S: i64 = 2;
-static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+pub(crate) const TICK_MARGIN_NS: i64 = 2 * SECOND_NS;
+/// A write sets the file's times when it begins, and a large or asynchronous one ends later.
+const WRITE_MARGIN_NS: i64 = 10 * SECOND_NS;
+/// A page that is made writable again changes no time until the kernel has written it back.
+const WRITEBACK_MARGIN_NS: i64 = 60 * SECOND_NS;
+/// A clock that is set back further could give a new change the time of an old one.
+const CLOCK_STEP_MAX_NS: i64 = SECOND_NS / 2;
 
-/// The settings of one pass.
-#[derive(Default)]
+/// The settings of one pass, and what the writers had open when it began. Files are given by their
+/// inode numbers.
+#[derive(Clone)]
 pub struct Pass {
-    /// The inodes that a process has mapped for writing, now or when the previous pass began. Writes
-    /// through a mapping need not change a file's times.
+    /// A time before the writers were inspected.
+    pub began: SystemTime,
+    /// The files that are mapped for writing. Such writes need not change a file's times.
     pub mapped: BTreeSet<u64>,
+    /// The files with a read-only mapping that could be made writable.
+    pub protected: BTreeSet<u64>,
+    /// The files that are open for writing.
+    pub open: BTreeSet<u64>,
+    /// Whether a writer uses AIO or io_uring, whose writes the kernel need not report.
+    pub is_async: bool,
+    /// Whether more files may be open than those in `open`.
+    pub has_unlisted: bool,
     /// Whether the writers are paused or stopped. An entry that vanishes is then an error.
     pub is_last: bool,
-    /// The time at which the pass fails with [`ErrorKind::TimedOut`].
+    /// The time at which the pass fails with [`io::ErrorKind::TimedOut`].
     pub deadline: Option<Instant>,
 }
 
-/// An entry as the receiver has it.
-struct Sent {
-    inode: u64,
-    /// Its `ctime`, unless that proves nothing.
-    changed: Option<(i64, i64)>,
-    /// For a file that was sent with its contents: the offset and hash of each block with data.
-    blocks: Option<Vec<(u64, u128)>>,
+impl Default for Pass {
+    fn default() -> Pass {
+        Pass {
+            began: SystemTime::now(),
+            mapped: BTreeSet::new(),
+            protected: BTreeSet::new(),
+            open: BTreeSet::new(),
+            is_async: false,
+            has_unlisted: false,
+            is_last: false,
+            deadline: None,
+        }
+    }
 }
 
-struct Volume {
+fn unix_ns(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as i64
+}
+
+impl Pass {
+    /// Returns whether a file that this pass reads can change later only by getting another `ctime`, or
+    /// with a report from the kernel.
+    pub(crate) fn settles(&self, number: u64, changed_ns: i64, is_watched: bool) -> bool {
+        let may_be_open = self.has_unlisted || self.open.contains(&number);
+        let margin_ns = if self.protected.contains(&number) {
+            WRITEBACK_MARGIN_NS
+        } else if may_be_open && (self.is_async || !is_watched) {
+            WRITE_MARGIN_NS
+        } else {
+            TICK_MARGIN_NS
+        };
+        !self.mapped.contains(&number) && changed_ns < unix_ns(self.began) - margin_ns
+    }
+
+    fn in_use(&self) -> impl Iterator<Item = &u64> {
+        self.mapped.iter().chain(&self.protected).chain(&self.open)
+    }
+}
+
+/// The work of one pass.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Effort {
+    /// The number of entries that it visited.
+    pub entries: u64,
+    pub read_bytes: u64,
+    /// The length and the path of the largest file that it began to read.
+    pub largest: (u64, String),
+}
+
+pub(crate) struct Volume {
     name: String,
     dir: PathBuf,
-    sent: HashMap<Vec<u8>, Sent>,
+    pub tree: Tree,
+    pub watcher: Option<Watcher>,
+    /// The busy files that the latest pass left to a later one.
+    pub postponed: BTreeSet<u64>,
+    /// When this stream last began to read each large file.
+    pub read_at: BTreeMap<FileId, Instant>,
+    pub clones: Vec<Cloned>,
+}
+
+impl Volume {
+    /// Keeps the times in an earlier copy's index only if they are of this very directory. A crash can
+    /// lose a write and keep its time, or the reverse, so they do not outlast a boot either.
+    fn check_origin(&mut self, root: &File) -> io::Result<()> {
+        let (metadata, dir) = (root.metadata()?, self.dir.display());
+        let boot = kernel::boot_id().filter(|_| kernel::has_reliable_times(root));
+        let origin = boot.map(|boot| format!("{boot} {} {} {dir}", metadata.dev(), metadata.ino()));
+        if origin.as_ref().is_none_or(|origin| origin.as_bytes() != self.tree.origin) {
+            self.tree.forget_identities();
+        }
+        self.tree.origin = origin.unwrap_or_default().into();
+        let mounted = self.tree.inodes.iter_mut().filter(|(id, _)| id.1 != metadata.dev());
+        mounted.for_each(|(_, inode)| inode.changed_ns = None);
+        Ok(())
+    }
+
+    fn check_clock(&mut self) {
+        let monotonic = clock_gettime(ClockId::Monotonic);
+        let offset_ns =
+            unix_ns(SystemTime::now()) - monotonic.tv_sec * SECOND_NS - monotonic.tv_nsec;
+        let step_ns = offset_ns.saturating_sub(self.tree.clock_offset_ns);
+        if step_ns < -CLOCK_STEP_MAX_NS {
+            self.tree.inodes.values_mut().for_each(|inode| inode.changed_ns = None);
+        }
+        // Small steps add up, and an index that stays the same is not stored again.
+        if step_ns.saturating_abs() > CLOCK_STEP_MAX_NS {
+            self.tree.clock_offset_ns = offset_ns;
+        }
+    }
+
+    /// Marks the files that a pass must read whatever their times, and returns the paths to visit.
+    fn plan(&mut self, pass: &Pass, earlier: Option<&Pass>) -> Scope {
+        let (tree, postponed) = (&mut self.tree, std::mem::take(&mut self.postponed));
+        let changes = self.watcher.as_mut().and_then(Watcher::take);
+        for number in changes.iter().flat_map(|changes| &changes.written).chain(&pass.mapped) {
+            tree.numbered(*number).for_each(|inode| inode.changed_ns = None);
+        }
+        let Some(earlier) = earlier else { return Scope::everything() };
+        let Some(Changes { written, touched, names }) = changes else {
+            // The earlier pass may have relied on the reports that are lost.
+            for (id, inode) in &mut tree.inodes {
+                inode.changed_ns.take_if(|time| !earlier.settles(id.0, *time, false));
+            }
+            return Scope::everything();
+        };
+        if pass.has_unlisted || earlier.has_unlisted {
+            return Scope::everything();
+        }
+        let mut scope = Scope::default();
+        let reported = written.iter().chain(&touched).chain(&postponed);
+        for number in reported.chain(pass.in_use()).chain(earlier.in_use()) {
+            for path in tree.numbered(*number).flat_map(|inode| &inode.paths) {
+                scope.include(path);
+            }
+        }
+        for (dir, name) in &names {
+            for path in tree.numbered(*dir).flat_map(|inode| &inode.paths) {
+                *scope.include(path).include(name) = Scope::everything();
+            }
+        }
+        scope
+    }
+
+    fn describe(&self, error: io::Error) -> io::Error {
+        io::Error::new(error.kind(), format!("volume {}: {error}", self.name))
+    }
 }
 
 /// Writes one stream.
 pub struct Exporter {
     volumes: Vec<Volume>,
     encoder: Encoder,
+    seed: u64,
+    /// The number of passes that have begun.
+    passes: u32,
+    earlier: Option<Pass>,
+    effort: Effort,
+    clone_dir: Option<File>,
 }
 
 impl Exporter {
     /// Begins a stream of these directories, each with its volume's name.
     pub fn new(volumes: impl IntoIterator<Item = (String, PathBuf)>) -> Exporter {
-        let volume = |(name, dir)| Volume { name, dir, sent: HashMap::new() };
-        Exporter { volumes: volumes.into_iter().map(volume).collect(), encoder: Encoder::default() }
+        Exporter::since(Index::empty(), volumes)
+    }
+
+    /// Begins a stream for a receiver that has the copy with this index, which may be of other directories.
+    pub fn since(
+        mut index: Index,
+        volumes: impl IntoIterator<Item = (String, PathBuf)>,
+    ) -> Exporter {
+        let volume = |(name, dir): (String, PathBuf)| Volume {
+            tree: index.trees.remove(name.as_bytes()).unwrap_or_default(),
+            name,
+            dir,
+            watcher: None,
+            postponed: BTreeSet::new(),
+            read_at: BTreeMap::new(),
+            clones: Vec::new(),
+        };
+        Exporter {
+            volumes: volumes.into_iter().map(volume).collect(),
+            encoder: Encoder::default(),
+            seed: index.seed,
+            passes: 0,
+            earlier: None,
+            effort: Effort::default(),
+            clone_dir: None,
+        }
+    }
+
+    /// Asks the kernel to report changes, and returns whether it will. Each [`Pass`] must then list the
+    /// writers' files.
+    pub fn watch(&mut self) -> bool {
+        // Nothing is known about the time since an earlier pass.
+        self.earlier = None;
+        for volume in &mut self.volumes {
+            volume.watcher = File::open(&volume.dir).and_then(Watcher::new).ok();
+        }
+        self.volumes.iter().all(|volume| volume.watcher.is_some())
+    }
+
+    /// Leaves large, busy files to the last pass. If the file system can, that pass only clones them into
+    /// unnamed files in `clone_dir`, which [`Exporter::send_clones`] reads.
+    pub fn postpone_busy_files(&mut self, clone_dir: File) {
+        self.clone_dir = Some(clone_dir);
     }
 
     /// Sends the changes since the previous pass. After an error, the stream cannot go on.
     pub fn pass(&mut self, out: &mut dyn Write, pass: &Pass) -> io::Result<()> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.pass_at(out, pass, now.as_secs() as i64 - TIME_MARGIN_S)
+        (self.passes, self.effort) = (self.passes + 1, Effort::default());
+        let earlier = self.earlier.replace(pass.clone());
+        let check = &mut || match pass.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            true => Err(io::ErrorKind::TimedOut.into()),
+            false => Ok(()),
+        };
+        let (encoder, effort) = (&mut self.encoder, &mut self.effort);
+        let mut sender = Sender { encoder, out, seed: self.seed, effort, check };
+        for volume in &mut self.volumes {
+            sender.send(&Record::Volume(volume.name.clone().into()))?;
+            let walked = File::open(&volume.dir).and_then(|root| {
+                if self.passes == 1 {
+                    volume.check_origin(&root)?;
+                }
+                volume.check_clock();
+                let scope = volume.plan(pass, earlier.as_ref());
+                Walk::new(&mut sender, volume, pass, self.passes, self.clone_dir.as_ref())
+                    .run(&root, &scope)
+            });
+            walked.map_err(|e| volume.describe(e))?;
+        }
+        Ok(())
     }
 
-    /// A file that has changed since the Unix time `recent_s` is read again by the next pass.
-    pub(crate) fn pass_at(
+    /// Returns the work of the latest pass, even if that has failed.
+    pub fn effort(&self) -> &Effort {
+        &self.effort
+    }
+
+    /// Returns whether the kernel has reported a write to the volumes since the previous call, or since
+    /// the latest pass began.
+    pub fn has_new_writes(&mut self) -> bool {
+        let mut is_written = false;
+        for Volume { watcher, tree, .. } in &mut self.volumes {
+            let numbers = watcher.as_mut().map(Watcher::poll).unwrap_or_default();
+            is_written |= numbers.iter().any(|number| tree.numbered(*number).next().is_some());
+        }
+        is_written
+    }
+
+    /// Sends the files that the last pass has cloned. The writers may run meanwhile. Their writes take
+    /// additional space while a clone exists, so `check` is called before each block, and can end the copy.
+    pub fn send_clones(
         &mut self,
         out: &mut dyn Write,
-        pass: &Pass,
-        recent_s: i64,
+        check: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        for Volume { name, dir, sent } in &mut self.volumes {
-            let (encoder, previous, links) =
-                (&mut self.encoder, std::mem::take(sent), HashMap::new());
-            let mut walk = Walk { encoder, out, pass, recent_s, previous, sent, links };
-            walk.send(&Record::Volume(name.clone().into()))?;
-            let walked = File::open(&*dir).and_then(|root| walk.visit(&root, Vec::new(), 0));
-            walked.map_err(|e| io::Error::new(e.kind(), format!("volume {name}: {e}")))?;
-            let removed: BTreeSet<Vec<u8>> = walk.previous.drain().map(|(path, _)| path).collect();
-            removed.into_iter().try_for_each(|path| walk.send(&Record::Remove(path)))?;
+        let (encoder, effort) = (&mut self.encoder, &mut Effort::default());
+        let mut sender = Sender { encoder, out, seed: self.seed, effort, check };
+        for volume in self.volumes.iter_mut().filter(|volume| !volume.clones.is_empty()) {
+            sender.send(&Record::Volume(volume.name.clone().into()))?;
+            for Cloned { id, file, length } in std::mem::take(&mut volume.clones) {
+                let inode = volume.tree.inodes.get_mut(&id);
+                let inode = inode.ok_or_else(|| io::Error::other("it changed during the pause"));
+                let sent = inode.and_then(|inode| sender.send_file(inode, &file, length, false));
+                sent.map_err(|e| volume.describe(e))?;
+            }
         }
         Ok(())
     }
@@ -92,158 +308,14 @@ impl Exporter {
         out.flush()
     }
 
-    /// Ends the stream.
-    pub fn finish(mut self, out: &mut dyn Write) -> io::Result<()> {
+    /// Ends the stream, and returns the index of what its receiver then has.
+    pub fn finish(mut self, out: &mut dyn Write) -> io::Result<Index> {
+        if self.volumes.iter().any(|v| !v.postponed.is_empty() || !v.clones.is_empty()) {
+            return Err(io::Error::other("the busy files have not been copied"));
+        }
         self.encoder.write(out, &Record::End)?;
-        out.flush()
-    }
-}
-
-/// One pass over one volume.
-struct Walk<'a, 'b> {
-    encoder: &'a mut Encoder,
-    out: &'a mut (dyn Write + 'b),
-    pass: &'a Pass,
-    recent_s: i64,
-    /// The entries of the previous pass that this one has not met yet.
-    previous: HashMap<Vec<u8>, Sent>,
-    sent: &'a mut HashMap<Vec<u8>, Sent>,
-    /// The first path of each file that has several, by device and inode.
-    links: HashMap<(u64, u64), Vec<u8>>,
-}
-
-fn reopen(handle: &File) -> io::Result<File> {
-    File::open(os::path_of(handle)?)
-}
-
-/// Reads until the buffer is full or the file ends.
-fn read_block(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-    let (mut block, mut filled) = (vec![0; length], 0);
-    while let count @ 1.. = file.read_at(&mut block[filled..], offset + filled as u64)? {
-        filled += count;
-    }
-    block.truncate(filled);
-    Ok(block)
-}
-
-impl Walk<'_, '_> {
-    fn send(&mut self, record: &Record) -> io::Result<()> {
-        self.encoder.write(self.out, record)
-    }
-
-    fn check_deadline(&self) -> io::Result<()> {
-        match self.pass.deadline.is_some_and(|deadline| Instant::now() > deadline) {
-            true => Err(ErrorKind::TimedOut.into()),
-            false => Ok(()),
-        }
-    }
-
-    /// Sends an entry and everything below it. `handle` may have been opened with `O_PATH`.
-    fn visit(&mut self, handle: &File, path: Vec<u8>, depth: usize) -> io::Result<()> {
-        self.check_deadline()?;
-        if self.sent.len() >= ENTRIES_MAX || path.len() > PATH_MAX || depth > DEPTH_MAX {
-            return Err(io::Error::other(format!(
-                "it exceeds {ENTRIES_MAX} files, {DEPTH_MAX} levels or {PATH_MAX} bytes in a path"
-            )));
-        }
-        let metadata = handle.metadata()?;
-        if metadata.file_type().is_socket() {
-            return Ok(());
-        }
-        let sent = self.send_entry(handle, &metadata, &path).map_err(|e| at_path(&path, e))?;
-        self.sent.insert(path.clone(), sent);
-        if !metadata.is_dir() {
-            return Ok(());
-        }
-        let dir = reopen(handle).map_err(|e| at_path(&path, e))?;
-        let name =
-            |entry: rustix::io::Result<fs::DirEntry>| Ok(entry?.file_name().to_bytes().to_vec());
-        // A stable order lets a backup recognize the unchanged parts of the stream.
-        let names: BTreeSet<Vec<u8>> = Dir::new(dir)?.map(name).collect::<io::Result<_>>()?;
-        for name in names.iter().filter(|name| *name != b"." && *name != b"..") {
-            let child =
-                if path.is_empty() { name.clone() } else { [&path[..], b"/", name].concat() };
-            match os::open_entry(handle, name) {
-                Ok(Some(handle)) => self.visit(&handle, child, depth + 1)?,
-                Ok(None) => {}
-                Err(Errno::NOENT) if !self.pass.is_last => {}
-                Err(e) => return Err(at_path(&child, e.into())),
-            }
-        }
-        Ok(())
-    }
-
-    fn send_entry(&mut self, handle: &File, metadata: &Metadata, path: &[u8]) -> io::Result<Sent> {
-        let (inode, previous) = (metadata.ino(), self.previous.remove(path));
-        let changed =
-            Some((metadata.ctime(), metadata.ctime_nsec())).filter(|t| t.0 < self.recent_s);
-        if !metadata.is_dir() && metadata.nlink() > 1 {
-            let first = self.links.entry((metadata.dev(), inode)).or_insert_with(|| path.into());
-            // Each pass renews the links, because the receiver may have replaced their file.
-            if first != path {
-                let link = Record::Link(path.into(), first.clone());
-                return self.send(&link).map(|()| Sent { inode, changed: None, blocks: None });
-            }
-        }
-        let old_blocks = match previous {
-            Some(sent)
-                if changed.is_some()
-                    && (sent.inode, sent.changed) == (inode, changed)
-                    && !self.pass.mapped.contains(&inode) =>
-            {
-                return Ok(sent);
-            }
-            previous => previous.and_then(|sent| sent.blocks).filter(|_| metadata.is_file()),
-        };
-        let file = metadata.is_file().then(|| reopen(handle)).transpose()?;
-        let target = metadata.is_symlink().then(|| os::link_target(handle)).transpose()?;
-        let attributes = Attributes {
-            mode: metadata.mode(),
-            uid: metadata.uid(),
-            gid: metadata.gid(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            device: metadata.rdev(),
-            target: target.map(|target| target.into_bytes()).unwrap_or_default(),
-            xattrs: if metadata.is_symlink() { Vec::new() } else { xattrs::read(handle)? },
-        };
-        let record = if old_blocks.is_some() { Record::Patch } else { Record::Entry };
-        self.send(&record(path.into(), attributes))?;
-        let blocks = file
-            .map(|file| self.send_blocks(&file, metadata.len(), old_blocks.unwrap_or_default()));
-        Ok(Sent { inode, changed, blocks: blocks.transpose()? })
-    }
-
-    /// Sends the blocks of a file that differ from the receiver's, and returns the new hashes.
-    fn send_blocks(
-        &mut self,
-        file: &File,
-        length: u64,
-        old: Vec<(u64, u128)>,
-    ) -> io::Result<Vec<(u64, u128)>> {
-        let (mut old, mut blocks, mut offset) = (BTreeMap::from_iter(old), Vec::new(), 0);
-        let length_at = |offset: u64| (length - offset).min(BLOCK_BYTES as u64) as usize;
-        while offset < length {
-            self.check_deadline()?;
-            // A sparse file may have terabytes of holes.
-            offset = match fs::seek(file, SeekFrom::Data(offset)) {
-                Ok(data) if data < length => data - data % BLOCK_BYTES as u64,
-                Ok(_) | Err(Errno::NXIO) => break,
-                Err(_) => offset,
-            };
-            let mut block = read_block(file, offset, length_at(offset))?;
-            block.resize(length_at(offset), 0);
-            if block != ZEROS[..block.len()] {
-                let hash = xxh3_128(&block);
-                blocks.push((offset, hash));
-                if old.remove(&offset) != Some(hash) {
-                    self.send(&Record::Data(offset, block))?;
-                }
-            }
-            offset += BLOCK_BYTES as u64;
-        }
-        for offset in old.into_keys().filter(|offset| *offset < length) {
-            self.send(&Record::Data(offset, ZEROS[..length_at(offset)].into()))?;
-        }
-        self.send(&Record::Close(length)).map(|()| blocks)
+        out.flush()?;
+        let trees = self.volumes.into_iter().map(|volume| (volume.name.into(), volume.tree));
+        Ok(Index { seed: self.seed, trees: trees.collect() })
     }
 }

@@ -8,6 +8,7 @@ const MAGIC: &[u8] = b"synod volume 1\n";
 /// The unit in which files are compared and sent, and the limit for all other byte strings.
 pub(crate) const BLOCK_BYTES: usize = 256 << 10;
 pub(crate) const XATTRS_MAX: u64 = 1_024;
+pub(crate) static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// The metadata of a directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -50,26 +51,46 @@ pub(crate) fn damaged(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("the copy of the volume is damaged: {reason}"))
 }
 
-/// Writes one stream, whose parts may go to different writers.
-#[derive(Default)]
+/// Writes one stream, index or list of packs, whose parts may go to different writers.
 pub(crate) struct Encoder {
     checksum: Xxh3Default,
-    has_started: bool,
     buffer: Vec<u8>,
 }
 
+impl Default for Encoder {
+    fn default() -> Encoder {
+        Encoder::with_magic(MAGIC)
+    }
+}
+
 impl Encoder {
-    fn number(&mut self, number: u64) -> &mut Encoder {
+    pub fn with_magic(magic: &[u8]) -> Encoder {
+        Encoder { checksum: Xxh3Default::new(), buffer: magic.into() }
+    }
+
+    pub fn number(&mut self, number: u64) -> &mut Encoder {
         self.buffer.extend_from_slice(&number.to_le_bytes());
         self
     }
 
-    fn bytes(&mut self, bytes: &[u8]) -> &mut Encoder {
+    pub fn hash(&mut self, hash: u128) -> &mut Encoder {
+        self.number(hash as u64).number((hash >> 64) as u64)
+    }
+
+    pub fn list<T>(
+        &mut self,
+        items: &[T],
+        item: impl for<'a> Fn(&'a mut Encoder, &T) -> &'a mut Encoder,
+    ) {
+        items.iter().fold(self.number(items.len() as u64), item);
+    }
+
+    pub fn bytes(&mut self, bytes: &[u8]) -> &mut Encoder {
         self.number(bytes.len() as u64).buffer.extend_from_slice(bytes);
         self
     }
 
-    fn attributes(&mut self, attributes: &Attributes) -> &mut Encoder {
+    pub fn attributes(&mut self, attributes: &Attributes) -> &mut Encoder {
         let Attributes { mode, uid, gid, modified, device, target, xattrs } = attributes;
         self.number((*mode).into()).number((*uid).into()).number((*gid).into());
         self.number(modified.0 as u64).number(modified.1 as u64).number(*device);
@@ -78,12 +99,8 @@ impl Encoder {
     }
 
     pub fn write(&mut self, out: &mut dyn Write, record: &Record) -> io::Result<()> {
-        self.buffer.clear();
-        if !std::mem::replace(&mut self.has_started, true) {
-            self.buffer.extend_from_slice(MAGIC);
-        }
         match record {
-            Record::End => self.number(0),
+            Record::End => return self.number(0).end(out),
             Record::Volume(name) => self.number(1).bytes(name),
             Record::Entry(path, attributes) => self.number(2).bytes(path).attributes(attributes),
             Record::Patch(path, attributes) => self.number(3).bytes(path).attributes(attributes),
@@ -93,11 +110,19 @@ impl Encoder {
             Record::Remove(path) => self.number(7).bytes(path),
             Record::Checkpoint => self.number(8),
         };
+        self.send(out)
+    }
+
+    /// Writes the fields that were added since the previous call.
+    pub fn send(&mut self, out: &mut dyn Write) -> io::Result<()> {
         self.checksum.update(&self.buffer);
-        if *record == Record::End {
-            self.number(self.checksum.digest());
-        }
-        out.write_all(&self.buffer)
+        out.write_all(&self.buffer).map(|()| self.buffer.clear())
+    }
+
+    /// Writes the remaining fields and the checksum.
+    pub fn end(&mut self, out: &mut dyn Write) -> io::Result<()> {
+        self.send(out)?;
+        out.write_all(&self.checksum.digest().to_le_bytes())
     }
 }
 
@@ -108,10 +133,14 @@ pub(crate) struct Decoder<R> {
 
 impl<R: Read> Decoder<R> {
     pub fn new(input: R) -> io::Result<Decoder<R>> {
+        Decoder::with_magic(input, MAGIC)
+    }
+
+    pub fn with_magic(input: R, expected: &[u8]) -> io::Result<Decoder<R>> {
         let (mut decoder, mut magic) =
-            (Decoder { input, checksum: Xxh3Default::new() }, [0; MAGIC.len()]);
+            (Decoder { input, checksum: Xxh3Default::new() }, vec![0; expected.len()]);
         decoder.fill(&mut magic)?;
-        if magic == MAGIC { Ok(decoder) } else { Err(damaged("unknown format")) }
+        if magic == expected { Ok(decoder) } else { Err(damaged("unknown format")) }
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<()> {
@@ -123,21 +152,45 @@ impl<R: Read> Decoder<R> {
         Ok(())
     }
 
-    fn number(&mut self) -> io::Result<u64> {
+    pub fn number(&mut self) -> io::Result<u64> {
         let mut bytes = [0; 8];
         self.fill(&mut bytes).map(|()| u64::from_le_bytes(bytes))
     }
 
-    fn at_most(&mut self, max: u64) -> io::Result<u64> {
+    pub fn hash(&mut self) -> io::Result<u128> {
+        let mut bytes = [0; 16];
+        self.fill(&mut bytes).map(|()| u128::from_le_bytes(bytes))
+    }
+
+    /// Reads a count and that many items. Memory grows only with the input that has arrived.
+    pub fn list<T>(&mut self, item: impl Fn(&mut Self) -> io::Result<T>) -> io::Result<Vec<T>> {
+        let count = self.number()?;
+        let mut items = Vec::with_capacity(count.min(16) as usize);
+        for _ in 0..count {
+            items.push(item(self)?);
+        }
+        Ok(items)
+    }
+
+    /// Reads and compares the checksum.
+    pub fn end(&mut self) -> io::Result<()> {
+        if self.checksum.digest() == self.number()? {
+            Ok(())
+        } else {
+            Err(damaged("wrong checksum"))
+        }
+    }
+
+    pub fn at_most(&mut self, max: u64) -> io::Result<u64> {
         Some(self.number()?).filter(|n| *n <= max).ok_or_else(|| damaged("a number is too large"))
     }
 
-    fn bytes(&mut self) -> io::Result<Vec<u8>> {
+    pub fn bytes(&mut self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.at_most(BLOCK_BYTES as u64)? as usize];
         self.fill(&mut bytes).map(|()| bytes)
     }
 
-    fn attributes(&mut self) -> io::Result<Attributes> {
+    pub fn attributes(&mut self) -> io::Result<Attributes> {
         // The highest ID means "unchanged" to the kernel.
         let mut id = || self.at_most(u64::from(u32::MAX) - 1).map(|number| number as u32);
         let (mode, uid, gid) = (id()?, id()?, id()?);
@@ -150,8 +203,7 @@ impl<R: Read> Decoder<R> {
 
     pub fn read(&mut self) -> io::Result<Record> {
         Ok(match self.number()? {
-            0 if self.checksum.digest() == self.number()? => Record::End,
-            0 => return Err(damaged("wrong checksum")),
+            0 => self.end().map(|()| Record::End)?,
             1 => Record::Volume(self.bytes()?),
             2 => Record::Entry(self.bytes()?, self.attributes()?),
             3 => Record::Patch(self.bytes()?, self.attributes()?),

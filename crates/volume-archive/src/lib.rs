@@ -2,7 +2,8 @@
 //!
 //! A copy takes several *passes*. The first sends everything, and each later one only what has changed
 //! since the one before. Only the last pass needs the writers to be paused or stopped, and the result
-//! is the directories' state during that pass.
+//! is the directories' state during that pass. A copy ends with an [`Index`], and a later copy that begins
+//! with that index neither reads nor sends the unchanged files. A [`Catalog`] keeps such copies in packs.
 //!
 //! **Invariants**
 //! - No symbolic link is followed, whatever a program does to a directory meanwhile, and whatever a
@@ -15,13 +16,23 @@ pub mod copy;
 mod export;
 mod extract;
 mod format;
+mod index;
+mod kernel;
 mod os;
+mod packs;
+mod pause;
 pub mod tar_reader;
 mod tarball;
 #[cfg(test)]
 mod tests;
+mod unpack;
+mod walk;
 mod xattrs;
 
-pub use export::{Exporter, Pass};
+pub use export::{Effort, Exporter, Pass};
 pub use extract::extract;
+pub use index::Index;
+pub use packs::{Catalog, PackStore};
+pub use pause::PAUSE_MAX;
 pub use tarball::{Spooled, from_tar};
+pub use unpack::Unpacker;

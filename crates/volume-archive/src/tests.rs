@@ -1,5 +1,7 @@
 //! Whole streams, from one directory to another.
 
+mod incremental;
+
 use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record};
 use crate::{Exporter, Pass, Spooled, extract, from_tar};
 use rustix::fs::{CWD, FileType, Mode, XattrFlags, lremovexattr, lsetxattr, mknodat};
@@ -29,7 +31,10 @@ fn listing(root: &Path) -> BTreeMap<PathBuf, String> {
             (first, xxhash_rust::xxh3::xxh3_64(&fs::read(&real).unwrap()))
         });
         let (time, target) = (file.modified().unwrap(), fs::read_link(&real).ok());
-        found.insert(path, format!("{:o} {time:?} {target:?} {content:?}", file.mode()));
+        found.insert(
+            path,
+            format!("{:o} {} {time:?} {target:?} {content:?}", file.mode(), file.uid()),
+        );
     }
     found
 }
@@ -134,6 +139,9 @@ fn copy_equals_the_directory_at_the_last_pass() {
         let (source, rng, mut stream) = (tempdir().unwrap(), &mut Rng::new(seed), Vec::new());
         let (root, mut exporter) =
             (source.path(), Exporter::new([("data".into(), source.path().into())]));
+        if seed % 2 == 0 {
+            exporter.watch();
+        }
         for _ in 0..3 {
             (0..60).for_each(|_| drop(change(root, rng)));
             exporter
@@ -213,7 +221,9 @@ fn later_pass_sends_only_changed_blocks_and_rereads_mapped_files() {
     let mut exporter = Exporter::new([("data".into(), source.path().into())]);
     let mut bytes_of = |pass: Pass| {
         let mut stream = Vec::new();
-        exporter.pass_at(&mut stream, &pass, i64::MAX).unwrap();
+        exporter
+            .pass(&mut stream, &Pass { began: incremental::next_tick().began, ..pass })
+            .unwrap();
         stream.len()
     };
     assert_eq!(bytes_of(Pass::default()) / BLOCK_BYTES, 8);

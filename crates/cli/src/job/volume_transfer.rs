@@ -31,12 +31,29 @@ pub async fn start(
     connect: &ConnectArgs,
     view: &JobSnapshot,
     node: &str,
+    request: (VolumeOperation, Vec<VolumeId>),
+    input: mpsc::Receiver<Vec<u8>>,
+) -> CliResult<DuplexStream> {
+    start_with(connect, view, node, request, false, input).await
+}
+
+/// Like [`start`], and sets [`VolumeRequest::is_incremental`].
+pub async fn start_with(
+    connect: &ConnectArgs,
+    view: &JobSnapshot,
+    node: &str,
     (operation, volumes): (VolumeOperation, Vec<VolumeId>),
+    is_incremental: bool,
     input: mpsc::Receiver<Vec<u8>>,
 ) -> CliResult<DuplexStream> {
     let offer = &view.offers.get(node).ok_or_else(|| format!("node {node} is down"))?.record;
-    let request =
-        VolumeRequest { operation, node: node.into(), started_ms: offer.started_ms, volumes };
+    let request = VolumeRequest {
+        operation,
+        node: node.into(),
+        started_ms: offer.started_ms,
+        volumes,
+        is_incremental,
+    };
     start_session(connect, &offer.address, &request, input).await
 }
 

@@ -233,7 +233,11 @@ impl Site {
                 (DumpAction::Run(_), Some((id, &mut data))) => {
                     assert_eq!(data, self.expected, "the dump has other data than the service had");
                     dumped = Some((id, data));
-                    VolumeData::Dump(Dump { bytes: 700 + data.rows, chunks: Vec::new() })
+                    VolumeData::Dump(Dump {
+                        bytes: 700 + data.rows,
+                        chunks: Vec::new(),
+                        packed: None,
+                    })
                 }
                 (DumpAction::Skip(reason), _) => VolumeData::Skipped(reason),
                 _ => VolumeData::Failed("the dump failed".into()),

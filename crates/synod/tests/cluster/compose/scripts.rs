@@ -203,6 +203,11 @@ fn files_of_running_programs_are_backed_up_and_moved_intact() {
     run("data.copies", &[], &[crate::common::postgres::programs().display().to_string()]);
 }
 
+#[test]
+fn backups_read_only_changes_and_outlive_pruned_or_damaged_ones() {
+    run("data.increments", &[], &[]);
+}
+
 fn data(case: &str) {
     run("data.volumes", &["deb/busybox-static"], &[case.to_owned()]);
 }

@@ -1,0 +1,294 @@
+//! Copies that begin with the index of an earlier one. With `TMPDIR` on XFS or btrfs they use clones, and
+//! as root the kernel's reports.
+
+use super::*;
+use crate::export::{SECOND_NS, TICK_MARGIN_NS};
+use crate::{Catalog, Effort, PackStore, Unpacker, kernel};
+use std::os::fd::AsRawFd;
+use std::time::{Duration, UNIX_EPOCH};
+
+impl PackStore for Vec<Vec<u8>> {
+    fn add(&mut self, pack: Vec<u8>) -> io::Result<()> {
+        self.push(pack);
+        Ok(())
+    }
+
+    fn get(&mut self, position: usize) -> io::Result<Vec<u8>> {
+        Ok(self[position].clone())
+    }
+}
+
+/// The latest copy, without anything that only earlier ones need.
+#[derive(Default)]
+struct Stored {
+    catalog: Option<Vec<u8>>,
+    packs: Vec<Vec<u8>>,
+}
+
+impl Stored {
+    fn catalog(&mut self) -> Catalog {
+        let bytes = self.catalog.get_or_insert_with(|| encoded(&Catalog::empty()));
+        Catalog::read(&mut &bytes[..]).unwrap()
+    }
+
+    fn begin(&mut self, root: &Path) -> Exporter {
+        Exporter::since(self.catalog().index, [("data".into(), root.into())])
+    }
+
+    fn commit(&mut self, mut exporter: Exporter, mut stream: Vec<u8>) -> io::Result<()> {
+        exporter.send_clones(&mut stream, &mut || Ok(()))?;
+        exporter.finish(&mut stream)?.write(&mut stream)?;
+        let (catalog, kept) = self.catalog().update(&mut &stream[..], &mut self.packs)?;
+        self.packs = kept.iter().map(|at| std::mem::take(&mut self.packs[*at])).collect();
+        self.catalog = Some(encoded(&catalog));
+        Ok(())
+    }
+
+    /// Copies a quiet directory, checks the result, and returns the number of bytes that were read.
+    fn copy(&mut self, root: &Path, pass: Pass) -> u64 {
+        let (mut exporter, mut stream) = (self.begin(root), Vec::new());
+        exporter.pass(&mut stream, &Pass { is_last: true, ..pass }).unwrap();
+        let read_bytes = exporter.effort().read_bytes;
+        self.commit(exporter, stream).unwrap();
+        assert_eq!(listing(self.restore().path()), listing(root));
+        read_bytes
+    }
+
+    fn restore(&mut self) -> TempDir {
+        let (mut unpacker, mut stream) = (Unpacker::new(self.catalog()).unwrap(), Vec::new());
+        let mut unread = BTreeMap::from_iter(self.packs.iter().cloned().enumerate());
+        let mut read_once = |at| Ok(unread.remove(&at).expect("each pack is read once"));
+        while let Some(piece) = unpacker.next_piece(&mut read_once).unwrap() {
+            stream.extend(piece);
+        }
+        extracted(&stream).unwrap()
+    }
+}
+
+fn encoded(catalog: &Catalog) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    catalog.write(&mut bytes).unwrap();
+    bytes
+}
+
+/// Returns a pass that trusts all times before the file system's current tick.
+fn now() -> Pass {
+    let tick = tempfile::tempfile().unwrap().metadata().unwrap().modified().unwrap();
+    Pass { began: tick + Duration::from_nanos(TICK_MARGIN_NS as u64), ..Pass::default() }
+}
+
+/// Returns a pass that trusts the times of all changes so far.
+pub(super) fn next_tick() -> Pass {
+    let before = now().began;
+    std::iter::repeat_with(now).find(|pass| pass.began > before).unwrap()
+}
+
+/// A shared mapping of a file's first byte. It outlives its descriptor.
+struct Mapping {
+    byte: *mut u8,
+    number: u64,
+}
+
+#[allow(unsafe_code)]
+impl Mapping {
+    fn new(path: &Path) -> Mapping {
+        let mut options = File::options();
+        let file = options.create(true).truncate(false).read(true).write(true).open(path).unwrap();
+        if file.metadata().unwrap().len() == 0 {
+            file.set_len(2 * BLOCK_BYTES as u64).unwrap();
+        }
+        let (anywhere, access) = (std::ptr::null_mut(), libc::PROT_READ | libc::PROT_WRITE);
+        // SAFETY: the kernel chooses an unused address.
+        let byte =
+            unsafe { libc::mmap(anywhere, 1, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
+        assert_ne!(byte, libc::MAP_FAILED);
+        Mapping { byte: byte.cast(), number: file.metadata().unwrap().ino() }
+    }
+
+    fn write(&self, value: u8) {
+        // SAFETY: the byte is mapped, and no test truncates its file.
+        unsafe { self.byte.write_volatile(value) }
+    }
+}
+
+#[allow(unsafe_code)]
+impl Drop for Mapping {
+    fn drop(&mut self) {
+        // SAFETY: nothing else refers to the mapping.
+        unsafe { libc::munmap(self.byte.cast(), 1) };
+    }
+}
+
+/// Makes a few random changes, and returns the pass that could follow them.
+fn work(root: &Path, rng: &mut Rng, mapping: &mut Option<Mapping>) -> Pass {
+    let count = [0, 3, 40][rng.below(3) as usize];
+    (0..count).for_each(|_| drop(change(root, rng)));
+    if rng.below(3) == 0 {
+        let mapping = mapping.get_or_insert_with(|| Mapping::new(&root.join("mapped")));
+        mapping.write(rng.below(256) as u8);
+    }
+    mapping.take_if(|_| rng.below(3) == 0);
+    let pass = if rng.below(4) == 0 { next_tick() } else { now() };
+    Pass { mapped: mapping.iter().map(|mapping| mapping.number).collect(), ..pass }
+}
+
+#[test]
+fn every_copy_equals_the_directory_at_its_last_pass() {
+    synod_testkit::require_program("rsync", "apt-get install rsync");
+    for seed in 0..std::env::var("SEEDS").map_or(8, |count| count.parse().unwrap()) {
+        let (mut source, rng) = (tempdir().unwrap(), &mut Rng::new(seed));
+        let (mut stored, mut mapping) = (Stored::default(), None);
+        for round in 0..8 {
+            let root = source.path();
+            let (mut exporter, mut stream) = (stored.begin(root), Vec::new());
+            exporter.postpone_busy_files(File::open(std::env::temp_dir()).unwrap());
+            if rng.below(4) > 0 {
+                exporter.watch();
+            }
+            for _ in 0..rng.below(4) {
+                let pass = work(root, rng, &mut mapping);
+                exporter.pass(&mut Interfering { stream: &mut stream, root, rng }, &pass).unwrap();
+            }
+            let last = Pass { is_last: true, ..work(root, rng, &mut mapping) };
+            exporter.pass(&mut stream, &last).unwrap();
+            let expected = listing(root);
+            if round < 7 {
+                work(root, rng, &mut mapping);
+            }
+            stored.commit(exporter, stream).unwrap();
+            let copy = stored.restore();
+            assert_eq!(listing(copy.path()), expected, "seed {seed}, round {round}");
+            if round == 7 {
+                assert_eq!(differences(root, copy.path()), "", "seed {seed}");
+            } else if rng.below(8) == 0 {
+                (mapping, source) = (None, copy);
+            }
+        }
+    }
+}
+
+/// Returns a directory with 100 files of 10 bytes in `dir`.
+fn hundred_files() -> TempDir {
+    let source = tempdir().unwrap();
+    fs::create_dir(source.path().join("dir")).unwrap();
+    for number in 0..100 {
+        fs::write(source.path().join(format!("dir/{number}")), format!("{number:10}")).unwrap();
+    }
+    source
+}
+
+#[test]
+fn files_are_read_only_if_their_times_do_not_prove_them_unchanged() {
+    let (source, mut stored) = (hundred_files(), Stored::default());
+    let root = source.path();
+    let is_reliable = kernel::has_reliable_times(&File::open(root).unwrap());
+    let only = |bytes: u64| if is_reliable { bytes } else { 1_000 };
+    assert_eq!(stored.copy(root, next_tick()), 1_000);
+    assert_eq!(stored.copy(root, next_tick()), only(0));
+
+    fs::rename(root.join("dir"), root.join("renamed")).unwrap();
+    let file = File::options().write(true).open(root.join("renamed/7")).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"same time", 0).and_then(|()| file.set_modified(modified)).unwrap();
+    assert_eq!(stored.copy(root, next_tick()), only(10));
+
+    // Only the first write to a page sets the file's times.
+    let mapping = Mapping::new(&root.join("renamed/8"));
+    mapping.write(1);
+    stored.copy(root, Pass { mapped: [mapping.number].into(), ..next_tick() });
+    mapping.write(2);
+    drop(mapping);
+    assert_eq!(stored.copy(root, next_tick()), only(10));
+
+    let set_back: fn(&mut crate::index::Tree) = |tree| tree.clock_offset_ns += 60 * SECOND_NS;
+    for event in [set_back, |tree| tree.origin = "another boot".into()] {
+        let (mut catalog, packs) = (stored.catalog(), stored.packs.clone());
+        catalog.index.trees.values_mut().for_each(event);
+        stored.catalog = Some(encoded(&catalog));
+        assert_eq!(stored.copy(root, next_tick()), 1_000);
+        assert_eq!(stored.packs, packs);
+    }
+}
+
+#[test]
+fn time_is_trusted_only_when_no_write_can_still_have_it() {
+    let pass = Pass {
+        began: UNIX_EPOCH + Duration::from_secs(100),
+        open: [1].into(),
+        protected: [2].into(),
+        mapped: [3].into(),
+        ..Pass::default()
+    };
+    let least_ages = |pass: &Pass, is_watched| {
+        let settles = |number, age: i64| pass.settles(number, (100 - age) * SECOND_NS, is_watched);
+        [0, 1, 2, 3].map(|number| (-100..100).find(|age| settles(number, *age)))
+    };
+    assert_eq!(least_ages(&pass, true), [Some(3), Some(3), Some(61), None]);
+    assert_eq!(least_ages(&pass, false), [Some(3), Some(11), Some(61), None]);
+    let ring = Pass { is_async: true, has_unlisted: true, ..pass };
+    assert_eq!(least_ages(&ring, true), [Some(11), Some(11), Some(61), None]);
+}
+
+/// Runs `change` before the last pass of a watched copy, and checks the copy. Returns that pass's effort
+/// if the kernel reports changes.
+fn effort_after<T>(change: impl FnOnce(&Path, &mut Pass) -> T) -> Option<Effort> {
+    let (source, mut stream) = (hundred_files(), Vec::new());
+    let mut exporter = Exporter::new([("data".into(), source.path().into())]);
+    let is_watched = exporter.watch();
+    exporter.pass(&mut stream, &next_tick()).unwrap();
+    let mut last = Pass { is_last: true, ..now() };
+    let _open = change(&source.path().join("dir"), &mut last);
+    exporter.pass(&mut stream, &last).unwrap();
+    let effort = exporter.effort().clone();
+    exporter.finish(&mut stream).unwrap();
+    assert_eq!(listing(extracted(&stream).unwrap().path()), listing(source.path()));
+    is_watched.then_some(effort)
+}
+
+#[test]
+fn last_pass_visits_only_what_may_have_changed() {
+    let through_a_passing_link = effort_after(|dir, _| {
+        fs::hard_link(dir.join("1"), dir.join("link")).unwrap();
+        fs::write(dir.join("link"), "other data").unwrap();
+        fs::remove_file(dir.join("link")).unwrap();
+    });
+    let unreported = effort_after(|dir, pass| {
+        let mapping = Mapping::new(&dir.join("1"));
+        mapping.write(1);
+        pass.open.insert(mapping.number);
+        mapping
+    });
+    for effort in [through_a_passing_link, unreported].into_iter().flatten() {
+        assert_eq!((effort.entries, effort.read_bytes), (3, 10));
+    }
+}
+
+#[test]
+fn cost_of_a_restore_does_not_grow_with_the_number_of_copies() {
+    let (source, mut stored, rng) = (tempdir().unwrap(), Stored::default(), &mut Rng::new(1));
+    let mut write = |number: u64, count: u64| {
+        let content = rng.below(u64::MAX).to_le_bytes().repeat(1_000);
+        fs::write(source.path().join((number + rng.below(count)).to_string()), content).unwrap();
+    };
+    (0..50).for_each(|number| write(number, 1));
+    for _ in 0..60 {
+        write(0, 50);
+        let (mut exporter, mut stream) = (stored.begin(source.path()), Vec::new());
+        exporter.pass(&mut stream, &now()).unwrap();
+        stored.commit(exporter, stream).unwrap();
+        assert!(stored.packs.len() <= 10 && stored.catalog().pack_bytes() <= 500_000);
+    }
+    assert_eq!(listing(stored.restore().path()), listing(source.path()));
+}
+
+#[test]
+fn copy_that_lacks_a_block_is_refused() {
+    let (source, mut stored) = (hundred_files(), Stored::default());
+    stored.copy(source.path(), now());
+    let mut unpacker = Unpacker::new(stored.catalog()).unwrap();
+    assert!(unpacker.next_piece(&mut |_| Ok(vec![1; 1_000])).is_err());
+    stored.catalog = Some(encoded(&Catalog { packs: Vec::new(), ..stored.catalog() }));
+    let (mut exporter, mut stream) = (stored.begin(source.path()), Vec::new());
+    exporter.pass(&mut stream, &now()).unwrap();
+    assert!(stored.commit(exporter, stream).unwrap_err().to_string().contains("block is missing"));
+}
