@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 pub(crate) const SECOND_NS: i64 = 1_000_000_000;
 /// File times are coarse, so a file that changed shortly before a pass can change again unnoticed.
@@ -95,6 +95,8 @@ pub struct Effort {
     /// The number of entries that it visited.
     pub entries: u64,
     pub read_bytes: u64,
+    /// The time that it spent cloning files.
+    pub cloning: Duration,
     /// The length and the path of the largest file that it began to read.
     pub largest: (u64, String),
 }

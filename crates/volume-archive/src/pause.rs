@@ -15,8 +15,11 @@ const NOTABLE_BYTES: u64 = 64 << 20;
 impl Effort {
     /// Says why a last pass was slow, and what would shorten it.
     pub fn advice(&self) -> String {
-        let Effort { entries, read_bytes, largest: (_, path) } = self;
-        let cause = if read_bytes + entries * BYTES_PER_ENTRY < NOTABLE_BYTES {
+        let Effort { entries, read_bytes, cloning, largest: (_, path) } = self;
+        let cause = if *cloning > PAUSE_WARNING / 2 {
+            "Its busy files were slow to clone, as fragmented files are. Move the volume to another node, \
+             which writes them anew".into()
+        } else if read_bytes + entries * BYTES_PER_ENTRY < NOTABLE_BYTES {
             "The node waited for its disk or for the programs to stop. Back up at a quieter time"
                 .into()
         } else if *read_bytes > entries * BYTES_PER_ENTRY {
@@ -54,12 +57,20 @@ mod tests {
     #[test]
     fn long_pause_gets_the_remedy_for_its_cause() {
         let warning = |entries, read_bytes, seconds| {
-            let effort = Effort { entries, read_bytes, largest: (read_bytes, "db".into()) };
+            let effort = Effort {
+                entries,
+                read_bytes,
+                largest: (read_bytes, "db".into()),
+                ..Effort::default()
+            };
             effort.warning(Duration::from_secs(seconds)).unwrap_or_default()
         };
         assert_eq!(warning(300_000, 1 << 30, 1), "");
         assert!(warning(9, 4 << 30, 3).contains("4096 MiB of busy files, such as \"db\""));
         assert!(warning(300_000, 1 << 20, 3).contains("checked 300000 files"));
         assert!(warning(9, 1 << 20, 3).contains("quieter time"));
+        assert!(
+            Effort { cloning: PAUSE_WARNING, ..Effort::default() }.advice().contains("fragmented")
+        );
     }
 }

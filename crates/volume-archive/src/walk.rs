@@ -341,7 +341,9 @@ impl<'a, 'b> Walk<'a, 'b> {
         let Some(dir) = self.clone_dir.filter(|_| length >= LARGE_BYTES) else { return false };
         let Volume { clones, postponed, read_at, .. } = &mut *self.volume;
         if self.pass.is_last {
+            let started = Instant::now();
             let clone = (clones.len() < CLONES_MAX).then(|| kernel::clone_file(file, dir, None));
+            self.sender.effort.cloning += started.elapsed();
             let Some(Ok(file)) = clone else { return false };
             clones.push(Cloned { id, file, length });
             return true;

@@ -3,7 +3,8 @@
 A program writes 20 pages a second into one file. With `files`, that file is small, and the volume also has
 SIZE files that never change. With `busy`, the file has SIZE megabytes. Everything runs with 4 GiB of memory,
 and the node on a new file system in a loop device. ROUNDS sets the number of later backups, and RESTIC=off
-leaves restic out.
+leaves restic out. ZEROS is the percentage of the busy file that is written as zeros, which a node reads but
+neither hashes nor sends.
 """
 
 import os
@@ -19,6 +20,7 @@ from scenarios.harness.base import main, run, start_cluster, synod
 CASE, FILE_SYSTEM = sys.argv[3:5]
 SIZE = int(sys.argv[5]) if sys.argv[5:] else {"files": 300_000, "busy": 10_000}[CASE]
 FILES, MEGABYTES = (SIZE, 1) if CASE == "files" else (0, SIZE)
+ZEROS = int(os.environ.get("ZEROS", "0"))
 MEMORY_BYTES = 4 << 30
 WRITER = """
 import os, random, sys, time
@@ -60,9 +62,9 @@ def fill(volume: Path) -> None:
         for number in range(first, min(first + 1000, FILES)):
             (volume / f"{first}/{number}").write_bytes(os.urandom(200))
     with (volume / "new").open("wb") as file:
-        # No two blocks are equal, but they compress well, so the backups need little space.
-        for _ in range(MEGABYTES * 10):
-            file.write(os.urandom(1000) * 100)
+        # No two blocks of data are equal, but they compress well, so the backups need little space.
+        for piece in range(MEGABYTES * 10):
+            file.write(bytes(100_000) if piece % 100 < ZEROS else os.urandom(1000) * 100)
     run("sync", "-f", volume)
     (volume / "new").rename(volume / "busy")
     time.sleep(3)
