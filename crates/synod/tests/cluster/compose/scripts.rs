@@ -208,6 +208,11 @@ fn stored_operations_confine_teams_and_outlive_commands_and_nodes() {
     run("data.operations", &["deb/busybox-static"], &[]);
 }
 
+#[test]
+fn backups_read_only_changes_and_outlive_pruned_or_damaged_ones() {
+    run("data.increments", &[], &[]);
+}
+
 fn data(case: &str) {
     run("data.volumes", &["deb/busybox-static"], &[case.to_owned()]);
 }
