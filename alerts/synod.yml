@@ -550,6 +550,15 @@ groups:
   - name: synod-backup
     interval: 1m
     rules:
+      - alert: SynodWalArchiveStalled
+        expr: min by (cluster, service) (synod_backup_archive_lag_seconds) > 180
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The WAL archive of {{ $labels.service }} is {{ $value | humanizeDuration }} behind'
+          description: >-
+            Newer commits would be lost with the cluster. Check the backup target, and look for
+            lines about the archive in the service's log.
       - alert: SynodBackupTooOld
         expr: >-
           max by (cluster) (time() - synod_backup_last_success_timestamp_seconds)

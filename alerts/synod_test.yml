@@ -529,6 +529,18 @@ tests:
           - {labels: '{alertname="SynodBackupTooOld", cluster="c"}', value: 1}
           - {labels: '{alertname="SynodBackupFails", cluster="c"}', value: 1}
 
+  - name: a WAL archive stalls, and catches up
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_archive_lag_seconds{job="synod-etcd",cluster="c",node="a",service="db"}'
+        values: '20+60x8 20x5'
+    promql_expr_test:
+      - expr: 'count by (service) (ALERTS{alertname="SynodWalArchiveStalled",alertstate="firing"})'
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{service="db"}', value: 1}
+      - {expr: 'ALERTS{alertname="SynodWalArchiveStalled"}', eval_time: 11m}
+
   - name: a backup has a warning, and the next one has none
     interval: 1m
     input_series:

@@ -3,6 +3,9 @@
 # Copy this file next to your Compose file, and put `include: [postgres.yaml]` in the place of your
 # service `db`. Applications connect to db:5432 as before. Set POSTGRES_PASSWORD in `.env`, and also
 # POSTGRES_USER and POSTGRES_DB if they are not `postgres`.
+#
+# If the cluster has scheduled backups, pgBackRest archives the WAL there, and
+# `synod volume restore --time` returns to any moment.
 
 services:
   db:
@@ -12,7 +15,7 @@ services:
       dockerfile_inline: |
         FROM postgres:17
         RUN apt-get update \
-         && apt-get install --yes --no-install-recommends curl python3-venv \
+         && apt-get install --yes --no-install-recommends curl openssl pgbackrest python3-venv \
          && rm -rf /var/lib/apt/lists/* \
          && python3 -m venv /opt/patroni \
          && /opt/patroni/bin/pip install --no-cache-dir "patroni[etcd3]==4.1.5" psycopg2-binary==2.9.13
@@ -29,10 +32,17 @@ services:
       PGUSER: *user
       PGDATABASE: *database
       PATRONICTL_CONFIG_FILE: /run/postgresql/patroni.yaml
+      # How far back a restore can go, and how much WAL may wait for a stalled archive.
+      ARCHIVE_DAYS: ${POSTGRES_ARCHIVE_DAYS:-7}
+      ARCHIVE_QUEUE_MB: ${POSTGRES_ARCHIVE_QUEUE_MB:-4096}
+      PGBACKREST_CONFIG: /run/postgresql/pgbackrest.conf
+      PGBACKREST_STANZA: db
     configs:
       - { source: patroni-start, target: /etc/patroni/start.sh }
       - { source: patroni-settings, target: /etc/patroni/settings.yaml }
       - { source: patroni-standby, target: /etc/patroni/standby.py }
+      # Synod recognises a database with an archive by this path.
+      - { source: patroni-archive, target: /etc/patroni/pgbackrest.py }
     volumes: ["db-replicas:/var/lib/postgresql/data"]
     shm_size: 256m
     stop_signal: SIGTERM
@@ -88,6 +98,9 @@ configs:
         use_unix_socket: true
         use_unix_socket_repl: true
         basebackup: [{ checkpoint: fast }]
+        parameters:
+          archive_mode: always
+          archive_command: python3 /etc/patroni/pgbackrest.py push %p
         pg_hba:
           - local all all trust
           - local replication all trust
@@ -145,7 +158,14 @@ configs:
               psql --set ON_ERROR_STOP=1 --set name="$$POSTGRES_DB" "$$2"
           exit
       fi
+      as_postgres="/usr/bin/setpriv --reuid postgres --regid postgres --init-groups"
       mkdir -p /run/postgresql
+      chown postgres:postgres /var/lib/postgresql/data /run/postgresql
+      [ ! -d /var/lib/postgresql/data/replay ] || chown -R postgres:postgres /var/lib/postgresql/data/replay
+      $$as_postgres python3 /etc/patroni/pgbackrest.py replay
+      if [ "$${1:-}" = copy ]; then
+          exec $$as_postgres postgres --archive_mode=off --synchronous_standby_names=
+      fi
       # `patronictl` reads the same file, so what differs between clusters is added here.
       (umask 077 && python3 - >"$$PATRONICTL_CONFIG_FILE") <<'END'
       import os, yaml
@@ -162,9 +182,291 @@ configs:
       }
       print(yaml.safe_dump(config))
       END
-      chown postgres:postgres /var/lib/postgresql/data /run/postgresql "$$PATRONICTL_CONFIG_FILE"
-      exec /usr/bin/setpriv --reuid postgres --regid postgres --init-groups \
-          python3 -m patroni "$$PATRONICTL_CONFIG_FILE"
+      chown postgres:postgres "$$PATRONICTL_CONFIG_FILE"
+      while :; do $$as_postgres python3 /etc/patroni/pgbackrest.py report && break; sleep 5; done &
+      exec $$as_postgres python3 -m patroni "$$PATRONICTL_CONFIG_FILE"
+  patroni-archive:
+    content: |
+      """Runs pgBackRest, which archives the WAL in the target of Synod's backups, and replays it after a restore."""
+      import base64, collections, json, os, shutil, subprocess, sys, time
+      from datetime import datetime, timedelta, timezone
+      from pathlib import Path
+
+      env = os.environ
+      DATA, RUN = Path(env["PGDATA"]), Path("/run/postgresql")
+      CONFIG, OFF, BROKEN = Path(env["PGBACKREST_CONFIG"]), RUN / "archive.off", RUN / "archive.broken"
+      REPLAY, REACHED = DATA.parent / "replay", DATA.parent / "reached"
+      NODES = collections.deque(env.get("SYNOD_ETCD_ENDPOINTS", "").split(","))
+      INTERVAL = 30
+      # pgBackRest's exit codes for a repository that lacks one of its two info files, and for conflicting WAL.
+      INCOMPLETE, CONFLICT = (40, 55), 45
+      # Synod encrypts the files, and knows the caller by its connection.
+      SETTINGS = """[global]
+      repo1-type=s3
+      repo1-path=/{path}
+      repo1-s3-bucket=synod-archive
+      repo1-s3-endpoint=127.0.0.1:{port}
+      repo1-s3-uri-style=path
+      repo1-s3-region=unused
+      repo1-s3-key=unused
+      repo1-s3-key-secret=unused
+      repo1-storage-verify-tls=n
+      repo1-storage-upload-chunk-size=20MiB
+      repo1-bundle=y
+      repo1-retention-full-type=time
+      repo1-retention-full={days}
+      archive-mode-check=n
+      archive-timeout=600
+      compress-type=zst
+      log-level-file=off
+      resume=n
+      start-fast=y
+      [db]
+      pg1-path={data}
+      pg1-socket-path=/run/postgresql
+      """
+
+      def log(text):
+          print(f"archive: {text}", file=sys.stderr, flush=True)
+
+      def sql(query, *values):
+          import contextlib, psycopg2
+          with contextlib.closing(psycopg2.connect(host=RUN, dbname="postgres", connect_timeout=10)) as connection:
+              connection.autocommit = True
+              cursor = connection.cursor()
+              cursor.execute(query, values or None)
+              return cursor.description and cursor.fetchone()
+
+      def is_running():
+          file = DATA / "postmaster.pid"
+          return file.exists() and "stopping" not in file.read_text()
+
+      def is_standby():
+          return (DATA / "standby.signal").exists()
+
+      def is_full():
+          waiting = (DATA / "pg_wal" / one.stem for one in DATA.glob("pg_wal/archive_status/*.ready"))
+          size = sum(one.stat().st_size for one in waiting if one.exists())
+          return size > min(int(env["ARCHIVE_QUEUE_MB"]) << 20, shutil.disk_usage(DATA).free / 4)
+
+      def push(file):
+          """Archives a file. A full queue and a shutdown cannot wait for a request that hangs."""
+          child, deadline = None, time.monotonic() + 600
+          try:
+              while not OFF.exists():
+                  if is_full():
+                      return log(f"dropped {file}, because too much WAL waits for the archive")
+                  # Standbys archive what a lost primary has not. Usually they find that it is done.
+                  if not child and CONFIG.exists() and not (is_standby() and abs(time.time() - os.path.getmtime(file)) < 3):
+                      child = subprocess.Popen(["pgbackrest", "archive-push", "--log-level-console=error", file])
+                  try:
+                      status = child.wait(1) if child else time.sleep(1)
+                  except subprocess.TimeoutExpired:
+                      status = None
+                  if status == CONFLICT and is_running() and not is_standby():
+                      BROKEN.touch()
+                  if status in (0, CONFLICT):
+                      return
+                  if status:
+                      child = None
+                      time.sleep(2)
+                  if not is_running():
+                      deadline = min(deadline, time.monotonic() + 2)
+                  if time.monotonic() > deadline:
+                      sys.exit(1)
+          finally:
+              if child:
+                  child.kill()
+
+      def request(method, path, body):
+          import contextlib, http.client
+          with contextlib.closing(http.client.HTTPConnection(NODES[0], timeout=120 if method == "PUT" else 30)) as node:
+              node.request(method, path, body)
+              response = node.getresponse()
+              return response, response.read()
+
+      def post(path, message):
+          response, body = request("POST", path, json.dumps(message))
+          if response.status != 200:
+              raise OSError(response.status, body.decode())
+          return json.loads(body)
+
+      def serve_https():
+          """Passes requests on to Synod, because pgBackRest before 2.58 insists on HTTPS. Returns the port."""
+          import http.server, ssl, threading
+
+          class Handler(http.server.BaseHTTPRequestHandler):
+              protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+              def forward(self):
+                  response, body = request(self.command, self.path, self.rfile.read(int(self.headers["Content-Length"] or 0)))
+                  self.send_response_only(response.status)
+                  for name in {"content-length", "etag", "last-modified"} & set(response.headers):
+                      self.send_header(name, response.headers[name])
+                  self.end_headers()
+                  self.wfile.write(body)
+
+              do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
+
+          create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout tls.key -out tls.crt"
+          subprocess.run(create.split(), cwd=RUN, check=True, capture_output=True)
+          context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+          context.load_cert_chain(RUN / "tls.crt", RUN / "tls.key")
+          # pgBackRest reports a request that has failed.
+          server.socket, server.handle_error = context.wrap_socket(server.socket, server_side=True), lambda *_: None
+          threading.Thread(target=server.serve_forever, daemon=True).start()
+          return server.server_port
+
+      def enroll(path):
+          """Finds a node with the backup settings. Returns false if each says that it archives nothing."""
+          failure = None
+          for _ in range(len(NODES)):
+              try:
+                  post(f"/synod-archive/{path}/?enroll", None)
+                  return True
+              except OSError as error:
+                  failure = failure if error.errno in (404, 405) else error
+                  NODES.rotate(-1)
+          if failure:
+              raise failure
+          return False
+
+      def back_up(kind):
+          status = subprocess.call(["pgbackrest", "stanza-create"])
+          if status in INCOMPLETE:
+              BROKEN.touch()
+          sys.exit(status or subprocess.call(["nice", "pgbackrest", "backup", f"--type={kind}"]))
+
+      class Reporter:
+          """On the primary: ends the WAL segment, tells Synod once it is archived, and starts the base backups that Synod asks for."""
+
+          def __init__(self):
+              self.path = self.port = self.backup = self.snapshot = self.position = None
+              self.marks, self.retry_at, self.failures = collections.deque(maxlen=10_000), 0, 0
+
+          def configure(self):
+              # Every restore rewrites this key, so that other data never continues an archive.
+              key = base64.b64encode(f"{env['SYNOD_ETCD_PREFIX']}db/initialize".encode()).decode()
+              if BROKEN.exists():
+                  log("starting a new series, because the archive cannot be continued")
+                  post("/v3/kv/put", {"key": key, "ignore_value": True})
+                  BROKEN.unlink()
+              [pair] = post("/v3/kv/range", {"key": key}).get("kvs", [{}])
+              system = base64.b64decode(pair.get("value", "")).decode()
+              path = f"{env['SYNOD_INSTANCE'].rpartition('-')[0]}/{pair.get('mod_revision')}-{system}"
+              if not enroll(path):
+                  if not self.path:
+                      OFF.touch()
+              elif system and path != self.path:
+                  self.port = self.port or serve_https()
+                  draft = RUN / "archive.draft"
+                  draft.write_text(SETTINGS.format(path=path, port=self.port, days=env["ARCHIVE_DAYS"], data=DATA))
+                  draft.rename(CONFIG)
+                  OFF.unlink(missing_ok=True)
+                  self.path = path
+
+          def mark(self):
+              """Returns the latest mark whose segment has left the queue."""
+              now, snapshot = sql("SELECT now(), pg_current_snapshot()::text")
+              # While no transaction ends, the last position holds for later times too.
+              if snapshot != self.snapshot:
+                  self.position = sql("""SELECT pg_walfile_name(lsn - 1), (lsn - '0/0')::bigint,
+                                         pg_size_bytes(current_setting('wal_segment_size')) FROM pg_switch_wal() lsn""")
+                  self.snapshot = snapshot
+              name, lsn, size = self.position
+              ready, latest = DATA / f"pg_wal/archive_status/{name}.ready", None
+              self.marks.append((ready, dict(time_ms=int(now.timestamp() * 1000), timeline=int(name[:8], 16), lsn=lsn, segment_bytes=size)))
+              for _ in range(INTERVAL // 2):
+                  time.sleep(1 if ready.exists() else 0)
+              while self.marks and not self.marks[0][0].exists():
+                  latest = self.marks.popleft()[1]
+              return latest
+
+          def step(self):
+              """Returns the time until the next step."""
+              if self.backup and self.backup.poll() is not None:
+                  self.failures = self.failures + 1 if self.backup.returncode else 0
+                  self.retry_at = time.monotonic() + min(INTERVAL << self.failures, 3600)
+                  self.backup = self.snapshot = None
+              self.configure()
+              if not self.path or not is_running() or is_standby():
+                  self.snapshot = None
+                  self.marks.clear()
+                  return INTERVAL if OFF.exists() else 5
+              due = post(f"/synod-archive/{self.path}/?report", self.mark())["due"]
+              if due and not self.backup and time.monotonic() > self.retry_at:
+                  log(f"starting a base backup of type {due}")
+                  self.backup = subprocess.Popen([sys.executable, __file__, "back-up", due])
+              return INTERVAL
+
+      def report():
+          if "SYNOD_BACKUP_TRIAL" in env:
+              return OFF.touch()
+          reporter = Reporter()
+          while True:
+              began = time.monotonic()
+              try:
+                  delay = reporter.step()
+              except Exception as error:
+                  log(error)
+                  NODES.rotate(-1)
+                  delay = INTERVAL
+              while time.monotonic() < began + delay and (not reporter.backup or reporter.backup.poll() is None):
+                  time.sleep(1)
+
+      def recover(*settings):
+          """Returns a server that has replayed the WAL, or None if no commit follows the target time."""
+          fixed = ("listen_addresses=", "archive_mode=off", "hot_standby=off", "synchronous_standby_names=", "lc_messages=C",
+                   "logging_collector=off", "log_destination=stderr", "recovery_target_action=promote",
+                   "restore_command=pgbackrest archive-get %f %p")
+          server = subprocess.Popen(["postgres", *(f"--{one}" for one in fixed + settings)], stderr=subprocess.PIPE, errors="replace")
+          for line in server.stderr:
+              log(line.rstrip())
+              if "ready to accept connections" in line:
+                  return server
+              if "recovery ended before configured recovery target" in line:
+                  server.communicate()
+                  return None
+          sys.exit("archive: cannot replay the WAL")
+
+      def replay():
+          """Builds the database from the files that a restore has put into a new volume."""
+          if (REPLAY / "request.json").exists():
+              wanted = json.loads((REPLAY / "request.json").read_text())
+              at = lambda ms: datetime.fromtimestamp(0, timezone.utc) + timedelta(milliseconds=ms)
+              CONFIG.write_text(f"[global]\nrepo1-path={REPLAY}\nlog-level-file=off\n[db]\npg1-path={DATA}\n")
+              # Only an interrupted replay can have written here.
+              shutil.rmtree(DATA, ignore_errors=True)
+              subprocess.run(["pgbackrest", "restore", "--type=none", f"--set={wanted['base']}"], check=True)
+              (DATA / "recovery.signal").touch()
+              # Patroni's empty targets would conflict with ours.
+              lines = (DATA / "postgresql.conf").read_text().splitlines(keepends=True)
+              (DATA / "postgresql.conf").write_text("".join(one for one in lines if not one.startswith("recovery_")))
+              timeline = f"recovery_target_timeline={wanted['timeline'] or 'current'}"
+              moment = wanted["time_ms"] and at(wanted["time_ms"])
+              server = moment and recover(timeline, f"recovery_target_time={moment}")
+              if not server:
+                  server, marked = recover(timeline), at(wanted["mark"]["time_ms"])
+                  lsn, last_commit = sql("SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_xact_replay_timestamp()")
+                  if lsn < wanted["mark"]["lsn"]:
+                      sys.exit("archive: the WAL ends too early")
+                  moment = moment or max(marked, last_commit or marked)
+              # The password may have changed since that moment.
+              for role in (env["POSTGRES_USER"], "replicator"):
+                  sql(*sql("SELECT format('ALTER ROLE %%I PASSWORD %%L', %s, %s)", role, env["POSTGRES_PASSWORD"]))
+              server.send_signal(2)
+              server.communicate()
+              REACHED.write_text(moment.astimezone(timezone.utc).isoformat())
+              (REPLAY / "request.json").unlink()
+              # After a crash, the request must not return and discard newer commits.
+              for path in (REACHED, DATA.parent, REPLAY):
+                  os.fsync(os.open(path, os.O_RDONLY))
+          shutil.rmtree(REPLAY, ignore_errors=True)
+          for file in (CONFIG, OFF, BROKEN):
+              file.unlink(missing_ok=True)
+
+      commands = {"push": push, "back-up": back_up, "report": report, "replay": replay, "reached": lambda: print(REACHED.read_text())}
+      commands[sys.argv[1]](*sys.argv[2:])
 
 volumes:
   db-replicas:

@@ -100,7 +100,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-s3-client", 4, &["synod-client"]),
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
-    ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs"]),
+    ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs", "synod-s3-client"]),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
     ("synod-supervisor", 4, &["synod-client"]),

@@ -8,6 +8,7 @@ pub mod endpoint;
 mod identity;
 pub mod schedule;
 pub mod status;
+pub mod wal_archive;
 
 pub use identity::keep_identity;
 

@@ -192,8 +192,8 @@ impl Bucket {
         )
     }
 
-    /// Returns the names and lengths of the files in a subdirectory.
-    pub(crate) fn list(&self, dir: &str) -> io::Result<Vec<(String, u64)>> {
+    /// Returns the names and lengths of the files in a subdirectory, and the names of its directories.
+    pub(crate) fn list(&self, dir: &str) -> io::Result<Vec<(String, Option<u64>)>> {
         let (root, prefix) = (self.root.clone(), self.url.join(dir).join("").key);
         let listed = self.wait(async move {
             let (mut files, mut page_token) = (Vec::new(), None);
@@ -202,8 +202,10 @@ impl Bucket {
                 let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
                 let page = root.list_paginated(Some(&prefix), options).await?;
                 files.extend(page.result.objects.iter().filter_map(|object| {
-                    Some((object.location.filename()?.to_owned(), object.size))
+                    Some((object.location.filename()?.to_owned(), Some(object.size)))
                 }));
+                let dirs = page.result.common_prefixes.iter().filter_map(Path::filename);
+                files.extend(dirs.map(|name| (name.to_owned(), None)));
                 page_token = page.page_token.filter(|token| !token.is_empty());
                 if page_token.is_none() {
                     return Ok(files);

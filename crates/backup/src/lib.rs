@@ -43,6 +43,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 mod upload;
+pub mod wal_archive;
 
 pub use bucket::Bucket;
 pub use check::{Damage, check};

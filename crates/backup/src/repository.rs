@@ -94,6 +94,10 @@ impl Repository {
         })
     }
 
+    pub(crate) fn parts(&self) -> (&Target, &BackupKey) {
+        (&self.target, &self.key)
+    }
+
     /// Binds a new target to the key.
     pub(crate) fn initialize(&self) -> Result<()> {
         if self.has_marker.load(Relaxed) {

@@ -46,13 +46,16 @@ fn write_file(root: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.persist(path).map(drop).map_err(|e| e.error)
 }
 
-fn list_dir(path: &Path) -> io::Result<Vec<(String, u64)>> {
+fn list_dir(path: &Path) -> io::Result<Vec<(String, Option<u64>)>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         // Another command may delete the file concurrently.
         if let Some(file) = if_exists(entry.metadata())? {
-            files.push((entry.file_name().to_string_lossy().into_owned(), file.len()));
+            files.push((
+                entry.file_name().to_string_lossy().into_owned(),
+                (!file.is_dir()).then_some(file.len()),
+            ));
         }
     }
     Ok(files)
@@ -116,6 +119,12 @@ impl Target {
 
     /// Like [`Target::list`], with each file's length.
     pub(crate) fn list_with_lengths(&self, dir: &str) -> io::Result<Vec<(String, u64)>> {
+        let entries = self.entries(dir)?.into_iter();
+        Ok(entries.filter_map(|(name, length)| Some((name, length?))).collect())
+    }
+
+    /// Like [`Target::list_with_lengths`], with the directories, which have no length.
+    pub(crate) fn entries(&self, dir: &str) -> io::Result<Vec<(String, Option<u64>)>> {
         match self {
             Target::Directory(root) => {
                 let path = root.join(dir);

@@ -8,6 +8,8 @@ mod database;
 mod dumps;
 mod files;
 mod keys;
+mod moment;
+mod replay;
 mod services;
 pub(super) mod volume;
 

@@ -58,7 +58,7 @@ pub(super) struct ExportArgs {
 }
 
 /// Counts and reports the bytes that pass.
-struct Metered<'a> {
+pub(super) struct Metered<'a> {
     remote: RemoteCommand,
     bytes: u64,
     progress: ProgressFn<'a>,
@@ -68,7 +68,7 @@ struct Metered<'a> {
 }
 
 impl<'a> Metered<'a> {
-    fn new(remote: RemoteCommand, progress: ProgressFn<'a>) -> Metered<'a> {
+    pub fn new(remote: RemoteCommand, progress: ProgressFn<'a>) -> Metered<'a> {
         Metered { remote, bytes: 0, progress, unread: io::Cursor::default(), has_ended: false }
     }
 
@@ -79,7 +79,7 @@ impl<'a> Metered<'a> {
     }
 
     /// Returns the number of bytes, if both this side and the node have succeeded.
-    fn finish(self, local: io::Result<()>, path: &Path) -> CliResult<u64> {
+    pub fn finish(self, local: io::Result<()>, path: &Path) -> CliResult<u64> {
         if local.is_ok() || self.has_ended {
             self.remote.finish()?;
         }

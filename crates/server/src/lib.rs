@@ -59,7 +59,7 @@ pub fn is_removal(error: &str) -> bool {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 14] = [
+pub const METRICS: [&[Family]; 15] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -69,6 +69,7 @@ pub const METRICS: [&[Family]; 14] = [
     synod_api_jobs::status::METRICS,
     object_store::METRICS,
     synod_backup_service::status::METRICS,
+    synod_backup_service::wal_archive::METRICS,
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,

@@ -291,6 +291,11 @@ async fn start_apis(
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
     synod_backup_service::endpoint::route(&mut router, keyspace);
+    synod_backup_service::wal_archive::route(
+        &mut router,
+        crate::backup::config(settings),
+        keyspace,
+    );
     let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
     crate::security::s3_key::route(&mut router, keyspace);

@@ -1,30 +1,37 @@
-//! Restores a replicated database as a whole, from the copy of one replica.
+//! Restores a replicated database as a whole, from the copy of one replica or from its WAL archive.
 
 use super::dumps::Plan;
 use super::files::restored_record;
+use super::replay::{self, Replay};
 use crate::CliResult;
 use crate::load::Loader;
 use crate::saved::application_keys;
 use crate::volumes::RemoteCommand;
 use crate::{describe_copy, progress_printer, replicas};
-use synod_backup::{Manifest, VolumeCopy};
+use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
 use synod_cli::job::volume_transfer::Reseeder;
 use synod_jobs::exec::VolumeOperation;
 use synod_jobs::{
-    Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch, volume_label,
+    ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
+    volume_label,
 };
+use synod_s3_client::time::iso;
 use synod_supervisor::note;
+
+/// Follows the backup's ID in the record of a volume that was rolled forward.
+const ROLLED_FORWARD: &str = "+wal";
 
 /// The restore of one database.
 pub(super) struct DatabaseRestore<'a> {
     job: Job,
     copy: VolumeCopy<'a>,
     work: Work,
-    pub result: Option<CliResult>,
+    /// After a success: the moment that was reached, if the database was rolled forward.
+    pub result: Option<CliResult<Option<String>>>,
 }
 
 enum Work {
-    Switch(VolumeSwitch),
+    Switch(VolumeSwitch, Option<Box<Replay>>),
     /// An interrupted restore has already switched to these directories.
     Confirm(Vec<VolumeId>),
 }
@@ -33,7 +40,8 @@ enum Work {
 fn unconfirmed(plan: &Plan<'_>, job: &Job, copy: &VolumeCopy<'_>) -> Vec<VolumeId> {
     let directory = |key: VolumeKey| {
         let record = &plan.view.volumes.get(&key)?.record;
-        (record.is_unconfirmed && record.loaded_from == copy.backup.id)
+        (record.is_unconfirmed
+            && record.loaded_from.trim_end_matches(ROLLED_FORWARD) == copy.backup.id)
             .then(|| VolumeId::new(&key, record))
     };
     job.volume_keys(copy.volumes.instance).filter_map(directory).collect()
@@ -57,6 +65,53 @@ fn check_kept(plan: &Plan<'_>, job: &Job, backup: &Manifest) -> CliResult {
         )),
         None => Ok(()),
     }
+}
+
+/// Returns the replay to the end of the archive, if the database was lost and the archive is newer than
+/// its copy. Whoever names a volume or an older backup, or replaces the data that was backed up, wants
+/// the copy: the archive would repeat the mistake that they are undoing.
+fn roll_forward(
+    plan: &Plan<'_>,
+    job: &Job,
+    copy: &VolumeCopy<'_>,
+    saved: &ApplicationKeys,
+) -> CliResult<Option<Replay>> {
+    let (recovery, copied_ms) = (plan.recovery, copy.backup.created_ms());
+    let has_original = job.replica_keys().any(|key| {
+        plan.view.volume_condition(&job.name, &key).has_data()
+            && plan.view.volumes.get(&key).is_some_and(|v| v.record.data_id() <= copied_ms)
+    });
+    if !job.archives_wal()
+        || job.own_volumes().count() > 1
+        || recovery.only.is_some()
+        || has_original
+    {
+        return Ok(None);
+    }
+    let cluster = &recovery.manifest.cluster;
+    match recovery.repository.select(Selection::LatestOf(cluster)) {
+        Ok(latest) if latest.id == recovery.manifest.id => {}
+        // The selected backup is readable, so a damaged one is newer.
+        Ok(_) | Err(BackupError::Damaged { .. }) => return Ok(None),
+        Err(e) => return Err(e.to_string()),
+    }
+    // A namesake that was created empty has another system ID.
+    let is_saved = |id: u64| {
+        saved.iter().any(|(key, value)| key.ends_with("/initialize") && *value == id.to_string())
+    };
+    let windows = replay::windows(recovery.repository, cluster, job)?.into_iter();
+    let newer =
+        windows.filter(|one| is_saved(one.series.system_id) && one.mark.time_ms > copied_ms);
+    newer.max_by_key(|one| one.mark.time_ms).map(|one| Replay::new(one, None)).transpose()
+}
+
+/// Adds the way around an archive that cannot be used.
+fn advise_copy(job: &Job, reason: &str) -> String {
+    let volume = job.own_volumes().next().map_or("", |mount| &mount.name);
+    let restore = synod_advice::volume_restore(volume).flag("--replace");
+    format!(
+        "{reason}. If that persists, {restore} takes the backup's older copy instead of the WAL archive"
+    )
 }
 
 /// Plans the restore of a database.
@@ -103,20 +158,31 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> CliRe
             ));
         }
         let keys = job.volume_keys(seed).filter(|key| copy.volumes.has(&key.0));
-        let records = keys.map(|key| (key.clone(), restored_record(plan, job, &key, &copy)));
         let saved_keys =
             application_keys(recovery.repository, copy.backup, job.application_name())?;
+        let replay =
+            roll_forward(plan, job, &copy, &saved_keys).map_err(|e| advise_copy(job, &e))?;
+        let records = keys.map(|key| {
+            let mut record = restored_record(plan, job, &key, &copy);
+            record.loaded_from.extend(replay.as_ref().map(|_| ROLLED_FORWARD));
+            (key, record)
+        });
         let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed };
         let planned = reseeder.plan(&plan.view, SeedSource::Copies(records.collect()), saved_keys);
         let switch = recovery.runtime.block_on(planned)?;
         let displaces = has_data || conditions.iter().any(VolumeCondition::needs_load);
         let effect = if displaces { "; the data of all replicas becomes orphans" } else { "" };
         plan.is_destructive |= displaces;
-        plan.lines
-            .push(format!("database {name}: restore {source}, from replica {seed}, {why}{effect}"));
+        let source = match &replay {
+            Some(replay) => {
+                format!("its WAL archive, to {} or later", iso(replay.window.mark.time_ms))
+            }
+            None => format!("{source}, from replica {seed}, {why}"),
+        };
+        plan.lines.push(format!("database {name}: restore {source}{effect}"));
         plan.warn_of_shrinkage(&copy);
         plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
-        Work::Switch(switch)
+        Work::Switch(switch, replay.map(Box::new))
     };
     plan.databases.push(DatabaseRestore { job: job.clone(), copy, work, result: None });
     Ok(())
@@ -127,20 +193,46 @@ impl<'a> DatabaseRestore<'a> {
         self.job.replica_keys().any(|own| own == *key).then_some(self.copy.backup)
     }
 
-    /// Succeeds once the database runs with the copy's data.
-    pub fn run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> CliResult {
+    /// Succeeds once the database runs with the data. Returns the moment to which it was rolled forward.
+    pub fn run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> CliResult<Option<String>> {
+        let (job, seed) = (&self.job, self.copy.volumes.instance);
+        let is_rolled = match &self.work {
+            Work::Switch(_, replay) => replay.is_some(),
+            Work::Confirm(directories) => directories.iter().any(|id| {
+                plan.view.volumes[&id.key()].record.loaded_from.ends_with(ROLLED_FORWARD)
+            }),
+        };
+        if !is_rolled {
+            return self.reseed(plan, loader).map(|()| None);
+        }
+        self.reseed(plan, loader).map_err(|reason| advise_copy(job, &reason))?;
+        let reached = replay::reached(plan.recovery.connect, loader, (&job.name, seed))?;
+        note(&format!("database {}: rolled forward to {reached}", job.name));
+        Ok(Some(reached))
+    }
+
+    fn reseed(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> CliResult {
         let (recovery, job, seed) = (plan.recovery, &self.job, self.copy.volumes.instance);
         let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed };
-        let switch = match &self.work {
+        let (switch, replay) = match &self.work {
             Work::Confirm(directories) => {
                 return recovery.runtime.block_on(reseeder.finish(directories));
             }
-            Work::Switch(switch) => switch,
+            Work::Switch(switch, replay) => (switch, replay),
         };
-        note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
-        let request = (VolumeOperation::Receive, switch.copies());
-        RemoteCommand::start_transfer(recovery.connect, &loader.view()?, &switch.node, request)?
+        if let Some(replay) = replay {
+            replay.send(recovery.connect, loader, switch)?;
+        } else {
+            note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
+            let request = (VolumeOperation::Receive, switch.copies());
+            RemoteCommand::start_transfer(
+                recovery.connect,
+                &loader.view()?,
+                &switch.node,
+                request,
+            )?
             .load(recovery.repository, self.copy.dump, &progress_printer())?;
+        }
         let view = loader.view()?;
         let has_data = |key| view.volume_condition(&job.name, &key).has_data();
         if !recovery.replace && job.replica_keys().any(has_data) {
@@ -156,7 +248,8 @@ impl<'a> DatabaseRestore<'a> {
         plan.counts.details.push(serde_json::json!({
             "service": name, "instance": volumes.instance, "kind": "files", "names": volumes.names,
             "replicas": self.job.count, "backup": backup.id, "created": backup.created,
-            "dump_bytes": dump.bytes, "loaded": self.result == Some(Ok(())), "error": error,
+            "dump_bytes": dump.bytes, "loaded": matches!(self.result, Some(Ok(_))), "error": error,
+            "reached": self.result.and_then(Result::ok),
         }));
         match error {
             None => plan.counts.recovered += 1,

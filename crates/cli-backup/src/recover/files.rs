@@ -219,5 +219,5 @@ pub(super) fn restore_all(plan: &mut Plan<'_>, loader: &Loader<'_>) -> bool {
         plan.databases[index].result = Some(plan.databases[index].run(plan, loader));
     }
     plan.restores.iter().all(|restore| restore.result == Some(Ok(())))
-        && plan.databases.iter().all(|database| database.result == Some(Ok(())))
+        && plan.databases.iter().all(|database| matches!(database.result, Some(Ok(_))))
 }

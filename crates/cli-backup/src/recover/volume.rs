@@ -2,7 +2,7 @@
 //! whatever they displace remains as an orphan.
 
 use super::dumps::Plan;
-use super::{Counts, Recovery, files};
+use super::{Counts, Recovery, files, moment};
 use crate::CliResult;
 use crate::cluster::Jobs;
 use crate::load::Loader;
@@ -37,6 +37,10 @@ pub(crate) struct RestoreArgs {
     /// primary's]
     #[arg(long, value_name = "NUMBER")]
     replica: Option<u32>,
+    /// For the PostgreSQL of deploy/postgres.yaml: restore this moment, such as 2026-03-01T14:05:30Z, from
+    /// its WAL archive. Without --replace, it starts as a new service beside the original
+    #[arg(long, value_parser = parse_time, conflicts_with_all = ["backup", "kind", "replica"])]
+    time: Option<u64>,
     /// Show what would be restored, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -158,7 +162,7 @@ impl RestoreArgs {
     fn restore_database(&self, connect: &ConnectArgs, view: &JobSnapshot, job: &Job) -> CliResult {
         let is_down =
             |key| matches!(view.volume_condition(&job.name, &key), VolumeCondition::NodeDown(_));
-        if !self.replace && job.replica_keys().any(is_down) {
+        if !self.replace && self.time.is_none() && job.replica_keys().any(is_down) {
             return Err(format!(
                 "database {} has data on a node that is down. With --replace, all its replicas switch to the backup's data",
                 job.name
@@ -171,6 +175,9 @@ impl RestoreArgs {
             job.replica_keys().collect(),
             flags,
         )?;
+        if let Some(time_ms) = self.time {
+            return moment::restore(&recovery, job, time_ms);
+        }
         recovery.replica = self.replica;
         let loader = Loader::connect(&repository, &recovery.runtime, connect)?;
         let mut plan = recovery.plan(&loader, &[job])?;
@@ -183,6 +190,13 @@ impl RestoreArgs {
     pub(crate) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let view = Jobs::connect(connect)?.view()?;
         let key = parse_key(&view, &self.volume)?;
+        if self.time.is_some() && !view.database_with(&key.0).is_some_and(Job::archives_wal) {
+            return Err(format!(
+                "--time: volume {} has no WAL archive, which needs the current deploy/postgres.yaml. \
+                 --backup chooses among its copies",
+                key.0
+            ));
+        }
         if let Some(job) = view.database_with(&key.0) {
             return self.restore_database(connect, &view, job);
         }

@@ -99,7 +99,7 @@ VARIANTS = (
         name="patroni",
         base="postgres",
         tag="shop/postgres-patroni:17",
-        packages=("postgresql", "python3", "curl"),
+        packages=("postgresql", "python3", "curl", "openssl", "pgbackrest"),
         environment=("PYTHONPATH=/usr/local/lib/site-packages",),
         requirements=("patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"),
         sdists=("python-etcd==0.4.5", "ydiff==1.4.2"),
@@ -148,7 +148,7 @@ def unpack_packages(image: Image, root: Path, downloads: Path) -> None:
         (root / "usr" / name).mkdir(parents=True)
         (root / name).symlink_to(f"usr/{name}")
     for package in sorted(downloads.glob("*.deb")):
-        if not package.name.startswith(SKIPPED_PACKAGES):
+        if package.name.split("_")[0] in image.packages or not package.name.startswith(SKIPPED_PACKAGES):
             unpack = 'dpkg-deb --fsys-tarfile "$0" | tar -x --keep-directory-symlink -C "$1"'
             run("bash", "-o", "pipefail", "-c", unpack, package, root)
 

@@ -278,6 +278,20 @@ fn lagging_standby_is_reported_and_copied_anew() {
     replicas("behind");
 }
 
+fn moments(cases: &str) {
+    run("data.moments", &["deb/runc"], &[cases.to_owned()]);
+}
+
+#[test]
+fn database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover() {
+    moments("failover");
+}
+
+#[test]
+fn gap_in_a_wal_archive_is_healed_and_a_lost_database_rolls_forward() {
+    moments("gap,rights,loss");
+}
+
 fn drill(name: &str) {
     require_program("nft", "apt-get install nftables");
     require_program("curl", "apt-get install curl");

@@ -19,6 +19,8 @@ RESTORE = """
 synod init --from-backup recovery.json root@d root@e root@f
 """.strip()
 KILLED_AT = ("restoring backup", "revoke and forget", "f: get this machine's", "restoring the files", "make a first backup")
+#: The seconds of commits that PostgreSQL may lack.
+DATABASE_LOSS_MAX = 90
 HOST = "site.example"
 SITE = """
 name: site
@@ -46,14 +48,18 @@ volumes: { cache: {}, kept: {} }
 """
 
 
-def lose_all(shop: Shop) -> None:
+def lose_all(shop: Shop, backup_age: float = 0) -> None:
     began = time.time()
     shop.laptop.run("synod backup create")
+    ended = time.time()
+    time.sleep(backup_age)
+    lost = time.time()
     for machine in shop.cluster:
         machine.power_off()
-    for ledger in (shop.rows, shop.files):
-        ledger.accept_loss(began)
-        assert ledger.acknowledged
+    shop.files.accept_loss(began)
+    shop.rows.accept_loss(max(began, lost - DATABASE_LOSS_MAX))
+    assert shop.files.acknowledged and shop.rows.acknowledged
+    assert not backup_age or max(shop.rows.acknowledged.values()) > ended, "no row needs the WAL archive"
 
 
 def refuse_mistakes(laptop: Booted, empty: Booted) -> None:
@@ -85,7 +91,7 @@ def test() -> None:
         phase("all machines are lost")
         [holder] = (one["node"] for one in query(laptop, "ps files"))
         e.run(f"hostname {holder}")
-        lose_all(shop)
+        lose_all(shop, backup_age=DATABASE_LOSS_MAX + 15)
         for step in KILLED_AT:
             phase(f"  killed at: {step}")
             interrupt(laptop, f"{RESTORE} --yes", f if step.startswith("f:") else d, step)

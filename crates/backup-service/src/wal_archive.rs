@@ -1,0 +1,213 @@
+//! The gateway through which a database's pgBackRest reaches its archive, as an S3 bucket.
+//!
+//! A container comes through its names for etcd's API, and so with its application's certificate.
+//!
+//! **Invariants**
+//! - A request stays within one service's archive, and needs the rights on its application's keys.
+//! - The target's credentials and the encryption key stay in the node.
+//! - A rehearsal writes and deletes nothing.
+
+mod lag;
+mod s3;
+
+pub use lag::METRICS;
+
+use crate::status::read_key;
+use crate::{Config, identity};
+use http::{Response, StatusCode};
+use s3::{Call, Operation};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use synod_backup::status::REHEARSAL_KEY;
+use synod_backup::wal_archive::{Mark, PART_BYTES_MAX, Series, WalArchive};
+use synod_backup::{BackupError, BackupKey, CLOCK_SKEW_MAX_MS, Repository, Target};
+use synod_http::{Body, Caller, Request, Router, read_body, respond};
+use synod_jobs::{etcd_prefix, now_ms};
+use synod_kv_coordination::{RequiredAccess, prefix_range};
+use synod_kv_services::Keyspace;
+use synod_kv_services::access::{AuthAction, authorize_caller};
+use synod_kv_state::KeyPermission;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+const PATH: &str = "/synod-archive";
+/// The most requests that use the target at once, in all and for one application. Each may hold
+/// two copies of a part in memory.
+const REQUESTS_MAX: usize = 12;
+const APPLICATION_REQUESTS_MAX: usize = 4;
+/// How long a request waits for its turn.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The largest body that is not a file.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+
+type Refusal = (StatusCode, String);
+/// A request's share of the two limits.
+type Turn = [OwnedSemaphorePermit; 2];
+
+fn unavailable(reason: impl ToString) -> Refusal {
+    (StatusCode::SERVICE_UNAVAILABLE, reason.to_string())
+}
+
+fn invalid(reason: impl ToString) -> Refusal {
+    (StatusCode::BAD_REQUEST, reason.to_string())
+}
+
+struct Gateway {
+    config: Config,
+    keyspace: Keyspace,
+    /// Opened on first use, and again after an error.
+    repository: Mutex<Option<Repository>>,
+    turns: Arc<Semaphore>,
+    application_turns: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+}
+
+/// Registers the gateway and its metrics, if this node has a backup target.
+pub fn route(router: &mut Router, config: Config, keyspace: &Keyspace) {
+    if config.target.is_empty() {
+        return;
+    }
+    let handle = keyspace.handle().clone();
+    router.register_metrics(move |page| lag::write_metrics(&handle, page));
+    let gateway = Arc::new(Gateway {
+        config,
+        keyspace: keyspace.clone(),
+        repository: Mutex::default(),
+        turns: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        application_turns: Mutex::default(),
+    });
+    let permission = |_: &Request| RequiredAccess::User;
+    router.route(PATH, permission, move |request: Request, caller: Caller| {
+        let answer = gateway.clone().handle(request, caller);
+        async { answer.await.unwrap_or_else(s3::refuse) }
+    });
+}
+
+impl Gateway {
+    /// Returns a service's application, if the caller may use its archive.
+    fn authorize(&self, service: &str, caller: &Caller) -> Result<String, Refusal> {
+        let denied = || (StatusCode::FORBIDDEN, format!("you have no database {service:?}"));
+        let record = lag::database(self.keyspace.handle(), service).map_err(unavailable)?;
+        let application = record.ok_or_else(denied)?.job.application_name().to_owned();
+        let keys = prefix_range(etcd_prefix(&application).as_bytes());
+        let (users, from) = (self.keyspace.users(), Some(caller.address.ip()));
+        for permission in [KeyPermission::Read, KeyPermission::Write] {
+            let action = AuthAction::Keys(&keys, permission);
+            authorize_caller(&users, &caller.identity, from, Some(PATH), action)
+                .map_err(|_| denied())?;
+        }
+        Ok(application)
+    }
+
+    async fn take_turn(&self, application: &str) -> Result<Turn, Refusal> {
+        let own = {
+            let mut all = self.application_turns.lock().unwrap_or_else(PoisonError::into_inner);
+            all.retain(|_, turns| Arc::strong_count(turns) > 1);
+            let new = || Arc::new(Semaphore::new(APPLICATION_REQUESTS_MAX));
+            all.entry(application.into()).or_insert_with(new).clone()
+        };
+        let both = async {
+            Some([own.acquire_owned().await.ok()?, self.turns.clone().acquire_owned().await.ok()?])
+        };
+        let turn = tokio::time::timeout(QUEUE_TIMEOUT, both).await.ok().flatten();
+        turn.ok_or_else(|| unavailable("earlier requests still wait for the backup target"))
+    }
+
+    fn open(&self) -> Result<Repository, BackupError> {
+        let mut opened = self.repository.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(repository) = &*opened {
+            return Ok(repository.clone());
+        }
+        let report = |outage: &str| tracing::warn!(outage, "a WAL archive waits for its target");
+        let target = Target::parse(&self.config.target, |name| std::env::var(name).ok(), report);
+        let key = BackupKey::read(&self.config.key_file)?;
+        Ok(opened.insert(Repository::open(target.map_err(BackupError::Local)?, key)?).clone())
+    }
+
+    /// An error of the target may show its address and account, so only the log has it.
+    fn refusal(&self, service: &str, error: BackupError) -> Refusal {
+        match error {
+            BackupError::NotFound(_) => (StatusCode::NOT_FOUND, "no such file".into()),
+            BackupError::Unsupported(reason) => invalid(reason),
+            error => {
+                tracing::warn!(service, %error, "cannot use a database's WAL archive");
+                self.repository.lock().unwrap_or_else(PoisonError::into_inner).take();
+                unavailable(format!("the backup target fails: see the log of {}", self.config.name))
+            }
+        }
+    }
+
+    async fn handle(
+        self: Arc<Self>,
+        request: Request,
+        caller: Caller,
+    ) -> Result<Response<Body>, Refusal> {
+        let (head, body) = request.into_parts();
+        // A file is read only when it is its turn.
+        let (message, file) = match head.method == http::Method::PUT {
+            true => (Default::default(), Some(body)),
+            false => (read_body(body, MESSAGE_BYTES_MAX).await.map_err(invalid)?, None),
+        };
+        let call = Call::parse(&head, &message);
+        let call = call.ok_or_else(|| invalid("an archive does not support this request"))?;
+        // This also brings the node's replica up to date.
+        let cluster = identity::cluster_id(&self.keyspace).await.map_err(unavailable)?;
+        let (service, application) =
+            (call.service.clone(), self.authorize(&call.service, &caller)?);
+        let rehearsal = read_key(self.keyspace.handle(), REHEARSAL_KEY).map_err(unavailable)?;
+        if rehearsal.is_some() && !call.operation.is_read() {
+            return Err((StatusCode::METHOD_NOT_ALLOWED, "a rehearsal archives nothing".into()));
+        }
+        if call.operation == Operation::Enroll {
+            lag::record(&self.keyspace, &service, None).await;
+            return Ok(respond(StatusCode::OK, "application/json", "{}"));
+        }
+        let turn = self.take_turn(&application).await?;
+        let content = match file {
+            Some(body) => read_body(body, PART_BYTES_MAX).await.map_err(invalid)?.into(),
+            None => Vec::new(),
+        };
+        let gateway = self.clone();
+        let work = tokio::task::spawn_blocking(move || {
+            let done = gateway.open().and_then(|repository| {
+                let archive = WalArchive::new(&repository, &cluster, &application, &call.service)?;
+                let series = archive.series(&call.series)?;
+                match call.operation {
+                    Operation::Report(mark) => report(series, mark, turn),
+                    _ => Ok((call.run(&series, content, turn)?, None)),
+                }
+            });
+            done.map_err(|error| gateway.refusal(&call.service, error))
+        });
+        let (response, until_ms) = work.await.map_err(unavailable)??;
+        if until_ms.is_some() {
+            lag::record(&self.keyspace, &service, until_ms).await;
+        }
+        Ok(response)
+    }
+}
+
+/// Takes a primary's report. Also returns the latest time that can be restored.
+fn report(
+    series: Series,
+    mark: Option<Mark>,
+    turn: Turn,
+) -> Result<(Response<Body>, Option<u64>), BackupError> {
+    static EXPIRY: Semaphore = Semaphore::const_new(1);
+    if mark.is_some_and(|mark| mark.time_ms > now_ms() + CLOCK_SKEW_MAX_MS) {
+        return Err(BackupError::Unsupported("the database's clock is ahead of the node's".into()));
+    }
+    let progress = series.advance(mark, now_ms())?;
+    // A base backup is due once a day, which is often enough for this too.
+    if progress.due.is_some()
+        && let Ok(permit) = EXPIRY.try_acquire()
+    {
+        tokio::task::spawn_blocking(move || {
+            let _held = (permit, turn);
+            if let Err(error) = series.expire_predecessors(now_ms()) {
+                tracing::warn!(%error, "cannot delete the archive of a database's replaced data");
+            }
+        });
+    }
+    let json = serde_json::json!(progress).to_string();
+    Ok((respond(StatusCode::OK, "application/json", json), progress.until_ms))
+}

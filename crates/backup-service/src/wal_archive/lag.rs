@@ -1,0 +1,63 @@
+//! How far each archive is behind. The keyspace has it, so it is known while the target is down.
+
+use synod_jobs::model::state::keys;
+use synod_jobs::{JobRecord, now_ms};
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{change_if, put, single_key};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::Keyspace;
+use synod_kv_state::{Command, KeyValue};
+use synod_metrics::{Family, MetricsPage, gauge};
+
+/// Followed by a service's name. The value is the latest time that can be restored, in Unix ms, or at
+/// first the time at which the service began to archive.
+const PREFIX: &str = "synod/backup/archives/";
+const DATABASES_MAX: usize = 10_000;
+const LAG: &str = "synod_backup_archive_lag_seconds";
+
+/// The metrics of WAL archives.
+pub const METRICS: &[Family] = &[gauge(
+    LAG,
+    "Age of the latest moment to which each running database can be restored from its WAL archive.",
+)];
+
+fn read(handle: &MemberHandle, key: String) -> Result<Option<KeyValue>, String> {
+    let page = handle.published().page(&single_key(key), 1, usize::MAX);
+    page.map(|mut pairs| pairs.pop()).map_err(|e| e.to_string())
+}
+
+/// Returns the record of a service that archives its WAL.
+pub(super) fn database(handle: &MemberHandle, service: &str) -> Result<Option<JobRecord>, String> {
+    let record = read(handle, keys::job(service))?.map(|pair| serde_json::from_slice(&pair.value));
+    let record: Option<JobRecord> = record.transpose().map_err(|_| "unreadable service")?;
+    Ok(record.filter(|record| record.job.archives_wal()))
+}
+
+/// Stores how far an archive reaches. Without a time, only makes sure that it is watched.
+pub(super) async fn record(keyspace: &Keyspace, service: &str, until_ms: Option<u64>) {
+    let key = format!("{PREFIX}{service}");
+    if until_ms.is_none() && !matches!(read(keyspace.handle(), key.clone()), Ok(None)) {
+        return;
+    }
+    let value = until_ms.unwrap_or_else(now_ms).to_string();
+    let write = Command::Txn(change_if(Vec::new(), vec![put(key, value, 0)]));
+    if let Err(error) = keyspace.commit_if_permitted(&write, |_| Ok(())).await {
+        tracing::warn!(service, %error, "cannot record the progress of a WAL archive");
+    }
+}
+
+pub(super) fn write_metrics(handle: &MemberHandle, page: &mut MetricsPage) {
+    let pairs =
+        handle.published().page(&prefix_range(PREFIX.as_bytes()), DATABASES_MAX, usize::MAX);
+    let lags = Vec::from_iter(pairs.iter().flatten().filter_map(|pair| {
+        let service = String::from_utf8_lossy(&pair.key[PREFIX.len()..]);
+        let record = database(handle, &service).ok()?.filter(|record| !record.stopped)?;
+        let until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(0);
+        let labels = format!("service=\"{}\"", record.job.name);
+        Some((labels, now_ms().saturating_sub(until_ms) / 1_000))
+    }));
+    page.describe(METRICS);
+    if !lags.is_empty() {
+        page.samples(LAG, lags);
+    }
+}

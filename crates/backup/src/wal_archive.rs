@@ -1,0 +1,16 @@
+//! The archives of PostgreSQL databases: pgBackRest's repositories, encrypted, in the backups' target.
+//!
+//! **Invariants**
+//! - A [`Series`] holds one line of history. A database that gets other data starts a new one.
+//! - A base backup gets a [`Mark`] only after every WAL segment up to that mark was seen in the target.
+//! - A restore looks for these segments again, so it never crosses a gap.
+
+mod catalog;
+mod chain;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use catalog::{BaseKind, Progress, Window};
+pub use chain::Mark;
+pub use store::{PART_BYTES_MAX, Series, WalArchive};

@@ -1,0 +1,259 @@
+//! The times to which an archive can restore, and the files that a restore needs.
+
+use super::chain::{Chain, Mark, parse_lsn};
+use super::{Series, WalArchive};
+use crate::{BackupError, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_s3_client::time::DAY_MS;
+
+/// pgBackRest's files, for the stanza `db`.
+pub(super) const BACKUP_INFO: &str = "backup/db/backup.info";
+const ARCHIVE_INFO: &str = "archive/db/archive.info";
+/// The last [`Mark`] of each base backup, by its label.
+const MARKS: &str = "marks.json";
+const BASE_INTERVAL_MS: u64 = DAY_MS;
+const FULL_INTERVAL_MS: u64 = 7 * DAY_MS;
+/// How long a series is kept after its successor's first base backup.
+const REPLACED_RETENTION_MS: u64 = 7 * DAY_MS;
+/// The lengths of a segment's name, and of the part of it that names its directory.
+const SEGMENT_NAME_BYTES: usize = 24;
+const DIR_NAME_BYTES: usize = 16;
+
+/// A kind of base backup, with pgBackRest's name.
+#[derive(Serialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "lowercase")]
+pub enum BaseKind {
+    Full,
+    Diff,
+}
+
+/// The answer to a primary's report.
+#[derive(Serialize, PartialEq, Eq, Debug)]
+pub struct Progress {
+    /// The latest time to which the series can restore.
+    pub until_ms: Option<u64>,
+    /// The base backup that the primary should make now.
+    pub due: Option<BaseKind>,
+}
+
+#[derive(Clone)]
+struct Base {
+    label: String,
+    /// The backups whose files it shares. A full backup has none.
+    references: Vec<String>,
+    wal_dir: String,
+    timeline: u32,
+    start_lsn: u64,
+    stop_lsn: u64,
+    ended_ms: u64,
+}
+
+/// Reads the base backups from `backup.info`, oldest first.
+fn parse_bases(info: &str) -> Option<Vec<Base>> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "kebab-case")]
+    struct Entry {
+        backup_archive_start: String,
+        backup_lsn_start: String,
+        backup_lsn_stop: String,
+        backup_reference: Option<Vec<String>>,
+        backup_timestamp_stop: u32,
+        db_id: u32,
+    }
+    let version = info.lines().find_map(|line| line.strip_prefix("db-version="))?.trim_matches('"');
+    let section = info.lines().skip_while(|line| *line != "[backup:current]").skip(1);
+    let lines = section.take_while(|line| !line.starts_with('['));
+    let bases = lines.filter_map(|line| line.split_once('=')).map(|(label, json)| {
+        let entry: Entry = serde_json::from_str(json).ok()?;
+        Some(Base {
+            label: label.into(),
+            references: entry.backup_reference.unwrap_or_default(),
+            wal_dir: format!("archive/db/{version}-{}", entry.db_id),
+            timeline: u32::from_str_radix(entry.backup_archive_start.get(..8)?, 16).ok()?,
+            start_lsn: parse_lsn(&entry.backup_lsn_start)?,
+            stop_lsn: parse_lsn(&entry.backup_lsn_stop)?,
+            // pgBackRest rounds down.
+            ended_ms: (u64::from(entry.backup_timestamp_stop) + 1) * 1_000,
+        })
+    });
+    bases.collect()
+}
+
+fn due(bases: &[Base], has_gap: bool, now_ms: u64) -> Option<BaseKind> {
+    let is_within = |base: &Base, ms| now_ms.abs_diff(base.ended_ms) < ms;
+    if !has_gap && bases.last().is_some_and(|base| is_within(base, BASE_INTERVAL_MS)) {
+        return None;
+    }
+    let full = bases.iter().rfind(|base| base.references.is_empty());
+    let has_full = full.is_some_and(|base| is_within(base, FULL_INTERVAL_MS));
+    Some(if has_full { BaseKind::Diff } else { BaseKind::Full })
+}
+
+/// The time from the end of a base backup to its last mark.
+pub struct Window {
+    pub series: Series,
+    base: Base,
+    pub mark: Mark,
+}
+
+impl Series {
+    fn catalog(&self) -> Result<(Vec<Base>, BTreeMap<String, Mark>)> {
+        let bases = self.read_text(BACKUP_INFO)?.map_or(Some(Vec::new()), |t| parse_bases(&t));
+        let bases = bases.ok_or_else(|| BackupError::damaged(BACKUP_INFO, "unknown format"))?;
+        let marks = serde_json::from_str(self.read_text(MARKS)?.as_deref().unwrap_or("{}"));
+        Ok((bases, marks.map_err(|e| BackupError::damaged(MARKS, e))?))
+    }
+
+    /// Returns the files of the unbroken WAL from segment `first` on, or `None` if it does not lead
+    /// from the base backup to the mark.
+    fn wal(&self, base: &Base, mark: Mark, first: u64) -> Result<Option<Vec<String>>> {
+        let name = format!("{}/{:08X}.history", base.wal_dir, mark.timeline);
+        let history = if mark.timeline == base.timeline { None } else { self.read_text(&name)? };
+        let chain = Chain::new(mark, history.as_deref().unwrap_or_default());
+        if !chain.passes(base.timeline, base.stop_lsn) {
+            return Ok(None);
+        }
+        let (mut files, mut segment) = (Vec::from_iter(history.map(|_| name)), first);
+        let (mut listed, mut entries) = (String::new(), Vec::new());
+        loop {
+            let name = chain.name(segment);
+            let dir = format!("{}/{}", base.wal_dir, &name[..DIR_NAME_BYTES]);
+            if dir != listed {
+                (entries, listed) = (self.list(&dir)?, dir);
+            }
+            // A checksum follows the name of a whole segment.
+            let prefix = format!("{}-", &name[..SEGMENT_NAME_BYTES]);
+            let mut found = entries
+                .iter()
+                .map(|(file, _)| file)
+                .filter(|file| file.starts_with(&prefix) && !Series::is_part(file));
+            // Nobody can tell which of two versions is right.
+            let (Some(file), None, Some(next)) =
+                (found.next(), found.next(), segment.checked_add(1))
+            else {
+                return Ok((segment > mark.segment()).then_some(files));
+            };
+            files.push(format!("{listed}/{file}"));
+            segment = next;
+        }
+    }
+
+    /// Extends the windows to a mark whose segment the primary has archived or dropped.
+    pub fn advance(&self, mark: Option<Mark>, now_ms: u64) -> Result<Progress> {
+        let (bases, stored) = self.catalog()?;
+        let (mut marks, mut has_gap) = (stored.clone(), false);
+        marks.retain(|label, _| bases.iter().any(|base| base.label == *label));
+        for (index, base) in bases.iter().enumerate().rev().take(2) {
+            let Some(mark) = mark else { break };
+            let (old, next) = (stored.get(&base.label), bases.get(index + 1));
+            let meets_next = old.zip(next).is_some_and(|(old, next)| {
+                old.time_ms >= next.ended_ms && stored.contains_key(&next.label)
+            });
+            let reached = old.map_or((base.timeline, base.stop_lsn), |old| (old.timeline, old.lsn));
+            if meets_next || (mark.timeline, mark.lsn) < reached {
+                continue;
+            }
+            let checked = old.filter(|old| old.timeline == mark.timeline);
+            let first = checked.map_or(mark.segment_at(base.start_lsn), Mark::segment);
+            if self.wal(base, mark, first)?.is_some() {
+                marks.insert(base.label.clone(), mark);
+            } else {
+                has_gap |= next.is_none();
+            }
+        }
+        if marks != stored {
+            self.put(MARKS, serde_json::to_vec(&marks).map_err(BackupError::local)?)?;
+        }
+        let until_ms = marks.values().map(|mark| mark.time_ms).max();
+        Ok(Progress { until_ms, due: due(&bases, has_gap, now_ms) })
+    }
+
+    /// Deletes the earlier series, if this one has been restorable for their time of retention.
+    pub fn expire_predecessors(&self, now_ms: u64) -> Result<()> {
+        let is_old = |one: &Window| one.start_ms() + REPLACED_RETENTION_MS < now_ms;
+        if self.windows()?.iter().any(is_old) {
+            for old in self.archive.all_series()?.iter().filter(|s| s.revision < self.revision) {
+                // Without its marks, a series that is half deleted promises nothing.
+                old.delete(&[MARKS.into()])?;
+                old.delete(&Vec::from_iter(old.walk("")?.into_iter().map(|(name, _)| name)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn windows(&self) -> Result<Vec<Window>> {
+        let (bases, marks) = self.catalog()?;
+        let window = |base: Base| {
+            Some(Window { series: self.clone(), mark: *marks.get(&base.label)?, base })
+        };
+        Ok(bases.into_iter().filter_map(window).collect())
+    }
+}
+
+impl WalArchive {
+    /// Returns the windows of all series, oldest first.
+    pub fn windows(&self) -> Result<Vec<Window>> {
+        let mut windows = Vec::new();
+        for series in self.all_series()? {
+            windows.extend(series.windows()?);
+        }
+        Ok(windows)
+    }
+}
+
+impl Window {
+    pub fn start_ms(&self) -> u64 {
+        self.base.ended_ms
+    }
+
+    pub fn covers(&self, time_ms: u64) -> bool {
+        (self.start_ms()..=self.mark.time_ms).contains(&time_ms)
+    }
+
+    /// Returns the base backup's label.
+    pub fn label(&self) -> &str {
+        &self.base.label
+    }
+
+    /// Returns the timeline that a replay must follow, unless it is the base backup's.
+    pub fn later_timeline(&self) -> Option<u32> {
+        Some(self.mark.timeline).filter(|timeline| *timeline != self.base.timeline)
+    }
+
+    /// Returns the files that pgBackRest needs to reach the mark, or with `to_end` the last segment
+    /// that follows it without a gap.
+    pub fn files(&self, to_end: bool) -> Result<Vec<String>> {
+        let Window { series, base, mark } = self;
+        let first = mark.segment_at(base.start_lsn);
+        let gap = || BackupError::damaged(&base.wal_dir, "WAL that was archived is missing");
+        let mut files = series.wal(base, *mark, first)?.ok_or_else(gap)?;
+        if !to_end {
+            let segments = mark.segment().saturating_sub(first) as usize + 1;
+            files.truncate(segments + usize::from(self.later_timeline().is_some()));
+        }
+        for label in base.references.iter().chain([&base.label]) {
+            let stored = series.walk(&format!("backup/db/{label}"))?.into_iter();
+            files.extend(stored.map(|(name, _)| name).filter(|name| !Series::is_part(name)));
+            // If the backup is gone, reading this file fails before anything is replaced.
+            files.push(format!("backup/db/{label}/backup.manifest"));
+        }
+        files.extend([BACKUP_INFO, ARCHIVE_INFO].map(String::from));
+        files.sort();
+        files.dedup();
+        Ok(files)
+    }
+
+    /// Joins the windows that overlap, and returns the first and last time of each span.
+    pub fn spans(windows: &[Window]) -> Vec<(u64, u64)> {
+        let mut spans: Vec<(u64, u64)> = Vec::new();
+        for window in windows.iter().filter(|window| window.covers(window.start_ms())) {
+            let (start, end) = (window.start_ms(), window.mark.time_ms);
+            match spans.last_mut() {
+                Some(last) if (last.0..=last.1).contains(&start) => last.1 = last.1.max(end),
+                _ => spans.push((start, end)),
+            }
+        }
+        spans
+    }
+}

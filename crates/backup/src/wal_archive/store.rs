@@ -1,0 +1,225 @@
+//! The files of an archive. Each is sealed with its full name, so none can pass for another's.
+
+use crate::key::random;
+use crate::manifest::hex;
+use crate::{BackupError, Repository, Result, Target};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+
+/// The largest upload. A larger file is uploaded, and stored, in parts.
+pub const PART_BYTES_MAX: usize = 24 << 20;
+const NAME_BYTES_MAX: usize = 512;
+const DEPTH_MAX: usize = 16;
+/// The most entries that one walk visits.
+const ENTRIES_MAX: usize = 1_000_000;
+/// Separates a file's name from the upload and the number of a part.
+const PART_SEPARATOR: &str = "~part~";
+/// The last byte of a stored file says whether the rest is its content, or its [`Parts`].
+const WHOLE: u8 = 0;
+const IN_PARTS: u8 = 1;
+
+#[derive(Serialize, Deserialize, Default)]
+struct Parts {
+    upload: String,
+    count: usize,
+    bytes: u64,
+}
+
+/// All series of one database.
+#[derive(Clone)]
+pub struct WalArchive {
+    repository: Repository,
+    root: String,
+}
+
+/// One repository of pgBackRest, named `REVISION-SYSTEM_ID` after Patroni's key `initialize`.
+#[derive(Clone)]
+pub struct Series {
+    pub(super) archive: WalArchive,
+    pub(super) revision: u64,
+    pub system_id: u64,
+}
+
+fn invalid(name: &str) -> BackupError {
+    BackupError::Unsupported(format!("{name:?} is not a valid name in an archive"))
+}
+
+/// Fails unless a relative path stays inside its directory.
+fn check_name(name: &str, depth_max: usize) -> Result<()> {
+    let is_valid = name.len() <= NAME_BYTES_MAX
+        && !name.contains(|c: char| c.is_control() || c == '\\')
+        && name.split('/').count() <= depth_max
+        && name.split('/').all(|part| !["", ".", ".."].contains(&part));
+    if is_valid { Ok(()) } else { Err(invalid(name)) }
+}
+
+fn part_name(name: &str, upload: &str, number: usize) -> String {
+    format!("{name}{PART_SEPARATOR}{upload}-{number}")
+}
+
+impl WalArchive {
+    pub fn new(
+        repository: &Repository,
+        cluster: &str,
+        application: &str,
+        service: &str,
+    ) -> Result<WalArchive> {
+        [cluster, application, service].into_iter().try_for_each(|name| check_name(name, 1))?;
+        let root = format!("archives/{cluster}/{application}/{service}");
+        Ok(WalArchive { repository: repository.clone(), root })
+    }
+
+    /// Returns the series with this name, which need not exist.
+    pub fn series(&self, name: &str) -> Result<Series> {
+        let numbers = name.split_once('-').and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));
+        let (revision, system_id) = numbers.ok_or_else(|| invalid(name))?;
+        Ok(Series { archive: self.clone(), revision, system_id })
+    }
+
+    /// Lists the series, oldest first.
+    pub(super) fn all_series(&self) -> Result<Vec<Series>> {
+        let entries = self.repository.parts().0.entries(&self.root).map_err(BackupError::Target)?;
+        let dirs = entries.iter().filter(|(_, length)| length.is_none());
+        let mut all = Vec::from_iter(dirs.filter_map(|(name, _)| self.series(name).ok()));
+        all.sort_by_key(|series| series.revision);
+        Ok(all)
+    }
+}
+
+impl Series {
+    fn target(&self) -> &Target {
+        self.archive.repository.parts().0
+    }
+
+    fn root(&self) -> String {
+        format!("{}/{}-{}", self.archive.root, self.revision, self.system_id)
+    }
+
+    fn path(&self, name: &str) -> Result<String> {
+        check_name(name, DEPTH_MAX).map(|()| format!("{}/{name}", self.root()))
+    }
+
+    fn store(&self, name: &str, mut content: Vec<u8>, kind: u8) -> Result<()> {
+        let ((target, key), path) = (self.archive.repository.parts(), self.path(name)?);
+        target.check_location().map_err(BackupError::Local)?;
+        content.reserve_exact(1);
+        content.push(kind);
+        let file = key.seal(&path, &content)?;
+        drop(content);
+        target.put(&path, file).map_err(BackupError::Target)?;
+        // PostgreSQL deletes a segment once it is archived.
+        if let Target::Directory(root) = target {
+            for dir in root.join(path).ancestors().skip(1).take_while(|d| d.starts_with(root)) {
+                File::open(dir).and_then(|dir| dir.sync_all()).map_err(BackupError::Target)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn load(&self, name: &str) -> Result<(Vec<u8>, Parts)> {
+        let ((target, key), path) = (self.archive.repository.parts(), self.path(name)?);
+        let file = target.get(&path).map_err(BackupError::Target)?;
+        let file = file.ok_or_else(|| BackupError::NotFound(format!("{path} is missing")))?;
+        let mut content = key.open(&path, file)?;
+        match content.pop() {
+            Some(WHOLE) => Ok((content, Parts::default())),
+            Some(IN_PARTS) => serde_json::from_slice(&content)
+                .map(|parts| (Vec::new(), parts))
+                .map_err(|e| BackupError::damaged(&path, e)),
+            _ => Err(BackupError::Unsupported(format!("{path} needs a newer release"))),
+        }
+    }
+
+    pub fn put(&self, name: &str, content: Vec<u8>) -> Result<()> {
+        self.store(name, content, WHOLE)
+    }
+
+    /// Returns the ID for an upload in parts.
+    pub fn new_upload() -> Result<String> {
+        Ok(hex(&random::<8>()?))
+    }
+
+    /// Stores a part. The first has the number 1.
+    pub fn put_part(&self, name: &str, upload: &str, number: usize, part: Vec<u8>) -> Result<()> {
+        self.put(&part_name(name, upload, number), part)
+    }
+
+    /// Makes the file appear whose parts have these lengths.
+    pub fn complete(&self, name: &str, upload: &str, lengths: &[u32]) -> Result<()> {
+        let bytes = lengths.iter().copied().map(u64::from).sum();
+        let parts = Parts { upload: upload.into(), count: lengths.len(), bytes };
+        self.store(name, serde_json::to_vec(&parts).map_err(BackupError::local)?, IN_PARTS)
+    }
+
+    /// Returns a file's length and its pieces, or [`BackupError::NotFound`].
+    pub fn read(&self, name: &str) -> Result<(u64, impl Iterator<Item = Result<Vec<u8>>> + use<>)> {
+        let (whole, Parts { upload, count, bytes }) = self.load(name)?;
+        let (series, name, mut seen) = (self.clone(), name.to_owned(), 0);
+        let parts = (1..=count).map(move |number| {
+            let (part, _) = series.load(&part_name(&name, &upload, number))?;
+            seen += part.len() as u64;
+            match seen > bytes || number == count && seen < bytes {
+                true => Err(BackupError::damaged(&name, "its parts do not have its length")),
+                false => Ok(part),
+            }
+        });
+        Ok((bytes + whole.len() as u64, std::iter::once(Ok(whole)).chain(parts)))
+    }
+
+    /// Reads a text that was stored whole, if it exists.
+    pub(super) fn read_text(&self, name: &str) -> Result<Option<String>> {
+        match self.load(name) {
+            Ok((text, Parts { count: 0, .. })) => Ok(Some(String::from_utf8_lossy(&text).into())),
+            Ok(_) => Err(BackupError::damaged(name, "the file is too large")),
+            Err(BackupError::NotFound(_)) => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    pub fn is_part(name: &str) -> bool {
+        name.contains(PART_SEPARATOR)
+    }
+
+    /// Lists a directory, with the stored length of each file and part. The root's name is empty.
+    pub fn list(&self, dir: &str) -> Result<Vec<(String, Option<u64>)>> {
+        let path = if dir.is_empty() { self.root() } else { self.path(dir)? };
+        self.target().entries(&path).map_err(BackupError::Target)
+    }
+
+    /// Returns the full names and stored lengths of all files and parts below a directory.
+    pub fn walk(&self, dir: &str) -> Result<Vec<(String, u64)>> {
+        let (mut dirs, mut files, mut visited) = (vec![dir.to_owned()], Vec::new(), 0);
+        while let Some(dir) = dirs.pop() {
+            for (name, length) in self.list(&dir)? {
+                let name = if dir.is_empty() { name } else { format!("{dir}/{name}") };
+                match length {
+                    Some(length) => files.push((name, length)),
+                    None => dirs.push(name),
+                }
+                visited += 1;
+            }
+            if visited > ENTRIES_MAX {
+                return Err(BackupError::local(format!("more than {ENTRIES_MAX} files")));
+            }
+        }
+        Ok(files)
+    }
+
+    /// Deletes files and parts. Missing ones are not an error.
+    pub fn delete(&self, names: &[String]) -> Result<()> {
+        let paths = names.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
+        self.target().delete(&paths).map_err(BackupError::Target)?;
+        // As in a bucket, a directory ends with its last file.
+        if let Target::Directory(root) = self.target() {
+            let own = root.join(self.root());
+            for path in paths {
+                for dir in root.join(path).ancestors().skip(1) {
+                    if !dir.starts_with(&own) || std::fs::remove_dir(dir).is_err() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

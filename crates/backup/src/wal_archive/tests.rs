@@ -1,0 +1,117 @@
+use super::catalog::BACKUP_INFO;
+use super::*;
+use crate::{BackupKey, Repository, Target};
+use synod_s3_client::time::DAY_MS;
+use tempfile::TempDir;
+
+fn open() -> (TempDir, WalArchive, Series) {
+    let dir = tempfile::tempdir().unwrap();
+    let key = BackupKey::derive(&[1; 32]).unwrap();
+    let repository = Repository::open(Target::Directory(dir.path().into()), key).unwrap();
+    let archive = WalArchive::new(&repository, "c", "shop", "shop-db").unwrap();
+    let series = archive.series("9-7").unwrap();
+    (dir, archive, series)
+}
+
+/// Each base backup is on timeline 1 and within one segment, whose number is also its time in seconds.
+fn set_bases(series: &Series, segments: &[u64]) {
+    let lines = segments.iter().map(|n| {
+        let entry = serde_json::json!({
+            "backup-archive-start": format!("00000001{n:016X}"), "db-id": 1,
+            "backup-lsn-start": format!("0/{n:X}000028"), "backup-lsn-stop": format!("0/{n:X}000100"),
+            "backup-timestamp-stop": n - 1,
+        });
+        format!("{n}F={entry}")
+    });
+    let lines = Vec::from_iter(lines).join("\n");
+    let info = format!("[backup:current]\n{lines}\n\n[db]\ndb-version=\"17\"\n");
+    series.put(BACKUP_INFO, info.into()).unwrap();
+}
+
+fn segment(timeline: u32, number: u64) -> String {
+    format!("archive/db/17-1/{timeline:08X}00000000/{timeline:08X}{number:016X}-ab.zst")
+}
+
+/// Archives a segment, and reports it.
+fn push(series: &Series, timeline: u32, number: u64) -> (Option<u64>, Option<BaseKind>) {
+    series.put(&segment(timeline, number), Vec::new()).unwrap();
+    let (time_ms, lsn) = (number * 1_000, (number + 1) << 24);
+    let mark = Mark { time_ms, timeline, lsn, segment_bytes: 1 << 24 };
+    let Progress { until_ms, due } = series.advance(Some(mark), time_ms).unwrap();
+    (until_ms, due)
+}
+
+#[test]
+fn gap_ends_a_window_and_a_base_backup_heals_it() {
+    let (_dir, archive, series) = open();
+    assert_eq!(push(&series, 1, 1), (None, Some(BaseKind::Full)));
+    set_bases(&series, &[1]);
+    assert_eq!(push(&series, 1, 2), (Some(2_000), None));
+    assert_eq!(push(&series, 1, 4), (Some(2_000), Some(BaseKind::Diff)));
+    set_bases(&series, &[1, 4]);
+    assert_eq!(push(&series, 1, 5), (Some(5_000), None));
+    set_bases(&series, &[1, 4, 6]);
+    push(&series, 1, 6);
+    push(&series, 1, 7);
+    let windows = archive.windows().unwrap();
+    assert_eq!(Window::spans(&windows), [(1_000, 2_000), (4_000, 7_000)]);
+    let has = |to_end, number| windows[1].files(to_end).unwrap().contains(&segment(1, number));
+    assert!(has(false, 6) && !has(false, 7) && has(true, 7));
+    series.delete(&[segment(1, 5)]).unwrap();
+    assert!(windows[1].files(false).is_err());
+    let due = [2, 8].map(|days| series.advance(None, days * DAY_MS).unwrap().due);
+    assert_eq!(due, [Some(BaseKind::Diff), Some(BaseKind::Full)]);
+}
+
+#[test]
+fn window_follows_a_failover_and_ignores_the_old_primary() {
+    let (_dir, archive, series) = open();
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    push(&series, 1, 2);
+    series.put("archive/db/17-1/00000002.history", "1\t0/20000A0\treason\n".into()).unwrap();
+    assert_eq!(push(&series, 2, 3), (Some(2_000), Some(BaseKind::Diff)));
+    push(&series, 2, 2);
+    assert_eq!(push(&series, 2, 3), (Some(3_000), None));
+    assert_eq!(push(&series, 1, 4), (Some(3_000), None));
+    let files = archive.windows().unwrap()[0].files(false).unwrap();
+    assert!(files.contains(&segment(2, 3)) && !files.contains(&segment(1, 2)));
+    // This base backup is on the branch that was left.
+    set_bases(&series, &[1, 4]);
+    assert_eq!(push(&series, 2, 4), (Some(4_000), Some(BaseKind::Diff)));
+}
+
+#[test]
+fn series_expires_only_after_its_successor_was_restorable_for_a_week() {
+    let (_dir, archive, old) = open();
+    let new = archive.series("10-7").unwrap();
+    let count_after = |series: &Series, days| {
+        series.expire_predecessors(days * DAY_MS).unwrap();
+        archive.all_series().unwrap().len()
+    };
+    set_bases(&old, &[1]);
+    push(&old, 1, 1);
+    set_bases(&new, &[2]);
+    assert_eq!(count_after(&new, 8), 2);
+    push(&new, 1, 2);
+    assert_eq!([count_after(&old, 8), count_after(&new, 6), count_after(&new, 8)], [2, 2, 1]);
+    assert_eq!(archive.windows().unwrap()[0].label(), "2F");
+}
+
+#[test]
+fn files_stay_in_their_series_and_parts_must_add_up() {
+    let (_dir, archive, series) = open();
+    for name in ["..", "../a", "a/../../b", "/a", "a\\b"] {
+        assert!(series.put(name, Vec::new()).is_err() && series.list(name).is_err());
+        assert!(series.delete(&[name.into()]).is_err() && archive.series(name).is_err());
+    }
+    assert!(series.put_part("a", "/../../b", 1, Vec::new()).is_err());
+    series.put_part("a", "u", 1, "one".into()).unwrap();
+    series.put_part("a", "u", 2, "two".into()).unwrap();
+    let read = |lengths: &[u32]| {
+        series.complete("a", "u", lengths).unwrap();
+        series.read("a").unwrap().1.collect::<Result<Vec<_>, _>>().ok().map(|all| all.concat())
+    };
+    assert_eq!(read(&[3, 3]).unwrap(), b"onetwo");
+    assert_eq!([read(&[3, 2]), read(&[3, 4]), read(&[3, 3, 3])], [None, None, None]);
+}

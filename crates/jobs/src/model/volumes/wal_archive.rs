@@ -1,0 +1,118 @@
+//! The databases that archive their WAL, and the copies that a restore starts beside them.
+
+use crate::{CommandCheck, ExtraResources, Isolation, Job, JobSnapshot, VolumeRecord};
+use synod_jobs_placement::validate_name;
+
+/// The script of `deploy/postgres.yaml` that archives and replays.
+pub const WAL_ARCHIVE_SCRIPT: &str = "/etc/patroni/pgbackrest.py";
+
+impl Job {
+    /// Returns whether this is a database that can be restored from a WAL archive.
+    pub fn archives_wal(&self) -> bool {
+        let mut mounts = self.isolation.iter().flat_map(|own| &own.container.mounts);
+        self.uses_etcd() && mounts.any(|mount| mount.path == WAL_ARCHIVE_SCRIPT)
+    }
+
+    /// Returns the service that runs this database's data of a moment. It has none of the original's
+    /// names, ports, volumes and keys, so it gets no clients, and cannot reach the archive.
+    pub fn copy_at(&self, time_ms: u64) -> Result<Job, String> {
+        let (Some(original), [volume]) = (&self.isolation, &self.volumes[..]) else {
+            return Err(format!("a copy needs {} to have exactly one volume", self.name));
+        };
+        let s = time_ms / 1_000;
+        let suffix = format!("-at-{:02}{:02}{:02}", s / 3_600 % 24, s / 60 % 60, s % 60);
+        let (name, mut volume) = (format!("{}{suffix}", self.name), volume.clone());
+        volume.name += &suffix;
+        validate_name("service", &name).and(validate_name("volume", &volume.name))?;
+        let host = name.strip_prefix(&format!("{}-", original.application)).unwrap_or(&name);
+        let test = ["CMD", "pg_isready", "--host=127.0.0.1"].map(String::from).into();
+        let mut isolation = Isolation {
+            names: vec![host.to_owned()],
+            container: original.container.clone(),
+            health_check: CommandCheck { test, ..original.health_check.clone() },
+            etcd: false,
+            ..original.for_one_off()
+        };
+        // On a shared network, its name could be that of another application's service.
+        isolation.networks.retain(|network| !network.shared);
+        Ok(Job {
+            name,
+            command: ["sh", "/etc/patroni/start.sh", "copy"].map(String::from).into(),
+            count: 1,
+            every_node: false,
+            extras: ExtraResources { ports: Vec::new(), ..self.extras.clone() },
+            check_path: None,
+            // The image's signal makes PostgreSQL end its sessions.
+            stop: Default::default(),
+            volumes: vec![volume],
+            volume_group: Vec::new(),
+            release_command: Vec::new(),
+            isolation: Some(isolation),
+            ..self.clone()
+        })
+    }
+}
+
+impl JobSnapshot {
+    /// Returns whether an earlier run has created the volume of a [copy](Job::copy_at), with the owner
+    /// and the source of `record`. Fails if anything else has one of the copy's names.
+    pub fn has_begun_copy(&self, copy: &Job, record: &VolumeRecord) -> Result<bool, String> {
+        let volumes = Vec::from_iter(self.volumes.iter().filter(|(key, _)| copy.owns(&key.0)));
+        let has_other_volume = volumes.iter().map(|(_, stored)| &stored.record).any(|own| {
+            own.removing
+                || (&own.application, &own.loaded_from)
+                    != (&record.application, &record.loaded_from)
+        });
+        let hosts =
+            |job: &Job| job.isolation.as_ref().map(|own| own.names.clone()).unwrap_or_default();
+        let has_other_job = self.jobs.values().map(|stored| &stored.record.job).any(|job| {
+            let is_related = job.application_name() == copy.application_name();
+            if job.name == copy.name {
+                return !is_related || job.volumes != copy.volumes || job.command != copy.command;
+            }
+            job.volumes.iter().any(|mount| copy.owns(&mount.name))
+                || is_related && hosts(job).iter().any(|host| hosts(copy).contains(host))
+        });
+        if has_other_volume || has_other_job {
+            return Err(format!(
+                "the name of {} or of its volume is taken: remove what has it, or choose another second",
+                copy.name
+            ));
+        }
+        Ok(!volumes.is_empty())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Stored, VolumeMount};
+
+    #[test]
+    fn copy_stays_in_its_application_and_takes_over_no_volume() {
+        let isolation = Isolation {
+            application: "shop".into(),
+            names: vec!["db".into()],
+            etcd: true,
+            ..Isolation::default()
+        };
+        let volumes = vec![VolumeMount::new("shop_db", "/data")];
+        let original = Job { isolation: Some(isolation), volumes, ..Job::service("shop-db") };
+        let copy = original.copy_at(3_723_000).unwrap();
+        assert_eq!((copy.application_name(), copy.uses_etcd()), ("shop", false));
+        assert_eq!(copy.isolation.as_ref().unwrap().names, ["db-at-010203"]);
+        let record = |owner: &str, source: &str| VolumeRecord {
+            application: owner.into(),
+            loaded_from: source.into(),
+            ..VolumeRecord::default()
+        };
+        let (own, mut view) = (record("shop", "today"), JobSnapshot::default());
+        assert_eq!(view.has_begun_copy(&copy, &own), Ok(false));
+        let found = [own.clone(), record("bank", "today"), record("shop", "")].map(|record| {
+            let stored = Stored { record, created: 1, modified: 1, session: 0 };
+            view.volumes.insert(("shop_db-at-010203".into(), 0), stored);
+            view.has_begun_copy(&copy, &own).ok()
+        });
+        assert_eq!(found, [Some(true), None, None]);
+    }
+}
