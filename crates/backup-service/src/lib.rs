@@ -9,6 +9,7 @@ mod identity;
 pub mod operations;
 pub mod schedule;
 pub mod status;
+pub mod wal_archive;
 
 pub use identity::keep_identity;
 
