@@ -577,6 +577,23 @@ groups:
           summary: 'The last backup may not protect the data'
           description: >-
             The data has shrunk, or the target is unsafe. synod doctor shows the warning.
+      - alert: SynodBackupTrialFails
+        expr: max by (cluster, service, volume, kind) (synod_backup_trial_failed) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The backup of volume {{ $labels.volume }} does not work'
+          description: >-
+            Its copy was restored in isolation, and failed a check. synod backup list shows the reason.
+            The volume itself may be damaged too.
+      - alert: SynodBackupTrialBlocked
+        expr: max by (cluster, service, volume) (synod_backup_trial_blocked) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The backup of volume {{ $labels.volume }} could not be tested'
+          description: >-
+            Its trial lacked something, such as memory, disk space or quota. synod backup list shows
+            the reason.
   - name: synod-zookeeper
     interval: 1m
     rules:

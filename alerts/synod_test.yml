@@ -541,6 +541,21 @@ tests:
           - {labels: '{alertname="SynodBackupWarning", cluster="c"}', value: 1}
       - {expr: 'ALERTS{alertname="SynodBackupWarning"}', eval_time: 15m}
 
+  - name: one trial fails and one is blocked, and the next ones pass
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_trial_failed{job="synod-etcd",cluster="c",node="a",volume="db/0"}'
+        values: '1x10 0x10'
+      - series: 'synod_backup_trial_blocked{job="synod-etcd",cluster="c",node="a",volume="files/0"}'
+        values: '1x10 0x10'
+    promql_expr_test:
+      - expr: 'count by (alertname, volume) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupTrialFails", volume="db/0"}', value: 1}
+          - {labels: '{alertname="SynodBackupTrialBlocked", volume="files/0"}', value: 1}
+      - {expr: 'ALERTS{alertname=~"SynodBackup.*"}', eval_time: 15m}
+
   - name: monitoring gets no more samples
     interval: 15s
     input_series:

@@ -3,7 +3,7 @@
 use crate::access::Permissions;
 use crate::output;
 use crate::routes::service_of;
-use crate::status::read_snapshot;
+use crate::status::read_production;
 use http::StatusCode;
 use serde_json::{Value, json};
 use synod_console::query_param;
@@ -32,7 +32,7 @@ fn report(
     name: Option<String>,
     job: Option<String>,
 ) -> Option<Value> {
-    let ((view, _), users) = (read_snapshot(keyspace.handle())?, keyspace.users());
+    let (view, users) = (read_production(keyspace.handle())?, keyspace.users());
     let owner = |job: String| view.jobs.get(&job).map_or("", |it| it.record.job.application_name());
     let name = name.as_deref().or(job.map(owner));
     let range = prefix_range(ROUTES.as_bytes());

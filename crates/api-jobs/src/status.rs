@@ -150,6 +150,11 @@ pub fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
     Some((JobSnapshot::from_entries(&entries), has_scheduler))
 }
 
+/// Reads this node's view of all jobs, except those that test a backup, and may well fail.
+pub fn read_production(handle: &MemberHandle) -> Option<JobSnapshot> {
+    Some(read_snapshot(handle)?.0.without_trials())
+}
+
 /// Lists the volumes on nodes that are down, each with the time of its last copy.
 fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume> {
     let range = prefix_range(VOLUME_COPIES_KEY.as_bytes());
@@ -183,8 +188,7 @@ pub(crate) fn network_status(handle: &MemberHandle, view: &JobSnapshot) -> Optio
 /// Lists the services that are down until a dump is loaded, each with the volume.
 fn unloaded(view: &JobSnapshot, totals: &JobTotals) -> Vec<(String, String)> {
     let is_down = |job: &&str| totals.services.iter().any(|s| s.service == *job && s.healthy == 0);
-    let loads = view.pending_loads.iter().filter(|(_, stored)| !stored.record.is_trial);
-    let waiting = loads.take(SIGNALLED_MAX).filter_map(|(key, _)| {
+    let waiting = view.pending_loads.keys().take(SIGNALLED_MAX).filter_map(|key| {
         Some((view.volume_user(key).filter(is_down)?.to_owned(), volume_label(key)))
     });
     Vec::from_iter(BTreeMap::from_iter(waiting))
@@ -228,6 +232,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     } else {
         *stall = StallDetector::default()
     }
+    let (upkeep, view) = (view.node_upkeep(now_ms), view.without_trials());
     let overdue_write = stall.stalled(now_ms).map(|(job, waited_ms)| {
         let subject = match job.and_then(|job| view.jobs.get(job)).map(|stored| &stored.record.job)
         {
@@ -255,7 +260,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
             volumes,
             lost_volumes,
         },
-        view.node_upkeep(now_ms),
+        upkeep,
     ))
 }
 

@@ -8,6 +8,7 @@ pub mod endpoint;
 mod identity;
 pub mod schedule;
 pub mod status;
+mod trials;
 
 pub use identity::keep_identity;
 
@@ -26,5 +27,6 @@ pub struct Config {
     pub schedule: Option<Schedule>,
     pub keep: Option<String>,
     pub verify_schedule: Option<Schedule>,
+    pub trial_schedule: Option<Schedule>,
     pub max_age_s: u64,
 }

@@ -3,15 +3,18 @@
 //! The target and the key file are settings, not keys, so nobody can redirect backups through the
 //! API, and a restored copy of the cluster does not write to the original's target. The nodes that
 //! have the settings use a session-bound key as a lock. Each step runs in a child process, which
-//! isolates its memory use and failures from the node.
+//! isolates its memory use and failures from the node. Trials may take hours, so they have a lane of
+//! their own, and delay no backup.
 
-use super::status::read_key;
+use super::status::{is_rehearsal, read_key, read_record};
 use crate::Config;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
+use synod_backup::status::LAST_BACKUP_KEY;
+use synod_backup::trials::{TRIALS_KEY, Trials};
 use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE};
 use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::InProcess;
@@ -21,8 +24,12 @@ use synod_metrics::progress::Progress;
 use tokio::process::Command;
 
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
-/// Exists while a node runs a step, and holds that node's name.
-const RUNNING_KEY: &str = "synod/backup/running";
+const BACKUPS: Lane = Lane { runs_key: RUNS_KEY, running_key: "synod/backup/running" };
+pub(super) const TRIALS: Lane =
+    Lane { runs_key: "synod/backup/trial-runs", running_key: "synod/backup/trial-running" };
+/// The delays in ms before trials are repeated, if they have broken off, and if they have found a problem.
+const TRIAL_RETRY_MS: u64 = 3_600_000;
+const TRIAL_REPEAT_MS: u64 = 24 * 3_600_000;
 /// The directory of the temporary cluster, in the data directory.
 const VERIFY_DIR: &str = "backup-verify";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,12 +46,21 @@ const NICENESS: i32 = 10;
 /// How much of a step's output is logged.
 const OUTPUT_BYTES_MAX: usize = 2 << 10;
 
+/// The keys of the steps that run one after the other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Lane {
+    pub runs_key: &'static str,
+    /// Exists while a node runs a step, and holds that node's name.
+    running_key: &'static str,
+}
+
 /// A subcommand of `synod backup` that runs on a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Step {
     Create,
     Prune,
     Verify,
+    Trial,
 }
 
 impl Step {
@@ -53,7 +69,12 @@ impl Step {
             Step::Create => "create",
             Step::Prune => "prune",
             Step::Verify => "verify",
+            Step::Trial => "trial",
         }
+    }
+
+    fn lane(self) -> Lane {
+        if self == Step::Trial { TRIALS } else { BACKUPS }
     }
 
     /// Returns the steps that a node runs, in priority order.
@@ -62,6 +83,7 @@ impl Step {
             (Step::Prune, config.keep.is_some()),
             (Step::Verify, config.verify_schedule.is_some()),
             (Step::Create, true),
+            (Step::Trial, config.trial_schedule.is_some()),
         ];
         let enabled = steps.into_iter().filter(|(_, is_set)| *is_set && !config.target.is_empty());
         enabled.map(|(step, _)| step).collect()
@@ -78,6 +100,9 @@ pub(super) struct Run {
     /// When it ended, in Unix ms.
     pub ended_ms: u64,
     pub failed: bool,
+    /// Whether trials have run to their end, and have found a problem, which has its own alert.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_findings: bool,
 }
 
 /// The last run of each step, by step name.
@@ -101,6 +126,7 @@ fn due_ms(step: Step, runs: &Runs, config: &Config) -> Option<u64> {
             Step::Create => true,
             Step::Prune => backup.is_some(),
             Step::Verify => backup.is_some_and(|backup| !backup.failed),
+            Step::Trial => false,
         };
         return is_ready.then_some(0);
     };
@@ -113,12 +139,21 @@ fn due_ms(step: Step, runs: &Runs, config: &Config) -> Option<u64> {
         }
         Step::Prune => backup.map(|backup| backup.ended_ms).filter(|ended| *ended > last.ended_ms),
         Step::Verify => config.verify_schedule.as_ref().and_then(next),
+        Step::Trial => {
+            let retry = last.failed.then_some(TRIAL_RETRY_MS);
+            let delay = retry.or(last.has_findings.then_some(TRIAL_REPEAT_MS));
+            let early = delay.map(|delay| last.ended_ms.saturating_add(delay));
+            config.trial_schedule.as_ref().and_then(next).into_iter().chain(early).min()
+        }
     };
     let has_failed_here = last.failed && last.node == config.name;
     due.map(|due| due.saturating_add(if has_failed_here { HEAD_START_MS } else { 0 }))
 }
 
+#[derive(Clone)]
 struct Scheduler {
+    lane: Lane,
+    started_ms: u64,
     config: Config,
     keyspace: Keyspace,
     /// The revision of the [`Runs`], and when this node first saw it, in Unix ms.
@@ -129,58 +164,87 @@ struct Scheduler {
     endpoint: String,
 }
 
-/// Starts running the schedule, if this node has one. `endpoint` is its client URL.
+/// Starts to supervise trials, and to run the schedule if this node has one. `endpoint` is its client URL.
 pub fn start(
     config: &Config,
     keyspace: &Keyspace,
     endpoint: Option<String>,
     in_process: InProcess,
 ) -> Result<(), String> {
+    let access = Access::default().with_inside(move || in_process.connect());
+    if let Some(endpoint) = endpoint.clone() {
+        tokio::spawn(super::trials::supervise(keyspace.handle().clone(), endpoint, access.clone()));
+    }
     if config.target.is_empty() {
         return Ok(());
     }
     let endpoint = endpoint.ok_or("backup-to needs a TCP address in listen-client-urls")?;
-    let mut scheduler = Scheduler {
+    let scheduler = Scheduler {
+        lane: BACKUPS,
+        started_ms: now_ms(),
         config: config.clone(),
         keyspace: keyspace.clone(),
         runs_seen: (0, 0),
-        access: Access::default().with_inside(move || in_process.connect()),
+        access,
         program: std::env::current_exe()
             .map_err(|e| format!("cannot find the current executable: {e}"))?,
         endpoint,
     };
-    tokio::spawn(async move {
-        // A node that was killed during a verification has left its copy of the data.
-        scheduler.remove_verify_dir().await;
-        let progress = Progress::new("the backup schedule");
-        loop {
-            progress.expect_within(STALLED_AFTER);
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = scheduler.run_due_step().await {
-                tracing::warn!(error, "cannot coordinate the scheduled backups");
-                tokio::time::sleep(ERROR_PAUSE).await;
-            }
-        }
-    });
+    if config.trial_schedule.is_some() {
+        let trials = Scheduler { lane: TRIALS, ..scheduler.clone() };
+        tokio::spawn(trials.run_forever("the schedule of trials"));
+    }
+    tokio::spawn(scheduler.run_forever("the backup schedule"));
     Ok(())
 }
 
 impl Scheduler {
+    async fn run_forever(mut self, name: &'static str) {
+        // A node that was killed during a verification has left its copy of the data.
+        self.remove_verify_dir().await;
+        let progress = Progress::new(name);
+        loop {
+            progress.expect_within(STALLED_AFTER);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.run_due_step().await {
+                tracing::warn!(error, "cannot coordinate the scheduled backups");
+                tokio::time::sleep(ERROR_PAUSE).await;
+            }
+        }
+    }
+
     async fn run_due_step(&mut self) -> Result<(), String> {
         let handle = self.keyspace.handle();
-        let stored = read_key(handle, RUNS_KEY)?.unwrap_or_default();
+        let Lane { runs_key, running_key } = self.lane;
+        let stored = read_key(handle, runs_key)?.unwrap_or_default();
         // A damaged record only makes every step due, and the first one replaces it.
         let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
         if self.runs_seen.0 != stored.mod_revision {
             self.runs_seen = (stored.mod_revision, now_ms());
         }
         correct_future_times(&mut runs, self.runs_seen.1);
-        let is_due =
-            |step: &Step| due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms());
+        if self.lane == TRIALS {
+            // A new cluster has nothing to try, and an upgrade is no time for it.
+            let start = Run { ended_ms: self.started_ms, ..Run::default() };
+            runs.entry(Step::Trial.name().into()).or_insert(start);
+        }
+        let is_due = |step: &Step| {
+            step.lane() == self.lane
+                && due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms())
+        };
         let Some(step) = Step::configured_steps(&self.config).into_iter().find(is_due) else {
             return Ok(());
         };
-        if handle.leader().is_none() || read_key(handle, RUNNING_KEY)?.is_some() {
+        if handle.leader().is_none()
+            || read_key(handle, running_key)?.is_some()
+            || is_rehearsal(handle)?
+        {
+            return Ok(());
+        }
+        if step == Step::Trial
+            && (read_key(handle, LAST_BACKUP_KEY)?.is_none()
+                || !super::trials::are_supported(handle)?)
+        {
             return Ok(());
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
@@ -189,14 +253,14 @@ impl Scheduler {
             Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
         let options = SessionOptions::named(&format!("backups at {node}"));
         let session = client.open_session(options).await.map_err(message)?;
-        let unchanged = Condition::Modified(RUNS_KEY.into(), stored.mod_revision);
-        let conditions = vec![unchanged.clone(), Condition::Created(RUNNING_KEY.into(), 0)];
-        let claim = Change::Put(RUNNING_KEY.into(), node.clone().into(), session.id());
+        let unchanged = Condition::Modified(runs_key.into(), stored.mod_revision);
+        let conditions = vec![unchanged.clone(), Condition::Created(running_key.into(), 0)];
+        let claim = Change::Put(running_key.into(), node.clone().into(), session.id());
         if client.write_if(conditions, vec![claim], None).await.map_err(message)?.is_some() {
             let run = self.run(step, &cluster).await;
             runs.insert(step.name().into(), run);
             let json = serde_json::to_vec(&runs).map_err(|e| e.to_string())?;
-            let record = Change::Put(RUNS_KEY.into(), json.into(), 0);
+            let record = Change::Put(runs_key.into(), json.into(), 0);
             client.write_if(vec![unchanged], vec![record], None).await.map_err(message)?;
         }
         session.close().await.map_err(message)
@@ -217,7 +281,11 @@ impl Scheduler {
                 tracing::error!(step = name, took_ms, error, "a scheduled backup step failed");
             }
         }
-        Run { node: self.config.name.clone(), began_ms, ended_ms, failed: result.is_err() }
+        let trials = || read_record::<Trials>(self.keyspace.handle(), TRIALS_KEY);
+        let is_finding = |all: Trials| all.finished_ms >= began_ms && all.problems().count() > 0;
+        let has_findings = step == Step::Trial && trials().is_some_and(is_finding);
+        let failed = result.is_err() && !has_findings;
+        Run { node: self.config.name.clone(), began_ms, ended_ms, failed, has_findings }
     }
 
     fn command(&self, step: Step, cluster: &str) -> Command {
@@ -226,12 +294,15 @@ impl Scheduler {
         // The program acts as etcd if it is called by that name.
         command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(key_file);
         if step == Step::Create {
-            command.arg("--to").arg(target).arg("--endpoints").arg(&self.endpoint);
+            command.arg("--to").arg(target);
+        } else {
+            command.arg("--from").arg(target).arg("--cluster").arg(cluster);
+        }
+        if matches!(step, Step::Create | Step::Trial) {
+            command.arg("--endpoints").arg(&self.endpoint);
             if !cluster_file.as_os_str().is_empty() && self.endpoint.starts_with("https://") {
                 command.arg("--cluster-file").arg(cluster_file);
             }
-        } else {
-            command.arg("--from").arg(target).arg("--cluster").arg(cluster);
         }
         if step == Step::Prune {
             command.arg("--keep").arg(self.config.keep.as_deref().unwrap_or_default());
@@ -264,6 +335,9 @@ impl Scheduler {
     }
 
     async fn remove_verify_dir(&self) {
+        if self.lane != Step::Verify.lane() {
+            return;
+        }
         let dir = self.config.data_dir.join(VERIFY_DIR);
         let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
     }
@@ -291,7 +365,7 @@ mod tests {
     fn steps_run_at_once_and_then_follow_their_schedules() {
         let (config, mut runs) = (config(), Runs::new());
         let mut after = |step: Step, hour: u64, node: &str, failed: bool| {
-            let run = Run { node: node.into(), began_ms: 0, ended_ms: hour * HOUR_MS, failed };
+            let run = Run { node: node.into(), ended_ms: hour * HOUR_MS, failed, ..Run::default() };
             runs.insert(step.name().into(), run);
             [Step::Create, Step::Prune, Step::Verify].map(|step| due_ms(step, &runs, &config))
         };
@@ -303,6 +377,17 @@ mod tests {
         assert_eq!(after(Step::Verify, 2, "a", false), [hours(3), None, hours(5)]);
         assert_eq!(after(Step::Create, 4, "b", false), [hours(27), hours(4), hours(5)]);
         assert_eq!(due_ms(Step::Create, &Runs::new(), &config), Some(0));
+    }
+
+    #[test]
+    fn trials_are_repeated_early_only_after_a_problem() {
+        let trial_schedule = Schedule::new("0 5 * * 0").with_zone_rules().ok();
+        let config = Config { trial_schedule, ..config() };
+        let due_hours = |(failed, has_findings)| {
+            let runs = [("trial".into(), Run { failed, has_findings, ..Run::default() })].into();
+            due_ms(Step::Trial, &runs, &config).unwrap() / HOUR_MS
+        };
+        assert_eq!([(false, false), (false, true), (true, false)].map(due_hours), [77, 24, 1]);
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! The state of the cluster's backups, from this node's replica: metrics, and signals for the
 //! diagnosis.
 
-use super::schedule::{RUNS_KEY, Runs, Step};
+use super::schedule::{RUNS_KEY, Runs, Step, TRIALS};
 use crate::Config;
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
-use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
+use synod_backup::status::{LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
+use synod_backup::trials::{Outcome, TRIALS_KEY, Trials, VolumeTrials};
 use synod_diagnose::BackupProblem;
 use synod_jobs::now_ms;
 use synod_kv_coordination::txn::single_key;
@@ -38,13 +39,27 @@ pub const METRICS: &[Family] = &[
     ),
     gauge(
         "synod_backup_step_failed",
-        "Whether the last scheduled run of each backup step (create, prune or verify) failed.",
+        "Whether the last scheduled run of each backup step (create, prune, verify or trial) failed.",
     ),
     gauge(
         "synod_backup_step_timestamp_seconds",
         "Start of the last scheduled run of each backup step, as Unix time.",
     ),
+    gauge("synod_backup_trial_failed", "Whether the copy of each volume failed its last trial."),
+    gauge(
+        "synod_backup_trial_blocked",
+        "Whether the last trial of each volume's copy could not be made, as for lack of room.",
+    ),
+    gauge(
+        "synod_backup_trial_success_timestamp_seconds",
+        "Start of the last trial in which the copy of each volume worked, as Unix time.",
+    ),
 ];
+
+/// Returns whether the cluster was restored as a rehearsal.
+pub fn is_rehearsal(handle: &MemberHandle) -> Result<bool, String> {
+    Ok(read_key(handle, REHEARSAL_KEY)?.is_some())
+}
 
 /// Reads a key from this node's replica.
 pub(super) fn read_key(
@@ -65,7 +80,10 @@ pub(super) fn try_read_record<T: DeserializeOwned>(
 }
 
 /// [`BackupStatus::warnings`] reports the errors that this hides.
-fn read_record<T: DeserializeOwned>(handle: &MemberHandle, key: &'static str) -> Option<T> {
+pub(super) fn read_record<T: DeserializeOwned>(
+    handle: &MemberHandle,
+    key: &'static str,
+) -> Option<T> {
     try_read_record(handle, key).ok()?
 }
 
@@ -97,12 +115,23 @@ impl BackupStatus {
     /// Returns the last runs of this node's steps.
     fn runs(&self) -> Runs {
         let mut runs: Runs = read_record(&self.handle, RUNS_KEY).unwrap_or_default();
+        runs.extend(read_record::<Runs>(&self.handle, TRIALS.runs_key).unwrap_or_default());
         runs.retain(|name, _| self.steps.iter().any(|step| step.name() == name));
         runs
     }
 
+    /// Returns the results of trials, if this node repeats them. Otherwise a failure would stay for ever.
+    fn trials(&self) -> Trials {
+        let stored =
+            self.steps.contains(&Step::Trial).then(|| read_record(&self.handle, TRIALS_KEY));
+        stored.flatten().unwrap_or_default()
+    }
+
     /// Returns what `synod doctor` warns about.
     pub fn problems(&self) -> Vec<BackupProblem> {
+        if is_rehearsal(&self.handle) == Ok(true) {
+            return vec![BackupProblem::Rehearsal];
+        }
         let failed = self.runs().into_iter().filter(|(_, run)| run.failed);
         let mut problems: Vec<BackupProblem> =
             failed.map(|(step, run)| BackupProblem::Failed { step, node: run.node }).collect();
@@ -120,7 +149,37 @@ impl BackupStatus {
         let last = try_read_record::<LastBackup>(&self.handle, LAST_BACKUP_KEY);
         let mut warnings = last.map_or_else(|e| vec![e], |last| last.unwrap_or_default().warnings);
         warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
+        warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
+        warnings.extend(self.trials().problems().map(
+            |VolumeTrials { volume, kind, last, .. }| {
+                let end = if last.outcome == Outcome::Failed { "failed" } else { "was blocked" };
+                format!("the last trial of the {kind} of volume {volume} {end}")
+            },
+        ));
         warnings
+    }
+
+    fn write_trial_metrics(&self, page: &mut MetricsPage) {
+        let trials = self.trials().volumes;
+        if trials.is_empty() {
+            return;
+        }
+        let labels = |VolumeTrials { volume, kind, service, .. }: &VolumeTrials| {
+            format!("volume={volume:?},kind={kind:?},service={service:?}")
+        };
+        for (name, outcome) in [
+            ("synod_backup_trial_failed", Outcome::Failed),
+            ("synod_backup_trial_blocked", Outcome::Blocked),
+        ] {
+            let sample = |one: &VolumeTrials| (labels(one), u8::from(one.last.outcome == outcome));
+            page.samples(name, trials.iter().map(sample));
+        }
+        let time =
+            |one: &VolumeTrials| Some((labels(one), one.last_worked.as_ref()?.began_ms / 1_000));
+        page.samples(
+            "synod_backup_trial_success_timestamp_seconds",
+            trials.iter().filter_map(time),
+        );
     }
 
     pub fn write_metrics(&self, page: &mut MetricsPage) {
@@ -135,6 +194,7 @@ impl BackupStatus {
             page.scalar("synod_backup_volumes_left_out", last.volumes_left_out.len());
             page.scalar("synod_backup_warnings", last.warnings.len());
         }
+        self.write_trial_metrics(page);
         let runs = self.runs();
         if !runs.is_empty() {
             let labelled = || runs.iter().map(|(step, run)| (format!("step=\"{step}\""), run));

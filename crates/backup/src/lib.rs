@@ -42,6 +42,7 @@ pub mod stream;
 mod target;
 #[cfg(test)]
 mod tests;
+pub mod trials;
 mod upload;
 
 pub use bucket::Bucket;

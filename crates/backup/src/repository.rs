@@ -226,6 +226,16 @@ impl Repository {
         serde_json::from_slice(&json).map_err(|e| BackupError::damaged(&name, e))
     }
 
+    /// Reads an encrypted file that no backup needs.
+    pub(crate) fn read_sealed(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let file = read_file(&self.target, name)?;
+        file.map(|file| self.key.open(name, file)).transpose()
+    }
+
+    pub(crate) fn write_sealed(&self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.target.put(name, self.key.seal(name, bytes)?).map_err(BackupError::Target)
+    }
+
     /// Takes a lock in the target.
     pub(crate) fn lock(&self, kind: LockKind) -> Result<TargetLock> {
         let mut locks = self.keep_locks();

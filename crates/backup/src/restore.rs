@@ -4,11 +4,13 @@ use crate::check::verify;
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
 use crate::records::read_catalog;
-use crate::status::ROOT;
+use crate::status::{REHEARSAL_KEY, ROOT};
 use crate::{BackupError, ProgressFn, Repository, Result};
+use serde_json::Value;
 use std::path::PathBuf;
 use synod_kv_coordination::{
-    JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, keys_of_service, prefix_range,
+    ACME_PAUSED, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, JOBS_CONFINED, SERVICES,
+    keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_s3::backup::{BlobRestorer, node_prefixes, placement_prefixes, without_url};
@@ -27,6 +29,8 @@ pub struct NewMember {
     pub revision_bump: i64,
     /// Whether the cluster is only compared with the backup, and so is not [detached](detach).
     pub is_temporary: bool,
+    /// Whether the cluster must not act on anything outside itself.
+    pub is_rehearsal: bool,
 }
 
 /// Writes this member's blob files, and replaces the old cluster's placement records.
@@ -77,7 +81,9 @@ fn restore_objects(
 /// sessions of the original's workers and instances, and forgets the addresses of its storage nodes and
 /// of its WireGuard, so it sends them no command and no request.
 pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
-    editor.delete_prefix(ROOT.as_bytes())?;
+    for prefix in [ROOT, JOBS_CONFINED, ACME_PAUSED] {
+        editor.delete_prefix(prefix.as_bytes())?;
+    }
     editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
     for record in editor.pairs(prefix_range(JOB_RECORDS.as_bytes()))? {
         let job = String::from_utf8_lossy(&record.key[JOB_RECORDS.len()..]);
@@ -105,6 +111,34 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         editor.put_all(cleared.collect())?;
     }
     Ok(())
+}
+
+fn clear_addresses(record: &mut Value) {
+    match record {
+        Value::Array(items) => items.iter_mut().for_each(clear_addresses),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(clear_addresses);
+            if let Some(Value::String(address)) = fields.get_mut("address") {
+                address.clear();
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Marks a cluster as a rehearsal. Members, workers and balancers may read different keys, so each kind
+/// has its own. It also forgets the instances that have registered themselves, which balancers would call,
+/// and the machines that have the output of earlier runs.
+fn mark_rehearsal(editor: &mut StateEditor<'_>, backup: &str) -> Result<(), StartError> {
+    editor.delete_prefix(SERVICES.as_bytes())?;
+    let tasks = editor.pairs(prefix_range(format!("{JOBS}task/").as_bytes()))?.into_iter();
+    let cleared = tasks.filter_map(|task| {
+        let mut record = serde_json::from_slice(&task.value).ok()?;
+        clear_addresses(&mut record);
+        Some((task.key.into(), record.to_string().into_bytes()))
+    });
+    let marks = [REHEARSAL_KEY, JOBS_CONFINED, ACME_PAUSED].map(|key| (key.into(), backup.into()));
+    editor.put_all(cleared.chain(marks).collect())
 }
 
 /// Restores one member of a new cluster, and returns the revision at which `main` starts.
@@ -141,6 +175,9 @@ pub fn restore(
         |editor| {
             if !member.is_temporary {
                 detach(editor)?;
+            }
+            if member.is_rehearsal {
+                mark_rehearsal(editor, &manifest.id)?;
             }
             restore_objects(repository, manifest, member, editor, progress).map_err(to_start_error)
         },

@@ -174,6 +174,7 @@ fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
         name: "a".into(),
         members: vec!["a".into()],
         revision_bump: synod_kv_state::REVISION_BUMP,
+        is_rehearsal: false,
         is_temporary: false,
     };
     let members = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];

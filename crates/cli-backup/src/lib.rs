@@ -16,9 +16,12 @@ mod replicas;
 #[cfg(feature = "server")]
 mod restore;
 mod saved;
+#[cfg(feature = "server")]
+mod survey;
 mod transfer;
 #[cfg(feature = "server")]
 mod trial;
+mod trial_report;
 #[cfg(feature = "server")]
 mod verify;
 mod volume_command;
@@ -90,10 +93,17 @@ enum BackupCommand {
         #[command(flatten)]
         selection: SelectionArgs,
     },
-    /// Restore a backup into a temporary cluster, and compare every key and object; dumps of
-    /// volumes are checked, and with --load also loaded
+    /// Restore a backup into a temporary cluster, and compare every key and object; copies of
+    /// volumes are checked, and with --load also tried
     #[cfg(feature = "server")]
     Verify(Box<verify::VerifyArgs>),
+    /// Start each copy of a volume in a temporary, isolated service of a running cluster, and check it
+    #[cfg(feature = "server")]
+    Trial(Box<trial::TrialArgs>),
+    /// Say what a restore of a backup would lack
+    #[cfg(feature = "server")]
+    #[command(hide = true)]
+    Survey(survey::SurveyArgs),
     /// Write the last dump of one volume to a file, or its files to a directory, without a cluster
     Dump(dump::DumpArgs),
     /// Delete the backups that retention rules do not keep, and the data that only they need
@@ -202,6 +212,10 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::Check { source, selection } => check(&source, selection.get()),
         #[cfg(feature = "server")]
         BackupCommand::Verify(args) => verify::run(&args),
+        #[cfg(feature = "server")]
+        BackupCommand::Trial(args) => trial::run(&args),
+        #[cfg(feature = "server")]
+        BackupCommand::Survey(args) => survey::run(args),
         BackupCommand::Dump(args) => dump::run(&args),
         BackupCommand::Prune { source, keep, cluster, dry_run } => {
             prune(&source, &keep, cluster.as_deref(), dry_run)
@@ -366,12 +380,11 @@ fn list(source: &SourceArgs) -> CliResult {
         note(&format!("{name} holds no complete backup"));
     }
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    let mut trials = trial_report::Listing::default();
     for id in &ids {
-        match repository.manifest(id) {
-            Ok(manifest) if source.output == OutputFormat::Json => {
-                println!("{}", to_json(&manifest))
-            }
-            Ok(manifest) => rows.push([
+        match repository.manifest(id).map(|one| (trials.add(&repository, &one), one)) {
+            Ok((json, _)) if source.output == OutputFormat::Json => println!("{json}"),
+            Ok((_, manifest)) => rows.push([
                 manifest.id.clone(),
                 manifest.cluster.clone(),
                 manifest.cells.len().to_string(),
@@ -385,6 +398,7 @@ fn list(source: &SourceArgs) -> CliResult {
     }
     if !rows.is_empty() {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
+        trials.print();
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }

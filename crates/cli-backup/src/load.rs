@@ -77,9 +77,9 @@ pub(super) fn volumes_label(job: &Job, instance: u32) -> String {
 
 /// A connection to the cluster's jobs, and the backups.
 pub(super) struct Loader<'a> {
-    repository: &'a Repository,
+    pub repository: &'a Repository,
     runtime: &'a Runtime,
-    connect: &'a ConnectArgs,
+    pub connect: &'a ConnectArgs,
     pub jobs: JobClient,
 }
 
@@ -116,12 +116,10 @@ impl<'a> Loader<'a> {
                     load.restore_command()?;
                     load.copy.dump.verify(self.repository).map_err(|e| e.to_string())?;
                     load.is_verified = true;
-                    if !load.request.load.is_trial {
-                        note(&format!(
-                            "{} gets no clients until its dump is loaded: if you interrupt this command, run it again",
-                            load.request.job.name
-                        ));
-                    }
+                    note(&format!(
+                        "{} gets no clients until its dump is loaded: if you interrupt this command, run it again",
+                        load.request.job.name
+                    ));
                 }
                 LoadStep::Begin(write) => load.has_begun |= self.call(self.jobs.commit(*write))?,
                 LoadStep::Wait => break,
@@ -143,9 +141,6 @@ impl<'a> Loader<'a> {
         RemoteCommand::start(self.connect, view, (&job.name, *instance), &command)
             .and_then(|running| running.load(self.repository, load.copy.dump, &progress_printer()))
             .map_err(|reason| format!("the restore command failed: {}", printable(&reason)))?;
-        if load.request.load.is_trial {
-            return Ok(());
-        }
         for _ in 0..ATTEMPTS_MAX {
             let Some(write) = self.view()?.finish_load(&load.request) else { break };
             if self.call(self.jobs.commit(write))? {

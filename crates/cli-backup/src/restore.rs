@@ -21,9 +21,12 @@ pub(super) struct RestoreArgs {
     /// the same on all members
     #[arg(long, default_value_t = REVISION_BUMP, value_parser = clap::value_parser!(i64).range(1..=1 << 60))]
     bump_revision: i64,
-    /// Do not print the next steps, because `synod init` takes them
+    /// Do not print what is missing and the next steps, because `synod init` does
     #[arg(long, hide = true)]
     no_advice: bool,
+    /// Mark the cluster as a rehearsal, for `synod init`
+    #[arg(long, hide = true)]
+    rehearse: bool,
 }
 
 /// Warns if a cluster has reached the revision at which this one would start, as one that was
@@ -50,7 +53,7 @@ fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i6
 }
 
 pub(super) fn run(
-    RestoreArgs { source, selection, node, bump_revision, no_advice }: &RestoreArgs,
+    RestoreArgs { source, selection, node, bump_revision, no_advice, rehearse }: &RestoreArgs,
 ) -> CliResult {
     let (selection, revision_bump) = (selection.get(), *bump_revision);
     let settings = node.settings();
@@ -61,6 +64,7 @@ pub(super) fn run(
         members: members.into_iter().map(|(name, _)| name).collect(),
         revision_bump,
         is_temporary: false,
+        is_rehearsal: *rehearse,
     };
     // Checking the backup may take hours, so the usual mistakes are caught first.
     if !member.members.contains(&member.name) {
@@ -78,10 +82,10 @@ pub(super) fn run(
     let result =
         synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
     let revision = result.map_err(|e| e.to_string())?;
-    report_left_out(&manifest);
     if *no_advice {
         return Ok(());
     }
+    report_left_out(&manifest);
     if manifest.sealed {
         note(
             "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",

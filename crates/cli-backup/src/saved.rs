@@ -32,7 +32,7 @@ impl Saved {
             Ok(())
         });
         read.map_err(|e| e.to_string())?;
-        let jobs = JobSnapshot::from_entries(&entries);
+        let jobs = JobSnapshot::from_entries(&entries).without_trials();
         for key in jobs.unreadable.keys() {
             note(&format!("warning: the record {key:?} in backup {} cannot be read", manifest.id));
         }

@@ -1,133 +1,217 @@
-//! `synod backup verify --load`: loads each dump into a temporary copy of its service.
+//! `synod backup trial` and `synod backup verify --load`: start each copy of a volume in a temporary
+//! service, check it, and record the result.
 
-use super::load::{Load, Loader, POLL_INTERVAL};
-use crate::CliResult;
+mod checks;
+mod plan;
+mod stage;
+
+use crate::cluster::{call, reachable_first};
+use crate::load::Loader;
+use crate::saved::Saved;
+use crate::{CliResult, LocationArgs, SelectionArgs, describe, kind_of, trial_report};
+use clap::Args;
+use plan::Plan;
 use std::time::{Duration, Instant};
-use synod_backup::VolumeCopy;
-use synod_cli::job::TRIAL_VARIABLE;
-use synod_jobs::{Job, JobSnapshot, NetworkMembership, VolumeKey, volume_label};
+use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KEY};
+use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
+use synod_backup::{Manifest, Repository};
+use synod_cli::client::ConnectArgs;
+use synod_client::{Change, Condition, Session, SessionOptions};
+use synod_jobs::now_ms;
+use synod_supervisor::{note, printable};
 
-/// The suffix of the names of the temporary service and its volumes.
-const SUFFIX: &str = "-verify";
-/// How long the temporary service may take to stop, and its node to delete the volumes.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait for the trials of another command.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The limits on the notes of a trial. The results of all volumes share one key.
+const NOTES_MAX: usize = 4;
+const NOTE_CHARS_MAX: usize = 500;
 
-/// Returns a copy of a service that has its own volumes, has no clients, and can reach nothing.
-/// Without a network of its own, a restore command might connect to the real database.
-fn temporary_service(service: &Job) -> Option<Job> {
-    let mut job = Job {
-        name: format!("{}{SUFFIX}", service.name),
-        count: 1,
-        every_node: false,
-        release_command: Vec::new(),
-        ..service.clone()
-    };
-    let isolation = job.isolation.as_mut().filter(|_| !service.uses_host())?;
-    isolation.names.clear();
-    isolation.internal = true;
-    isolation.networks =
-        vec![NetworkMembership { name: job.name.clone(), ..NetworkMembership::default() }];
-    job.extras.ports.iter_mut().for_each(|port| port.number = None);
-    job.env.insert(TRIAL_VARIABLE.into(), "1".into());
-    for mount in &mut job.volumes {
-        job.env.insert(mount.variable(), mount.path.clone());
-        mount.name += SUFFIX;
-    }
-    Some(job)
+#[derive(Args)]
+pub(super) struct TrialArgs {
+    /// Try only the copies of these volumes [default: all]
+    #[arg(value_name = "VOLUME")]
+    volumes: Vec<String>,
+    #[command(flatten)]
+    location: LocationArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    connect: ConnectArgs,
 }
 
-/// Checks that the names of a temporary service are free, or belong to an earlier trial.
-fn check_names(view: &JobSnapshot, job: &Job) -> CliResult {
-    if view
-        .jobs
-        .get(&job.name)
-        .is_some_and(|stored| !stored.record.job.env.contains_key(TRIAL_VARIABLE))
-    {
-        return Err(format!("the name {} belongs to another job", job.name));
-    }
-    let is_foreign = |key: &VolumeKey| match view.pending_loads.get(key) {
-        Some(mark) => !mark.record.is_trial,
-        None => view.volumes.get(key).is_some_and(|volume| !volume.record.removing),
-    };
-    match job.volume_keys(0).find(is_foreign) {
-        Some(key) => Err(format!("the name {} belongs to another volume", volume_label(&key))),
-        None => Ok(()),
-    }
+/// The trials of one backup.
+pub(super) struct Request<'a> {
+    pub repository: &'a Repository,
+    pub backup: &'a Manifest,
+    /// The results of an older backup must neither raise nor end an alert.
+    pub is_latest: bool,
+    /// Empty for all.
+    pub volumes: &'a [String],
 }
 
-/// Stops a temporary service and deletes its volumes.
-fn remove(loader: &Loader<'_>, job: &Job) -> CliResult {
-    let started = Instant::now();
-    while started.elapsed() < REMOVAL_TIMEOUT {
-        let (view, jobs) = (loader.view()?, &loader.jobs);
-        check_names(&view, job)?;
-        let is_left =
-            |key: &_| view.volumes.contains_key(key) || view.pending_loads.contains_key(key);
-        if view.jobs.get(&job.name).is_some_and(|stored| !view.has_ended(&stored.record)) {
-            loader.call(jobs.stop(&job.name))?;
-        } else if let Some(key) = job.volume_keys(0).find(is_left) {
-            match view.volumes.get(&key) {
-                Some(volume) => loader.call(jobs.remove_volume(&key, volume.created, false))?,
-                None => drop(loader.call(jobs.commit(view.cancel_load(&key)))?),
-            }
-        } else {
-            return Ok(());
+fn take_lock(loader: &Loader<'_>) -> CliResult<Session> {
+    let (client, started, mut has_noted) = (loader.jobs.client(), Instant::now(), false);
+    let session = loader.call(client.open_session(SessionOptions::named("synod backup trial")))?;
+    while started.elapsed() < LOCK_TIMEOUT {
+        let free = Condition::Created(TRIAL_LOCK_KEY.into(), 0);
+        let claim = Change::Put(TRIAL_LOCK_KEY.into(), Default::default(), session.id());
+        if loader.call(client.write_if(vec![free], vec![claim], None))?.is_some() {
+            return Ok(session);
         }
-        std::thread::sleep(POLL_INTERVAL);
+        if !std::mem::replace(&mut has_noted, true) {
+            note("waiting for the trials of another command");
+        }
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
-    Err(format!("the temporary service {} or its volumes are still there", job.name))
+    Err("another command is still running trials".into())
 }
 
-/// Loads a dump into a temporary copy of `service`. Returns false if the service is not an isolated
-/// container or uses host resources, and so cannot be copied safely.
-pub(super) fn run(loader: &Loader<'_>, service: &Job, copy: VolumeCopy<'_>) -> CliResult<bool> {
-    let Some(job) = temporary_service(service) else { return Ok(false) };
-    // An interrupted trial leaves its service behind.
-    remove(loader, &job)?;
-    if let Some(reason) = loader.view()?.explain_unplaceable(&job) {
-        return Err(format!(
-            "no node has room for a second instance of {}\n{reason}",
-            service.name
-        ));
+/// Puts a note on one line. Its start says what has failed, and the end of a program's output says why.
+fn shorten(text: &str) -> String {
+    let line = printable(&Vec::from_iter(text.split_whitespace()).join(" "));
+    let mut chars = Vec::from_iter(line.trim_end_matches(':').chars());
+    if chars.len() > NOTE_CHARS_MAX {
+        chars.splice(NOTE_CHARS_MAX / 2..=chars.len() - NOTE_CHARS_MAX / 2, ['…']);
     }
-    let mut loads = [Load::new(&job, 0, copy)];
-    loads[0].request.load.is_trial = true;
-    loader.advance(&mut loads);
-    if loads[0].has_begun {
-        let started = loader.call(loader.jobs.deploy(&job.name, false, |_| Ok(job.clone())));
-        loads[0].result = started.err().map(Err);
-        loader.finish(&mut loads);
-    }
-    let [Load { result, .. }] = loads;
-    let removed = remove(loader, &job);
-    result.unwrap_or_else(|| Err("the jobs kept changing: try again".into()))?;
-    removed.map(|()| true)
+    String::from_iter(chars)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use synod_jobs::{Isolation, PinnedImage, Stored, VolumeMount, VolumeRecord};
-
-    #[test]
-    fn temporary_service_shares_no_name_or_network_with_the_real_one() {
-        let volumes = vec![VolumeMount::new("shop_db", "/data")];
-        let image = Some(PinnedImage { name: "postgres:17".into(), digest: None });
-        let mut db =
-            Job { name: "shop-db".into(), is_service: true, volumes, image, ..Job::default() };
-        assert_eq!(temporary_service(&db), None);
-        let (application, names) = ("shop".into(), vec!["db".into()]);
-        db.isolation = Some(Isolation { application, names, ..Isolation::default() });
-        let copy = temporary_service(&db).unwrap();
-        assert_eq!((copy.validate(), &*copy.volumes[0].name), (Ok(()), "shop_db-verify"));
-        let isolation = copy.isolation.as_ref().unwrap();
-        assert!(isolation.internal && isolation.names.is_empty() && isolation.networks.len() == 1);
-
-        let mut view = JobSnapshot::default();
-        assert_eq!(check_names(&view, &copy), Ok(()));
-        let volume =
-            Stored { record: VolumeRecord::default(), created: 1, modified: 1, session: 0 };
-        view.volumes.insert(("shop_db-verify".into(), 0), volume);
-        assert!(check_names(&view, &copy).is_err());
+impl Request<'_> {
+    /// Returns the recorded trials, or `None` if this cluster is not to record those of this backup.
+    fn recorded(&self, loader: &Loader<'_>) -> CliResult<Option<Trials>> {
+        let client = loader.jobs.client();
+        let read = |key| loader.call(client.get(key));
+        let is_own = match read(IDENTITY_KEY)? {
+            Some(json) => serde_json::from_slice::<Identity>(&json)
+                .is_ok_and(|own| own.id == self.backup.cluster),
+            None => read(LAST_BACKUP_KEY)?.is_some(),
+        };
+        if !is_own || !self.is_latest || read(REHEARSAL_KEY)?.is_some() {
+            note("the results are recorded only for the latest backup of this cluster itself");
+            return Ok(None);
+        }
+        // New results replace a damaged record.
+        let stored = read(TRIALS_KEY)?.and_then(|json| serde_json::from_slice(&json).ok());
+        let mut trials: Trials = stored.unwrap_or_default();
+        trials.volumes.retain(|one| {
+            self.backup.volumes.iter().any(|saved| trial_report::concerns(one, saved))
+        });
+        Ok(Some(trials))
     }
+
+    fn store(&self, loader: &Loader<'_>, trials: &Trials) -> CliResult {
+        let put = Change::Put(TRIALS_KEY.into(), serde_json::json!(trials).to_string().into(), 0);
+        loader.call(loader.jobs.client().write_if(Vec::new(), vec![put], None))?;
+        if let Err(e) = self.repository.store_trials(&self.backup.cluster, trials) {
+            note(&format!("warning: `synod backup list` will not show this result: {e}"));
+        }
+        Ok(())
+    }
+
+    /// Tries one copy, and adds the result for each of its volumes.
+    fn try_copy(&self, loader: &Loader<'_>, plan: &Plan<'_>, trials: &mut Trials) -> CliResult {
+        let (kind, began_ms) = (kind_of(plan.copy.volumes), now_ms());
+        note(&printable(&format!("trying the {kind} of volume {}", plan.labels.join(", "))));
+        let earlier = plan.labels.iter().find_map(|label| trials.find(label, kind));
+        let mut found =
+            checks::examine(loader, plan, earlier.map_or(&[][..], |one| &one.healthy_specs[..]));
+        found.notes.sort_by_key(|(outcome, _)| std::cmp::Reverse(*outcome));
+        let last = Trial {
+            backup: self.backup.id.clone(),
+            began_ms,
+            took_ms: now_ms().saturating_sub(began_ms),
+            outcome: found.notes.first().map_or(Outcome::Passed, |(outcome, _)| *outcome),
+            notes: found.notes.iter().take(NOTES_MAX).map(|(_, text)| shorten(text)).collect(),
+        };
+        if last.outcome.is_problem()
+            && self.repository.list().is_ok_and(|ids| !ids.contains(&last.backup))
+        {
+            return Err(format!("backup {} was pruned during its trial", last.backup));
+        }
+        for label in &plan.labels {
+            trials.record(VolumeTrials {
+                volume: label.clone(),
+                kind: kind.into(),
+                application: plan.application.into(),
+                service: plan.copy.volumes.service.clone(),
+                last: last.clone(),
+                last_worked: None,
+                healthy_specs: found.healthy_specs.clone(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Runs the trials one after the other, and returns their results.
+    pub fn run(&self, connect: &ConnectArgs) -> CliResult<Trials> {
+        let saved = Saved::read(self.repository, self.backup)?.jobs;
+        let mut plans = Plan::all(self.backup, &saved, now_ms());
+        let has = |plan: &Plan<'_>, name: &String| {
+            plan.labels.contains(name) || plan.copy.volumes.has(name)
+        };
+        if let Some(name) = self.volumes.iter().find(|name| !plans.iter().any(|one| has(one, name)))
+        {
+            return Err(format!(
+                "the backup has no copy of volume {name:?}: see `synod volume list`"
+            ));
+        }
+        plans.retain(|one| {
+            self.volumes.is_empty() || self.volumes.iter().any(|name| has(one, name))
+        });
+        // Its thread renews the session while this one waits for a check.
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let (runtime, connect) = (runtime.map_err(|e| e.to_string())?, &reachable_first(connect)?);
+        let loader = &Loader::connect(self.repository, &runtime, connect)?;
+        let (session, began_ms) = (take_lock(loader)?, now_ms());
+        let recorded = self.recorded(loader)?;
+        let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
+        let store = |trials: &Trials| if records { self.store(loader, trials) } else { Ok(()) };
+        stage::clear(loader)?;
+        for plan in &plans {
+            self.try_copy(loader, plan, &mut trials)?;
+            if *session.state().borrow() == synod_client::SessionState::Expired {
+                return Err("the connection to the cluster was lost for too long".into());
+            }
+            store(&trials)?;
+            stage::clear(loader)?;
+        }
+        if self.volumes.is_empty() {
+            trials.finished_ms = now_ms();
+            store(&trials)?;
+        }
+        call(&runtime, connect, session.close())?;
+        trials.volumes.retain(|one| one.last.began_ms >= began_ms);
+        Ok(trials)
+    }
+}
+
+/// Fails if a copy has failed, or its trial was blocked.
+pub(super) fn conclude(trials: &Trials) -> CliResult {
+    let problems = trials.problems().map(|VolumeTrials { volume, kind, last, .. }| {
+        let reason = last.notes.first().map_or("", String::as_str);
+        format!("\n  the {kind} of volume {volume}: {reason}")
+    });
+    match String::from_iter(problems) {
+        lines if lines.is_empty() => Ok(()),
+        lines => Err(format!("these copies were not shown to work:{lines}")),
+    }
+}
+
+pub(super) fn run(TrialArgs { volumes, location, selection, connect }: &TrialArgs) -> CliResult {
+    let repository = &location.open()?;
+    let backup = &repository.select(selection.get()).map_err(|e| e.to_string())?;
+    note(&format!("trying {}", describe(backup)));
+    crate::report_left_out(backup);
+    let is_latest = selection.backup.is_none();
+    let trials = Request { repository, backup, is_latest, volumes }.run(connect)?;
+    if trials.volumes.is_empty() {
+        note("the backup has no copy of any volume");
+    } else if connect.is_json() {
+        trials.volumes.iter().for_each(|one| println!("{}", trial_report::to_json(one)));
+    } else {
+        trial_report::print(&trials.volumes);
+    }
+    conclude(&trials)
 }

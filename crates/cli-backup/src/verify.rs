@@ -4,11 +4,9 @@
 //! exposes no data, runs none of the restored jobs, and expires neither leases nor objects.
 
 use super::cluster::block_on;
-use super::load::Loader;
-use super::saved::Saved;
 use super::{
     LocationArgs, SelectionArgs, describe, new_runtime, progress_printer, report_left_out, to_json,
-    trial,
+    trial, trial_report,
 };
 use crate::CliResult;
 use bytes::Bytes;
@@ -17,7 +15,8 @@ use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use synod_backup::{Manifest, NewMember, Repository, VolumeCopy};
+use synod_backup::trials::{Trials, VolumeTrials};
+use synod_backup::{Manifest, NewMember, Repository};
 use synod_cli::client::{ConnectArgs, OutputFormat};
 use synod_consensus::Protocol;
 use synod_jobs_placement::format_bytes;
@@ -44,42 +43,11 @@ pub(super) struct VerifyArgs {
     /// Directory in which the temporary cluster is created [default: TMPDIR]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Also load each dump of a container into a temporary copy of its service, in the cluster at
-    /// --endpoints
+    /// Also try the copies of volumes in the cluster at --endpoints, as `synod backup trial` does
     #[arg(long)]
     load: bool,
     #[command(flatten)]
     connect: ConnectArgs,
-}
-
-/// Loads the dumps into temporary services, and returns the volumes whose dumps were loaded.
-fn load_dumps(
-    repository: &Repository,
-    backup: &Manifest,
-    connect: &ConnectArgs,
-) -> CliResult<Vec<String>> {
-    let (runtime, saved) = (new_runtime()?, Saved::read(repository, backup)?.jobs);
-    let loader = Loader::connect(repository, &runtime, connect)?;
-    let (mut loaded, mut failures) = (Vec::new(), Vec::new());
-    for (volumes, dump) in backup.dumps().filter(|(volumes, _)| !volumes.is_files) {
-        let service = saved.jobs.get(&volumes.service).map(|stored| &stored.record.job);
-        let service = service.ok_or_else(|| "the backup has no spec of its service".to_owned());
-        let copy = VolumeCopy { backup, volumes, dump };
-        match service.and_then(|service| trial::run(&loader, service, copy)) {
-            Ok(true) => loaded.extend(volumes.labels()),
-            Ok(false) => {}
-            Err(reason) => {
-                failures.push(format!("volume {}: {reason}", volumes.labels().join(", ")))
-            }
-        }
-    }
-    if !failures.is_empty() {
-        return Err(format!("these dumps could not be loaded:\n  {}", failures.join("\n  ")));
-    }
-    if loaded.is_empty() && backup.dumps().any(|(volumes, _)| !volumes.is_files) {
-        return Err("no dump was loaded: --load needs services that are isolated containers without host resources".into());
-    }
-    Ok(loaded)
 }
 
 pub(super) fn run(
@@ -98,15 +66,30 @@ pub(super) fn run(
     restore_and_compare(&repository, &manifest, dir.path())?;
     dir.close().map_err(failed)?;
     report_left_out(&manifest);
-    let loaded = if *load { load_dumps(&repository, &manifest, connect)? } else { Vec::new() };
-    let dumps = manifest.dumps().flat_map(|(volumes, _)| volumes.labels());
-    let dumps: Vec<String> = dumps.filter(|label| !loaded.contains(label)).collect();
+    let (repository, backup, is_latest) = (&repository, &manifest, selection.backup.is_none());
+    let request = trial::Request { repository, backup, is_latest, volumes: &[] };
+    let trials = if *load { request.run(connect)? } else { Trials::default() };
+    if !connect.is_json() && !trials.volumes.is_empty() {
+        trial_report::print(&trials.volumes);
+    }
+    trial::conclude(&trials)?;
+    let worked: Vec<&VolumeTrials> =
+        trials.volumes.iter().filter(|one| one.last.outcome.has_worked()).collect();
+    if worked.is_empty() && !trials.volumes.is_empty() {
+        return Err("no copy was loaded: `synod backup list` shows the reasons".into());
+    }
+    let loaded = worked.iter().filter(|one| one.kind == "dump");
+    let loaded: Vec<String> = loaded.map(|one| one.volume.clone()).collect();
+    let dumps = manifest.dumps().map(|(volumes, _)| volumes);
+    let dumps = dumps.filter(|saved| !worked.iter().any(|one| trial_report::concerns(one, saved)));
+    let dumps: Vec<String> = dumps.flat_map(|volumes| volumes.labels()).collect();
     match connect.output {
         OutputFormat::Json => println!(
             "{}",
             json!({
                 "backup": to_json(&manifest), "verified": true, "dumps_loaded": loaded,
                 "dumps_not_loaded": dumps,
+                "trials": Vec::from_iter(trials.volumes.iter().map(trial_report::to_json)),
             })
         ),
         OutputFormat::Text => println!("{}", summary(&manifest, &loaded, &dumps)),
@@ -189,6 +172,7 @@ fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path)
         members: vec![name.clone()],
         name,
         revision_bump: REVISION_BUMP,
+        is_rehearsal: false,
         is_temporary: true,
     };
     let create_target = || {

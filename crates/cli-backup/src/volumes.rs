@@ -139,6 +139,12 @@ impl RemoteCommand {
         sent.map_err(|_| stall_error())
     }
 
+    /// Ends the input of a command that has got little or none, without discarding any output.
+    #[cfg(feature = "server")]
+    pub fn end_input(&self) {
+        let _ = self.input.try_send(FrameKind::Stdin.encode(&[]));
+    }
+
     /// Returns the next piece of stdout, or `None` when the command has ended.
     pub fn next_output(&mut self) -> CliResult<Option<Vec<u8>>> {
         let stdout = &mut self.stdout;

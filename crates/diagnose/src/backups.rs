@@ -23,6 +23,8 @@ pub enum BackupProblem {
         /// The node that ran it.
         node: String,
     },
+    /// The cluster was restored with `--rehearse`.
+    Rehearsal,
 }
 
 /// Returns one warning for each problem, however many nodes see it.
@@ -34,6 +36,14 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
             summary: "The cluster has no backup".into(),
             remedy: "run `synod backup create`, or schedule backups with the backup-to setting; \
                      to turn this warning off, set backup-max-age-s = 0"
+                .into(),
+        },
+        BackupProblem::Rehearsal => Warning {
+            summary:
+                "This cluster is a rehearsal of a restore: it sends no alerts, makes no backups, \
+                      and calls nothing outside"
+                    .into(),
+            remedy: "delete its machines when you are done; it cannot take the original's place"
                 .into(),
         },
         BackupProblem::TooOld { id } => Warning {
@@ -50,7 +60,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         reporting(nodes).flat_map(|(_, signals)| &signals.backup_warnings).collect();
     let doubts = doubts.into_iter().map(|doubt| Warning {
         summary: format!("The last backup has a warning: {doubt}"),
-        remedy: "check that this is intended; `synod backup list` shows the earlier backups".into(),
+        remedy: "check that this is intended; `synod backup list` shows the earlier backups and their trials".into(),
     });
     problems.into_iter().map(describe).chain(doubts).collect()
 }

@@ -246,7 +246,9 @@ impl Scanner {
         self.sizes = sizes;
         usage.retain(|_, bytes| *bytes > 0);
         let full_disk = policy::fullest(disks.into_iter());
-        Ok((Report { usage, sizes: reported, full_disk }, growths, limits))
+        let disk_space = DiskSpace::measure(&self.dir.join(VOLUMES_DIR));
+        let disk_space = disk_space.or_else(|_| DiskSpace::measure(&self.dir)).ok();
+        Ok((Report { usage, sizes: reported, full_disk, disk_space }, growths, limits))
     }
 
     /// Measures if it is time to, and kills the tasks that are responsible. Blocks.

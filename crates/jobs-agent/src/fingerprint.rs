@@ -113,6 +113,7 @@ pub(crate) async fn build_offer(
         volume_bytes: Default::default(),
         volume_sizes: Vec::new(),
         full_disk: None,
+        disk_space: None,
         needs_reboot: needs_reboot(),
         missing_volumes: None,
         address: address.to_owned(),

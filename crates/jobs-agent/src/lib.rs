@@ -43,6 +43,7 @@ mod peers;
 mod process_stats;
 mod reconciler;
 mod registration;
+mod rehearsal;
 pub mod run_as;
 mod scheduler;
 pub mod shim;

@@ -147,6 +147,7 @@ impl Agent {
                     let report = usages.borrow_and_update().clone();
                     let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
                     (offer.volume_bytes, offer.volume_sizes) = (report.usage, report.sizes);
+                    offer.disk_space = report.disk_space.map(|disk| (disk.free, disk.total));
                     offer.full_disk = report.full_disk.map(|disk| (disk.free, disk.total));
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())

@@ -230,7 +230,7 @@ impl TaskRunner {
         run: RunOutcome,
         stop_reason: Option<StopReason>,
     ) -> TaskRecord {
-        if job.is_service && stop_reason.is_none() {
+        if job.is_service && stop_reason.is_none() && !job.has_trial_variable() {
             self.count_restart(&run);
         }
         let run_info = RunInfo {
@@ -263,7 +263,8 @@ impl TaskRunner {
             cpus_milli: options.and_then(|options| options.cpus_milli),
             pids_limit: options.and_then(|options| options.pids_limit),
             cores_milli: self.grant.cores_milli,
-            memory: self.grant.memory,
+            // If the machine runs out of memory, the trial of a backup goes first.
+            memory: if job.has_trial_variable() { 0 } else { self.grant.memory },
             memory_max: job.memory_max.unwrap_or(self.grant.memory),
         };
         let (cgroups, name) = (self.shared.cgroups.clone(), self.name());
@@ -317,6 +318,11 @@ impl TaskRunner {
         commands: &mut mpsc::Receiver<TaskCommand>,
         stop_reason: &mut Option<StopReason>,
     ) -> (Option<Container>, Result<Outcome, String>) {
+        let confined = match crate::rehearsal::confine(&self.shared, job).await {
+            Ok(job) => job,
+            Err(error) => return (None, Err(error)),
+        };
+        let job = &*confined;
         let mut spec = self.launch_spec(job, self.environment(job), cgroup);
         if let Err(error) = launch::complete(self, job, &mut spec).await {
             return (None, Err(error));

@@ -287,10 +287,14 @@ impl TaskRunner {
     }
 
     /// Tracks this run's resource usage until the guard is dropped.
-    pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> TrackedRun<'_> {
+    pub(crate) fn track_usage(&self, job: &Job, shim_pid: i32) -> Option<TrackedRun<'_>> {
         let cgroups = &self.shared.cgroups;
         let name = run_name(&self.job, self.task, self.token);
         let (dirs, run_dir) = (cgroups.dirs_of(&name), self.shared.settings.dir.join(&name));
+        // The errors and the restarts of a backup's trial must not reach the diagnosis.
+        if job.has_trial_variable() && crate::load_gate::closed_marker(&run_dir).is_some() {
+            return None;
+        }
         if job.is_service && job.env.get(TEMPLATES_VARIABLE).is_none_or(|value| value != "off") {
             let is_adopted = now_ms().saturating_sub(self.grant.since_ms) > FRESH_RUN_MS;
             let log = NewLog { service: self.job.clone(), dir: run_dir.clone(), is_adopted };
@@ -304,12 +308,8 @@ impl TaskRunner {
             bundle: job.isolation.as_ref().map(|_| bundle_dir(&run_dir)),
             totals: Mutex::default(),
         };
-        self.shared.settings.usage.track(
-            self.usage_name(),
-            run,
-            !job.is_service,
-            self.grant.since_ms,
-        )
+        let usage = &self.shared.settings.usage;
+        Some(usage.track(self.usage_name(), run, !job.is_service, self.grant.since_ms))
     }
 
     /// Counts an unexpected exit of a service instance.

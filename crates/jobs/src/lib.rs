@@ -83,6 +83,7 @@ pub use model::volumes::status::{
     LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
 };
 pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
+pub use model::volumes::trial::{TrialNeeds, TrialSite};
 pub use synod_call_parser::StatementCalls;
 pub use synod_jobs_images::{Archive, PinnedImage, Registry};
 pub use synod_jobs_placement::{

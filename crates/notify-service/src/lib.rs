@@ -65,6 +65,8 @@ pub struct Config {
     pub console_url: Option<String>,
     /// Reads the jobs from this node's replica.
     pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
+    /// Reads whether the cluster rehearses a restore, and so must send nothing.
+    pub is_rehearsal: fn(&MemberHandle) -> Result<bool, String>,
     pub diagnose: DiagnoseFn,
     /// Returns the recent errors of services, each with whether it is an exception.
     pub errors: Box<dyn Fn() -> Vec<(ErrorExample, bool)> + Send + Sync>,
@@ -84,6 +86,19 @@ struct Service {
     report: Mutex<NodeReport>,
     /// The notes that are on the disk. Its lock orders the writes.
     saved_notes: tokio::sync::Mutex<synod_notify::Notes>,
+}
+
+impl Service {
+    /// Lists the receivers that are to get messages.
+    fn active_receivers(&self) -> Result<Vec<store::StoredReceiver>, String> {
+        // In this order, a new member that has got the receivers also has the mark.
+        let receivers = self.store.receivers().map_err(|e| e.to_string())?;
+        Ok(if self.is_rehearsal()? { Vec::new() } else { receivers })
+    }
+
+    fn is_rehearsal(&self) -> Result<bool, String> {
+        (self.config.is_rehearsal)(self.store.0.handle())
+    }
 }
 
 /// Registers the API, and sends notifications when it is the turn of this node. Call it within a runtime.

@@ -146,6 +146,10 @@ impl Service {
     }
 
     async fn test(&self, name: &str, receiver: &Receiver) -> Result<(), Refusal> {
+        if self.is_rehearsal().map_err(|e| Refusal(StatusCode::SERVICE_UNAVAILABLE, e))? {
+            let reason = "this cluster is a rehearsal, and sends no messages";
+            return Err(Refusal(StatusCode::CONFLICT, reason.into()));
+        }
         let message = Message::test(name, receiver.application.as_deref(), now_ms());
         self.transport.send(receiver, &message).await.map_err(|failure| {
             let (host, reason) = (receiver.host(), failure.reason);

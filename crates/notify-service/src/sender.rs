@@ -163,7 +163,7 @@ async fn observe_loop(service: &Arc<Service>) {
     loop {
         progress.expect_within(STALLED_AFTER);
         synod_kv_runtime::sleep_aligned(OBSERVE_INTERVAL).await;
-        let Ok(receivers) = service.store.receivers() else { continue };
+        let Ok(receivers) = service.active_receivers() else { continue };
         let silences = service.store.silences().unwrap_or_default();
         if let Some(expired) = silences.iter().find(|silence| !silence.is_active(now_ms())) {
             // The next round tries again.

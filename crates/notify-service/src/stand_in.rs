@@ -42,7 +42,7 @@ pub(crate) async fn watch(service: Arc<Service>) {
     let (mut outboxes, mut interval) = (BTreeMap::<i64, Outbox>::new(), ACTIVE_INTERVAL);
     loop {
         tokio::time::sleep(std::mem::replace(&mut interval, IDLE_INTERVAL)).await;
-        let Ok(receivers) = service.store.receivers() else { continue };
+        let Ok(receivers) = service.active_receivers() else { continue };
         service.transport.set_receivers(&receivers);
         // A cluster without receivers pays for no barrier.
         let has_quorum = handle.leader().is_some()

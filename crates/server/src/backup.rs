@@ -2,10 +2,24 @@
 
 use crate::CliResult;
 use crate::security::certificates::own_address;
+use crate::setting_value::SettingValue;
 use crate::settings::Settings;
 use synod_backup_service::Config;
 use synod_http::{InProcess, ListenConfig};
+use synod_jobs::Schedule;
 use synod_kv_services::Keyspace;
+
+const WEEKLY: &str = "0 5 * * 0";
+
+/// The value of `backup-trial-schedule`, which is `None` for `off`.
+#[derive(Clone)]
+pub struct TrialSchedule(Option<Schedule>);
+
+impl SettingValue for TrialSchedule {
+    fn parse(text: &str) -> CliResult<TrialSchedule> {
+        (text != "off").then(|| SettingValue::parse(text)).transpose().map(TrialSchedule)
+    }
+}
 
 pub(crate) fn config(settings: &Settings) -> Config {
     Config {
@@ -17,6 +31,10 @@ pub(crate) fn config(settings: &Settings) -> Config {
         schedule: settings.backup_schedule.value().clone(),
         keep: settings.backup_keep.value().as_ref().map(|_| settings.backup_keep.text().into()),
         verify_schedule: settings.backup_verify_schedule.value().clone(),
+        trial_schedule: match settings.backup_trial_schedule.value() {
+            Some(TrialSchedule(chosen)) => chosen.clone(),
+            None => Schedule::new(WEEKLY).with_zone_rules().ok(),
+        },
         max_age_s: settings.backup_max_age_s,
     }
 }
@@ -32,6 +50,10 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
             "backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule"
                 .into(),
         );
+    }
+    let has_trials = matches!(settings.backup_trial_schedule.value(), Some(TrialSchedule(Some(_))));
+    if settings.backup_to.is_empty() && has_trials {
+        return Err("backup-to must be set to use backup-trial-schedule".into());
     }
     if !(settings.backup_to.is_empty() || has_key && has_schedule) {
         return Err(

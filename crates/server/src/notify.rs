@@ -29,7 +29,8 @@ pub(crate) fn start(
     let recording = recording.clone();
     let config = Config {
         console_url: is_open.then(|| format!("{own_url}/console")),
-        jobs: |handle| Some(synod_api_jobs::status::read_snapshot(handle)?.0),
+        jobs: synod_api_jobs::status::read_production,
+        is_rehearsal: synod_backup_service::status::is_rehearsal,
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
         alerts_url: monitor.is_some().then(|| format!("{own_url}{ALERTS_PATH}")),
         errors: Box::new(move || monitor.as_ref().map(recent_errors).unwrap_or_default()),

@@ -278,6 +278,8 @@ settings! {
     backup_keep: Parsed<Option<Retention>> = Parsed::default(), "SYNOD_BACKUP_KEEP", "RULES";
     /// When to verify the latest backup by restoring it into a temporary cluster, as a cron expression in UTC [default: never]
     backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
+    /// When to start the volumes' copies in the latest backup and check them, as a cron expression in UTC, or off [default: Sundays at 05:00, with backup-to]
+    backup_trial_schedule: Parsed<Option<crate::backup::TrialSchedule>> = Parsed::default(), "SYNOD_BACKUP_TRIAL_SCHEDULE", "CRON";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds. 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
     /// Maximum total size of archived job logs, in compressed bytes. Above it, the oldest logs of the application that uses the most space are deleted first. 0 disables the archive [default: 1073741824]

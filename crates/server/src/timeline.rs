@@ -53,7 +53,7 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
         [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();
     let mut objects: TrackedObjects =
         kinds.filter_map(|(kind, prefix)| Some((kind, list_prefix(prefix)?))).collect();
-    if let Some((view, _)) = status::read_snapshot(handle) {
+    if let Some(view) = status::read_production(handle) {
         let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.is_service);
         let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));
         objects.push((ChangeKind::Deployment, services.collect()));
@@ -79,8 +79,8 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
 
 /// Returns what verdicts need to know about the jobs, or nothing if they cannot be read.
 pub(crate) fn job_facts(handle: &MemberHandle) -> BTreeMap<String, JobFacts> {
-    let facts = |(view, _)| synod_diagnose_services::job_facts(&view, now_ms());
-    status::read_snapshot(handle).map(facts).unwrap_or_default()
+    let facts = |view| synod_diagnose_services::job_facts(&view, now_ms());
+    status::read_production(handle).map(facts).unwrap_or_default()
 }
 
 /// Summarizes a deployment without its command, which requires permission to see jobs.

@@ -7,7 +7,7 @@ use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_api_jobs::status::read_snapshot;
+use synod_api_jobs::status::read_production;
 use synod_diagnose_services::{ZONES_PATH, ZoneLoss, ZoneReport};
 use synod_http::{Caller, Request, Router, node_permission, respond};
 use synod_jobs::JobSnapshot;
@@ -108,7 +108,7 @@ fn read_topology(handle: &MemberHandle, zones: &BTreeMap<String, String>) -> Opt
         let zone = zones.get(&member.name).cloned().unwrap_or_default();
         topology.voters.push((member.name.clone(), zone));
     }
-    topology.add_jobs(&read_snapshot(handle)?.0);
+    topology.add_jobs(&read_production(handle)?);
     Some(topology)
 }
 

@@ -13,6 +13,7 @@ use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
 use crate::{context, system};
 use clap::{Args, Subcommand};
+use std::collections::BTreeMap;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::NodesArgs;
 use synod_join::messages::{NewToken, VOTERS};
@@ -135,7 +136,8 @@ impl RemoteInit<'_> {
         let mut plans = plan_all(hosts, init, mode)?;
         let progress = self.restore.as_mut().map(|one| one.plan(&hosts[0], &plans)).transpose()?;
         let is_restoring = progress.as_ref().is_some_and(|one| one.stage < Stage::Finished);
-        if let Some(restore) = self.restore.as_ref().filter(|_| is_restoring) {
+        let is_rehearsal = self.restore.as_ref().is_some_and(|one| one.is_rehearsal);
+        if let Some(restore) = self.restore.as_ref().filter(|_| is_restoring && !is_rehearsal) {
             self.protection.continue_backups(&restore.file.backups)?;
         }
         let restore = |part| self.restore.as_ref().map(|one| one.run(part, &hosts[0])).transpose();
@@ -159,6 +161,9 @@ impl RemoteInit<'_> {
         let machines = || hosts.iter().zip(&outcomes);
         let known =
             machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
+        if is_rehearsal {
+            return self.finish_rehearsal(first, known.collect());
+        }
         let login = self.logs_in.then(|| {
             context::log_in_after_init(first, self.context, known.collect(), is_restoring)
         });
@@ -212,6 +217,22 @@ impl RemoteInit<'_> {
                 recovery_file: kept
             }
         );
+        Ok(())
+    }
+
+    /// Loads the volumes of a rehearsal, which gets neither backups nor the user's current context.
+    fn finish_rehearsal(&self, first: &Host, hosts: BTreeMap<String, String>) -> Result {
+        if self.logs_in {
+            context::log_in_to_rehearsal(first, hosts).map_err(|e| e.during("log in"))?;
+        }
+        if let Some(restore) = &self.restore {
+            restore.run(Part::Load, first)?;
+            restore.run(Part::Check, first)?;
+            self.mode.print(&restore.run(Part::Finish, first)?);
+        }
+        if !self.mode.is_json {
+            line!("The rehearsal's services are healthy. Delete its machines when you are done.");
+        }
         Ok(())
     }
 }

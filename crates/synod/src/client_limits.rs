@@ -30,6 +30,7 @@ const MISSING: &[&str] = &[
     "server",
     "backup restore",
     "backup verify",
+    "backup trial",
 ];
 
 pub fn needs_servers(what: &str) -> String {

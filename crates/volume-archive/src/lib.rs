@@ -16,6 +16,7 @@ mod export;
 mod extract;
 mod format;
 mod os;
+mod rename;
 pub mod tar_reader;
 mod tarball;
 #[cfg(test)]
@@ -24,4 +25,5 @@ mod xattrs;
 
 pub use export::{Exporter, Pass};
 pub use extract::extract;
+pub use rename::rename;
 pub use tarball::{Spooled, from_tar};

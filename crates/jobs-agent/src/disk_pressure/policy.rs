@@ -32,6 +32,8 @@ pub(crate) struct Report {
     pub sizes: Vec<VolumeSize>,
     /// A separate disk of volumes that is nearly full.
     pub full_disk: Option<DiskSpace>,
+    /// The disk on which new volumes are created.
+    pub disk_space: Option<DiskSpace>,
 }
 
 /// Returns the disk with the least room, among those that are nearly full.
@@ -205,15 +207,17 @@ pub(super) fn is_worth_reporting(reported: &Report, current: &Report) -> bool {
     let differs = |old: u64, new: u64| {
         old.abs_diff(new) >= (old / 32).max(REPORT_STEP_MIN) || old > 0 && new == 0
     };
+    let disk_differs = |old: Option<DiskSpace>, new: Option<DiskSpace>| match (old, new) {
+        (Some(old), Some(new)) => differs(old.free, new.free),
+        (old, new) => old != new,
+    };
     let mut names = reported.usage.keys().chain(current.usage.keys());
     let mut sizes = reported.sizes.iter().zip(&current.sizes);
     let bytes = |report: &Report, name: &String| report.usage.get(name).copied().unwrap_or(0);
     names.any(|name| differs(bytes(reported, name), bytes(current, name)))
         || reported.sizes.len() != current.sizes.len()
-        || match (reported.full_disk, current.full_disk) {
-            (Some(old), Some(new)) => differs(old.free, new.free),
-            (old, new) => old != new,
-        }
+        || disk_differs(reported.full_disk, current.full_disk)
+        || disk_differs(reported.disk_space, current.disk_space)
         || sizes.any(|(old, new)| {
             old.volume != new.volume
                 || differs(old.bytes, new.bytes)

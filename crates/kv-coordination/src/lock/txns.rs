@@ -34,6 +34,10 @@ pub const JOB_TARGETS: &str = "synod/job/target/";
 pub const RELEASES: &str = "synod/release/";
 /// The key prefix of the balancers' routes, followed by `HOST/PATH`.
 pub const ROUTES: &str = "synod/route/";
+/// Exists in a rehearsal of a restore, and tells the workers that no task may call anything outside.
+pub const JOBS_CONFINED: &str = "synod/job/confined";
+/// Exists in a rehearsal of a restore, and tells the balancers to call no certificate authority.
+pub const ACME_PAUSED: &str = "synod/acme/paused";
 
 /// The header (gRPC metadata) of requests that write the keys of jobs.
 pub const JOBS_HEADER: &str = "synod-jobs";

@@ -101,6 +101,11 @@ impl MasterKeys {
         self.0.push(derive(material, "synod master key"));
     }
 
+    /// Returns whether a node with these keys could use a stored keyring.
+    pub fn open(&self, keyring: &[u8]) -> Result<bool> {
+        Keyring::decode(keyring, self).map(|ring| ring.is_empty() || ring.check().is_ok())
+    }
+
     /// Returns the number of keys.
     pub fn count(&self) -> usize {
         self.0.len()

@@ -132,13 +132,21 @@ pub(super) async fn open_session(client: &Client) -> Result<Session, Error> {
 pub async fn maintain_certificates(catalog: &Catalog, client: &Client, settings: &AcmeSettings) {
     let (store, (sender, entries)) = (&*catalog.certificates, watch::channel(Entries::new()));
     let is_agreed = AtomicBool::new(false);
+    let call_authority = async {
+        let paused = synod_kv_coordination::ACME_PAUSED.as_bytes();
+        let may_call = |all: &Entries| !all.is_empty() && !all.contains_key(paused);
+        let _ = entries.clone().wait_for(may_call).await;
+        tokio::select! {
+            () = poll_forever(store, client, settings, entries.clone()) => {}
+            () = order_forever(store, client, settings, entries.clone(), &is_agreed) => {}
+        }
+    };
     tokio::select! {
         () = follow(store, client, &sender) => {}
         () = load_forever(store, client, entries.clone()) => {}
         () = announce_forever(client, &settings.authority) => {}
         () = compare_forever(&settings.authority, entries.clone(), &is_agreed) => {}
-        () = poll_forever(store, client, settings, entries.clone()) => {}
-        () = order_forever(store, client, settings, entries, &is_agreed) => {}
+        () = call_authority => {}
     }
 }
 

@@ -54,7 +54,7 @@ fn key_lines(text: &str) -> CliResult<Vec<&str>> {
 }
 
 /// Reads the master keys: one per CA in the cluster file, and one per line of the key file.
-pub(crate) fn master_keys(settings: &Settings) -> CliResult<MasterKeys> {
+pub fn master_keys(settings: &Settings) -> CliResult<MasterKeys> {
     let mut keys = MasterKeys::default();
     if !settings.cluster_file.as_os_str().is_empty() {
         for key in private_keys(&read_private(&settings.cluster_file)?) {

@@ -17,6 +17,9 @@ use synod_join::credential::{self, Credential, Standing};
 use synod_supervisor::shell::shell_quote;
 use synod_supervisor::{line, note};
 
+/// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
+const REHEARSAL: &str = "rehearsal";
+
 /// Arguments of `synod login`.
 #[derive(Args)]
 pub struct LoginArgs {
@@ -107,7 +110,8 @@ fn find(
     user: &str,
     name: Option<&str>,
 ) -> Result<Option<(String, Context)>> {
-    let names = store.names()?.into_iter().filter(|one| name.is_none_or(|name| name == one));
+    let names =
+        store.names()?.into_iter().filter(|one| name.map_or(one != REHEARSAL, |name| name == one));
     let mut stored = names.filter_map(|name| store.load(&name).ok().map(|context| (name, context)));
     Ok(stored
         .find(|(_, Context { credential, .. })| credential.ca == ca && credential.user == user))
@@ -181,6 +185,21 @@ pub fn log_in_after_init(
     }
     store.save(&name, &Context { gateway: tunnel::gateway(), ..context })?;
     Ok((name, true))
+}
+
+/// Stores the login to a rehearsal in the place of the last one's, and leaves the current context alone.
+pub fn log_in_to_rehearsal(first: &Host, hosts: BTreeMap<String, String>) -> Result {
+    let (store, credential) = (Store::locate()?, create_over_ssh(first)?);
+    let is_taken = store.names()?.iter().any(|name| name == REHEARSAL);
+    if is_taken && store.load(REHEARSAL)?.credential.ca != credential.ca {
+        return Err(Error::BadArgument(format!(
+            "context {REHEARSAL} belongs to another cluster: run {}, or pass --no-login",
+            synod_advice::logout(REHEARSAL)
+        )));
+    }
+    store.save(REHEARSAL, &Context { credential, hosts, login_host: None, gateway: None })?;
+    note(&format!("commands reach the rehearsal with SYNOD_CONTEXT={REHEARSAL}"));
+    Ok(())
 }
 
 impl LoginArgs {

@@ -9,8 +9,8 @@ mod reach;
 mod select;
 mod store;
 
-pub(crate) use command::log_in_after_init;
 pub use command::{ContextArgs, LoginArgs, LogoutArgs};
+pub(crate) use command::{log_in_after_init, log_in_to_rehearsal};
 pub(crate) use select::{
     add_endpoint, change_hosts, default_hosts, login_for, selected_hosts, stored_hosts,
 };

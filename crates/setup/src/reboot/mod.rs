@@ -63,7 +63,11 @@ struct Cluster<'a> {
 
 impl Cluster<'_> {
     async fn jobs(&self) -> Attempt<JobSnapshot> {
-        JobClient::new(self.link.client.clone()).view().await.map_err(|e| e.to_string())
+        JobClient::new(self.link.client.clone())
+            .view()
+            .await
+            .map(JobSnapshot::without_trials)
+            .map_err(|e| e.to_string())
     }
 
     /// Waits until all members are ready, and `check` accepts the jobs.

@@ -69,7 +69,7 @@ pub async fn list_members(connect: &ConnectArgs) -> CliResult<Vec<pb::Member>> {
 
 pub async fn read_jobs(connect: &ConnectArgs) -> CliResult<(JobClient, JobSnapshot)> {
     let jobs = JobClient::new(access::connect(&connect.endpoints).await?);
-    let view = jobs.view().await.map_err(|e| e.to_string())?;
+    let view = jobs.view().await.map_err(|e| e.to_string())?.without_trials();
     Ok((jobs, view))
 }
 

@@ -1,15 +1,14 @@
 //! The parts of a restore that run on the first machine.
 
-use super::plan::{self, Backup};
-use super::{Part, Progress, RecoveryFile, Restore, Stage};
+use super::{Part, Progress, RecoveryFile, Restore, Stage, plan, survey};
 use crate::apply::{Attempt, root_access, wait_for, wait_within, write_secret};
 use crate::command::read_line;
 use crate::error::{Error, Result};
 use crate::layout::{BACKUP_KEY_FILE, BINARY, CLUSTER_FILE, Machine, NODE_DIR, NODE_USER};
-use crate::system::{self, OWN_BINARY, io_error};
+use crate::system::{self, io_error};
 use crate::{inspect, spreading};
 use serde::{Deserialize, Serialize};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -41,44 +40,13 @@ pub fn stage() -> Result<Option<Stage>> {
     Ok(Record::read()?.map(|record| record.progress.stage))
 }
 
-/// Lists the backups with this program, which is not installed yet. An unreadable one may be the newest.
-fn list_backups(file: &RecoveryFile, wanted: Option<&str>) -> Result<Vec<Backup>> {
-    let store = |text: &str| {
-        let stored = tempfile::NamedTempFile::new_in("/run")
-            .and_then(|mut one| one.write_all(text.as_bytes()).map(|()| one));
-        stored.map_err(io_error("create", "a file in /run"))
-    };
-    synod_tls::ClusterCa::open(store(&file.cluster_file)?.path())
-        .map_err(|_| Error::BadArgument("the recovery file's `cluster_file` is damaged".into()))?;
-    let key = store(&file.backups.key)?;
-    let mut command = Command::new(OWN_BINARY);
-    command
-        .args(["backup", "list", "--output=json", "--from", &file.backups.target, "--key-file"])
-        .arg(key.path());
-    command.env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
-    let output = command.output().map_err(io_error("run", "`synod backup list`"))?;
-    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
-    let backups = lines.collect::<serde_json::Result<Vec<Backup>>>();
-    let backups = backups.map_err(|e| Error::System(format!("unexpected list of backups: {e}")))?;
-    if output.status.success() || backups.iter().any(|one| Some(&*one.id) == wanted) {
-        return Ok(backups);
-    }
-    let advice =
-        backups.last().map(|one| format!(": `--backup {}` takes the newest readable one", one.id));
-    Err(Error::System(format!(
-        "cannot read all backups in {}{}",
-        file.backups.target,
-        advice.unwrap_or_default()
-    )))
-}
-
 async fn connect(machine: &Machine) -> Result<JobClient> {
     let client = Client::connect_as(&[machine.endpoint()], &root_access()?).await;
     client.map(JobClient::new).map_err(|e| Error::Cluster(e.to_string()))
 }
 
 async fn view(jobs: &JobClient) -> Attempt<JobSnapshot> {
-    jobs.view().await.map_err(|e| e.to_string())
+    jobs.view().await.map(JobSnapshot::without_trials).map_err(|e| e.to_string())
 }
 
 async fn settled_view(jobs: &JobClient) -> Result<JobSnapshot> {
@@ -108,7 +76,8 @@ impl Record {
     }
 
     /// Returns the restore that this machine has begun, or a new one if it has no data.
-    fn resume(Restore { file, backup }: Restore) -> Result<Record> {
+    fn resume(restore: Restore) -> Result<Record> {
+        let Restore { file, backup, .. } = &restore;
         let is_claimed = inspect::claim()?.is_some();
         let progress = match Record::read()?.filter(|_| is_claimed) {
             Some(_) if system::read(CLUSTER_FILE)?.as_ref() != Some(&file.cluster_file) => {
@@ -129,14 +98,18 @@ impl Record {
                     "is part of a cluster: a restore needs empty machines".into(),
                 ));
             }
-            _ => {
-                let backups = list_backups(&file, backup.as_deref())?;
-                let chosen =
-                    plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?;
-                Progress { backup: chosen.clone(), stage: Stage::Planned }
-            }
+            _ => survey::begin(&restore)?,
         };
-        Ok(Record { file, progress })
+        if progress.is_rehearsal != restore.is_rehearsal {
+            let reason = match progress.is_rehearsal {
+                true => {
+                    "has a rehearsal, which needs --rehearse. A real restore needs empty machines"
+                }
+                false => "has a real restore. A rehearsal needs empty machines",
+            };
+            return Err(Error::AlreadySetUp(reason.into()));
+        }
+        Ok(Record { file: restore.file, progress })
     }
 
     /// Runs a command of `synod` that reads the backup, and passes its progress on.
@@ -183,20 +156,19 @@ impl Record {
         system::run("install", &["-d", "-m", "700", "-o", NODE_USER, "-g", NODE_USER, NODE_DIR])?;
         let (name, peer) = (&machine.name, SocketAddr::new(machine.address, PEER_PORT));
         let members = format!("{name}=https://{peer}");
-        self.read_backup(
-            NODE_USER,
-            &[
-                "backup",
-                "restore",
-                "--no-advice",
-                "--data-dir",
-                NODE_DIR,
-                "--name",
-                name,
-                "--initial-cluster",
-                &members,
-            ],
-        )
+        let mut args = vec![
+            "backup",
+            "restore",
+            "--no-advice",
+            "--data-dir",
+            NODE_DIR,
+            "--name",
+            name,
+            "--initial-cluster",
+            &members,
+        ];
+        args.extend(self.progress.is_rehearsal.then_some("--rehearse"));
+        self.read_backup(NODE_USER, &args)
     }
 
     /// Revokes the machines in the backup, which frees their names. No new one has joined yet.
@@ -219,7 +191,39 @@ impl Record {
             Ok(())
         };
         wait_for(async || Ok(forget().await)).await?;
+        if self.progress.is_rehearsal {
+            self.stop_unrehearsed(&jobs).await?;
+        }
         self.reach(Stage::Founded)
+    }
+
+    /// Stops the jobs that a rehearsal must not run. No worker has started yet.
+    async fn stop_unrehearsed(&mut self, jobs: &JobClient) -> Result {
+        // A schedule may submit a run until it is stopped.
+        loop {
+            let view = wait_for(async || Ok(view(jobs).await)).await?;
+            let unwanted = plan::unrehearsed(&view);
+            if unwanted.is_empty() {
+                return Ok(());
+            }
+            for job in unwanted {
+                if job.is_service {
+                    let name = &job.name;
+                    self.add_gap(format!(
+                        "service {name} is stopped, because a rehearsal cannot confine it"
+                    ))?;
+                }
+                wait_for(async || Ok(jobs.stop(&job.name).await.map_err(|e| e.to_string())))
+                    .await?;
+            }
+        }
+    }
+
+    fn add_gap(&mut self, gap: String) -> Result {
+        if !self.progress.gaps.contains(&gap) {
+            self.progress.gaps.push(gap);
+        }
+        self.reach(self.progress.stage)
     }
 
     async fn load_volumes(&mut self, jobs: &JobClient) -> Result {
@@ -250,6 +254,10 @@ impl Record {
         let view = settled_view(jobs).await?;
         match Vec::from_iter(plan::lost_volumes(&view).into_iter().map(volume_label)) {
             lost if lost.is_empty() => self.reach(Stage::Loaded),
+            lost if self.progress.is_rehearsal => {
+                self.add_gap(format!("these volumes were not loaded: {}", lost.join(", ")))?;
+                self.reach(Stage::Loaded)
+            }
             lost => Err(Error::Cluster(format!(
                 "these volumes have no data: {}. Start their services, or give them up, as in {}",
                 lost.join(", "),
@@ -264,7 +272,14 @@ impl Record {
             Ok(view(jobs).await.and_then(|view| plan::check_services(&view)))
         });
         healthy.await.map_err(|e| {
-            Error::Cluster(format!("the data is back, but {e}: see `synod explain`"))
+            let hint = self
+                .progress
+                .is_rehearsal
+                .then_some(". In a rehearsal, nothing outside is reachable");
+            Error::Cluster(format!(
+                "the data is back, but {e}: see `synod explain`{}",
+                hint.unwrap_or_default()
+            ))
         })?;
         if self.progress.stage < Stage::Finished {
             // Services have started while the cluster had only its first machine.

@@ -3,11 +3,13 @@
 //! **Invariants**
 //! - It begins only on empty machines, and all of its runs use the backup that the first has chosen.
 //! - The new cluster makes no backup before it has all volumes, because the next restore would take that.
+//! - A rehearsal is marked before its node first starts, and never becomes a real cluster.
 //! - The data goes from the bucket to the first machine, and never through the user's computer.
 
 mod file;
 pub mod founder;
 mod plan;
+mod survey;
 
 use crate::error::{Error, Result};
 use crate::layout::BINARY;
@@ -30,6 +32,13 @@ pub struct RestoreArgs {
     /// Backup to restore [default: the newest]
     #[arg(long, value_name = "ID", requires = "from_backup")]
     backup: Option<String>,
+    /// Restore a copy that can run beside the original: it sends no alerts, runs no schedules, makes no
+    /// backups and calls nothing outside
+    #[arg(long, requires = "from_backup", conflicts_with_all = ["notify", "context"])]
+    rehearse: bool,
+    /// Restore although a machine of the original still answers
+    #[arg(long, requires = "from_backup", conflicts_with = "rehearse")]
+    despite_original: bool,
     /// Only do the part of a restore that standard input describes
     #[arg(long, hide = true)]
     pub restore_part: bool,
@@ -68,18 +77,35 @@ pub enum Part {
 pub struct Restore {
     pub file: RecoveryFile,
     backup: Option<String>,
+    #[serde(default)]
+    pub is_rehearsal: bool,
+    #[serde(skip)]
+    despite_original: bool,
 }
 
 #[derive(Serialize, Deserialize, Clone)]
 pub struct Progress {
     backup: plan::Backup,
     pub stage: Stage,
+    #[serde(default, rename = "rehearsal")]
+    is_rehearsal: bool,
+    /// What does not return as it was at the time of the backup.
+    #[serde(default)]
+    gaps: Vec<String>,
+    /// The addresses at which the original answered when the restore was planned.
+    #[serde(default)]
+    original_machines: Vec<String>,
 }
 
 impl fmt::Display for Progress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plan::Backup { id, created, .. } = &self.backup;
         match self.stage {
+            Stage::Planned if self.is_rehearsal => write!(
+                f,
+                "The cluster gets the data of backup {id}, of {created}.\n\
+                 It is a rehearsal: it sends no alerts, runs no schedules, makes no backups, and calls nothing outside."
+            ),
             Stage::Planned => write!(
                 f,
                 "The cluster gets the data of backup {id}, and loses what was written after {created}.\n\
@@ -87,17 +113,24 @@ impl fmt::Display for Progress {
                  and gets your login. Do not go on while the original runs."
             ),
             Stage::Finished => {
-                write!(f, "The cluster was restored from backup {id}, of {created}.")
+                let extent = if self.gaps.is_empty() { "" } else { " with gaps" };
+                write!(f, "The cluster was restored{extent} from backup {id}, of {created}.")
             }
             _ => write!(f, "The restore of backup {id}, of {created}, continues."),
-        }
+        }?;
+        self.gaps.iter().try_for_each(|gap| write!(f, "\n  gap: {gap}"))
     }
 }
 
 impl RestoreArgs {
     pub fn check(self) -> Result<Option<Restore>> {
         let file = self.from_backup.as_deref().map(RecoveryFile::read).transpose()?;
-        Ok(file.map(|file| Restore { file, backup: self.backup }))
+        Ok(file.map(|file| Restore {
+            file,
+            backup: self.backup,
+            is_rehearsal: self.rehearse,
+            despite_original: self.despite_original,
+        }))
     }
 }
 
@@ -124,6 +157,18 @@ impl Restore {
                     "a restore needs empty machines, but {name} is part of a cluster"
                 )));
             }
+        }
+        // The machines may have got an older release, which would ignore the request.
+        if progress.is_rehearsal != self.is_rehearsal {
+            return Err(first.error("its release of Synod cannot rehearse".into()));
+        }
+        let running = progress.original_machines.join(", ");
+        if progress.stage == Stage::Planned && !running.is_empty() && !self.despite_original {
+            return Err(Error::BadArgument(format!(
+                "the original still runs at {running}, and two clusters would run the same services and schedules. \
+                 To test the backup, add --rehearse. If a voter has survived, `synod machine recover` keeps its newer \
+                 data. Otherwise turn those machines off, or add --despite-original"
+            )));
         }
         self.backup = Some(progress.backup.id.clone());
         Ok(progress)

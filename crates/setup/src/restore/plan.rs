@@ -2,7 +2,7 @@
 
 use crate::apply::Attempt;
 use serde::{Deserialize, Serialize};
-use synod_jobs::{JobSnapshot, VolumeKey};
+use synod_jobs::{Job, JobSnapshot, VolumeKey};
 
 /// A line of `synod backup list`.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -83,6 +83,13 @@ pub fn lost_volumes(jobs: &JobSnapshot) -> Vec<&VolumeKey> {
 pub fn starts_empty(jobs: &JobSnapshot, key: &VolumeKey) -> bool {
     let is_new = jobs.volumes.get(key).is_some_and(|stored| !stored.record.initialized);
     (is_new || jobs.job_excluding(key).is_some()) && !jobs.pending_loads.contains_key(key)
+}
+
+/// Returns the active jobs that a rehearsal does not run: all but the services that can be confined.
+pub fn unrehearsed(jobs: &JobSnapshot) -> Vec<&Job> {
+    let records = jobs.jobs.values().map(|stored| &stored.record);
+    let active = records.filter(|one| !one.stopped && !jobs.has_ended(one)).map(|one| &one.job);
+    active.filter(|job| !job.is_service || job.confined().is_none()).collect()
 }
 
 /// Fails until each service that should run is healthy.

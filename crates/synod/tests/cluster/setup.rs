@@ -106,6 +106,12 @@ fn only_machine_changes_its_address_and_a_learner_succeeds_it() {
 }
 
 #[test]
+fn rehearsal_runs_beside_its_original_and_calls_nothing() {
+    require_program("ssh", "apt-get install openssh-client");
+    run_on_machines("machines.rehearsal", &["deb/openssh-server", "deb/libwrap0"]);
+}
+
+#[test]
 fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

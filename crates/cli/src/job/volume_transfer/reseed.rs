@@ -58,6 +58,10 @@ impl Reseeder<'_> {
         for key in self.job.replica_keys() {
             let record = view.volumes.get(&key).map(|stored| &stored.record);
             let Some(old) = record.filter(|record| record.initialized) else { continue };
+            // The data has gone with its machine.
+            if !view.nodes.contains_key(&old.node) || view.lacks_volume_data(&self.job.name, &key) {
+                continue;
+            }
             let label = volume_label(&key);
             let adopt = synod_advice::volume_adopt_replacing(&old.node, &label, old.created_ms);
             if primary.is_none_or(|(primary, _)| primary == key.1) {

@@ -16,25 +16,31 @@ const AVAILABLE_MIN: (u64, u64) = (32 << 20, 256 << 20);
 /// A task's memory, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskMemory {
+    /// 0 for a task that is to go before all others.
     pub reserved: u64,
     pub used: u64,
+}
+
+impl TaskMemory {
+    fn excess(&self) -> u64 {
+        if self.reserved == 0 { u64::MAX } else { self.used.saturating_sub(self.reserved) }
+    }
 }
 
 /// Returns the index of the task to kill now, if any. The kernel waits until no memory is left, and
 /// the machine may page its programs in and out for minutes before that.
 pub fn eviction(tasks: &[TaskMemory], total: u64, available: u64) -> Option<usize> {
     let threshold = (total / 16).clamp(AVAILABLE_MIN.0, AVAILABLE_MIN.1);
-    let excess = |index: &usize| tasks[*index].used.saturating_sub(tasks[*index].reserved);
+    let excess = |index: &usize| tasks[*index].excess();
     (0..tasks.len()).max_by_key(excess).filter(|index| available < threshold && excess(index) > 0)
 }
 
 /// Returns the `oom_score_adj` of each task on a machine with `total` bytes.
 pub fn oom_adjustments(tasks: &[TaskMemory], total: u64) -> Vec<u64> {
-    let excess = |task: &TaskMemory| task.used.saturating_sub(task.reserved);
-    let worst = tasks.iter().map(excess).max().filter(|excess| *excess > 0);
+    let worst = tasks.iter().map(TaskMemory::excess).max().filter(|excess| *excess > 0);
     let adjustment = |task: &TaskMemory| {
         let reserved_share = task.reserved.saturating_mul(1_000) / total.max(1);
-        match Some(excess(task)) == worst {
+        match Some(task.excess()) == worst {
             true => FIRST_ADJUSTMENT,
             false => DEFAULT_ADJUSTMENT.saturating_sub(reserved_share).max(LAST_ADJUSTMENT),
         }

@@ -269,9 +269,11 @@ impl JobSnapshot {
                 "application {name} has a quota, so the runs of a schedule must not overlap"
             ));
         }
-        let others = self.active_jobs_of(name).filter(|other| other.job.name != record.job.name);
+        // A trial must fit into the quota, but never makes a deployment fail.
+        let counted = || self.active_jobs_of(name).filter(|other| !self.is_trial(&other.job));
+        let others = counted().filter(|other| other.job.name != record.job.name);
         let (used, needed) =
-            (self.reserved_by(name), self.sum_reservations(others.chain([record])));
+            (self.sum_reservations(counted()), self.sum_reservations(others.chain([record])));
         needed.iter().try_for_each(|(kind, needed)| {
             application.check_quota(name, *kind, used[kind], *needed)
         })

@@ -39,6 +39,16 @@ impl Job {
         self.container_mounts().filter(is_written).filter_map(Mount::host_path)
     }
 
+    /// Returns the job without a way out of the cluster, if that can be enforced. A read-only mount
+    /// still lets it connect to sockets, so only the machine's time zone and certificates are allowed.
+    pub fn confined(&self) -> Option<Job> {
+        let is_harmless =
+            |path: &str| ["/etc/localtime", "/etc/timezone", "/etc/ssl/certs"].contains(&path);
+        let mut job = self.clone();
+        job.isolation.as_mut()?.internal = true;
+        self.host_resources().all(is_harmless).then_some(job)
+    }
+
     /// Returns the node that the job's constraints name.
     pub fn named_node(&self) -> Option<&str> {
         let named = self.constraints.iter().find(|c| c.equals && c.attribute == NODE_ATTRIBUTE);

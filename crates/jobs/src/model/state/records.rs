@@ -58,6 +58,9 @@ pub struct NodeOffer {
     /// The free and the total bytes of a separate disk of volumes, while that is nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_disk: Option<(u64, u64)>,
+    /// The approximate free bytes, and the total bytes, of the disk on which new volumes are created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_space: Option<(u64, u64)>,
     /// Whether an update of the machine's packages asks for a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_reboot: bool,

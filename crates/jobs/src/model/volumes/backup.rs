@@ -192,7 +192,7 @@ impl JobSnapshot {
             }));
         let mut keys: BTreeSet<&VolumeKey> = self.pending_loads.keys().chain(&unreadable).collect();
         keys.extend(existing.map(|(key, _)| key));
-        keys.retain(|key| self.pending_loads.get(*key).is_none_or(|mark| !mark.record.is_trial));
+        keys.retain(|key| !self.is_trial_volume(key));
         let mut instances: BTreeMap<(&str, u32), BTreeSet<VolumeKey>> = BTreeMap::new();
         for key in keys {
             let service = self.volume_user(key).unwrap_or_default();

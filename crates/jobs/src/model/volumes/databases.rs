@@ -118,6 +118,12 @@ impl Database {
         self.script(job, "load")
     }
 
+    /// Returns the script that checks the integrity of a copy, which it may change. It prints counts of
+    /// tables and remarks, one on each line, and exits with 77 if it cannot make the check.
+    pub fn check_script(self, job: &Job) -> Script {
+        self.script(job, "check")
+    }
+
     fn script(self, job: &Job, function: &str) -> Script {
         let words = job.shell_words();
         let option = |name: &str| option(&words, name);
@@ -267,7 +273,7 @@ impl Job {
     }
 
     /// Returns the database that keeps its data in a volume, as far as the spec tells.
-    pub(crate) fn database_in(&self, mount: &VolumeMount) -> Option<Database> {
+    pub fn database_in(&self, mount: &VolumeMount) -> Option<Database> {
         let mut all = Database::ALL.into_iter().filter(|_| self.image.is_some());
         all.find(|database| database.keeps_data_in(self, &mount.path) && database.runs_in(self))
     }

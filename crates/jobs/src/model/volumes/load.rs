@@ -36,6 +36,9 @@ pub struct PendingLoad {
     pub application: String,
     /// Whether the volume exists only to test the dump. It never gets clients.
     pub is_trial: bool,
+    /// For a trial: the node and the creation time of its directory, which may have no record yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<(String, u64)>,
     /// Whether the mark comes from a restored backup. The load may have succeeded since, and the
     /// volume may have newer data.
     pub is_restored: bool,
@@ -152,7 +155,7 @@ impl JobWrite {
 
 impl JobSnapshot {
     /// Returns the record of an instance that runs under its current grant, and the grant's token.
-    pub(crate) fn running_instance(&self, job: &str, instance: u32) -> Option<(&TaskRecord, i64)> {
+    pub fn running_instance(&self, job: &str, instance: u32) -> Option<(&TaskRecord, i64)> {
         let task = self.task(job, instance)?;
         let TaskState::Running { node, token, .. } = &task.state else { return None };
         let grant = self.grants.get(&(node.clone(), job.to_owned(), instance))?;

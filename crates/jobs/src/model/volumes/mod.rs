@@ -11,3 +11,4 @@ pub(crate) mod replicas;
 pub mod stateful;
 pub(crate) mod status;
 pub(crate) mod switch;
+pub(crate) mod trial;

@@ -62,7 +62,9 @@ impl JobSnapshot {
             offer.record.orphaned_volumes.iter().map(move |id| (node.as_str(), id))
         });
         reported.filter(|(node, id)| {
-            !self.is_assigned(node, id) && self.check_volume_readable(&id.key()).is_ok()
+            !self.is_assigned(node, id)
+                && !self.is_trial_volume(&id.key())
+                && self.check_volume_readable(&id.key()).is_ok()
         })
     }
 

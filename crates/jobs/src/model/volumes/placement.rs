@@ -314,6 +314,7 @@ impl JobSnapshot {
     pub(crate) fn volumes_on(&self, node: &str) -> Vec<String> {
         let node_volumes =
             self.volumes.iter().filter(|(_, v)| v.record.node == node && !v.record.removing);
+        let node_volumes = node_volumes.filter(|(key, _)| !self.is_trial_volume(key));
         node_volumes.map(|((name, number), _)| format!("{name}/{number}")).collect()
     }
 

@@ -1,2 +1,3 @@
 # The command needs whole machines, which the cluster tests of `setup` provide.
-## source crates/synod/tests/scenarios/machines/restore.py: synod init --from-backup
+## source crates/synod/tests/scenarios/machines/restore.py: synod init --from-backup recovery.json root@d
+## source crates/synod/tests/scenarios/machines/rehearsal.py: synod init --from-backup recovery.json --rehearse

@@ -12,3 +12,6 @@ await() {
 # The variables that the service's own script sets.
 IFS= read -r assignments
 eval "$assignments"
+# Ends a check that cannot be made.
+skip() { echo "$1" >&2; exit 77; }
+needs() { command -v "$1" >/dev/null || skip "the image has no $1"; }

@@ -28,3 +28,20 @@ load() {
     tool mongorestore --drop --stopOnError --nsExclude 'admin.*' <"$file"
     tool mongorestore --drop --stopOnError --nsInclude 'admin.*' <"$file"
 }
+check() {
+    needs mongosh
+    await is_ready
+    LOGIN=$user PASSWORD=$(setting MONGO_INITDB_ROOT_PASSWORD) mongosh --quiet --host 127.0.0.1 --port "$port" admin --eval '
+        let names = [], count = 0;
+        try {
+            if (process.env.LOGIN) db.auth(process.env.LOGIN, process.env.PASSWORD);
+            if (!db.hello().isWritablePrimary) throw new Error("the server needs its replica set");
+            names = db.getMongo().getDBNames().filter(name => !["admin", "config", "local"].includes(name));
+        } catch (error) { console.error(error.message); quit(77); }
+        for (const one of names.map(name => db.getSiblingDB(name)))
+        for (const { name } of one.getCollectionInfos({ type: "collection" }).filter(info => !info.name.startsWith("system."))) {
+            if (!one.getCollection(name).validate({ full: true }).valid) throw new Error(`${one.getName()}.${name} is damaged`);
+            count++;
+        }
+        print(count);'
+}

@@ -27,3 +27,15 @@ load() {
         echo "ALTER USER IF EXISTS healthcheck@'$host' IDENTIFIED BY '$(sed -n 's/^password=//p' "$check")';"
     done | sql
 }
+answers() { sql -e 'SELECT 1' 2>&1 | grep -Eq '^1$|Access denied'; }
+check() {
+    needs "$client"
+    await answers
+    sql -e 'DO 1' || skip "$user cannot log in"
+    tables="FROM information_schema.tables WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')
+        AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
+    checks=$(sql -r --default-character-set=utf8mb4 -e "SELECT CONCAT('CHECK TABLE \`', REPLACE(table_schema, '\`', '\`\`'), '\`.\`', REPLACE(table_name, '\`', '\`\`'), '\`;') $tables")
+    report=$(printf '%s\n' "$checks" | sql --default-character-set=utf8mb4)
+    ! printf '%s\n' "$report" | grep -i '[[:space:]]check[[:space:]]error[[:space:]]' >&2 || exit 1
+    sql -e "SELECT COUNT(*) $tables"
+}

@@ -37,3 +37,26 @@ load() {
     drop_all
     sql postgres
 }
+# The copy has the PID file of the original server.
+answers() { is_ready && connect && pg_isready -q; }
+check() {
+    needs psql
+    [ -n "$PGDATA" ] || skip "PGDATA is not set"
+    await is_ready
+    (connect) || skip "the server cannot be asked"
+    await answers
+    export PGOPTIONS='-c statement_timeout=0 -c synchronous_commit=local -c client_min_messages=error'
+    [ "$(sql -At -c 'SHOW is_superuser' template1)" = on ] || skip "$PGUSER cannot log in as a superuser"
+    # This reads every row, and every value that is stored apart from its row.
+    pg_dumpall -w >/dev/null
+    names=$(sql -At -c 'SELECT datname FROM pg_database WHERE datallowconn' template1)
+    printf '%s\n' "$names" | while IFS= read -r PGDATABASE; do
+        export PGDATABASE
+        sql -At -c 'SELECT count(*) FROM pg_stat_user_tables'
+        sql -c 'CREATE EXTENSION IF NOT EXISTS amcheck' 2>/dev/null || { echo "its indexes were not checked, because amcheck is not available"; continue; }
+        sql >/dev/null <<'END'
+SELECT format('SELECT %s.bt_index_check(%s)', extnamespace::regnamespace, indexrelid) FROM pg_extension, pg_index, pg_class c, pg_am a
+WHERE extname = 'amcheck' AND c.oid = indexrelid AND a.oid = relam AND amname = 'btree' AND relkind = 'i' AND relpersistence = 'p' AND indisvalid \gexec
+END
+    done
+}

@@ -55,3 +55,12 @@ load() {
     await has persistence rdb_bgsave_in_progress:0
     [ -z "$(get save)" ] || must SAVE
 }
+answers() { cli PING 2>&1 | grep -Eq 'PONG|NOAUTH|NOPERM|MASTERDOWN|reset by peer|closed the connection'; }
+# The server verifies its files while it loads them, and exits if they are damaged.
+check() {
+    needs "$(program cli)"
+    [ "$port" != 0 ] || skip "the server has no plain port"
+    await answers
+    has persistence loading: || skip "the server refuses the login"
+    await has persistence loading:0
+}

@@ -1,0 +1,60 @@
+//! Removes the trial of a backup if its command has died, or if production needs its room.
+
+use crate::status::read_key;
+use std::time::Duration;
+use synod_backup::trials::TRIAL_LOCK_KEY;
+use synod_client::{Access, Client, Condition};
+use synod_jobs::model::state::keys::{OFFERS, PENDING_LOADS};
+use synod_jobs::model::state::records::decode;
+use synod_jobs::{JobClient, NodeOffer, PendingLoad, now_ms};
+use synod_kv_coordination::prefix_range;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::KeyValue;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>, String> {
+    let page = handle.published().page(&prefix_range(prefix.as_bytes()), usize::MAX, usize::MAX);
+    page.map_err(|e| format!("cannot read {prefix}: {e}"))
+}
+
+/// Returns whether all nodes that run jobs report their disks. Those of an older release do not, and
+/// would take a trial's service for one that fails.
+pub(super) fn are_supported(handle: &MemberHandle) -> Result<bool, String> {
+    let reports = |kv: &KeyValue| decode::<NodeOffer>(&kv.value)?.disk_space;
+    Ok(list(handle, OFFERS)?.iter().all(|kv| reports(kv).is_some()))
+}
+
+async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result<(), String> {
+    // The command of an older release names no directory, and takes no lock.
+    let directory = |kv: &KeyValue| decode::<PendingLoad>(&kv.value)?.directory;
+    if !handle.is_leader() || list(handle, PENDING_LOADS)?.iter().all(|kv| directory(kv).is_none())
+    {
+        return Ok(());
+    }
+    let lock = read_key(handle, TRIAL_LOCK_KEY)?.map_or(0, |kv| kv.mod_revision);
+    let client = Client::connect_as([endpoint.to_owned()], access).await;
+    let jobs = JobClient::new(client.map_err(|e| e.to_string())?);
+    let view = jobs.view().await.map_err(|e| e.to_string())?;
+    let decide = move || match lock == 0 || view.trial_must_give_way(now_ms()) {
+        true => view.end_trials(now_ms()),
+        false => Vec::new(),
+    };
+    for mut write in tokio::task::spawn_blocking(decide).await.map_err(|e| e.to_string())? {
+        let reason = if lock == 0 { "its command has ended" } else { "production needs its room" };
+        tracing::info!(reason, "removing the trial of a backup");
+        write.conditions.push(Condition::Modified(TRIAL_LOCK_KEY.into(), lock));
+        jobs.commit(write).await.map_err(|e| e.to_string())?;
+    }
+    Ok(())
+}
+
+/// Runs on every member, and acts while it leads.
+pub(super) async fn supervise(handle: MemberHandle, endpoint: String, access: Access) {
+    loop {
+        synod_kv_runtime::sleep_aligned(POLL_INTERVAL).await;
+        if let Err(error) = sweep(&handle, &endpoint, &access).await {
+            tracing::warn!(error, "cannot supervise the trials of backups");
+        }
+    }
+}

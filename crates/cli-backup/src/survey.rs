@@ -1,0 +1,117 @@
+//! `synod backup survey`: tells `synod init --from-backup` what a restore of a backup would lack.
+
+use crate::saved::Saved;
+use crate::{CliResult, LocationArgs, SelectionArgs, UNREADABLE_SHOWN};
+use clap::Args;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
+use synod_jobs::{JobSnapshot, volume_label};
+use synod_kv_coordination::KEYRING;
+use synod_server::settings::Settings;
+
+#[derive(Args)]
+pub(super) struct SurveyArgs {
+    /// Cluster file with which the backup is to be restored
+    file: PathBuf,
+    #[command(flatten)]
+    location: LocationArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+}
+
+/// Returns whether a backup has the copy of a replicated database that a restore would take.
+fn has_primary(backup: &Manifest, name: &str) -> bool {
+    let mut replicas = backup.volumes.iter().filter(|one| one.has(name));
+    match replicas.clone().find(|one| one.is_primary) {
+        Some(primary) => primary.dump().is_some(),
+        None => {
+            replicas.clone().any(|one| one.dump().is_some())
+                && !replicas.any(|one| matches!(one.data, VolumeData::Failed(_)))
+        }
+    }
+}
+
+/// Describes the data that does not return as it was at the time of `backup`.
+fn gaps(history: &History, backup: &Manifest, saved: &JobSnapshot) -> BTreeSet<String> {
+    let mut gaps = BTreeSet::new();
+    for (key, volume) in
+        saved.volumes.iter().filter(|(_, v)| v.record.initialized && !v.record.removing)
+    {
+        let (label, source) = if saved.database_with(&key.0).is_some() {
+            (key.0.clone(), history.backups().iter().rfind(|one| has_primary(one, &key.0)))
+        } else {
+            let copy = history.last_copy(&key.0, key.1, Some(volume.record.data_id()));
+            (volume_label(key), copy.map(|copy| copy.backup))
+        };
+        gaps.insert(match source {
+            Some(source) if source.id == backup.id => continue,
+            _ if saved.job_excluding(key).is_some() => {
+                format!("volume {label} starts empty, because backups leave it out")
+            }
+            Some(Manifest { id, created, .. }) => {
+                format!("volume {label} comes from the older backup {id}, of {created}")
+            }
+            None => format!("volume {label} is in no backup"),
+        });
+    }
+    let paths =
+        backup.volumes.iter().flat_map(|one| &one.names).filter(|name| name.starts_with('/'));
+    gaps.extend(paths.map(|path| format!("the host path {path} is in no backup")));
+    let objects = backup.unreadable.iter().take(UNREADABLE_SHOWN);
+    gaps.extend(objects.map(|one| format!("the backup lacks the object {}", one.object)));
+    if let more @ 1.. = backup.unreadable.len().saturating_sub(UNREADABLE_SHOWN) {
+        gaps.insert(format!(
+            "the backup lacks {more} more objects, which `synod backup list --output json` names"
+        ));
+    }
+    gaps
+}
+
+fn unseals(repository: &Repository, backup: &Manifest, cluster_file: PathBuf) -> CliResult<bool> {
+    let (main, mut keyring) = (backup.cells.first().ok_or("the backup has no cells")?, Vec::new());
+    let read = read_keys(repository, main, KEYRING.as_bytes(), |pairs| {
+        keyring.extend(pairs.into_iter().filter(|pair| pair.key == KEYRING));
+        Ok(())
+    });
+    read.map_err(|e| e.to_string())?;
+    let keys = synod_server::security::sealing::master_keys(&Settings {
+        cluster_file,
+        ..Settings::default()
+    })?;
+    keyring.first().map_or(Ok(true), |pair| keys.open(&pair.value).map_err(|e| e.to_string()))
+}
+
+pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliResult {
+    let repository = &location.open()?;
+    let history = selection.history(repository)?;
+    let backup = history.backups().last().ok_or("the target holds no complete backup")?;
+    let saved = Saved::read(repository, backup)?.jobs;
+    let workers =
+        saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
+    let survey = serde_json::json!({
+        "gaps": gaps(&history, backup, &saved),
+        "unseals": unseals(repository, backup, file)?,
+        "workers": Vec::from_iter(workers),
+    });
+    println!("{survey}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn objects_that_the_backup_lacks_are_named_or_counted() {
+        let blob = |number| synod_backup::UnreadableBlob {
+            blob: synod_s3_client::BlobId([0; 16]),
+            object: format!("photos/{number}"),
+            reason: String::new(),
+        };
+        let backup = Manifest { unreadable: (0..12).map(blob).collect(), ..Manifest::default() };
+        let gaps = gaps(&History::new(Vec::new(), 0), &backup, &JobSnapshot::default());
+        assert!(gaps.contains("the backup lacks the object photos/0"));
+        assert!(gaps.len() == 11 && gaps.iter().any(|gap| gap.contains("2 more")), "{gaps:?}");
+    }
+}

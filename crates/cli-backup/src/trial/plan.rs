@@ -1,0 +1,269 @@
+//! Decides which services try a copy, with which specs, and what may be expected of them. It is pure.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+use synod_backup::{Manifest, VolumeCopy};
+use synod_jobs::{
+    CommandCheck, DEFAULT_APPLICATION, Database, ExtraResources, Isolation, Job, JobSnapshot,
+    NetworkMembership, Port, StopSettings, TRIAL_VARIABLE, TrialNeeds, VolumeKey, VolumeMount,
+};
+
+/// The variable that holds a service's own check of a copy, or `off` for no trials.
+pub(super) const CHECK_VARIABLE: &str = "SYNOD_BACKUP_CHECK";
+/// It has no guaranteed share, with which a trial could preempt other tasks.
+const QUEUE: &str = "backup-trials";
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// The least and the most time that a service gets to become healthy.
+const PATIENCE_MIN: Duration = Duration::from_secs(10);
+pub(super) const PATIENCE_MAX: Duration = Duration::from_secs(600);
+
+/// A service that tries a copy.
+pub(super) struct Subject<'a> {
+    pub service: &'a Job,
+    /// The temporary service.
+    pub job: Job,
+    pub database: Option<Database>,
+    /// Whether it has all of the service's mounts, and needs neither peers nor the cluster's APIs.
+    pub is_complete: bool,
+    /// The names of the application's other services.
+    pub neighbours: Vec<&'a str>,
+    /// What is known in advance not to be tested.
+    pub gap: Option<&'static str>,
+}
+
+/// The trial of one copy.
+pub(super) struct Plan<'a> {
+    pub copy: VolumeCopy<'a>,
+    /// The names under which the results are kept.
+    pub labels: Vec<String>,
+    pub application: &'a str,
+    pub subjects: Vec<Subject<'a>>,
+    pub is_off: bool,
+    /// The space that the volumes took when they were copied.
+    pub original_bytes: u64,
+    /// Makes the names of the temporary volumes unique.
+    id: u64,
+}
+
+fn temporary_name(volume: &str, id: u64) -> String {
+    let hash = synod_base::hash64(&[volume.as_bytes(), &id.to_le_bytes()]);
+    format!("{volume:.80}-verify-{:08x}", hash as u32)
+}
+
+/// Returns a copy of a service that has its own volumes, has no clients, and can reach nothing. It gets
+/// only the settings that are named here, so that a new one cannot lead it to the real service's data.
+fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
+    let (real, name) = (service.isolation.as_ref()?, format!("{:.90}-verify", service.name));
+    let (mut env, mut volumes) = (service.env.clone(), Vec::<VolumeMount>::new());
+    env.insert(TRIAL_VARIABLE.into(), "1".into());
+    for mount in &service.volumes {
+        env.insert(mount.variable(), mount.path.clone());
+        let name = temporary_name(&mount.name, id);
+        let shared = volumes.iter().any(|earlier| earlier.name == name);
+        volumes.push(VolumeMount { name, path: mount.path.clone(), shared, limit: None });
+    }
+    let mut container = real.container.clone();
+    container.mounts.retain(|mount| mount.host_path().is_none());
+    // A service without a command for its health is checked on these ports.
+    let ports = service.extras.ports.iter().map(|port| Port { number: None, ..port.clone() });
+    let ports = Vec::from_iter(ports);
+    let isolation = Isolation {
+        application: real.application.clone(),
+        // RabbitMQ and others look for their data under this name.
+        hostname: Some(real.hostname_of(&service.name, &instance.to_string())),
+        extra_hosts: real.all_names().map(|name| (name.clone(), LOOPBACK)).collect(),
+        networks: vec![NetworkMembership { name: name.clone(), ..NetworkMembership::default() }],
+        internal: true,
+        published: real.published.clone(),
+        published_udp: real.published_udp.clone(),
+        addresses: ports.iter().map(|port| (port.name.clone(), LOOPBACK)).collect(),
+        container,
+        health_check: real.health_check.clone(),
+        ..Isolation::default()
+    };
+    Some(Job {
+        image: service.image.clone(),
+        command: service.command.clone(),
+        env,
+        env_from: service.env_from.clone(),
+        user: service.user.clone(),
+        cores_milli: service.cores_milli,
+        memory: service.memory,
+        memory_max: service.memory_max,
+        constraints: service.constraints.clone(),
+        extras: ExtraResources { ports, ..ExtraResources::default() },
+        priority: 0,
+        queue: QUEUE.into(),
+        stop: StopSettings { signal: Some("SIGKILL".into()), grace_ms: None },
+        volumes,
+        isolation: Some(isolation),
+        ..Job::service(&name)
+    })
+}
+
+/// Returns a job that runs a script instead of its program, and has no health check.
+pub(super) fn with_script(job: &Job, script: &str) -> Job {
+    let mut job = Job { command: vec![script.into()], extras: Default::default(), ..job.clone() };
+    if let Some(isolation) = &mut job.isolation {
+        isolation.container.entrypoint = Some(vec!["sh".into(), "-c".into()]);
+        isolation.health_check = CommandCheck { test: vec!["NONE".into()], ..Default::default() };
+    }
+    job
+}
+
+fn services(saved: &JobSnapshot) -> impl Iterator<Item = &Job> {
+    let running = saved.jobs.values().map(|stored| &stored.record).filter(|one| !one.stopped);
+    running.map(|one| &one.job).filter(|job| job.is_service && !saved.is_finished(job))
+}
+
+impl<'a> Subject<'a> {
+    fn new(
+        saved: &'a JobSnapshot,
+        service: &'a Job,
+        copy: VolumeCopy<'_>,
+        id: u64,
+    ) -> Option<Self> {
+        let mut job = temporary_service(service, copy.volumes.instance, id)?;
+        let mut mounts = service.volumes.iter().filter(|mount| copy.volumes.has(&mount.name));
+        let guessed = mounts.find_map(|mount| service.database_in(mount));
+        let mut own = copy.backup.volumes.iter().filter(|one| one.service == service.name);
+        let dumped = own.find_map(|one| Database::from_name(one.database.as_deref()?));
+        // Patroni would need the keys and the peers of the real database.
+        let is_lone_replica = copy.volumes.is_files
+            && guessed == Some(Database::Postgresql)
+            && service.primary_check().is_some()
+            && service.env.contains_key("PGDATA");
+        let mut gap = service.check_path.as_ref().map(|_| "its HTTP health check was not run");
+        if is_lone_replica {
+            job = with_script(&job, include_str!("lone_postgres.sh"));
+            gap =
+                Some("PostgreSQL ran without its failover manager, whose health check was not run");
+        }
+        let has_data = |mount: &VolumeMount| {
+            copy.volumes.has(&mount.name) || saved.job_excluding(&mount.key(0)).is_some()
+        };
+        let is_single = service.count == 1 && !service.uses_gateway();
+        let others = services(saved).filter(|other| {
+            other.application_name() == service.application_name() && other.name != service.name
+        });
+        let names = others.flat_map(|other| &other.isolation).flat_map(Isolation::all_names);
+        Some(Subject {
+            service,
+            job,
+            // A container that only mounts a database's directory may run anything.
+            database: dumped.or(guessed.filter(|_| service.starts_database() || is_lone_replica)),
+            is_complete: service.confined().is_some()
+                && service.volumes.iter().all(has_data)
+                && (is_single || is_lone_replica),
+            neighbours: names.map(String::as_str).collect(),
+            gap,
+        })
+    }
+
+    /// Identifies the spec of a service that has no reason to fare worse in one trial than in another.
+    /// One with neighbours may have been set up to use them meanwhile.
+    pub fn lone_spec(&self) -> Option<u32> {
+        let json = serde_json::json!(self.service).to_string();
+        (self.is_complete && self.neighbours.is_empty())
+            .then(|| synod_base::crc32c(json.as_bytes()))
+    }
+
+    /// Returns the time after which Docker would call the service unhealthy.
+    pub fn patience(&self) -> Duration {
+        let check = self.job.isolation.as_ref().map(|own| own.health_check.clone());
+        let CommandCheck { start_period_ms, interval_ms, retries, .. } = check.unwrap_or_default();
+        let retrying_ms = interval_ms.unwrap_or(30_000).saturating_mul(retries.unwrap_or(3).into());
+        let total_ms = retrying_ms.saturating_add(start_period_ms.unwrap_or(0));
+        Duration::from_millis(total_ms).clamp(PATIENCE_MIN, PATIENCE_MAX)
+    }
+
+    /// Returns whether an error is about a service that is out of reach.
+    pub fn blames_neighbour(&self, error: &str) -> bool {
+        let mut words = error.split(|c: char| c.is_whitespace() || "'\":,()".contains(c));
+        self.database.is_none() && words.any(|word| self.neighbours.contains(&word))
+    }
+}
+
+impl<'a> Plan<'a> {
+    /// Plans a trial of each copy that a restore could take. Standbys are left out.
+    pub fn all(backup: &'a Manifest, saved: &'a JobSnapshot, id: u64) -> Vec<Plan<'a>> {
+        let mut copies = Vec::from_iter(backup.dumps());
+        copies.sort_by_key(|(volumes, _)| !volumes.is_primary);
+        let mut plans = BTreeMap::new();
+        for ((volumes, dump), id) in copies.into_iter().zip(id..) {
+            let plan = Plan::new(VolumeCopy { backup, volumes, dump }, saved, id);
+            plans.entry((plan.labels.clone(), !volumes.is_files)).or_insert(plan);
+        }
+        plans.into_values().collect()
+    }
+
+    fn new(copy: VolumeCopy<'a>, saved: &'a JobSnapshot, id: u64) -> Plan<'a> {
+        let volumes = copy.volumes;
+        let keys: Vec<VolumeKey> =
+            volumes.names.iter().map(|name| (name.clone(), volumes.instance)).collect();
+        let users = Vec::from_iter(services(saved).filter(|job| match volumes.is_files {
+            true => job.mounted_keys(volumes.instance).any(|key| keys.contains(&key)),
+            false => job.name == volumes.service,
+        }));
+        let wanted = || users.iter().filter(|job| job.command_in(CHECK_VARIABLE) != Some("off"));
+        let mut subjects =
+            Vec::from_iter(wanted().filter_map(|job| Subject::new(saved, job, copy, id)));
+        subjects.sort_by_key(|subject| subject.database.is_none());
+        let owner =
+            keys.iter().find_map(|key| Some(saved.volumes.get(key)?.record.application_name()));
+        let application = users.first().map(|job| job.application_name()).or(owner);
+        let is_replicated = users.iter().any(|job| job.is_replicated_database());
+        Plan {
+            copy,
+            labels: if is_replicated { volumes.names.clone() } else { volumes.labels() },
+            application: application.unwrap_or(DEFAULT_APPLICATION),
+            subjects,
+            is_off: !users.is_empty() && wanted().next().is_none(),
+            original_bytes: keys.iter().filter_map(|key| saved.volume_bytes(key)).sum(),
+            id,
+        }
+    }
+
+    /// Returns the temporary volumes that get the copy's data, in the order of its names.
+    pub fn targets(&self) -> impl Iterator<Item = VolumeKey> {
+        self.copy.volumes.names.iter().map(|name| (temporary_name(name, self.id), 0))
+    }
+
+    pub fn needs(&self) -> TrialNeeds<'_> {
+        let jobs = Vec::from_iter(self.subjects.iter().map(|subject| &subject.job));
+        let mounted = jobs.iter().flat_map(|job| job.mounted_keys(0)).map(|key| (key, false));
+        let is_files = self.copy.volumes.is_files;
+        let mut volumes = BTreeMap::from_iter(mounted);
+        volumes.extend(self.targets().map(|key| (key, is_files)));
+        // A database also logs all that it loads.
+        let size = self.original_bytes.max(self.copy.dump.bytes);
+        let disk_bytes = size + if is_files { size / 4 } else { size };
+        TrialNeeds { application: self.application, volumes, jobs, disk_bytes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_jobs::PinnedImage;
+
+    #[test]
+    fn temporary_service_shares_no_name_network_or_access_with_the_real_one() {
+        let shared = |path| VolumeMount { shared: true, ..VolumeMount::new("shop_db", path) };
+        let image = Some(PinnedImage { name: "postgres:17".into(), digest: None });
+        let volumes = vec![shared("/data"), shared("/again")];
+        let mut db = Job { volumes, image, count: 3, ..Job::service("shop-db") };
+        assert_eq!(temporary_service(&db, 0, 0), None);
+        let (application, names) = ("shop".into(), vec!["db".into()]);
+        db.isolation =
+            Some(Isolation { application, names, etcd: true, s3: true, ..Isolation::default() });
+        let copy = temporary_service(&db, 2, 0).unwrap();
+        assert_eq!((copy.validate(), copy.count, copy.priority), (Ok(()), 1, 0));
+        assert!(copy.volumes.iter().all(|mount| mount.name.starts_with("shop_db-verify-")));
+        assert!(copy.owns_volumes() && !copy.uses_gateway());
+        let isolation = copy.isolation.unwrap();
+        assert!(isolation.internal && isolation.names.is_empty() && isolation.networks.len() == 1);
+        assert_eq!(isolation.hostname.as_deref(), Some("shop-db-2"));
+    }
+}

@@ -1,0 +1,86 @@
+//! Shows the results of trials.
+
+use crate::{format_age, kind_of};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use synod_backup::trials::{Trials, VolumeTrials};
+use synod_backup::{InstanceVolumes, Manifest, Repository};
+use synod_cli::client::table;
+use synod_supervisor::{line, note};
+
+/// Returns whether these are the trials of a backup's entry. One without a copy stands for both kinds.
+pub(super) fn concerns(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
+    (saved.has(&trials.volume) || saved.labels().contains(&trials.volume))
+        && match saved.data {
+            synod_backup::VolumeData::Skipped(_) => false,
+            _ => saved.dump().is_none() || trials.kind == kind_of(saved),
+        }
+}
+
+pub(super) fn to_json(trials: &VolumeTrials) -> Value {
+    let VolumeTrials { volume, kind, application, service, last, last_worked, .. } = trials;
+    json!({
+        "volume": volume, "kind": kind, "application": application, "service": service,
+        "last": last, "last_worked": last_worked,
+    })
+}
+
+pub(super) fn print(volumes: &[VolumeTrials]) {
+    let time = |ms| format!("{:.16}Z", Manifest::format_time(ms));
+    let rows = volumes.iter().map(|VolumeTrials { volume, kind, last, last_worked, .. }| {
+        let worked = last_worked.as_ref().map(|one| (time(one.began_ms), format_age(one.took_ms)));
+        let (worked, took) = worked.unwrap_or(("never".into(), "-".into()));
+        let tried = if last.began_ms == 0 { "never".into() } else { time(last.began_ms) };
+        [volume.clone(), kind.clone(), tried, last.outcome.name().into(), worked, took]
+    });
+    let head = ["VOLUME", "COPY", "LAST TRIAL", "RESULT", "LAST WORKED", "TOOK"];
+    table::print(head, &Vec::from_iter(rows));
+    for VolumeTrials { volume, kind, last, .. } in volumes {
+        last.notes.iter().for_each(|text| line!("{volume} ({kind}): {text}"));
+    }
+}
+
+/// The trials in `synod backup list`: by cluster, its last listed backup and its results if they are readable.
+#[derive(Default)]
+pub(super) struct Listing(BTreeMap<String, (Vec<InstanceVolumes>, Option<Trials>)>);
+
+impl Listing {
+    /// Adds the next backup, and returns it as JSON, with the latest trial of each volume.
+    pub fn add(&mut self, repository: &Repository, backup: &Manifest) -> Value {
+        let (volumes, trials) = self.0.entry(backup.cluster.clone()).or_insert_with(|| {
+            let warn = |e| note(&format!("warning: cannot read the results of trials: {e}"));
+            (Vec::new(), repository.trials(&backup.cluster).map_err(warn).ok())
+        });
+        volumes.clone_from(&backup.volumes);
+        let mut line = crate::to_json(backup);
+        for (index, saved) in backup.volumes.iter().enumerate() {
+            let found = trials.iter().flat_map(|all| &all.volumes).find(|one| concerns(one, saved));
+            line["volumes"][index]["trial"] = found.map(to_json).into();
+        }
+        line
+    }
+
+    pub fn print(self) {
+        for (cluster, (volumes, trials)) in self.0 {
+            let Some(mut trials) = trials else { continue };
+            trials.volumes.retain(|one| volumes.iter().any(|saved| concerns(one, saved)));
+            for saved in volumes.iter().filter(|saved| saved.dump().is_some()) {
+                let kind = kind_of(saved);
+                for (name, volume) in saved.names.iter().zip(saved.labels()) {
+                    if trials.find(name, kind).or(trials.find(&volume, kind)).is_none() {
+                        trials.record(VolumeTrials {
+                            volume,
+                            kind: kind.into(),
+                            ..Default::default()
+                        });
+                    }
+                }
+            }
+            if !trials.volumes.is_empty() {
+                println!();
+                line!("Trials of cluster {cluster}:");
+                print(&trials.volumes);
+            }
+        }
+    }
+}

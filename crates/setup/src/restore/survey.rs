@@ -1,0 +1,109 @@
+//! Looks at the backups and at the original before a restore begins. It runs on the first machine, with a
+//! program that is not installed yet.
+
+use super::plan::{self, Backup};
+use super::{Progress, RecoveryFile, Restore, Stage};
+use crate::error::{Error, Result};
+use crate::system::{self, OWN_BINARY, io_error};
+use serde::Deserialize;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+use synod_client::Access;
+use synod_join::messages::CLIENT_PORT;
+use tempfile::NamedTempFile;
+use tokio::task::JoinSet;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+const PROBED_MAX: usize = 100;
+
+/// The output of `synod backup survey`.
+#[derive(Deserialize)]
+struct Survey {
+    gaps: Vec<String>,
+    unseals: bool,
+    /// The addresses of the original's workers.
+    workers: Vec<String>,
+}
+
+fn store(text: &str) -> Result<NamedTempFile> {
+    let stored = NamedTempFile::new_in("/run");
+    let stored = stored.and_then(|mut one| one.write_all(text.as_bytes()).map(|()| one));
+    stored.map_err(io_error("create", "a file in /run"))
+}
+
+fn read_backups(file: &RecoveryFile, args: &[&str]) -> Result<Output> {
+    let (key, mut command) = (store(&file.backups.key)?, Command::new(OWN_BINARY));
+    command.arg("backup").args(args).args(["--from", &file.backups.target, "--key-file"]);
+    command.arg(key.path()).env_clear().envs(file.backups.environment()).stderr(Stdio::inherit());
+    command.output().map_err(io_error("run", "`synod backup`"))
+}
+
+/// Lists the backups. An unreadable one may be the newest.
+fn list_backups(file: &RecoveryFile, wanted: Option<&str>) -> Result<Vec<Backup>> {
+    let output = read_backups(file, &["list", "--output=json"])?;
+    let lines = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
+    let backups = lines.collect::<serde_json::Result<Vec<Backup>>>();
+    let backups = backups.map_err(|e| Error::System(format!("unexpected list of backups: {e}")))?;
+    if output.status.success() || backups.iter().any(|one| Some(&*one.id) == wanted) {
+        return Ok(backups);
+    }
+    let advice =
+        backups.last().map(|one| format!(": `--backup {}` takes the newest readable one", one.id));
+    Err(Error::System(format!(
+        "cannot read all backups in {}{}",
+        file.backups.target,
+        advice.unwrap_or_default()
+    )))
+}
+
+/// Returns the machines whose node or worker still shows a certificate of the cluster. A stranger who
+/// has got such an address sees only the start of a handshake.
+async fn still_running(workers: &[String], cluster_file: &Path) -> Result<Vec<String>> {
+    let access = Access::default().with_cluster_file(cluster_file, "root");
+    let (access, mut probes) = (access.map_err(|e| Error::System(e.to_string()))?, JoinSet::new());
+    for worker in workers.iter().filter_map(|one| one.parse::<SocketAddr>().ok()).take(PROBED_MAX) {
+        for address in [worker, SocketAddr::new(worker.ip(), CLIENT_PORT)] {
+            let (access, url) = (access.clone(), format!("https://{address}"));
+            probes.spawn(async move {
+                let dialled = tokio::time::timeout(PROBE_TIMEOUT, access.dial(&url, "http/1.1"));
+                matches!(dialled.await, Ok(Ok(_))).then(|| address.ip().to_string())
+            });
+        }
+    }
+    let running =
+        std::collections::BTreeSet::from_iter(probes.join_all().await.into_iter().flatten());
+    Ok(Vec::from_iter(running))
+}
+
+/// Chooses the backup of a new restore.
+pub fn begin(Restore { file, backup, is_rehearsal, .. }: &Restore) -> Result<Progress> {
+    let cluster_file = store(&file.cluster_file)?;
+    synod_tls::ClusterCa::open(cluster_file.path())
+        .map_err(|_| Error::BadArgument("the recovery file's `cluster_file` is damaged".into()))?;
+    let backups = list_backups(file, backup.as_deref())?;
+    let backup = plan::choose(&backups, backup.as_deref()).map_err(Error::BadArgument)?.clone();
+    let (id, path) = (&backup.id, cluster_file.path());
+    let output = read_backups(file, &["survey", &path.to_string_lossy(), "--backup", id])?;
+    let Survey { gaps, unseals, workers } = serde_json::from_slice(&output.stdout)
+        .map_err(|_| Error::System(format!("cannot read backup {id}: --backup chooses another")))?;
+    if !unseals {
+        return Err(Error::BadArgument(format!(
+            "the recovery file's cluster file cannot unseal the secrets in backup {id}. Use the recovery \
+             file of that time, or choose a backup of this file's time with --backup"
+        )));
+    }
+    let original_machines = match is_rehearsal {
+        true => Vec::new(),
+        false => system::block_on(still_running(&workers, path))??,
+    };
+    Ok(Progress {
+        backup,
+        stage: Stage::Planned,
+        is_rehearsal: *is_rehearsal,
+        gaps,
+        original_machines,
+    })
+}
