@@ -91,8 +91,16 @@ impl Trials {
         self.volumes.iter().find(|one| one.volume == volume && one.kind == kind)
     }
 
-    /// Replaces a volume's last trial, and keeps the last one that has worked.
+    /// Replaces a volume's last trial, and keeps the last one that has worked. A blocked trial ends no failure.
     pub fn record(&mut self, mut new: VolumeTrials) {
+        if let Some(old) = self.find(&new.volume, &new.kind)
+            && (old.last.outcome, new.last.outcome) == (Outcome::Failed, Outcome::Blocked)
+        {
+            let blocked =
+                new.last.notes.first().map(|why| format!("its repetition was blocked: {why}"));
+            new.last.notes = old.last.notes.first().cloned().into_iter().chain(blocked).collect();
+            new.last.outcome = Outcome::Failed;
+        }
         new.last_worked = match new.last.outcome.has_worked() {
             true => Some(Trial { notes: Vec::new(), ..new.last.clone() }),
             false => self.find(&new.volume, &new.kind).and_then(|old| old.last_worked.clone()),

@@ -59,6 +59,18 @@ pub(super) fn with_retries<T, E>(mut work: impl FnMut() -> Result<T, E>) -> Resu
     work()
 }
 
+/// Fails if the cluster is a rehearsal, whose backup the next restore would take for the original's successor.
+pub(super) fn refuse_rehearsal(runtime: &Runtime, connect: &ConnectArgs) -> CliResult {
+    let read = || {
+        let client = call(runtime, connect, connect_client(&connect.endpoints))?;
+        call(runtime, connect, client.get(synod_backup::status::REHEARSAL_KEY))
+    };
+    match with_retries(read)? {
+        Some(_) => Err("this cluster is a rehearsal, and makes no backups".into()),
+        None => Ok(()),
+    }
+}
+
 /// See [`ConnectArgs::reachable_first`].
 pub(super) fn reachable_first(connect: &ConnectArgs) -> CliResult<ConnectArgs> {
     Ok(super::new_runtime()?.block_on(connect.reachable_first()))

@@ -67,6 +67,7 @@ pub(super) fn run(location: Location, key_file: Option<&Path>, connect: &Connect
     }
     let runtime = new_runtime()?;
     cluster::check_access(&runtime, connect)?;
+    cluster::refuse_rehearsal(&runtime, connect)?;
     let last = read_last_backup(&runtime, connect).unwrap_or_else(|reason| {
         warnings.push(format!("cannot check that the target still has the last backup: {reason}"));
         None

@@ -87,13 +87,14 @@ impl Request<'_> {
                 .is_ok_and(|own| own.id == self.backup.cluster),
             None => read(LAST_BACKUP_KEY)?.is_some(),
         };
-        if !is_own || !self.is_latest || read(REHEARSAL_KEY)?.is_some() {
-            note("the results are recorded only for the latest backup of this cluster itself");
-            return Ok(None);
-        }
         // New results replace a damaged record.
         let stored = read(TRIALS_KEY)?.and_then(|json| serde_json::from_slice(&json).ok());
         let mut trials: Trials = stored.unwrap_or_default();
+        let is_stale = trials.volumes.iter().any(|one| one.last.backup > self.backup.id);
+        if !is_own || !self.is_latest || is_stale || read(REHEARSAL_KEY)?.is_some() {
+            note("the results are recorded only for the latest backup of this cluster itself");
+            return Ok(None);
+        }
         trials.volumes.retain(|one| {
             self.backup.volumes.iter().any(|saved| trial_report::concerns(one, saved))
         });
@@ -169,7 +170,20 @@ impl Request<'_> {
         let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
         let store = |trials: &Trials| if records { self.store(loader, trials) } else { Ok(()) };
         stage::clear(loader)?;
+        // If trials keep breaking off, each copy still gets its turn.
+        plans.sort_by_key(|plan| {
+            let earlier = trials.find(plan.labels.first()?, kind_of(plan.copy.volumes));
+            earlier.map(|one| one.last.began_ms)
+        });
         for plan in &plans {
+            if records && !plan.is_current(&loader.view()?) {
+                note(&printable(&format!(
+                    "skipping volume {}, which was removed or replaced",
+                    plan.labels.join(", ")
+                )));
+                trials.volumes.retain(|one| !plan.labels.contains(&one.volume));
+                continue;
+            }
             self.try_copy(loader, plan, &mut trials)?;
             if *session.state().borrow() == synod_client::SessionState::Expired {
                 return Err("the connection to the cluster was lost for too long".into());
@@ -207,7 +221,7 @@ pub(super) fn run(TrialArgs { volumes, location, selection, connect }: &TrialArg
     let is_latest = selection.backup.is_none();
     let trials = Request { repository, backup, is_latest, volumes }.run(connect)?;
     if trials.volumes.is_empty() {
-        note("the backup has no copy of any volume");
+        note("the backup has no copy to try");
     } else if connect.is_json() {
         trials.volumes.iter().for_each(|one| println!("{}", trial_report::to_json(one)));
     } else {

@@ -75,11 +75,13 @@ pub(super) fn run(
     trial::conclude(&trials)?;
     let worked: Vec<&VolumeTrials> =
         trials.volumes.iter().filter(|one| one.last.outcome.has_worked()).collect();
-    if worked.is_empty() && !trials.volumes.is_empty() {
-        return Err("no copy was loaded: `synod backup list` shows the reasons".into());
-    }
     let loaded = worked.iter().filter(|one| one.kind == "dump");
     let loaded: Vec<String> = loaded.map(|one| one.volume.clone()).collect();
+    if loaded.is_empty() && trials.volumes.iter().any(|one| one.kind == "dump") {
+        return Err(
+            "no dump was loaded: --load needs services that run in isolated containers".into()
+        );
+    }
     let dumps = manifest.dumps().map(|(volumes, _)| volumes);
     let dumps = dumps.filter(|saved| !worked.iter().any(|one| trial_report::concerns(one, saved)));
     let dumps: Vec<String> = dumps.flat_map(|volumes| volumes.labels()).collect();

@@ -12,6 +12,8 @@ use synod_jobs_placement::format_bytes;
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];
 /// A volume of this size has data, and so its dump must have some.
 const NOT_EMPTY_BYTES: u64 = 1 << 20;
+/// A dump of this size has no more than a header.
+const HEADER_BYTES: u64 = 128;
 /// Prints a dot if one of the directories on its input has a file that is not empty.
 const FIND_DATA: &str = r#"command -v find >/dev/null || exit 77
 while IFS= read -r dir; do find "$dir" -type f -size +0c -exec sh -c 'echo .' sh {} + || exit 77; done"#;
@@ -62,14 +64,7 @@ impl Examination<'_> {
 
     fn load_dump(&mut self) -> Result<(), Halt> {
         let Subject { service, job, .. } = self.subject;
-        let script = Load::new(service, 0, self.stage.plan.copy).restore_command();
-        let script = match script {
-            Ok(script) => script,
-            Err(reason) => {
-                self.gap(&reason);
-                return Ok(());
-            }
-        };
+        let script = Load::new(service, 0, self.stage.plan.copy).restore_command()?;
         let is_ready = self.await_health()? || self.must_run();
         match self.stage.load(job, &script)? {
             Ok(_) => self.is_restored = true,
@@ -122,10 +117,18 @@ impl Examination<'_> {
         Ok(())
     }
 
-    fn run_own_check(&self, job: &Job) -> Result<(), Halt> {
+    fn run_own_check(&mut self, job: &Job) -> Result<(), Halt> {
         let Some(command) = job.command_in(CHECK_VARIABLE) else { return Ok(()) };
         let script = Script { command: command.into(), input: String::new() };
-        self.stage.check(job, &script)?.map(drop).map_err(|exit| failure(CHECK_VARIABLE, exit))
+        match self.stage.check(job, &script)? {
+            Ok(_) => {}
+            Err(exit) if self.subject.has_all_data || self.subject.database.is_some() => {
+                return Err(failure(CHECK_VARIABLE, exit));
+            }
+            Err((_, text)) => self
+                .gap(&format!("{CHECK_VARIABLE} does not pass without its other volumes: {text}")),
+        }
+        Ok(())
     }
 
     fn run_service(&mut self) -> Result<(), Halt> {
@@ -147,6 +150,11 @@ impl Examination<'_> {
             false => self.gap(&format!("its health check does not pass {ALONE}")),
         }
         let is_own_dump = !plan.copy.volumes.is_files && plan.copy.volumes.database.is_none();
+        // The other checks may be satisfied by what the service has created at its start.
+        let bytes = plan.copy.dump.bytes;
+        if is_own_dump && bytes <= HEADER_BYTES && plan.original_bytes >= NOT_EMPTY_BYTES {
+            return Err(Halt::Failed(format!("the dump is empty: it has only {bytes} bytes")));
+        }
         match subject.database {
             Some(database) => self.check_database(database, is_own_dump)?,
             None if is_own_dump && plan.original_bytes >= NOT_EMPTY_BYTES => {
@@ -160,7 +168,10 @@ impl Examination<'_> {
     fn run(&mut self) -> Result<(), Halt> {
         match self.run_service() {
             Err(Halt::Crashed(reason)) if !self.must_run() => {
-                self.gap(&format!("it does not run {ALONE}: {reason}"));
+                let text = format!("it does not run {ALONE}: {reason}");
+                // The files of a database prove nothing without it.
+                self.is_restored &= self.subject.database.is_none();
+                self.gap(&text);
             }
             result => return result,
         }

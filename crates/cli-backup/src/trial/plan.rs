@@ -26,6 +26,8 @@ pub(super) struct Subject<'a> {
     pub database: Option<Database>,
     /// Whether it has all of the service's mounts, and needs neither peers nor the cluster's APIs.
     pub is_complete: bool,
+    /// Whether the copy has all of the service's volumes that are in backups.
+    pub has_all_data: bool,
     /// The names of the application's other services.
     pub neighbours: Vec<&'a str>,
     /// What is known in advance not to be tested.
@@ -143,6 +145,7 @@ impl<'a> Subject<'a> {
         let has_data = |mount: &VolumeMount| {
             copy.volumes.has(&mount.name) || saved.job_excluding(&mount.key(0)).is_some()
         };
+        let has_all_data = service.volumes.iter().all(has_data);
         let is_single = service.count == 1 && !service.uses_gateway();
         let others = services(saved).filter(|other| {
             other.application_name() == service.application_name() && other.name != service.name
@@ -154,18 +157,19 @@ impl<'a> Subject<'a> {
             // A container that only mounts a database's directory may run anything.
             database: dumped.or(guessed.filter(|_| service.starts_database() || is_lone_replica)),
             is_complete: service.confined().is_some()
-                && service.volumes.iter().all(has_data)
+                && has_all_data
                 && (is_single || is_lone_replica),
+            has_all_data,
             neighbours: names.map(String::as_str).collect(),
             gap,
         })
     }
 
     /// Identifies the spec of a service that has no reason to fare worse in one trial than in another.
-    /// One with neighbours may have been set up to use them meanwhile.
+    /// An application with neighbours may have been set up to use them meanwhile.
     pub fn lone_spec(&self) -> Option<u32> {
         let json = serde_json::json!(self.service).to_string();
-        (self.is_complete && self.neighbours.is_empty())
+        (self.database.is_some() || self.is_complete && self.neighbours.is_empty())
             .then(|| synod_base::crc32c(json.as_bytes()))
     }
 
@@ -223,6 +227,16 @@ impl<'a> Plan<'a> {
             original_bytes: keys.iter().filter_map(|key| saved.volume_bytes(key)).sum(),
             id,
         }
+    }
+
+    /// Returns whether the application still has one of the volumes. Removed data must not come back to life.
+    pub fn is_current(&self, live: &JobSnapshot) -> bool {
+        live.volumes.iter().any(|((name, _), volume)| {
+            self.copy.volumes.created_ms.get(name) == Some(&volume.record.data_id())
+                || self.copy.volumes.has(name)
+                    && !volume.record.loaded_from.is_empty()
+                    && volume.record.application_name() == self.application
+        }) || self.copy.volumes.created_ms.is_empty()
     }
 
     /// Returns the temporary volumes that get the copy's data, in the order of its names.

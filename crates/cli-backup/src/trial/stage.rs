@@ -253,6 +253,9 @@ impl<'a> Stage<'a> {
         } else if run(&after).is_none() || run(&after) != run(&before) {
             return Err(last_exit(&after, job));
         }
+        if error.starts_with("the command exited") {
+            return Err(Halt::Failed(error));
+        }
         let exit = error.strip_prefix("exit code ").and_then(|rest| rest.split_once(':'));
         let exit = exit.and_then(|(code, text)| Some((code.parse().ok()?, text.trim().to_owned())));
         exit.map(Err).ok_or(Halt::Blocked(error))

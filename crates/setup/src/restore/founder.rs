@@ -254,7 +254,7 @@ impl Record {
         let view = settled_view(jobs).await?;
         match Vec::from_iter(plan::lost_volumes(&view).into_iter().map(volume_label)) {
             lost if lost.is_empty() => self.reach(Stage::Loaded),
-            lost if self.progress.is_rehearsal => {
+            lost if self.progress.is_rehearsal && plan::are_all_lost_volumes_unconfined(&view) => {
                 self.add_gap(format!("these volumes were not loaded: {}", lost.join(", ")))?;
                 self.reach(Stage::Loaded)
             }

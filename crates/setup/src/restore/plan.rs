@@ -92,6 +92,14 @@ pub fn unrehearsed(jobs: &JobSnapshot) -> Vec<&Job> {
     active.filter(|job| !job.is_service || job.confined().is_none()).collect()
 }
 
+/// Returns whether each volume without data belongs to a service that a rehearsal cannot run.
+pub fn are_all_lost_volumes_unconfined(jobs: &JobSnapshot) -> bool {
+    let specs = jobs.jobs.values().map(|stored| &stored.record.job);
+    let mounts =
+        Vec::from_iter(specs.filter(|job| job.confined().is_none()).flat_map(|job| &job.volumes));
+    lost_volumes(jobs).iter().all(|key| mounts.iter().any(|mount| mount.name == key.0))
+}
+
 /// Fails until each service that should run is healthy.
 pub fn check_services(jobs: &JobSnapshot) -> Attempt<()> {
     let records = jobs.jobs.values().map(|stored| &stored.record);

@@ -12,6 +12,8 @@ const LAST_ADJUSTMENT: u64 = 100;
 const FIRST_ADJUSTMENT: u64 = 1_000;
 /// The bounds of the available memory below which a task is evicted, bytes.
 const AVAILABLE_MIN: (u64, u64) = (32 << 20, 256 << 20);
+/// A task that uses fewer bytes may still be getting its image, and its end would free nothing.
+const WORTH_KILLING: u64 = 4 << 20;
 
 /// A task's memory, in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +25,11 @@ pub struct TaskMemory {
 
 impl TaskMemory {
     fn excess(&self) -> u64 {
-        if self.reserved == 0 { u64::MAX } else { self.used.saturating_sub(self.reserved) }
+        if self.reserved == 0 && self.used > WORTH_KILLING {
+            u64::MAX
+        } else {
+            self.used.saturating_sub(self.reserved)
+        }
     }
 }
 

@@ -276,7 +276,7 @@ impl JobSnapshot {
 
     /// Checks that the tasks that mount the volumes would be placed after the switch.
     fn check_fit(&self, switch: &VolumeSwitch, jobs: &[&Job], now_ms: u64) -> Result<(), String> {
-        let (mut after, node) = (self.clone(), &switch.node);
+        let (mut after, node) = (self.clone().without_trials(), &switch.node);
         for (key, record) in &switch.records {
             // Recorded ports stay reserved, but in one plan another task of the group could take them.
             let record = VolumeRecord { ports: BTreeMap::new(), ..record.clone() };

@@ -46,7 +46,7 @@ def listen() -> list[bytes]:
 
 def neighbours() -> None:
     cluster(1)
-    call, has_file = "wget -qO- -T 2 http://api/", {"SYNOD_BACKUP_CHECK": "grep saved /data/file"}
+    call, has_file = "wget -qO- api", {"SYNOD_BACKUP_CHECK": "grep saved /data/file"}
     dumped = {"SYNOD_BACKUP_DUMP": "echo", "SYNOD_BACKUP_RESTORE": "cat >/dev/null"}
     after_api = {"depends_on": {"api": {"condition": "service_healthy"}}}
     services = {

@@ -87,6 +87,7 @@ def test() -> None:
         assert all("is a rehearsal" in laptop.run(f"{there} {command} 2>&1 || :") for command in ("status", "doctor", "notify test ops"))
         assert laptop.members() == (["a"], 0) and "rehearsal" not in laptop.run("synod status")
         laptop.run(f"{there} get synod/backup/rehearsal && {there} logs shop")
+        d.refuses(f"{keys} synod backup create --to {BUCKET} --key-file /etc/synod/backup.key", "is a rehearsal")
         laptop.refuses(f"{there} job run --cores 0.1 --command true", "only isolated containers")
         laptop.run(f"{there} deploy crash --application shop --image box:1 --no-port --detach --command /bin/busybox false")
         laptop.refuses("synod init --from-backup recovery.json root@d --yes", "has a rehearsal")
