@@ -10,6 +10,7 @@ pub mod operations;
 pub mod schedule;
 pub mod status;
 pub mod wal_archive;
+mod trials;
 
 pub use identity::keep_identity;
 
@@ -28,5 +29,6 @@ pub struct Config {
     pub schedule: Option<Schedule>,
     pub keep: Option<String>,
     pub verify_schedule: Option<Schedule>,
+    pub trial_schedule: Option<Schedule>,
     pub max_age_s: u64,
 }

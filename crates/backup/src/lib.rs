@@ -45,6 +45,7 @@ pub mod stream;
 mod target;
 #[cfg(test)]
 mod tests;
+pub mod trials;
 mod upload;
 pub mod wal_archive;
 

@@ -115,6 +115,7 @@ pub(super) fn run(
     let runtime = new_runtime()?;
     cluster::check_access(&runtime, connect)?;
     application.map_or(Ok(()), |name| check_has_volumes(connect, name))?;
+    cluster::refuse_rehearsal(&runtime, connect)?;
     let last = read_last_backup(&runtime, connect).unwrap_or_else(|reason| {
         warnings.push(format!("cannot check that the target still has the last backup: {reason}"));
         None

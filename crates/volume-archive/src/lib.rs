@@ -21,6 +21,7 @@ mod kernel;
 mod os;
 mod packs;
 mod pause;
+mod rename;
 pub mod tar_reader;
 mod tarball;
 #[cfg(test)]
@@ -34,5 +35,6 @@ pub use extract::extract;
 pub use index::Index;
 pub use packs::{Catalog, PackStore};
 pub use pause::PAUSE_MAX;
+pub use rename::rename;
 pub use tarball::{Spooled, from_tar};
 pub use unpack::Unpacker;

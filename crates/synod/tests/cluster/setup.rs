@@ -112,6 +112,12 @@ fn instances_spread_out_after_a_rolling_reboot() {
 }
 
 #[test]
+fn rehearsal_runs_beside_its_original_and_calls_nothing() {
+    require_program("ssh", "apt-get install openssh-client");
+    run_on_machines("machines.rehearsal", &["deb/openssh-server", "deb/libwrap0"]);
+}
+
+#[test]
 fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

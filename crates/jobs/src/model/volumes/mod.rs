@@ -13,3 +13,4 @@ pub mod stateful;
 pub(crate) mod status;
 pub(crate) mod switch;
 pub(crate) mod wal_archive;
+pub(crate) mod trial;
