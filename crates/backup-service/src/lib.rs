@@ -9,8 +9,8 @@ mod identity;
 pub mod operations;
 pub mod schedule;
 pub mod status;
-pub mod wal_archive;
 mod trials;
+pub mod wal_archive;
 
 pub use identity::keep_identity;
 

@@ -49,11 +49,12 @@ impl CopiesArgs {
                 if connect.is_json() {
                     let copy = serde_json::json!({
                         "backup": backup.id, "created": backup.created, "instance": instance, "kind": kind,
-                        "dump_bytes": dump.bytes,
+                        "dump_bytes": dump.content_bytes(),
                     });
                     println!("{copy}");
                 }
-                let (age, size) = (format_age(history.age_ms(backup)), format_bytes(dump.bytes));
+                let (age, size) =
+                    (format_age(history.age_ms(backup)), format_bytes(dump.content_bytes()));
                 rows.push([backup.id.clone(), age, instance.to_string(), kind.into(), size]);
             }
         }

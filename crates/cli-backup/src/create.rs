@@ -80,7 +80,7 @@ impl ClusterSource for RunningCluster<'_> {
         repository: &Repository,
         progress: ProgressFn<'_>,
     ) -> Result<Vec<InstanceVolumes>, BackupError> {
-        volumes::dump_all(self.runtime, self.connect, repository, None, progress)
+        volumes::dump_all(self.runtime, self.connect, repository, self.application, progress)
     }
 
     fn open_cells(&mut self) -> CliResult<Box<dyn Read + '_>> {

@@ -47,6 +47,9 @@ pub(super) struct Listing(BTreeMap<String, (Vec<InstanceVolumes>, Option<Trials>
 impl Listing {
     /// Adds the next backup, and returns it as JSON, with the latest trial of each volume.
     pub fn add(&mut self, repository: &Repository, backup: &Manifest) -> Value {
+        if backup.application().is_some() {
+            return crate::to_json(backup);
+        }
         let (volumes, trials) = self.0.entry(backup.cluster.clone()).or_insert_with(|| {
             let warn = |e| note(&format!("warning: cannot read the results of trials: {e}"));
             (Vec::new(), repository.trials(&backup.cluster).map_err(warn).ok())

@@ -83,8 +83,8 @@ pub use model::volumes::status::{
     LostVolume, VOLUME_COPIES_KEY, VolumeCopies, VolumeSize, VolumeUsage,
 };
 pub use model::volumes::switch::{SwitchStep, VolumeSwitch};
-pub use model::volumes::wal_archive::WAL_ARCHIVE_SCRIPT;
 pub use model::volumes::trial::{TrialNeeds, TrialSite};
+pub use model::volumes::wal_archive::WAL_ARCHIVE_SCRIPT;
 pub use synod_call_parser::StatementCalls;
 pub use synod_jobs_images::{Archive, PinnedImage, Registry};
 pub use synod_jobs_placement::{

@@ -21,7 +21,8 @@ const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(3);
 fn find_window(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> CliResult<Window> {
     let mut has_waited = false;
     loop {
-        let mut windows = replay::windows(recovery.repository, &recovery.manifest.cluster, job)?;
+        let mut windows =
+            replay::windows(recovery.repository, recovery.manifest.cluster_id(), job)?;
         if let Some(index) = windows.iter().rposition(|window| window.covers(time_ms)) {
             return Ok(windows.swap_remove(index));
         }

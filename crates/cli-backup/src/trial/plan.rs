@@ -251,7 +251,7 @@ impl<'a> Plan<'a> {
         let mut volumes = BTreeMap::from_iter(mounted);
         volumes.extend(self.targets().map(|key| (key, is_files)));
         // A database also logs all that it loads.
-        let size = self.original_bytes.max(self.copy.dump.bytes);
+        let size = self.original_bytes.max(self.copy.dump.content_bytes());
         let disk_bytes = size + if is_files { size / 4 } else { size };
         TrialNeeds { application: self.application, volumes, jobs, disk_bytes }
     }

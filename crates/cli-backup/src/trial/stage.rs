@@ -183,7 +183,7 @@ impl<'a> Stage<'a> {
                 // The other end has the reason.
                 let Ok(()) = writer.write_all(&chunk) else { break };
                 done += chunk.len() as u64;
-                progress("restoring files", done, Some(copy.dump.bytes));
+                progress("restoring files", done, Some(copy.dump.content_bytes()));
             }
             Ok(())
         };

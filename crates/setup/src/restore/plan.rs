@@ -35,20 +35,22 @@ impl Backup {
 /// Returns the newest of `backups`, which come oldest first. Restored clusters follow each other in one
 /// target. If two have made backups side by side, only the user knows which of them is the copy.
 pub fn choose<'a>(backups: &'a [Backup], wanted: Option<&str>) -> Result<&'a Backup, String> {
+    // The series `CLUSTER/APPLICATION` has only that application's volumes.
+    let backups = backups.iter().filter(|one| !one.cluster.contains('/'));
     if let Some(id) = wanted {
-        let found = backups.iter().find(|one| one.id == id);
-        let newest = Vec::from_iter(backups.iter().rev().take(10).map(|one| &*one.id)).join(", ");
+        let found = backups.clone().find(|one| one.id == id);
+        let newest = Vec::from_iter(backups.clone().rev().take(10).map(|one| &*one.id)).join(", ");
         return found.ok_or(format!("the bucket has no backup {id:?}. The newest are: {newest}"));
     }
-    let newest = backups.last().ok_or("the bucket holds no complete backup")?;
+    let newest = backups.clone().next_back().ok_or("the bucket holds no complete backup")?;
     let is_other = |one: &&Backup| one.cluster != newest.cluster;
-    let Some(other) = backups.iter().rfind(is_other) else { return Ok(newest) };
+    let Some(other) = backups.clone().rfind(is_other) else { return Ok(newest) };
     let is_lacking = |name: &&String| {
-        other.has_copy(name) && backups.iter().all(|one| is_other(&one) || !one.has_copy(name))
+        other.has_copy(name) && backups.clone().all(|one| is_other(&one) || !one.has_copy(name))
     };
     let reason = match newest.volumes.iter().flat_map(|one| &one.names).find(is_lacking) {
         Some(name) => format!("only the earlier of two clusters has saved volume {name}"),
-        None if backups.iter().skip_while(is_other).any(|one| is_other(&one)) => {
+        None if backups.clone().skip_while(is_other).any(|one| is_other(&one)) => {
             "two clusters have made backups side by side".into()
         }
         None => return Ok(newest),
@@ -153,6 +155,7 @@ mod tests {
                 .map(|one| one.id.clone())
         };
         assert_eq!(chosen("aabb", None).unwrap(), "3");
+        assert_eq!(chosen("a/a/", None).unwrap(), "2");
         assert_eq!(chosen("abac", None).unwrap(), "3");
         assert!(chosen("abab", None).unwrap_err().contains("`--backup 2` for cluster a"));
         assert_eq!(chosen("abab", Some("2")).unwrap(), "2");

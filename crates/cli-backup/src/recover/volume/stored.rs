@@ -86,8 +86,9 @@ impl RestoreArgs {
         check_owner(&view, &self.volume, team)?;
         let key = parse_key(&view, &self.volume)?;
         // Clients may have written since an earlier attempt switched, so nothing is replaced twice.
-        if newest_ms(&view, &key) != self.seen_ms {
-            if !is_repeated {
+        let is_beside = self.time.is_some() && !self.replace;
+        if !is_beside && newest_ms(&view, &key) != self.seen_ms {
+            if !is_repeated || self.time.is_some() {
                 return Err(changed(&key));
             }
             self.replace = false;

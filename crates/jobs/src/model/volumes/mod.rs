@@ -12,5 +12,5 @@ pub(crate) mod replicas;
 pub mod stateful;
 pub(crate) mod status;
 pub(crate) mod switch;
-pub(crate) mod wal_archive;
 pub(crate) mod trial;
+pub(crate) mod wal_archive;
