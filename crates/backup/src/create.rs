@@ -201,7 +201,7 @@ pub fn create(
         compare_with_earlier(&History::new(backups, manifest.created_ms()), &manifest);
     warnings
         .extend(read_error.map(|reason| format!("not all earlier backups can be read: {reason}")));
-    warnings.extend(manifest.pause_warnings());
+    warnings.extend(manifest.copy_warnings());
     if stores_target {
         warnings.push("the target is a bucket of this cluster, and would be lost with it".into());
     }

@@ -95,7 +95,7 @@ pub struct Packed {
     pub stored_bytes: u64,
     /// The first four bytes of the ID from which the next backup authenticates packs.
     pub next_check: u32,
-    /// Set if the pause for this copy was near its limit.
+    /// Set if the pause for this copy was near its limit, or the previous copy is damaged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -219,8 +219,8 @@ impl Manifest {
         self.volumes.iter().filter_map(|volumes| Some((volumes, volumes.dump()?)))
     }
 
-    /// Returns a warning for each copy whose pause was near its limit.
-    pub fn pause_warnings(&self) -> impl Iterator<Item = String> {
+    /// Returns the warnings about its copies of files.
+    pub fn copy_warnings(&self) -> impl Iterator<Item = String> {
         self.dumps().filter_map(|(volumes, dump)| {
             let warning = dump.packed.as_ref()?.warning.as_ref()?;
             Some(format!("volume {}: {warning}", volumes.labels().join(", ")))

@@ -138,10 +138,17 @@ impl PackedWriter {
     }
 
     /// Stores the stream since [`PackedWriter::index`], which the new index must follow. The inner error
-    /// comes from `input`, the outer one from the target.
-    pub fn write(self, input: &mut dyn Read) -> Result<io::Result<Dump>> {
+    /// comes from `input`, the outer one from the target. `read_warning` gets the rest of the input.
+    pub fn write(
+        self,
+        input: &mut dyn Read,
+        read_warning: impl FnOnce(&mut dyn Read) -> io::Result<Option<String>>,
+    ) -> Result<io::Result<Dump>> {
         let PackedWriter { catalog, mut packs, next_check } = self;
-        let (catalog, kept) = match catalog.update(input, &mut packs).map_err(io::Error::downcast) {
+        let mut warning = None;
+        let updated = catalog
+            .update(input, &mut packs, |rest| read_warning(rest).map(|found| warning = found));
+        let (catalog, kept) = match updated.map_err(io::Error::downcast) {
             Ok(updated) => updated,
             Err(Ok(of_target)) => return Err(of_target),
             Err(Err(of_input)) => return Ok(Err(of_input)),
@@ -158,7 +165,7 @@ impl PackedWriter {
         chunks.extend(kept.iter().map(|pack| pack.0));
         let content_bytes = bytes + catalog.index.data_bytes();
         let packed =
-            Some(Packed { catalog_chunks, content_bytes, stored_bytes, next_check, warning: None });
+            Some(Packed { catalog_chunks, content_bytes, stored_bytes, next_check, warning });
         Ok(Ok(Dump { bytes: bytes + catalog.pack_bytes(), chunks, packed }))
     }
 }

@@ -144,7 +144,7 @@ pub(super) fn run(DumpArgs { volume, file, source, selection, kind }: &DumpArgs)
         OutputFormat::Json => println!(
             "{}",
             serde_json::json!({
-                "file": file.to_string_lossy(), "bytes": copy.dump.bytes, "backup": copy.backup.id,
+                "file": file.to_string_lossy(), "bytes": copy.dump.content_bytes(), "backup": copy.backup.id,
                 "created": copy.backup.created, "service": copy.volumes.service,
                 "kind": super::kind_of(copy.volumes), "instance": copy.volumes.instance, "names": copy.volumes.names,
             })

@@ -20,7 +20,7 @@ use synod_jobs::{
     JobSnapshot, PrimaryCheck, Script, VolumeId,
 };
 use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::{note, printable};
+use synod_supervisor::note;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
@@ -334,15 +334,19 @@ impl VolumeSaver<'_> {
             });
             self.store(target, false, started, Some(writer))
         };
-        match incremental.map(|writer| writer.and_then(&mut copy)) {
-            Some(Err(e @ BackupError::Damaged { .. })) => note(&printable(&format!(
-                "copying all files of {}, because an earlier backup is of no use: {e}",
-                Vec::from_iter(target.volumes.keys().cloned()).join(", ")
-            ))),
+        let damage = match incremental.map(|writer| writer.and_then(&mut copy)) {
+            Some(Err(e @ BackupError::Damaged { .. })) => e,
             Some(stored) => return stored,
-            None => {}
+            None => return copy(PackedWriter::new(repository)),
+        };
+        let mut dump = copy(PackedWriter::new(repository))?;
+        if let Ok(Dump { packed: Some(packed), .. }) = &mut dump {
+            let other = packed.warning.take().map(|text| format!("; {text}")).unwrap_or_default();
+            packed.warning = Some(format!(
+                "all files were copied again, and its earlier backups may not restore: {damage}{other}"
+            ));
         }
-        copy(PackedWriter::new(repository))
+        Ok(dump)
     }
 
     fn attempt(

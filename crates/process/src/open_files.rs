@@ -3,6 +3,7 @@
 use crate::process_tree::descendants_of_all;
 use rustix::process::Pid;
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -52,12 +53,35 @@ impl OpenFiles {
     }
 
     fn add_process(&mut self, dir: &Path) -> io::Result<()> {
-        for line in String::from_utf8_lossy(&fs::read(dir.join("maps"))?).lines() {
+        if self.add_thread(dir)? {
+            return Ok(());
+        }
+        // The main thread has exited. Others may run, or may not have released their files yet.
+        let mut is_exiting = false;
+        for thread in fs::read_dir(dir.join("task"))? {
+            let dir = Path::new("/proc").join(thread?.file_name());
+            if self.add_thread(&dir).unwrap_or(false) {
+                return Ok(());
+            }
+            let status = fs::read(dir.join("status")).unwrap_or_default();
+            is_exiting |= !String::from_utf8_lossy(&status).contains("\nState:\tZ");
+        }
+        self.is_partial |= is_exiting;
+        Ok(())
+    }
+
+    /// Returns whether the thread still has its process's memory.
+    fn add_thread(&mut self, dir: &Path) -> io::Result<bool> {
+        let maps = fs::read(dir.join("maps"))?;
+        if maps.is_empty() {
+            return Ok(false);
+        }
+        for line in String::from_utf8_lossy(&maps).lines() {
             self.add_mapping(dir, line);
         }
         self.is_partial |=
             self.add_descriptors(dir).is_err_and(|e| e.kind() != ErrorKind::NotFound);
-        Ok(())
+        Ok(true)
     }
 
     /// Parses a line of the form `RANGE PERMISSIONS OFFSET DEVICE INODE PATH`.
@@ -81,7 +105,7 @@ impl OpenFiles {
             if self.descriptors > DESCRIPTORS_MAX {
                 return Err(ErrorKind::QuotaExceeded.into());
             }
-            match self.add_descriptor(&entry?.path()) {
+            match self.add_descriptor(dir, &entry?.file_name()) {
                 // It was closed meanwhile.
                 Err(e) if e.kind() == ErrorKind::NotFound => {}
                 added => added?,
@@ -90,11 +114,16 @@ impl OpenFiles {
         Ok(())
     }
 
-    fn add_descriptor(&mut self, link: &Path) -> io::Result<()> {
+    fn add_descriptor(&mut self, dir: &Path, number: &OsStr) -> io::Result<()> {
+        let link = &dir.join("fd").join(number);
         let target = link.read_link()?;
         self.has_ring |= target.as_os_str() == RING;
         if target.is_absolute() && !is_read_only(link) {
-            self.open.insert(link.metadata()?.ino());
+            // Asking the file system could block, but Linux lists the inode only since 5.14.
+            let info = fs::read_to_string(dir.join("fdinfo").join(number))?;
+            let listed =
+                info.lines().find_map(|line| line.strip_prefix("ino:")?.trim().parse().ok());
+            self.open.insert(listed.map_or_else(|| link.metadata().map(|file| file.ino()), Ok)?);
         }
         Ok(())
     }

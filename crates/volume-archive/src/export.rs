@@ -108,6 +108,8 @@ pub(crate) struct Volume {
     pub watcher: Option<Watcher>,
     /// The busy files that the latest pass left to a later one.
     pub postponed: BTreeSet<u64>,
+    /// The files that were left to the current pass. They have the first claim to a clone.
+    pub awaited: BTreeSet<u64>,
     /// When this stream last began to read each large file.
     pub read_at: BTreeMap<FileId, Instant>,
     pub clones: Vec<Cloned>,
@@ -145,7 +147,8 @@ impl Volume {
 
     /// Marks the files that a pass must read whatever their times, and returns the paths to visit.
     fn plan(&mut self, pass: &Pass, earlier: Option<&Pass>) -> Scope {
-        let (tree, postponed) = (&mut self.tree, std::mem::take(&mut self.postponed));
+        self.awaited = std::mem::take(&mut self.postponed);
+        let tree = &mut self.tree;
         let changes = self.watcher.as_mut().and_then(Watcher::take);
         for number in changes.iter().flat_map(|changes| &changes.written).chain(&pass.mapped) {
             tree.numbered(*number).for_each(|inode| inode.changed_ns = None);
@@ -162,7 +165,7 @@ impl Volume {
             return Scope::everything();
         }
         let mut scope = Scope::default();
-        let reported = written.iter().chain(&touched).chain(&postponed);
+        let reported = written.iter().chain(&touched).chain(&self.awaited);
         for number in reported.chain(pass.in_use()).chain(earlier.in_use()) {
             for path in tree.numbered(*number).flat_map(|inode| &inode.paths) {
                 scope.include(path);
@@ -210,6 +213,7 @@ impl Exporter {
             dir,
             watcher: None,
             postponed: BTreeSet::new(),
+            awaited: BTreeSet::new(),
             read_at: BTreeMap::new(),
             clones: Vec::new(),
         };
@@ -250,9 +254,9 @@ impl Exporter {
             false => Ok(()),
         };
         let (encoder, effort) = (&mut self.encoder, &mut self.effort);
-        let mut sender = Sender { encoder, out, seed: self.seed, effort, check };
+        let mut sender = Sender { encoder, out, seed: self.seed, effort, check, selected: None };
         for volume in &mut self.volumes {
-            sender.send(&Record::Volume(volume.name.clone().into()))?;
+            sender.select(&volume.name)?;
             let walked = File::open(&volume.dir).and_then(|root| {
                 if self.passes == 1 {
                     volume.check_origin(&root)?;
@@ -291,9 +295,9 @@ impl Exporter {
         check: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         let (encoder, effort) = (&mut self.encoder, &mut Effort::default());
-        let mut sender = Sender { encoder, out, seed: self.seed, effort, check };
+        let mut sender = Sender { encoder, out, seed: self.seed, effort, check, selected: None };
         for volume in self.volumes.iter_mut().filter(|volume| !volume.clones.is_empty()) {
-            sender.send(&Record::Volume(volume.name.clone().into()))?;
+            sender.select(&volume.name)?;
             for Cloned { id, file, length } in std::mem::take(&mut volume.clones) {
                 let inode = volume.tree.inodes.get_mut(&id);
                 let inode = inode.ok_or_else(|| io::Error::other("it changed during the pause"));

@@ -54,7 +54,11 @@ mod elsewhere {
         false
     }
 
-    pub fn clone_file(_file: &File, _dir: &File, _length: Option<u64>) -> Result<File> {
+    pub fn create_unnamed(_dir: &File) -> Result<File> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
+    pub fn clone_range(_file: &File, _clone: &File, _offset: u64, _length: u64) -> Result<()> {
         Err(ErrorKind::Unsupported.into())
     }
 

@@ -149,11 +149,13 @@ impl Catalog {
     }
 
     /// Stores a later copy. `input` has the stream since this catalog's index, and then the new index.
-    /// Returns the new catalog, and the positions of its packs in `store`.
+    /// Returns the new catalog, and the positions of its packs in `store`. `read_rest` gets the input
+    /// after the index, before packs are rewritten, which can take longer than the sender waits.
     pub fn update(
         self,
         input: &mut dyn Read,
         store: &mut dyn PackStore,
+        read_rest: impl FnOnce(&mut dyn Read) -> io::Result<()>,
     ) -> io::Result<(Catalog, Vec<usize>)> {
         let seed = self.index.seed;
         drop(self.index);
@@ -175,6 +177,7 @@ impl Catalog {
         }
         packer.flush()?;
         let index = Index::read(input)?;
+        read_rest(input)?;
         let inodes = index.trees.values().flat_map(|tree| tree.inodes.values());
         let used: HashSet<u128> = inodes.flat_map(|inode| &inode.blocks).map(|b| b.1).collect();
         if index.seed != seed || !used.is_subset(&stored) {

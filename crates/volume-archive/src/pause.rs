@@ -31,7 +31,8 @@ impl Effort {
         } else {
             format!(
                 "The node checked {entries} files for changes. Keep the volume on a worker that runs as \
-                 root, on ext4 or XFS, where Linux reports the changes"
+                 root, on ext4 or XFS, where Linux reports the changes. If it is on one, back up at a \
+                 quieter time"
             )
         };
         format!("{cause}, or give the service a dump command (SYNOD_BACKUP_DUMP)")

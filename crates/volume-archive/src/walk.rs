@@ -20,12 +20,17 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 const PATH_MAX: usize = 4_096;
 const DEPTH_MAX: usize = 256;
-/// Maximum bytes of extended attributes that a pass meets. The index keeps them in memory.
-const XATTR_BYTES_MAX: usize = 1 << 30;
+/// Maximum bytes of paths, link targets and extended attributes that a pass meets. The index keeps
+/// them in memory.
+const METADATA_BYTES_MAX: usize = 1 << 30;
 /// A smaller file is read about as fast as it is cloned.
 const LARGE_BYTES: u64 = if cfg!(test) { BLOCK_BYTES as u64 } else { 4 << 20 };
 /// Maximum number of clones of a volume's files. Each takes a descriptor.
 const CLONES_MAX: usize = 512;
+/// The most that one call clones. A call cannot be interrupted at the deadline.
+const CLONE_STEP: usize = if cfg!(test) { BLOCK_BYTES } else { 256 << 20 };
+/// The interval at which a pass that finds no change shows the receiver that it runs, and notices a hangup.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// A busy file that cannot be cloned is read again after this time, so that the last pass finds few
 /// changed blocks in it.
 const REREAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -64,6 +69,8 @@ pub(crate) struct Sender<'a> {
     pub effort: &'a mut Effort,
     /// Called before each entry and each block.
     pub check: &'a mut dyn FnMut() -> io::Result<()>,
+    /// The current volume, and when it was last named.
+    pub selected: Option<(String, Instant)>,
 }
 
 /// Fills a buffer, with zeros where the file has ended.
@@ -83,6 +90,33 @@ impl Sender<'_> {
         self.encoder.write(self.out, record)
     }
 
+    pub fn select(&mut self, volume: &str) -> io::Result<()> {
+        self.selected = Some((volume.into(), Instant::now()));
+        self.send(&Record::Volume(volume.into()))
+    }
+
+    fn tick(&mut self) -> io::Result<()> {
+        if let Some((volume, _)) =
+            self.selected.take_if(|(_, at)| at.elapsed() > HEARTBEAT_INTERVAL)
+        {
+            self.select(&volume)?;
+            self.out.flush()?;
+        }
+        (self.check)()
+    }
+
+    /// Returns an unnamed file in `dir` that shares the first `length` bytes of `file`.
+    fn clone_file(&mut self, file: &File, dir: &File, length: u64) -> io::Result<File> {
+        let clone = kernel::create_unnamed(dir)?;
+        for offset in (0..length).step_by(CLONE_STEP) {
+            (self.check)()?;
+            let started = Instant::now();
+            kernel::clone_range(file, &clone, offset, (length - offset).min(CLONE_STEP as u64))?;
+            self.effort.cloning += started.elapsed();
+        }
+        Ok(clone)
+    }
+
     /// Sends a file's attributes, and the blocks that differ from the receiver's.
     pub fn send_file(
         &mut self,
@@ -100,7 +134,7 @@ impl Sender<'_> {
         let mut old = BTreeMap::from_iter(std::mem::take(&mut inode.blocks));
         let (mut buffer, mut offset) = (vec![0; length_at(0)], 0);
         while offset < length {
-            (self.check)()?;
+            self.tick()?;
             // A sparse file may have terabytes of holes.
             offset = match fs::seek(file, SeekFrom::Data(offset)) {
                 Ok(data) if data < length => data - data % BLOCK_BYTES as u64,
@@ -138,7 +172,7 @@ pub(crate) struct Walk<'a, 'b> {
     /// The paths at and below which an entry is gone unless this pass meets it.
     searched: Vec<Vec<u8>>,
     entries: usize,
-    xattr_bytes: usize,
+    metadata_bytes: usize,
 }
 
 fn reopen(handle: &File) -> io::Result<File> {
@@ -183,7 +217,7 @@ impl<'a, 'b> Walk<'a, 'b> {
         clone_dir: Option<&'a File>,
     ) -> Self {
         let searched = Vec::new();
-        Walk { sender, volume, pass, number, clone_dir, searched, entries: 0, xattr_bytes: 0 }
+        Walk { sender, volume, pass, number, clone_dir, searched, entries: 0, metadata_bytes: 0 }
     }
 
     pub fn run(mut self, root: &File, scope: &Scope) -> io::Result<()> {
@@ -199,6 +233,7 @@ impl<'a, 'b> Walk<'a, 'b> {
         let gone = self.volume.tree.subtree(path).filter(|(_, met_in)| Some(*met_in) != spared);
         let gone: Vec<EntryPath> = gone.map(|(path, _)| path.clone()).collect();
         for path in gone.iter().rev() {
+            self.sender.tick()?;
             self.volume.tree.detach(path);
             self.sender.send(&Record::Remove(path.to_vec()))?;
         }
@@ -211,14 +246,14 @@ impl<'a, 'b> Walk<'a, 'b> {
         if self.entries > ENTRIES_MAX
             || path.len() > PATH_MAX
             || depth > DEPTH_MAX
-            || self.xattr_bytes > XATTR_BYTES_MAX
+            || self.metadata_bytes > METADATA_BYTES_MAX
         {
             return Err(io::Error::other(format!(
                 "it exceeds {ENTRIES_MAX} files, {DEPTH_MAX} levels, {PATH_MAX} bytes in a path or \
-                 {XATTR_BYTES_MAX} bytes of extended attributes"
+                 {METADATA_BYTES_MAX} bytes of paths and extended attributes"
             )));
         }
-        (self.sender.check)()
+        self.sender.tick()
     }
 
     /// Sends an entry and those below it that are in `scope`, which is `None` inside a directory that is
@@ -307,8 +342,9 @@ impl<'a, 'b> Walk<'a, 'b> {
         if !is_current {
             inode.attributes = attributes_of(handle, metadata)?;
         }
+        self.metadata_bytes += path.len() + inode.attributes.target.len();
         let xattrs = inode.attributes.xattrs.iter();
-        self.xattr_bytes += xattrs.map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        self.metadata_bytes += xattrs.map(|(name, value)| name.len() + value.len()).sum::<usize>();
         if is_current {
             return Ok(());
         }
@@ -339,18 +375,18 @@ impl<'a, 'b> Walk<'a, 'b> {
     fn defer(&mut self, file: &File, metadata: &Metadata, is_settled: bool) -> bool {
         let (id, length) = (id_of(metadata), metadata.len());
         let Some(dir) = self.clone_dir.filter(|_| length >= LARGE_BYTES) else { return false };
-        let Volume { clones, postponed, read_at, .. } = &mut *self.volume;
+        let Volume { clones, postponed, awaited, read_at, .. } = &mut *self.volume;
         if self.pass.is_last {
-            let started = Instant::now();
-            let clone = (clones.len() < CLONES_MAX).then(|| kernel::clone_file(file, dir, None));
-            self.sender.effort.cloning += started.elapsed();
+            let others = if awaited.remove(&id.0) { 0 } else { awaited.len() };
+            let has_room = clones.len() + others < CLONES_MAX;
+            let clone = has_room.then(|| self.sender.clone_file(file, dir, length));
             let Some(Ok(file)) = clone else { return false };
             clones.push(Cloned { id, file, length });
             return true;
         }
         let will_clone = !is_settled
             && postponed.len() < CLONES_MAX
-            && kernel::clone_file(file, dir, Some(BLOCK_BYTES as u64)).is_ok();
+            && self.sender.clone_file(file, dir, BLOCK_BYTES as u64).is_ok();
         if will_clone {
             // A clone waits for the file's dirty pages.
             kernel::start_writeback(file);

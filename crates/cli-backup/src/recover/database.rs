@@ -156,7 +156,7 @@ impl<'a> DatabaseRestore<'a> {
         plan.counts.details.push(serde_json::json!({
             "service": name, "instance": volumes.instance, "kind": "files", "names": volumes.names,
             "replicas": self.job.count, "backup": backup.id, "created": backup.created,
-            "dump_bytes": dump.bytes, "loaded": self.result == Some(Ok(())), "error": error,
+            "dump_bytes": dump.content_bytes(), "loaded": self.result == Some(Ok(())), "error": error,
         }));
         match error {
             None => plan.counts.recovered += 1,

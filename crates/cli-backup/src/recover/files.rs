@@ -200,7 +200,7 @@ impl<'a> Restore<'a> {
         plan.counts.details.push(serde_json::json!({
             "service": volumes.service, "instance": volumes.instance, "kind": "files",
             "names": Vec::from_iter(self.records.keys().map(|key| &key.0)),
-            "backup": backup.id, "created": backup.created, "dump_bytes": dump.bytes,
+            "backup": backup.id, "created": backup.created, "dump_bytes": dump.content_bytes(),
             "loaded": self.result == Some(Ok(())), "error": result.as_ref().err(),
         }));
         match result {

@@ -110,11 +110,12 @@ impl<'a> Output<'a> {
             return Ok(self.finish(Err(e)));
         }
         let mut input = BufReader::with_capacity(FRAME_BYTES_MAX, &mut self);
-        let dump = writer.write(&mut input)?.and_then(|mut dump| {
-            let report: PauseReport = serde_json::from_reader(input.take(REPORT_BYTES_MAX))?;
-            dump.packed.iter_mut().for_each(|packed| packed.warning.clone_from(&report.warning));
-            Ok(dump)
+        let dump = writer.write(&mut input, |rest| {
+            let report: PauseReport = serde_json::from_reader(Read::take(rest, REPORT_BYTES_MAX))?;
+            Ok(report.warning)
         });
+        // Another attempt follows if the earlier copy is damaged.
+        let dump = dump.inspect_err(|_| self.budget.bytes += self.bytes)?;
         // The limit is on the size of the copy, however little of it has changed.
         let dump = dump.and_then(|dump| {
             self.charge(dump.content_bytes().saturating_sub(self.bytes))

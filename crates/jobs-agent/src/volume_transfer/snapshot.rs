@@ -53,6 +53,8 @@ impl Transfer {
         let mut spool = create_spool(&dir)?;
         let short_pass = if exporter.watch() { SHORT_WATCHED_PASS } else { SHORT_PASS };
         self.copy_live(&mut exporter, short_pass, output)?;
+        // Nothing is paused for a client that has hung up.
+        output.flush()?;
         let report =
             self.copy_paused(&mut exporter, &mut BufWriter::new(WithinReserve::new(&spool, &dir)))?;
         spool.rewind()?;

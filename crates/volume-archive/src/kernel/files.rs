@@ -14,19 +14,22 @@ pub fn has_reliable_times(dir: &File) -> bool {
     fs::fstatfs(dir).is_ok_and(|found| RELIABLE.contains(&(found.f_type as u32)))
 }
 
-/// Returns an unnamed file in `dir` that shares the blocks of `file`, or its first `length` bytes.
+pub fn create_unnamed(dir: &File) -> io::Result<File> {
+    Ok(fs::openat(dir, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?.into())
+}
+
+/// Makes `clone` share a range of `file`, which must consist of whole blocks or reach the file's end.
 #[allow(unsafe_code)]
-pub fn clone_file(file: &File, dir: &File, length: Option<u64>) -> io::Result<File> {
-    let clone = fs::openat(dir, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR)?;
+pub fn clone_range(file: &File, clone: &File, offset: u64, length: u64) -> io::Result<()> {
     let range = libc::file_clone_range {
         src_fd: file.as_raw_fd().into(),
-        src_offset: 0,
-        src_length: length.unwrap_or(0),
-        dest_offset: 0,
+        src_offset: offset,
+        src_length: length,
+        dest_offset: offset,
     };
     // SAFETY: both descriptors are open, and the call only reads `range`.
     match unsafe { libc::ioctl(clone.as_raw_fd(), libc::FICLONERANGE, &raw const range) } {
-        0 => Ok(clone.into()),
+        0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }

@@ -38,7 +38,8 @@ impl Stored {
     fn commit(&mut self, mut exporter: Exporter, mut stream: Vec<u8>) -> io::Result<()> {
         exporter.send_clones(&mut stream, &mut || Ok(()))?;
         exporter.finish(&mut stream)?.write(&mut stream)?;
-        let (catalog, kept) = self.catalog().update(&mut &stream[..], &mut self.packs)?;
+        let (catalog, kept) =
+            self.catalog().update(&mut &stream[..], &mut self.packs, |_| Ok(()))?;
         self.packs = kept.iter().map(|at| std::mem::take(&mut self.packs[*at])).collect();
         self.catalog = Some(encoded(&catalog));
         Ok(())

@@ -92,6 +92,29 @@ def check_busy_writer() -> None:
         assert rows >= before and pages == sorted(pages, reverse=True) and set(pages) <= {rows, rows - 1}, (rows, set(pages))
 
 
+def check_writer_without_main_thread() -> None:
+    """Its own entry in `/proc` lists no mapping, and only its first write sets the file's times."""
+    program = """
+import ctypes, mmap, os, threading, time
+file = os.open(os.environ["SYNOD_VOLUME_CLOCK"] + "/now", os.O_RDWR | os.O_CREAT)
+os.ftruncate(file, 8)
+page = mmap.mmap(file, 8)
+def write():
+    while True:
+        page[:] = time.time_ns().to_bytes(8, "big")
+        time.sleep(0.01)
+threading.Thread(target=write).start()
+ctypes.CDLL(None).pthread_exit(0)
+"""
+    synod("deploy", "clock", "--volume=clock", *SMALL, "--command", sys.executable, "-c", program)
+    for _ in range(2):
+        time.sleep(3)
+        before = (directory("clock") / "now").read_bytes()
+        back_up()
+        extract("clock")
+        assert Path("clock/now").read_bytes() >= before > bytes(8)
+
+
 def test() -> None:
     older = Path(sys.argv[3]) if sys.argv[3:] else None
     [machine] = start_cluster(1, "--jobs", program=older or SYNOD)
@@ -127,9 +150,10 @@ def test() -> None:
             pack.unlink()
         assert pack.name in synod("backup", "check", "--from", *BACKUP, check=False)
         said = synod("backup", "create", "--to", *BACKUP, check=False)
-        assert "copying all files" in said and pack.name in said, said
+        assert "warning: volume files/0: all files" in said and pack.name in said, said
         assert_restorable()
     check_busy_writer()
+    check_writer_without_main_thread()
     print("pauses in ms:", *pauses_ms())
 
 
