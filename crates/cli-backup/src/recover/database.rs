@@ -248,7 +248,7 @@ impl<'a> DatabaseRestore<'a> {
         plan.counts.details.push(serde_json::json!({
             "service": name, "instance": volumes.instance, "kind": "files", "names": volumes.names,
             "replicas": self.job.count, "backup": backup.id, "created": backup.created,
-            "dump_bytes": dump.bytes, "loaded": matches!(self.result, Some(Ok(_))), "error": error,
+            "dump_bytes": dump.content_bytes(), "loaded": matches!(self.result, Some(Ok(_))), "error": error,
             "reached": self.result.and_then(Result::ok),
         }));
         match error {
