@@ -164,7 +164,7 @@ configs:
       [ ! -d /var/lib/postgresql/data/replay ] || chown -R postgres:postgres /var/lib/postgresql/data/replay
       $$as_postgres python3 /etc/patroni/pgbackrest.py replay
       if [ "$${1:-}" = copy ]; then
-          exec $$as_postgres postgres --archive_mode=off --synchronous_standby_names=
+          exec $$as_postgres postgres --archive_mode=off --synchronous_standby_names= --max_logical_replication_workers=0
       fi
       # `patronictl` reads the same file, so what differs between clusters is added here.
       (umask 077 && python3 - >"$$PATRONICTL_CONFIG_FILE") <<'END'
@@ -238,8 +238,12 @@ configs:
               return cursor.description and cursor.fetchone()
 
       def is_running():
-          file = DATA / "postmaster.pid"
-          return file.exists() and "stopping" not in file.read_text()
+          # The file outlasts a crash.
+          try:
+              text = (DATA / "postmaster.pid").read_text()
+              return "stopping" not in text and Path(f"/proc/{text.split()[0]}/comm").read_text() == "postgres\n"
+          except (OSError, IndexError):
+              return False
 
       def is_standby():
           return (DATA / "standby.signal").exists()
@@ -251,7 +255,10 @@ configs:
 
       def push(file):
           """Archives a file. A full queue and a shutdown cannot wait for a request that hangs."""
-          child, deadline = None, time.monotonic() + 600
+          child, deadline, failed = None, time.monotonic() + 600, RUN / "archive.failed"
+          # Before a crash recovery, Patroni tries each waiting file in turn.
+          if not is_running() and failed.exists() and time.time() - failed.stat().st_mtime < 60:
+              sys.exit(1)
           try:
               while not OFF.exists():
                   if is_full():
@@ -273,6 +280,7 @@ configs:
                   if not is_running():
                       deadline = min(deadline, time.monotonic() + 2)
                   if time.monotonic() > deadline:
+                      failed.touch()
                       sys.exit(1)
           finally:
               if child:
@@ -418,7 +426,7 @@ configs:
           """Returns a server that has replayed the WAL, or None if no commit follows the target time."""
           fixed = ("listen_addresses=", "archive_mode=off", "hot_standby=off", "synchronous_standby_names=", "lc_messages=C",
                    "logging_collector=off", "log_destination=stderr", "recovery_target_action=promote",
-                   "restore_command=pgbackrest archive-get %f %p")
+                   "max_logical_replication_workers=0", "restore_command=pgbackrest archive-get %f %p")
           server = subprocess.Popen(["postgres", *(f"--{one}" for one in fixed + settings)], stderr=subprocess.PIPE, errors="replace")
           for line in server.stderr:
               log(line.rstrip())

@@ -117,7 +117,7 @@ impl Gateway {
         if let Some(repository) = &*opened {
             return Ok(repository.clone());
         }
-        let report = |outage: &str| tracing::warn!(outage, "a WAL archive waits for its target");
+        let report = |error: &str| tracing::warn!(error, "a WAL archive waits for its target");
         let target = Target::parse(&self.config.target, |name| std::env::var(name).ok(), report);
         let key = BackupKey::read(&self.config.key_file)?;
         Ok(opened.insert(Repository::open(target.map_err(BackupError::Local)?, key)?).clone())

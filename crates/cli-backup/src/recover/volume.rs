@@ -140,7 +140,8 @@ fn report(connect: &ConnectArgs, counts: Counts, emptied: &[String], dry_run: bo
                 Some(service) => format!("database {service}"),
                 None => labels.join(", "),
             };
-            line!("restored {subject} as of {}", copy["created"].as_str().unwrap_or_default());
+            let time = copy["reached"].as_str().or(copy["created"].as_str());
+            line!("restored {subject} as of {}", time.unwrap_or_default());
         }
         for label in emptied {
             line!("{label} starts empty");

@@ -100,7 +100,7 @@ class Site:
             one.boot()
         os.environ.update(SYNOD_ENDPOINTS=",".join(f"{one.address}:2379" for one in self.machines), SYNOD_CLUSTER_FILE="cluster.pem")
         token = json.loads(wait_for("a token", lambda: synod("join-token", "create", "--uses=3", "--output=json")))["token"]
-        plain = {name: value for name, value in os.environ.items() if not name.startswith("SYNOD_")}
+        plain = {name: value for name, value in os.environ.items() if not name.startswith(("SYNOD_", "AWS_")) or "METADATA" in name}
         for one in self.machines:
             settings = [f"--name={one.name}", f"--data-dir={home}/{one.name}", "--job-offer=cores=4,memory=8GiB"]
             STOP_AT_EXIT.append(start(f"worker-{one.name}", *one.enter, SYNOD, "worker", "--join", token, *settings, env=plain))
@@ -108,7 +108,10 @@ class Site:
         key = wait_for("the registry", lambda: synod("object", "key", "--output=json"))
         registry = f"https://{self.machines[0].address}:9000"
         run(sys.executable, REFERENCE / "push.py", registry, ARCHIVE, input=key, env=os.environ | {"SSL_CERT_FILE": "cluster.pem"})
+        # The variables of the backups' store would redirect the upload of mounted files.
+        store = {name: os.environ.pop(name) for name in ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")}
         deploy()
+        os.environ.update(store)
         step("the database runs")
 
     def stored(self) -> str:

@@ -18,7 +18,7 @@ from scenarios.machines.life import Shop, interrupt, query
 RESTORE = """
 synod init --from-backup recovery.json root@d root@e root@f
 """.strip()
-KILLED_AT = ("restoring backup", "revoke and forget", "f: get this machine's", "restoring the files", "make a first backup")
+KILLED_AT = ("restoring backup", "revoke and forget", "f: get this machine's", "and the WAL", "make a first backup")
 #: The seconds of commits that PostgreSQL may lack.
 DATABASE_LOSS_MAX = 90
 HOST = "site.example"
@@ -53,6 +53,9 @@ def lose_all(shop: Shop, backup_age: float = 0) -> None:
     shop.laptop.run("synod backup create")
     ended = time.time()
     time.sleep(backup_age)
+    if backup_age:
+        until_ms = shop.laptop.run("synod get --print-value-only synod/backup/archives/shop-db").strip()
+        assert int(until_ms or 0) / 1000 > ended, shop.laptop.run("synod logs shop/db -n 60 2>&1")
     lost = time.time()
     for machine in shop.cluster:
         machine.power_off()
@@ -111,6 +114,7 @@ def test() -> None:
         shop.audit()
 
         phase("the restored cluster is lost, and so is the laptop's login")
+        wait_for("the new cluster's archive", lambda: "full backup" in laptop.run("synod exec -T shop/db pgbackrest info"), 120)
         lose_all(shop)
         print(laptop.run("rm -r .config && synod init --from-backup recovery.json root@g root@h --yes 2>&1"))
         shop.cluster[:] = g, h
