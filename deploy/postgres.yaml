@@ -343,7 +343,8 @@ configs:
           status = subprocess.call(["pgbackrest", "stanza-create"])
           if status in INCOMPLETE:
               BROKEN.touch()
-          sys.exit(status or subprocess.call(["nice", "pgbackrest", "backup", f"--type={kind}"]))
+          os.nice(10)
+          sys.exit(status or subprocess.call(["pgbackrest", "backup", f"--type={kind}"]))
 
       class Reporter:
           """On the primary: ends the WAL segment, tells Synod once it is archived, and starts the base backups that Synod asks for."""
