@@ -350,7 +350,7 @@ configs:
           """On the primary: ends the WAL segment, tells Synod once it is archived, and starts the base backups that Synod asks for."""
 
           def __init__(self):
-              self.path = self.port = self.backup = self.snapshot = self.position = None
+              self.path = self.reported = self.port = self.backup = self.snapshot = self.position = None
               self.marks, self.retry_at, self.failures = collections.deque(maxlen=10_000), 0, 0
 
           def configure(self):
@@ -402,7 +402,9 @@ configs:
                   self.snapshot = None
                   self.marks.clear()
                   return INTERVAL if OFF.exists() else 5
-              due = post(f"/synod-archive/{self.path}/?report", self.mark())["due"]
+              # A new series takes no WAL until its first base backup has begun.
+              due = post(f"/synod-archive/{self.path}/?report", self.mark() if self.reported == self.path else None)["due"]
+              self.reported = self.path
               if due and not self.backup and time.monotonic() > self.retry_at:
                   log(f"starting a base backup of type {due}")
                   self.backup = subprocess.Popen([sys.executable, __file__, "back-up", due])

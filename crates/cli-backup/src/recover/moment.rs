@@ -138,6 +138,7 @@ pub(super) fn restore(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> CliRe
         restore.replace(job).map(|()| job.clone())?
     } else {
         let copy = job.copy_at(time_ms)?;
+        copy.validate()?;
         note(&format!("{plan}, as the new service {}", copy.name));
         restore.start_beside(&copy).map(|()| copy)?
     };

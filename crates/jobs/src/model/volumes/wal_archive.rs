@@ -41,7 +41,9 @@ impl Job {
             count: 1,
             every_node: false,
             extras: ExtraResources { ports: Vec::new(), ..self.extras.clone() },
+            tcp: false,
             check_path: None,
+            check: Default::default(),
             // The image's signal makes PostgreSQL end its sessions.
             stop: Default::default(),
             volumes: vec![volume],
