@@ -268,6 +268,7 @@ impl JoinService {
         Ok(NodeSeed {
             cluster_file: text.ok_or_else(unreadable)?,
             peers: peers.collect(),
+            s3_port: self.s3_port,
             backup_files: self.cluster_file.as_deref().map_or(Ok(None), read_backup_files)?,
         })
     }

@@ -126,6 +126,14 @@ pub struct NodeSeed {
     /// The texts of the [`BACKUP_FILES`], if the node has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_files: Option<[String; 2]>,
+    /// The port of the node's object store, which the cluster's firewalls admit. Release 0.3 sends none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub s3_port: Option<u16>,
+}
+
+/// Returns the port of the first in a list of URLs.
+pub fn first_port(urls: &str) -> Option<u16> {
+    urls.split(',').next()?.trim().trim_end_matches('/').rsplit(':').next()?.parse().ok()
 }
 
 /// The names of the members that have started.

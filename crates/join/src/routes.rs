@@ -5,7 +5,7 @@ use crate::attempts::Attempts;
 use crate::messages::{
     CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH,
     MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_CREDENTIAL_PATH,
-    REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH,
+    REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
 };
 use crate::records::balancer_user;
 use crate::service::{JoinService, Refusal};
@@ -62,10 +62,19 @@ fn permission(request: &Request) -> RequiredAccess {
 
 /// Registers the routes, and gives joined workers their permissions. Without a `cluster_file`,
 /// this node cannot sign their certificates.
-pub fn route(router: &mut Router, keyspace: &Keyspace, cluster_file: Option<std::path::PathBuf>) {
+pub fn route(
+    router: &mut Router,
+    keyspace: &Keyspace,
+    cluster_file: Option<std::path::PathBuf>,
+    s3_urls: &str,
+) {
     keyspace.set_worker_scope(super::scope::is_in_scope);
     let routes = Arc::new(Routes {
-        service: JoinService { keyspace: keyspace.clone(), cluster_file },
+        service: JoinService {
+            keyspace: keyspace.clone(),
+            cluster_file,
+            s3_port: first_port(s3_urls),
+        },
         attempts: Mutex::default(),
         enroll_lock: tokio::sync::Mutex::default(),
         results: Default::default(),

@@ -70,6 +70,8 @@ pub(super) struct JoinService {
     pub keyspace: Keyspace,
     /// The cluster file, if this node identifies users by the certificates that it signs.
     pub cluster_file: Option<PathBuf>,
+    /// The port of this node's object store.
+    pub s3_port: Option<u16>,
 }
 
 pub(super) fn parse_key(text: &str) -> Result<PublicKey, Refusal> {

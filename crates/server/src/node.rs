@@ -311,7 +311,12 @@ async fn start_apis(
     let load = JobScanner::watch(handle.clone());
     synod_api_jobs::list::route(&mut router, handle.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context));
-    synod_join::routes::route(&mut router, keyspace, signing_file(settings));
+    synod_join::routes::route(
+        &mut router,
+        keyspace,
+        signing_file(settings),
+        &settings.listen_s3_urls,
+    );
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, monitor::member_client(settings));
     let failing = FailingReceivers::default();

@@ -4,11 +4,11 @@ use crate::error::{Error, Result};
 use crate::inspect;
 use crate::layout::{
     BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BALANCER_DIR, BALANCER_PAGES, BINARY, CLUSTER_FILE,
-    FOUNDED, FOUNDING, Machine, NODE_USER, RECORD_FILE, Service, WORKER_DIR, balancer_settings,
-    worker_settings,
+    EARLIER_S3_PORT, FOUNDED, FOUNDING, Machine, NODE_USER, RECORD_FILE, Service, WORKER_DIR,
+    balancer_settings, worker_settings,
 };
 use crate::plan::Step;
-use crate::restore::founder::Record;
+use crate::restore::founder::{self, Record};
 use crate::system::{self, OWN_BINARY, UnitState, io_error, run};
 use serde_json::json;
 use std::fs::File;
@@ -116,7 +116,7 @@ impl Setup {
             }
             Step::WriteSettings(service) => {
                 let text = match service {
-                    Service::Node => self.machine.node_settings(&[]),
+                    Service::Node => self.machine.node_settings(&[], founder::s3_port()?),
                     Service::Worker => worker_settings(),
                     Service::Balancer => {
                         balancer_settings(inspect::public_address(self.machine.address))
@@ -197,10 +197,11 @@ impl Setup {
                 }
             }
             let file = Service::Node.settings_file();
+            let s3_port = seed.s3_port.unwrap_or(EARLIER_S3_PORT);
             if system::read(file)?.is_none_or(|text| Service::Node.is_packaged(&text)) {
                 system::write(
                     file,
-                    self.machine.node_settings(&seed.peers).as_bytes(),
+                    self.machine.node_settings(&seed.peers, s3_port).as_bytes(),
                     PUBLIC,
                     None,
                 )?;

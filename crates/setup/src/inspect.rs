@@ -2,8 +2,8 @@
 
 use crate::error::{Error, Result};
 use crate::layout::{
-    BALANCER_DIR, BINARY, CLUSTER_FILE, FOUNDING, Machine, NODE_DIR, RECORD_FILE, Service, USERS,
-    WORKER_DIR,
+    BALANCER_DIR, BINARY, CLUSTER_FILE, FOUNDING, Machine, NODE_DIR, RECORD_FILE, S3_PORT, Service,
+    USERS, WORKER_DIR, s3_port_in,
 };
 use crate::plan::rejoin::Certificates;
 use crate::plan::{Binary, Facts, ServiceFacts, Settings};
@@ -72,6 +72,11 @@ pub fn check_address(address: IpAddr) -> Result {
 pub fn record() -> Result<Option<Machine>> {
     let parsed = system::read(RECORD_FILE)?.map(|text| serde_json::from_str(&text)).transpose();
     parsed.map_err(|e| Error::System(format!("{RECORD_FILE}: {e}")))
+}
+
+/// Returns the port of the object store, once the machine's node has its settings.
+pub fn s3_port() -> Result<Option<u16>> {
+    Ok(system::read(Service::Node.settings_file())?.as_deref().and_then(s3_port_in))
 }
 
 /// Returns the worker's identity, once the machine is enrolled.
@@ -153,7 +158,7 @@ fn service_facts(service: Service, address: IpAddr) -> Result<ServiceFacts> {
     };
     // A service that has started holds its ports itself.
     let mut listeners = if state.is_stopped() {
-        service.listeners(address, public_address(address))
+        service.listeners(address, public_address(address), s3_port()?.unwrap_or(S3_PORT))
     } else {
         Vec::new()
     };

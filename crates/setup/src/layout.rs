@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use synod_join::messages::{CLIENT_PORT, PEER_PORT};
+use synod_join::messages::{CLIENT_PORT, PEER_PORT, first_port};
 
 pub const BINARY: &str = "/usr/bin/synod";
 /// The binary that `synod upgrade` has replaced.
@@ -31,7 +31,10 @@ pub const BALANCER_PAGES: SocketAddr = loopback(8404);
 const BALANCER_INTERNAL: SocketAddr = loopback(8403);
 const NODE_HTTP: SocketAddr = loopback(7070);
 pub const WORKER_PORT: u16 = 2378;
-pub const S3_PORT: u16 = 9000;
+/// The object store's port in a new cluster. Compose files publish the customary one.
+pub const S3_PORT: u16 = 2382;
+/// Its port in a cluster that release 0.3 has founded, whose firewalls and clients know no other.
+pub const EARLIER_S3_PORT: u16 = 9000;
 
 /// The setting with which the first node creates the cluster, and its replacement afterwards.
 pub const FOUNDING: &str = "initial-cluster-state = \"new\"";
@@ -118,7 +121,7 @@ impl Service {
     }
 
     /// Returns the addresses that the service listens on. `public` is from [`public_address`].
-    pub fn listeners(self, address: IpAddr, public: IpAddr) -> Vec<SocketAddr> {
+    pub fn listeners(self, address: IpAddr, public: IpAddr, s3_port: u16) -> Vec<SocketAddr> {
         let own = |port| SocketAddr::new(address, port);
         let public = |port| SocketAddr::new(public, port);
         match self {
@@ -126,7 +129,7 @@ impl Service {
                 own(CLIENT_PORT),
                 loopback(CLIENT_PORT),
                 own(PEER_PORT),
-                own(S3_PORT),
+                own(s3_port),
                 NODE_HTTP,
             ],
             Service::Worker => vec![own(WORKER_PORT)],
@@ -171,9 +174,9 @@ impl Machine {
     }
 
     /// Returns the node's settings. `peers` has the other members' names and peer URLs.
-    pub fn node_settings(&self, peers: &[(String, String)]) -> String {
+    pub fn node_settings(&self, peers: &[(String, String)], s3_port: u16) -> String {
         let url = |port| format!("https://{}", SocketAddr::new(self.address, port));
-        let (name, client, peer, s3) = (&self.name, url(CLIENT_PORT), url(PEER_PORT), url(S3_PORT));
+        let (name, client, peer, s3) = (&self.name, url(CLIENT_PORT), url(PEER_PORT), url(s3_port));
         let members = self.member_list(peers);
         let state = if self.is_founder { FOUNDING } else { FOUNDED };
         format!(
@@ -197,6 +200,12 @@ auto-compaction-s = 86400
 "#
         )
     }
+}
+
+/// Returns the object store's port in a node's settings.
+pub fn s3_port_in(settings: &str) -> Option<u16> {
+    let value = settings.lines().find_map(|line| line.trim().strip_prefix("listen-s3-urls"))?;
+    first_port(value.split(['"', '\'']).nth(1)?)
 }
 
 /// Returns the worker's settings.
@@ -294,7 +303,8 @@ mod tests {
         };
         let (old, new) = (at("10.0.0.1"), at("fd00::2"));
         let peers = [("a".to_owned(), "https://10.0.0.11:2380".to_owned())];
-        let edited = |machine: &Machine, peers| machine.node_settings(peers) + "jobs = false";
+        let edited =
+            |machine: &Machine, peers| machine.node_settings(peers, S3_PORT) + "jobs = false";
         assert_eq!(new.with_address(&edited(&old, &peers), old.address), edited(&new, &peers));
         assert_eq!(new.with_peers(&edited(&new, &[]), &peers), edited(&new, &peers));
     }
@@ -303,7 +313,8 @@ mod tests {
     fn joining_node_lists_its_peers_and_never_founds_a_cluster() {
         let machine =
             Machine { name: "b".into(), address: "fd00::2".parse().unwrap(), is_founder: false };
-        let text = machine.node_settings(&[("a\"".into(), "https://[fd00::1]:2380".into())]);
+        let text = machine.node_settings(&[("a\"".into(), "https://[fd00::1]:2380".into())], 9000);
+        assert_eq!([&*text, Service::Node.packaged_settings()].map(s3_port_in), [Some(9000), None]);
         let members = r#"initial-cluster = "a\"=https://[fd00::1]:2380,b=https://[fd00::2]:2380""#;
         assert!(
             text.contains(members) && text.contains(FOUNDED) && !text.contains(FOUNDING),

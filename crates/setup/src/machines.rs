@@ -139,7 +139,10 @@ impl RemoteInit<'_> {
             self.protection.continue_backups(&restore.file.backups)?;
         }
         let restore = |part| self.restore.as_ref().map(|one| one.run(part, &hosts[0])).transpose();
-        let preflight = Preflight::check((hosts, &mut plans), &[], self.firewall, mode)?;
+        let s3_port =
+            self.restore.as_ref().map_or(crate::layout::S3_PORT, |one| one.file.s3_port());
+        let preflight =
+            Preflight::check((hosts, &mut plans), &[], Some(s3_port), self.firewall, mode)?;
         plans.iter().for_each(|plan| mode.print(plan));
         progress.iter().for_each(|progress| mode.print(progress));
         self.protection.announce();

@@ -58,7 +58,7 @@ impl Addition<'_> {
         let (others, gaps) = preflight::known_machines(&[&plan.name, leaves_first])?;
         plan.warnings.extend(gaps);
         let new = (std::slice::from_ref(host), std::slice::from_mut(&mut plan));
-        let preflight = Preflight::check(new, &others, firewall, mode)?;
+        let preflight = Preflight::check(new, &others, None, firewall, mode)?;
         removal.iter().for_each(|removal| mode.print(&removal.report(mode, true)));
         mode.print(&plan);
         if mode.dry_run {

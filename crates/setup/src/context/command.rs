@@ -149,7 +149,7 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
 fn warn_unreachable(reason: &str) {
     note(&format!(
         "warning: this computer cannot reach the cluster ({reason}). Commands need the machines' own \
-         addresses, on the ports 2378, 2379 and 9000, or a machine whose sshd forwards connections. \
+         addresses, on the ports 2378, 2379 and 2382 (9000 in an older cluster), or a machine whose sshd forwards connections. \
          SYNOD_SSH=USER@HOST names one"
     ));
 }

@@ -46,9 +46,10 @@ impl Firewall {
 
     /// Returns the commands that admit the public to the balancer, and `peers` to the cluster's ports. A
     /// rented address may later be a stranger's, so it gets no other port.
-    pub fn commands(self, peers: &[IpAddr]) -> Vec<String> {
+    pub fn commands(self, peers: &[IpAddr], s3_port: Option<u16>) -> Vec<String> {
         let web = |rule: &str| (!self.admits_web).then(|| rule.to_owned());
-        let openings = peers.iter().flat_map(|peer| cluster_ports().map(|ports| (*peer, ports)));
+        let openings =
+            peers.iter().flat_map(|peer| cluster_ports(s3_port).map(|ports| (*peer, ports)));
         match self.kind {
             Kind::Ufw => {
                 let rules = openings.map(|(peer, (protocol, ports))| {
@@ -96,7 +97,8 @@ mod tests {
     #[test]
     fn commands_add_only_what_is_missing() {
         let peers = ["10.0.0.2".parse().unwrap()];
-        let commands = |kind, admits_web, peers| Firewall { kind, admits_web }.commands(peers);
+        let commands =
+            |kind, admits_web, peers| Firewall { kind, admits_web }.commands(peers, Some(9000));
         assert_eq!(
             commands(Kind::Ufw, false, &peers[..]),
             [

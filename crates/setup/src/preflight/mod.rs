@@ -37,6 +37,8 @@ struct Participant<'a> {
 pub struct Preflight<'a> {
     participants: Vec<Participant<'a>>,
     rules: Vec<(&'a Host, String)>,
+    /// The object store's port, if the command founds the cluster.
+    s3_port: Option<u16>,
 }
 
 /// Starts a machine's probe, and reads its clock.
@@ -101,7 +103,7 @@ pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
 pub fn check_machines(is_json: bool) -> std::result::Result<(), Error> {
     let (hosts, mut findings) = known_machines(&[])?;
     let participants = hosts.iter().map(|host| Participant { host, plan: None }).collect();
-    let mut all = Preflight { participants, rules: Vec::new() }.observe()?;
+    let mut all = Preflight { participants, rules: Vec::new(), s3_port: None }.observe()?;
     all.iter_mut().for_each(|one| one.is_subject = true);
     let verdicts = verdict::judge(&all);
     let (rules, names) =
@@ -130,13 +132,14 @@ impl<'a> Preflight<'a> {
     pub fn check(
         (new, plans): (&'a [Host], &mut [Plan]),
         existing: &'a [Host],
+        s3_port: Option<u16>,
         FirewallArgs { open_firewall }: FirewallArgs,
         mode: Mode,
     ) -> Result<Preflight<'a>> {
         let new = new.iter().zip(plans.iter().cloned().map(Some));
         let all = new.chain(existing.iter().map(|host| (host, None)));
         let participants = all.map(|(host, plan)| Participant { host, plan }).collect();
-        let mut preflight = Preflight { participants, rules: Vec::new() };
+        let mut preflight = Preflight { participants, rules: Vec::new(), s3_port };
         let all = preflight.observe()?;
         let verdicts = verdict::judge(&all);
         if let Some(reason) = verdicts.iter().find_map(|verdict| verdict.wrong_clock.as_ref()) {
@@ -176,6 +179,7 @@ impl<'a> Preflight<'a> {
         note("check the paths between the machines, their firewalls and their clocks");
         let met = self.participants.iter().map(meet).collect::<Result<Vec<_>>>()?;
         let (mut sessions, mut all): (Vec<_>, Vec<_>) = met.into_iter().unzip();
+        verdict::share_s3_port(&mut all, self.s3_port);
         for (session, Observation { station: from, .. }) in sessions.iter_mut().zip(&all) {
             let others = all.iter().map(|to| &to.station).filter(|to| to.address != from.address);
             let tcp = others.clone().flat_map(|to| from.targets(to)).collect();

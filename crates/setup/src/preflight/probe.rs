@@ -104,7 +104,9 @@ pub fn run(Machine { name, address, .. }: Machine) -> Result {
     let udp = no_worker.then(|| UdpSocket::bind((address, PEER_PORT)).ok()).flatten();
     let (is_member, firewall) = (system::exists(CLUSTER_FILE)?, Firewall::detect());
     let has_udp_port = udp.is_some();
-    println!("{}", json!(Station { name, address, is_member, tcp_ports, has_udp_port, firewall }));
+    let s3_port = crate::inspect::s3_port()?;
+    let station = Station { name, address, is_member, tcp_ports, has_udp_port, s3_port, firewall };
+    println!("{}", json!(station));
     loop {
         let line = read_line()?;
         let answer = match serde_json::from_str(&line) {

@@ -2,13 +2,13 @@
 
 use super::firewall::Firewall;
 use super::probe::Arrivals;
-use crate::layout::{S3_PORT, WORKER_PORT};
+use crate::layout::{EARLIER_S3_PORT, S3_PORT, WORKER_PORT};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use synod_join::messages::{CLIENT_PORT, PEER_PORT};
 
-pub const NODE_PORTS: [u16; 3] = [CLIENT_PORT, PEER_PORT, S3_PORT];
+pub const NODE_PORTS: [u16; 4] = [CLIENT_PORT, PEER_PORT, S3_PORT, EARLIER_S3_PORT];
 /// A worker's default range, which the containers' relay uses. Its first port stands for all.
 pub const DYNAMIC_PORTS: (u16, u16) = (23_000, 26_999);
 /// The difference between clocks that `synod doctor` reports.
@@ -25,6 +25,8 @@ pub struct Station {
     /// The ports on which something listens. The paths to others cannot be tested.
     pub tcp_ports: BTreeSet<u16>,
     pub has_udp_port: bool,
+    /// The port of its object store, if that is known.
+    pub s3_port: Option<u16>,
     pub firewall: Option<Firewall>,
 }
 
@@ -76,12 +78,19 @@ impl Station {
     pub fn targets(&self, to: &Station) -> Vec<SocketAddr> {
         let is_needed = |port: &u16| match *port {
             PEER_PORT => self.is_member && to.is_member,
-            CLIENT_PORT | S3_PORT => to.is_member,
+            CLIENT_PORT => to.is_member,
+            S3_PORT | EARLIER_S3_PORT => to.is_member && to.s3_port == Some(*port),
             _ => true,
         };
         let ports = to.tcp_ports.iter().copied().filter(is_needed);
         ports.map(|port| SocketAddr::new(to.address, port)).collect()
     }
+}
+
+/// Gives the machines that have no node yet the port of a member's object store, or else `founding`.
+pub fn share_s3_port(all: &mut [Observation], founding: Option<u16>) {
+    let port = all.iter().find_map(|one| one.station.s3_port).or(founding);
+    all.iter_mut().for_each(|one| one.station.s3_port = one.station.s3_port.or(port));
 }
 
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
@@ -148,7 +157,7 @@ pub fn judge(all: &[Observation]) -> Vec<Verdict> {
         judge_clock(to, all, &mut verdict);
         if let Some(mut firewall) = to.station.firewall {
             firewall.admits_web |= !to.is_subject;
-            verdict.rules = firewall.commands(&shut_out);
+            verdict.rules = firewall.commands(&shut_out, to.station.s3_port);
             verdict.warnings.extend((!firewall.admits_web).then(|| {
                 format!("the firewall of {} has no rule for port 80 or 443", to.station.name)
             }));
@@ -159,17 +168,19 @@ pub fn judge(all: &[Observation]) -> Vec<Verdict> {
 }
 
 /// Returns the ports on which the machines call each other, by protocol.
-pub fn cluster_ports() -> [(&'static str, Vec<String>); 2] {
+pub fn cluster_ports(s3_port: Option<u16>) -> [(&'static str, Vec<String>); 2] {
     let (first, last) = DYNAMIC_PORTS;
-    let tcp =
-        [format!("{WORKER_PORT}-{PEER_PORT}"), S3_PORT.to_string(), format!("{first}-{last}")];
-    [("tcp", tcp.into()), ("udp", vec![PEER_PORT.to_string()])]
+    let s3_ports = s3_port.map_or(vec![S3_PORT, EARLIER_S3_PORT], |port| vec![port]);
+    let mut tcp = vec![format!("{WORKER_PORT}-{PEER_PORT}")];
+    tcp.extend(s3_ports.iter().map(u16::to_string).chain([format!("{first}-{last}")]));
+    [("tcp", tcp), ("udp", vec![PEER_PORT.to_string()])]
 }
 
 /// Returns the rules for a firewall that the command cannot see.
 pub fn cloud_rules(all: &[Observation]) -> String {
     let addresses = list(all.iter().map(|one| one.station.address));
-    let [tcp, udp] = cluster_ports().map(|(_, ports)| list(ports));
+    let s3_port = all.iter().find_map(|one| one.station.s3_port);
+    let [tcp, udp] = cluster_ports(s3_port).map(|(_, ports)| list(ports));
     format!(
         "In a cloud's firewall or security group, or in your own rules, admit:\n  \
          from {addresses}: TCP {tcp} and UDP {udp}\n  \
@@ -188,7 +199,7 @@ mod tests {
 
     /// Returns new machines between which everything passes.
     fn machines(names: &str) -> Vec<Observation> {
-        let ports = BTreeSet::from([2378, 2379, 2380, 9000, 23_000]);
+        let ports = BTreeSet::from([2378, 2379, 2380, 2382, 9000, 23_000]);
         let heard = BTreeSet::from_iter((0..names.len()).map(address));
         let targets = |ip: &IpAddr| Vec::from_iter(ports.iter().map(|p| SocketAddr::new(*ip, *p)));
         let machine = |(index, name): (usize, char)| Observation {
@@ -198,6 +209,7 @@ mod tests {
                 is_member: index < 3,
                 tcp_ports: ports.clone(),
                 has_udp_port: true,
+                s3_port: Some(9000),
                 firewall: None,
             },
             is_subject: true,
@@ -231,6 +243,19 @@ mod tests {
         assert!(is_clean(&all));
         close(&mut all, 3, 0, 9000);
         assert_eq!(judge(&all)[0].blocked, ["d cannot reach a at 10.0.0.1 on TCP 9000"]);
+    }
+
+    #[test]
+    fn new_machine_needs_only_the_object_store_port_of_its_cluster() {
+        for (existing, needed) in [(Some(9000), 9000), (None, 2382)] {
+            let mut all = machines("ab");
+            (all[0].station.s3_port, all[1].station.s3_port) = (existing, None);
+            share_s3_port(&mut all, Some(S3_PORT));
+            close(&mut all, 0, 1, 2382);
+            close(&mut all, 0, 1, 9000);
+            let expected = format!("a cannot reach b at 10.0.0.2 on TCP {needed}");
+            assert_eq!(judge(&all)[1].blocked, [expected]);
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The recovery file, which holds all that a restore needs besides the bucket.
 
 use crate::error::{Error, Result};
-use crate::layout::CLUSTER_FILE;
+use crate::layout::{CLUSTER_FILE, EARLIER_S3_PORT, Service, s3_port_in};
 use crate::ssh::Host;
 use crate::system::io_error;
 use crate::{BackupSettings, context};
@@ -21,9 +21,16 @@ pub struct RecoveryFile {
     synod_recovery: u32,
     pub cluster_file: String,
     pub backups: BackupSettings,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    s3_port: Option<u16>,
 }
 
 impl RecoveryFile {
+    /// Returns the original's port of the object store, which its applications leave free.
+    pub fn s3_port(&self) -> u16 {
+        self.s3_port.unwrap_or(EARLIER_S3_PORT)
+    }
+
     /// Returns `None` if the machine has no settings of backups.
     pub fn fetch(host: &Host) -> Result<Option<RecoveryFile>> {
         let backups: Option<BackupSettings> = host.synod("init --print-backups", "")?;
@@ -34,10 +41,13 @@ impl RecoveryFile {
         // A login script may print lines before it.
         let start =
             text.find(PEM_START).ok_or_else(|| host.error(format!("{CLUSTER_FILE} is damaged")))?;
+        let print_settings = format!("cat {}", Service::Node.settings_file());
+        let settings = host.as_root(&print_settings, "read the node's settings", "")?;
         Ok(Some(RecoveryFile {
             synod_recovery: FORMAT,
             cluster_file: text[start..].into(),
             backups,
+            s3_port: s3_port_in(&settings).filter(|port| *port != EARLIER_S3_PORT),
         }))
     }
 

@@ -41,6 +41,12 @@ pub fn stage() -> Result<Option<Stage>> {
     Ok(Record::read()?.map(|record| record.progress.stage))
 }
 
+/// Returns the object store's port in the cluster that this machine founds or restores.
+pub fn s3_port() -> Result<u16> {
+    let file = Record::read()?.and_then(|record| record.file);
+    Ok(file.map_or(crate::layout::S3_PORT, |file| file.s3_port()))
+}
+
 /// Lists the backups with this program, which is not installed yet. An unreadable one may be the newest.
 fn list_backups(file: &RecoveryFile, wanted: Option<&str>) -> Result<Vec<Backup>> {
     let store = |text: &str| {

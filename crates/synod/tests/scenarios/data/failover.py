@@ -140,7 +140,7 @@ def set_up(cluster: list[Booted], archives: list[str]) -> None:
         machine.run(f"{DOWNLOAD} join --yes {token}")
     key = first.run("synod object key --output json")
     trusted = os.environ | {"SSL_CERT_FILE": str(first.root / "etc/synod/cluster.pem")}
-    run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:9000", *archives, input=key, env=trusted)
+    run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:{first.s3_port()}", *archives, input=key, env=trusted)
     first.run(
         "synod role add uploads && synod user add uploads --no-password"
         " && synod role grant-permission uploads readwrite synod/s3/uploads/ --prefix"

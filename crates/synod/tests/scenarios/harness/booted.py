@@ -9,6 +9,7 @@ import io
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -131,6 +132,10 @@ class Booted(Machine):
 
     def has(self, path: str) -> bool:
         return (self.root / path.lstrip("/")).exists()
+
+    def s3_port(self) -> int:
+        """Returns the port of a member's object store, which depends on the release that founded the cluster."""
+        return int(re.findall(r'listen-s3-urls = ".*:(\d+)"', (self.root / "etc/synod/synod.toml").read_text())[0])
 
     def limit_memory(self, mib: int) -> None:
         files = (group / name for name in ("memory.limit_in_bytes", "memory.max") for group in self.groups)
@@ -263,7 +268,7 @@ class Booted(Machine):
         keys = json.loads(self.run("synod object key --output json"))
         curl = "curl --silent --show-error --fail-with-body --cacert /etc/synod/cluster.pem"
         curl += f" --user {keys['access_key']}:{keys['secret_key']} --data-binary @/mnt/upload"
-        url, kind = f"https://{self.address}:9000/v2/{name}", "application/vnd.oci.image"
+        url, kind = f"https://{self.address}:{self.s3_port()}/v2/{name}", "application/vnd.oci.image"
 
         def push(data: bytes, media_type: str) -> dict[str, str | int]:
             digest = f"sha256:{hashlib.sha256(data).hexdigest()}"

@@ -83,11 +83,11 @@ def gateway(laptop: Booted) -> str | None:
 def init_behind_firewalls(laptop: Booted, a: Booted, b: Booted, c: Booted) -> None:
     phase("closed paths are found before anything changes")
     before = logins(a)
-    c.run(f"nft '{SECURITY_GROUP.format('tcp dport 9000')}'")
+    c.run(f"nft '{SECURITY_GROUP.format('tcp dport 2382')}'")
     said = laptop.run(f"! {INIT} --yes --open-firewall 2>&1")
     print(said)
-    assert f"b cannot reach a at {a.address} on TCP 2378, 2379, 2380, 9000 and UDP 2380" in said
-    assert f"a cannot reach c at {c.address} on TCP 9000\n" in said and "security group" in said
+    assert f"b cannot reach a at {a.address} on TCP 2378, 2379, 2380, 2382 and UDP 2380" in said
+    assert f"a cannot reach c at {c.address} on TCP 2382\n" in said and "security group" in said
     c.run("nft delete table ip group")
     said = laptop.run(f"! {INIT} --dry-run 2>&1")
     assert f"on a: ufw allow from {b.address}" in said and f"source address={a.address} " in said, said

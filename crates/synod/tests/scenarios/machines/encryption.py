@@ -19,7 +19,7 @@ from scenarios.harness.capture import Capture
 KINDS = ["request", "call", "response", "log", "secret", "upload", "file", "metric"]
 MARKERS = {kind: f"marker-of-the-{kind}" for kind in KINDS}
 CONTROL = "marker-of-the-control"
-SYNOD_PORTS = {80, 443, 2378, 2379, 2380, 9000}
+SYNOD_PORTS = {80, 443, 2378, 2379, 2380, 2382}
 PUBLISHED_PORT = 8080
 CURL = "curl --silent --show-error --fail-with-body --header 'Host: shop.example' http://127.0.0.1"
 SERVE = "/bin/busybox --install -s /bin; httpd -p 8080 -h /www; exec httpd -f -p 80 -h /www"

@@ -127,7 +127,7 @@ class Shop:
         self.laptop, self.cluster, first = laptop, cluster, cluster[0]
         key = first.run("synod object key --output json")
         trusted = os.environ | {"SSL_CERT_FILE": str(first.root / "etc/synod/cluster.pem")}
-        run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:9000", *archives, input=key, env=trusted)
+        run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:{first.s3_port()}", *archives, input=key, env=trusted)
         for file in (Path(__file__).with_name("notebook.py"), ROOT / "deploy/postgres.yaml"):
             laptop.write(f"/root/{file.name}", file.read_text())
         laptop.write("/root/compose.yaml", COMPOSE)

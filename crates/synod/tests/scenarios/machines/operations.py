@@ -306,8 +306,8 @@ def growth() -> None:
         connect(laptop, a, b, c)
         laptop.run("synod init root@a --yes")
         a.push_busybox("busybox", "1")
-        a.run(f"head -c 100000 /dev/urandom >f && {S3} -X PUT https://{a.address}:9000/files")
-        a.run(f"{S3} -Z -T f 'https://{a.address}:9000/files/o[1-{OBJECTS}]'")
+        a.run(f"head -c 100000 /dev/urandom >f && {S3} -X PUT https://{a.address}:{a.s3_port()}/files")
+        a.run(f"{S3} -Z -T f 'https://{a.address}:{a.s3_port()}/files/o[1-{OBJECTS}]'")
         digest = a.run(f"for _ in $(seq {OBJECTS}); do cat f; done | md5sum")
         b.run("hostname a")
         laptop.refuses("synod machine add root@b --yes", "another machine has the name a")
@@ -315,7 +315,7 @@ def growth() -> None:
         laptop.run("synod machine add root@b --yes")
         assert "survives the loss" in laptop.run("synod machine add root@c --yes")
         a.power_off()
-        read = f"{S3} 'https://{b.address}:9000/files/o[1-{OBJECTS}]' | md5sum"
+        read = f"{S3} 'https://{b.address}:{b.s3_port()}/files/o[1-{OBJECTS}]' | md5sum"
         wait_for("all objects", lambda: b.run(read) == digest, 120)
         wait_for("its loss", lambda: laptop.run("synod machine list --state lost").startswith("a "), 60)
         laptop.run("synod deploy box --image busybox:1 --no-port --min-healthy-time 1s --command /bin/busybox sleep 900")

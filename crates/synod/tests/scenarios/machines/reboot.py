@@ -100,7 +100,7 @@ def set_up(cluster: list[Booted]) -> None:
         machine.run(f"{DOWNLOAD} join --yes {token}")
     key = first.run("synod object key --output json")
     trusted = os.environ | {"SSL_CERT_FILE": str(first.root / "etc/synod/cluster.pem")}
-    run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:9000", *ARCHIVES, input=key, env=trusted)
+    run(sys.executable, REFERENCE / "push.py", f"https://{first.address}:{first.s3_port()}", *ARCHIVES, input=key, env=trusted)
     first.push_busybox("box", "1")
     project.mkdir()
     shutil.copy(ROOT / "deploy/postgres.yaml", project)

@@ -155,9 +155,9 @@ def check_security(a: Booted, d: Booted) -> None:
     ]
     ports = {int(port) for host, port in addresses if host != "127.0.0.1"}
     # The others belong to containers.
-    assert {port for port in ports if port < 23_000} == {80, 443, 2378, 2379, 2380, 9000}, ports
+    assert {port for port in ports if port < 23_000} == {80, 443, 2378, 2379, 2380, 2382}, ports
     curl = f"curl --silent --insecure --output /dev/null --write-out %{{http_code}} https://{a.address}"
-    for path in (":2378/synod/job/output?task=a.0.1", ":2379/metrics", ":9000/v2/"):
+    for path in (":2378/synod/job/output?task=a.0.1", ":2379/metrics", ":2382/v2/"):
         assert d.run(f"{curl}{path}") == "401", path
     assert d.run(f"! {curl}:2380/") == "000"
 

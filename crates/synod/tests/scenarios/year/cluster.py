@@ -107,7 +107,7 @@ class Cluster:
         if "ufw" in self.conditions:
             conditions.enable_ufw(server)
             # The script pushes the images, and has no SSH.
-            server.run(f"ufw allow from {self.outside.strip('[]')} to any port 9000")
+            server.run(f"ufw allow from {self.outside.strip('[]')} to any port 2382,9000 proto tcp")
         return server
 
     def close(self, logs: Path) -> None:
@@ -146,7 +146,7 @@ class Cluster:
     def registry(self) -> Registry:
         [pair], member = self.query("object key"), self.members[0]
         os.environ["SSL_CERT_FILE"] = str(member.root / "etc/synod/cluster.pem")
-        return Registry(f"https://{url_host(member.address)}:9000", pair["access_key"], pair["secret_key"])
+        return Registry(f"https://{url_host(member.address)}:{member.s3_port()}", pair["access_key"], pair["secret_key"])
 
     def request(self, first: int, path: str, body: bytes | None, headers: dict[str, str], seconds: float) -> tuple[int, bytes]:
         """Asks the first machine that accepts a connection, as a browser does with DNS records."""

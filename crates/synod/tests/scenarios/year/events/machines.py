@@ -108,7 +108,7 @@ def partition(world: World, target: str) -> None:
 def reloaded_firewalls(world: World, _: str) -> None:
     """Each machine loads rules that admit only the ports of the manual, as `systemctl restart nftables` does."""
     admitted = "iifname lo accept; ct state established,related accept; meta l4proto icmpv6 accept; udp dport 2380 accept;"
-    admitted += " tcp dport { 22, 80, 443, 2378, 2379, 2380, 9000 } accept;"
+    admitted += " tcp dport { 22, 80, 443, 2378, 2379, 2380, 2382, 9000 } accept;"
     chains = (f"chain {hook} {{ type filter hook {hook} priority 0; policy drop; {admitted} }};" for hook in ("input", "forward"))
     rules = f"flush ruleset; table inet filter {{ {' '.join(chains)} }}"
     for member in world.cluster.members:
