@@ -6,7 +6,8 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
-use synod_jobs::{JobError, Scope, Visibility};
+use synod_jobs::model::releases::Cluster;
+use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
@@ -78,6 +79,25 @@ impl JobApi {
         Ok(json!({ "routes": routes }))
     }
 
+    /// Lets a caller who has any application ask about the balancers.
+    async fn with_balancers<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        ask: impl FnOnce(Cluster<'_>) -> Result<T, JobError> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let answer = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|_| Ok(()))?;
+            let jobs = replica.view(&Scope::Capacity, Visibility::All)?;
+            ask(Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() })
+        });
+        answer.await
+    }
+
+    /// Returns the ports that a Compose file can publish only through routes.
+    pub(super) async fn web_ports(&self, caller: &Caller) -> Result<Value, JobError> {
+        self.with_balancers(caller, |cluster| Ok(json!(cluster.web_ports()?))).await
+    }
+
     /// Sets or removes a route.
     pub(super) async fn change_route(
         &self,
@@ -92,6 +112,12 @@ impl JobApi {
         let change = match &target {
             Some(target) => {
                 check_service_name("service", &target.service).map_err(JobError::Invalid)?;
+                target.validate(&key[ROUTES.len()..]).map_err(JobError::Invalid)?;
+                if !target.options.is_empty() {
+                    let route = route.clone();
+                    self.with_balancers(caller, move |cluster| cluster.check_balancers(&route))
+                        .await?;
+                }
                 services.push(target.service.clone());
                 txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
             }

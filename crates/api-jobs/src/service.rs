@@ -163,6 +163,7 @@ impl JobApi {
             "applications" => json!(self.applications(parse(request)?, caller).await?),
             "release" => json!(self.release(parse(request)?, caller).await?),
             "releases" => json!(self.releases(parse(request)?, caller).await?),
+            "web-ports" => self.web_ports(caller).await?,
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),

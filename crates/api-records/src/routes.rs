@@ -1,5 +1,8 @@
 //! The keys and records of routes, and of their certificates.
 
+mod options;
+
+pub use options::RouteOptions;
 use serde::{Deserialize, Serialize};
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;
@@ -11,8 +14,32 @@ const HOST_MAX: usize = 253;
 /// Wildcard host.
 pub const ANY_HOST: &str = "*";
 
+/// The ports at which balancers, and the nodes and workers of `synod init`, listen.
+const OWN_PORTS: [u16; 6] = [80, 443, 2378, 2379, 2380, 2382];
+
+/// The traffic that a route matches.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RouteKind<'a> {
+    /// `HOST/PATH`: HTTP requests.
+    Http,
+    /// `tls:HOST`: the connections to the HTTPS listener that ask for this host.
+    Tls(&'a str),
+    /// `tcp:PORT`: the connections to this port of each public balancer.
+    Tcp(u16),
+}
+
+impl RouteKind<'_> {
+    pub fn of(route: &str) -> RouteKind<'_> {
+        match route.split_once(':') {
+            Some(("tls", host)) => RouteKind::Tls(host),
+            Some(("tcp", port)) => port.parse().map_or(RouteKind::Http, RouteKind::Tcp),
+            _ => RouteKind::Http,
+        }
+    }
+}
+
 /// A route's destination.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RouteTarget {
     pub service: String,
@@ -22,23 +49,57 @@ pub struct RouteTarget {
     /// The path that probes request in place of the route's own, or [`NO_PROBE`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe: Option<String>,
+    #[serde(default, skip_serializing_if = "RouteOptions::is_empty")]
+    pub options: RouteOptions,
 }
 
 /// The value of [`RouteTarget::probe`] that turns a route's probes off.
 pub const NO_PROBE: &str = "off";
 
 impl RouteTarget {
-    /// Returns the path that the probes of `route` request, if it has any.
+    /// Checks that a balancer would obey all settings, as the target of `route`.
+    pub fn validate(&self, route: &str) -> Result<(), String> {
+        let has_path = self.strip || self.probe.as_ref().is_some_and(|path| path != NO_PROBE);
+        if has_path && RouteKind::of(route) != RouteKind::Http {
+            return Err(format!("route {route} passes connections through, so it has no paths"));
+        }
+        self.options.validate(route)
+    }
+
+    /// Returns the path that the probes of `route` request, if it has any. That of a TCP route only
+    /// checks the listener.
     pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
         let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
         let path = self.probe.as_deref().unwrap_or(path);
-        (host != ANY_HOST && path.starts_with('/')).then_some(path)
+        let is_tls = matches!(RouteKind::of(route), RouteKind::Tls(_));
+        (host != ANY_HOST && !is_tls && path.starts_with('/')).then_some(path)
+    }
+}
+
+/// Returns the key of a route of any [`RouteKind`], or an error message.
+pub fn route_key(pattern: &str) -> Result<String, String> {
+    let key = match RouteKind::of(pattern) {
+        RouteKind::Http => http_route_key(pattern)?,
+        RouteKind::Tls(host) if !host.contains(['/', ':']) => {
+            return Ok(format!("{ROUTES}tls:{}", &http_route_key(host)?[ROUTES.len()..]));
+        }
+        RouteKind::Tls(_) => {
+            return Err(format!("{pattern:?}: expected tls:HOST, without a port or a path"));
+        }
+        RouteKind::Tcp(port) if port == 0 || OWN_PORTS.contains(&port) => {
+            return Err(format!("port {port} is reserved for Synod; choose another port"));
+        }
+        RouteKind::Tcp(port) => return Ok(format!("{ROUTES}tcp:{port}")),
+    };
+    match key[ROUTES.len()..].split_once(':') {
+        Some(("tls" | "tcp", _)) => Err(format!("{pattern:?}: expected tls:HOST or tcp:PORT")),
+        _ => Ok(key),
     }
 }
 
 /// Returns the key of the route for `HOST/PATH`, or an error message. `*` matches all hosts. Any
 /// port is dropped, since lookups ignore ports.
-pub fn route_key(pattern: &str) -> Result<String, String> {
+fn http_route_key(pattern: &str) -> Result<String, String> {
     let (host, path) = pattern.split_once('/').map_or((pattern, ""), |(host, path)| (host, path));
     if pattern.contains("://") {
         return Err(format!("{pattern:?} is a URL; expected HOST/PATH"));

@@ -36,6 +36,14 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     }
     apply_replication(service, &mut section, findings);
     let port = section.parse("port", findings, port_number);
+    service.routing.served_port = port;
+    for value in section.list("every_machine") {
+        let range = scalar(&value).and_then(|text| port_range(&text));
+        service
+            .routing
+            .every_machine
+            .extend(findings.check(&section.path_of("every_machine"), range));
+    }
     let job = &service.job;
     if port.is_some()
         || !service.routes.is_empty()

@@ -29,6 +29,7 @@ mod plan;
 mod project;
 mod release;
 mod restart;
+mod routing;
 mod service;
 mod sharing;
 mod syntax;

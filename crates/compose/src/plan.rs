@@ -1,7 +1,7 @@
 //! Compares an application with what the cluster runs, and builds the request for its release.
 
 use crate::{Condition, Finding, Project};
-use synod_jobs::model::releases::{Dependency, Deployment, Route, Service};
+use synod_jobs::model::releases::{Dependency, Deployment, Service};
 use synod_jobs::{Job, JobSnapshot};
 
 fn belongs_to(job: &Job, application: &str) -> bool {
@@ -81,10 +81,9 @@ impl Project {
                 service.job.name.clone(),
                 Some(service.job.clone()).filter(|_| !service.is_skipped),
             );
-            let route = Route { service: job.clone(), certificate: service.wants_certificates };
             deployment
                 .routes
-                .extend(service.routes.iter().map(|host| (host.clone(), route.clone())));
+                .extend(service.routes.iter().map(|name| (name.clone(), service.route(name))));
             let depends_on = service.dependencies.iter().filter_map(dependency).collect();
             deployment.services.push(Service { job, spec, depends_on });
         }

@@ -136,7 +136,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     bind_mounts::resolve_writable(&mut services, findings);
     sharing::resolve(&mut services, findings);
     networks::check_ports(&services, findings);
-    for service in &services {
+    for service in &mut services {
+        service.route_on_every_machine(findings);
         findings.check(&service.path(), service.job.validate());
     }
     let services = in_start_order(services, findings);

@@ -73,8 +73,9 @@ pub struct Service {
     pub build: Option<Build>,
     /// The mounts whose content has yet to be packed.
     pub uploads: Vec<Upload>,
-    /// The balancer's routes to it, as `HOST` or `HOST/PATH`.
+    /// The balancer's routes to it, as `HOST`, `HOST/PATH`, `tls:HOST` or `tcp:PORT`.
     pub routes: Vec<String>,
+    pub(crate) routing: crate::routing::Routing,
     /// Whether the balancers obtain a certificate for the host of each route.
     pub wants_certificates: bool,
     /// Its start stage. All its dependencies have lower stages.

@@ -2,6 +2,7 @@
 
 mod defaults;
 mod lifecycle;
+mod routing;
 
 use crate::{
     Finding, ImageSource, Input, PathKind, Project, Variables, active_jobs, conflicts, orphans,

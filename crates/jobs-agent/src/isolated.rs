@@ -95,6 +95,10 @@ impl IsolatedTask {
             keeps_port |= index == 0 && target.is_none();
             let target = target.unwrap_or(host);
             network.published.push((host, target));
+            if let Some(public) = port.routed_number() {
+                network.routed.push((public, target));
+                network.addresses.extend((index > 0).then_some((host, Ipv4Addr::LOCALHOST.into())));
+            }
             // A port that the job keeps on loopback is not for balancers.
             if index == 0 && !isolation.addresses.get(&port.name).is_some_and(IpAddr::is_loopback) {
                 network.served_port = Some(target);

@@ -16,6 +16,8 @@ const REFUSED: u8 = 1;
 /// The server names by which a caller says which key it has.
 const CONTAINER: &str = "container";
 const BALANCER: &str = "balancer";
+/// The prefix of a balancer's name for [`Request::Routed`]. The number follows.
+const ROUTED: &str = "balancer-";
 
 /// Tells a caller whether the container has accepted its connection.
 pub async fn send_reply(
@@ -43,10 +45,10 @@ fn connector(shared_key: &str) -> io::Result<TlsConnector> {
     Ok(Arc::new(client_config(shared_key).map_err(io::Error::other)?).into())
 }
 
-async fn dial(connector: &TlsConnector, name: &'static str, address: &str) -> io::Result<Stream> {
+async fn dial(connector: &TlsConnector, name: &str, address: &str) -> io::Result<Stream> {
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
-    match connector.connect(name.try_into().map_err(io::Error::other)?, stream).await {
+    match connector.connect(name.to_owned().try_into().map_err(io::Error::other)?, stream).await {
         Ok(stream) => Ok(Stream::Dialled(Box::new(stream))),
         Err(e) if e.kind() == ErrorKind::InvalidData => Err(io::Error::new(
             ErrorKind::PermissionDenied,
@@ -88,7 +90,13 @@ impl BalancerDialer {
     /// Opens a connection to the port that the container serves to balancers. Fails with
     /// [`ErrorKind::PermissionDenied`] if the relay at `address` has another key.
     pub async fn connect(&self, address: &str) -> io::Result<Stream> {
-        let mut stream = dial(&self.0, BALANCER, address).await?;
+        self.connect_for(address, None).await
+    }
+
+    /// Like [`BalancerDialer::connect`]. With a port of the balancer, asks for [`Request::Routed`].
+    pub async fn connect_for(&self, address: &str, routed: Option<u16>) -> io::Result<Stream> {
+        let name = routed.map(|port| format!("{ROUTED}{port}"));
+        let mut stream = dial(&self.0, name.as_deref().unwrap_or(BALANCER), address).await?;
         read_reply(&mut stream, None).await.map(|()| stream)
     }
 }
@@ -100,6 +108,8 @@ pub enum Request {
     Port(u16),
     /// A balancer or a monitor asks for the port behind the instance's registered address.
     Served,
+    /// A balancer passes on a connection that it has accepted at this public port.
+    Routed(u16),
 }
 
 /// A connection from an authenticated caller.
@@ -124,8 +134,12 @@ impl Acceptor {
         stream: S,
     ) -> io::Result<(Request, Accepted<S>)> {
         let start = LazyConfigAcceptor::new(Default::default(), stream).await?;
-        if start.client_hello().server_name() == Some(BALANCER) {
-            return Ok((Request::Served, start.into_stream(self.balancers.clone()).await?));
+        let of_balancer = start.client_hello().server_name().and_then(|name| match name {
+            BALANCER => Some(Request::Served),
+            _ => name.strip_prefix(ROUTED)?.parse().ok().map(Request::Routed),
+        });
+        if let Some(request) = of_balancer {
+            return Ok((request, start.into_stream(self.balancers.clone()).await?));
         }
         let mut stream = start.into_stream(self.containers.clone()).await?;
         Ok((Request::Port(stream.read_u16().await?), stream))

@@ -10,8 +10,8 @@
 //!
 //! **Invariants**
 //! - No key of a TLS connection crosses the network, or follows from one that does.
-//! - A balancer names no port. Its key neither leads to another port, nor lets it pose as the relay to
-//!   a container.
+//! - A balancer names no container port. Its key leads only to the ports that the job offers to
+//!   balancers, and does not let it pose as the relay to a container.
 //!
 //! **Must not know**: containers, jobs, what a connection carries.
 

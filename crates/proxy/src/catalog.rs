@@ -3,16 +3,17 @@
 use crate::acme::Certificates;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
+use crate::listen::Audience;
 use crate::metrics::FrontendCounters;
 use crate::request_series::RequestSeries;
 use crate::route::{RouteMatch, route, without_port};
-use crate::route_table::{ROUTES, RouteTable};
+use crate::route_table::{Matched, ROUTES, RouteTable};
 use crate::settings::{Clock, Settings};
 use crate::trace::TraceStore;
 use crate::traffic::Traffic;
 use crate::upstream::relay::RelayAccess;
 use crate::upstream::service::Service;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -69,6 +70,10 @@ pub struct Catalog {
     rules: RwLock<Arc<RouteTable>>,
     /// Whether the routes have been read at least once.
     has_rules: AtomicBool,
+    /// Notifies of new routes.
+    pub(crate) routes_changed: watch::Sender<()>,
+    /// Why the ports of TCP routes cannot be opened.
+    pub(crate) port_failures: watch::Sender<BTreeMap<u16, String>>,
     /// Table version.
     changed: watch::Sender<u64>,
     registry: Mutex<RegistryState>,
@@ -124,6 +129,8 @@ impl Catalog {
             capitalized: RwLock::default(),
             rules: RwLock::default(),
             has_rules: AtomicBool::new(false),
+            routes_changed: watch::Sender::default(),
+            port_failures: watch::Sender::default(),
             changed: watch::Sender::new(first_index()),
             registry: Mutex::new(RegistryState::Unknown("no response from the cluster yet".into())),
         })
@@ -182,11 +189,17 @@ impl Catalog {
             tracing::warn!(
                 target: "synod::proxy",
                 key = route,
-                "ignoring an invalid route; replace it with `synod route set`"
+                "not serving an invalid route; replace it with `synod route set`"
             );
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
         self.has_rules.store(true, Ordering::Release);
+        self.routes_changed.send_replace(());
+    }
+
+    /// Returns the ports of the TCP routes.
+    pub fn routed_ports(&self) -> BTreeSet<u16> {
+        self.rules().ports.clone()
     }
 
     async fn watch(&self, client: &Client) {
@@ -365,7 +378,7 @@ impl Catalog {
         self.changed.subscribe()
     }
 
-    fn rules(&self) -> Arc<RouteTable> {
+    pub(crate) fn rules(&self) -> Arc<RouteTable> {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -389,7 +402,9 @@ impl Catalog {
         if self.settings.service.is_some() {
             return "by --service".into();
         }
-        if let Some((pattern, _)) = self.rules().find(without_port(host), path) {
+        if let Some(Matched { pattern, .. }) =
+            self.rules().find(without_port(host), path, Audience::Public)
+        {
             return format!("by the route {pattern}");
         }
         match self.route(&self.services(), Some(host), path) {
@@ -409,35 +424,47 @@ impl Catalog {
         if !self.has_rules.load(Ordering::Acquire) {
             return Err(ProxyError::no_table("the routes are not loaded yet"));
         }
-        let found = self.rules().find(without_port(host.unwrap_or_default()), path);
-        let (pattern, RouteMatch { service, prefix }) = found.ok_or_else(ProxyError::no_route)?;
-        let found = self.services().get(&service).cloned();
-        let service = found.ok_or_else(|| ProxyError::dangling_route(&pattern, &service))?;
-        Ok(Resolved { service, prefix, route: pattern })
+        let (rules, host) = (self.rules(), without_port(host.unwrap_or_default()));
+        self.resolve(rules.find(host, path, Audience::Public).ok_or_else(ProxyError::no_route)?)
+    }
+
+    fn resolve(
+        &self,
+        Matched { pattern, rule, prefix }: Matched<'_>,
+    ) -> Result<Resolved, ProxyError> {
+        let name = &rule.target.service;
+        match self.services().get(name).cloned() {
+            Some(service) => Ok(Resolved { service, prefix, route: pattern }),
+            None if name.is_empty() => Err(ProxyError::invalid_route(&pattern)),
+            None => Err(match self.state() {
+                RegistryState::Unknown(reason) => ProxyError::no_table(&reason),
+                _ => ProxyError::dangling_route(&pattern, name),
+            }),
+        }
     }
 
     /// Returns a request's service.
     pub(crate) fn find(&self, host: Option<&str>, path: &str) -> Result<Resolved, ProxyError> {
+        if self.settings.service.is_none()
+            && let Some(matched) =
+                self.rules().find(without_port(host.unwrap_or_default()), path, Audience::Internal)
+        {
+            return self.resolve(matched);
+        }
         let services = self.services();
-        let (route, found) = match &self.settings.service {
-            Some(name) => (String::new(), Ok(RouteMatch { service: name.clone(), prefix: 0 })),
-            None => match self.rules().find(without_port(host.unwrap_or_default()), path) {
-                Some((pattern, found)) => (pattern, Ok(found)),
-                None => (String::new(), self.route(&services, host, path)),
-            },
+        let found = match &self.settings.service {
+            Some(name) => Ok(RouteMatch { service: name.clone(), prefix: 0 }),
+            None => self.route(&services, host, path),
         };
         let service_name = match found {
-            Ok(RouteMatch { service, prefix }) => match services.get(&service) {
-                Some(found) => return Ok(Resolved { service: found.clone(), prefix, route }),
+            Ok(RouteMatch { service, prefix }) => match services.get(&service).cloned() {
+                Some(service) => return Ok(Resolved { service, prefix, route: String::new() }),
                 None => Some(service),
             },
             Err(requested) => requested,
         };
         if let RegistryState::Unknown(reason) = self.state() {
             return Err(ProxyError::no_table(&reason));
-        }
-        if let Some(service) = service_name.as_ref().filter(|_| !route.is_empty()) {
-            return Err(ProxyError::dangling_route(&route, service));
         }
         let service_names: Vec<String> = services.keys().cloned().collect();
         Err(ProxyError::no_service(service_name.as_deref(), &service_names))

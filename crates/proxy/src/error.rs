@@ -135,6 +135,13 @@ impl ProxyError {
         ProxyError { unregistered: Some(service.into()), ..error }
     }
 
+    /// A route cannot be read, perhaps because a newer release has written it.
+    pub fn invalid_route(route: &str) -> ProxyError {
+        let message =
+            format!("this balancer cannot read the route {route}; see `synod route list`");
+        ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, "proxy_configuration_error", message)
+    }
+
     /// The service table is not loaded yet.
     pub fn no_table(reason: &str) -> ProxyError {
         let message = format!("the service table is not loaded yet: {reason}");

@@ -4,6 +4,7 @@ use crate::admin::{status, targets};
 use crate::catalog::Catalog;
 use crate::downstream::{ClientConnection, ClientStream};
 use crate::headers::check_hosts;
+use crate::passthrough::Passthrough;
 use crate::proxy_protocol::{self, ProxyHeader};
 use crate::settings::Timeouts;
 use crate::tunnel::proxy_tcp;
@@ -23,6 +24,7 @@ use synod_tls::{HANDSHAKE_TIMEOUT, Stream};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
+use tokio::time::error::Elapsed;
 use tokio_rustls::TlsAcceptor;
 
 /// Maximum concurrent client connections. Others wait in the listen backlog.
@@ -43,6 +45,34 @@ pub(crate) enum Audience {
     Internal,
     /// Untrusted clients: only routes are served, and errors are redacted.
     Public,
+}
+
+/// The protocol that a listener expects.
+#[derive(Clone)]
+enum Frontend {
+    /// HTTP or TCP, with or without TLS, as the settings say.
+    Configured,
+    /// TLS. The client's SNI selects a certificate, or a route that passes the connection on.
+    Https(TlsAcceptor),
+    /// Any, for the TCP route of this port.
+    Port(u16),
+}
+
+impl Frontend {
+    /// Returns the route that takes a whole connection, if there is one.
+    async fn find_passthrough(
+        &self,
+        stream: &TcpStream,
+        catalog: &Catalog,
+    ) -> Result<Option<Passthrough>, Elapsed> {
+        match self {
+            Frontend::Configured => Ok(None),
+            Frontend::Https(_) => {
+                tokio::time::timeout(HANDSHAKE_TIMEOUT, Passthrough::of_tls(stream, catalog)).await
+            }
+            Frontend::Port(port) => Ok(Some(Passthrough::Tcp(*port))),
+        }
+    }
 }
 
 /// A listener for client traffic. Dropping it stops accepting.
@@ -90,7 +120,7 @@ pub(crate) async fn accept(
 impl Proxy {
     /// Listens on `HOST:PORT`.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
-        Proxy::listen(address, catalog, Audience::Internal, None).await
+        Proxy::listen(address, catalog, Audience::Internal, Frontend::Configured).await
     }
 
     /// Listens on `HOST:PORT` for untrusted clients: it serves routes only, and its errors name no
@@ -100,23 +130,33 @@ impl Proxy {
             let reason = "a public listener serves routes, so it cannot be combined with --service";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
-        Proxy::listen(address, catalog, Audience::Public, None).await
+        Proxy::listen(address, catalog, Audience::Public, Frontend::Configured).await
     }
 
     /// Like [`Proxy::start_public`], with the certificates of [`crate::maintain_certificates`]. A
     /// public listener without TLS then answers challenges, and redirects to this one.
     pub async fn start_https(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
         let acceptor = catalog.certificates.acceptor()?;
-        let proxy = Proxy::listen(address, catalog, Audience::Public, Some(acceptor)).await?;
+        let proxy =
+            Proxy::listen(address, catalog, Audience::Public, Frontend::Https(acceptor)).await?;
         proxy.catalog.certificates.https_port.get_or_init(|| proxy.address.port());
         Ok(proxy)
+    }
+
+    /// Listens for the TCP route of a port.
+    pub(crate) async fn start_port(
+        address: SocketAddr,
+        catalog: Arc<Catalog>,
+    ) -> io::Result<Proxy> {
+        let frontend = Frontend::Port(address.port());
+        Proxy::listen(&address.to_string(), catalog, Audience::Public, frontend).await
     }
 
     async fn listen(
         address: &str,
         catalog: Arc<Catalog>,
         audience: Audience,
-        sni_acceptor: Option<TlsAcceptor>,
+        frontend: Frontend,
     ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
@@ -130,14 +170,8 @@ impl Proxy {
                     _ = stop.changed() => None,
                 };
                 let Some((stream, from, permit)) = accepted else { return };
-                let serving = serve(
-                    stream,
-                    from,
-                    audience,
-                    sni_acceptor.clone(),
-                    services.clone(),
-                    stop.clone(),
-                );
+                let serving =
+                    serve(stream, from, audience, frontend.clone(), services.clone(), stop.clone());
                 tokio::spawn(async move {
                     serving.await;
                     drop(permit);
@@ -174,13 +208,12 @@ impl Drop for Proxy {
     }
 }
 
-/// Serves a client connection until it closes. `sni_acceptor` chooses a certificate by the client's
-/// SNI.
+/// Serves a client connection until it closes.
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     audience: Audience,
-    sni_acceptor: Option<TlsAcceptor>,
+    frontend: Frontend,
     catalog: Arc<Catalog>,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -192,13 +225,17 @@ async fn serve(
     counters.connections.inc();
     let task_counters = counters.clone();
     let _open = task_counters.open.track();
-    let mut header = ProxyHeader::default();
+    let (mut header, mut passthrough) = (ProxyHeader::default(), None);
     let established = async {
         let mut stream = stream;
         if has_header {
             header = read_proxy_header(&mut stream, from, timeouts.head).await?;
         }
-        if let Some(acceptor) = &sni_acceptor {
+        passthrough = frontend.find_passthrough(&stream, &catalog).await.ok()?;
+        if passthrough.is_some() {
+            return Some((Stream::Plain(stream), false));
+        }
+        if let Frontend::Https(acceptor) = &frontend {
             let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await;
             let stream = Stream::Accepted(Box::new(accepted.ok()?.ok()?));
             let http2 = stream.protocol() == Some(b"h2");
@@ -223,13 +260,24 @@ async fn serve(
         () = tokio::time::sleep(timeouts.idle) => return,
     };
     let Some((stream, http2)) = established else { return counters.malformed.inc() };
-    let secure = sni_acceptor.is_some() || catalog.settings.tls.is_some() || header.is_secure;
+    let secure = matches!(frontend, Frontend::Https(_))
+        || catalog.settings.tls.is_some()
+        || header.is_secure;
     // A sender of PROXY headers relays its client's bytes, so the HTTP headers are that client's.
     let sender = if has_header { header.client } else { Some(from) };
     let is_trusted =
         sender.is_some_and(|sender| catalog.settings.trusted_proxies.contains(sender.ip()));
     let address = sender.unwrap_or(from).ip();
     let client = ClientConnection::new(address, is_trusted, http2, secure, audience, catalog.clock);
+    if let Some(passthrough) = passthrough {
+        let carried =
+            Box::pin(passthrough.carry(ClientStream { stream, client, counters }, &catalog));
+        // These connections may never end, so a shutdown does not wait for them.
+        return tokio::select! {
+            () = carried => {}
+            _ = stop.wait_for(|stopping| *stopping) => {}
+        };
+    }
     if catalog.settings.tcp {
         return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
     }

@@ -7,12 +7,13 @@ use crate::exchange::{find_service, pick_error};
 use crate::http1::MessageReader;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::dispatch::Dispatcher;
-use crate::upstream::service::{InFlight, PickedInstance};
+use crate::upstream::service::{InFlight, PickedInstance, Service};
 use crate::upstream::stream::InstanceStream;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -29,23 +30,29 @@ thread_local! {
 /// Tunnels a client connection to an instance. If none is available, the only possible signal is to
 /// close it.
 pub(crate) async fn proxy_tcp(stream: ClientStream, catalog: &Catalog) {
-    let client = stream.client.clone();
-    if let Err(refused) = try_proxy_tcp(stream, &client, catalog).await {
+    let carried = match find_service(catalog, None, "").await {
+        Ok(found) => tunnel_to(stream, &found.service, None, catalog).await,
+        Err(refused) => Err(refused),
+    };
+    if let Err(refused) = carried {
         let error = refused.message();
         tracing::debug!(target: "synod::proxy", error, "cannot forward a connection");
     }
 }
 
-async fn try_proxy_tcp(
+/// Tunnels a client connection to a service. `routed` is the public port of a TLS or TCP route.
+pub(crate) async fn tunnel_to(
     stream: ClientStream,
-    client: &ClientConnection,
+    service: &Arc<Service>,
+    routed: Option<u16>,
     catalog: &Catalog,
 ) -> Result<(), ProxyError> {
-    let service = find_service(catalog, None, "").await?.service;
-    let in_flight = service.admit().map_err(|refusal| pick_error(&service, refusal))?;
+    let client = &stream.client.clone();
+    let in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
     let key = client.hash_key();
     let mut attempts = Vec::new();
-    let (instance, pick) = Dispatcher::new(catalog, &service, key, &mut attempts).connect().await?;
+    let (instance, pick) =
+        Dispatcher::new(catalog, service, key, &mut attempts).connect(routed).await?;
     let guards = TunnelGuards { pick, _in_flight: in_flight, changes: catalog.subscribe() };
     let directions = Default::default();
     tunnel(stream, instance, directions, client, catalog.settings.timeouts.tunnel, guards).await;

@@ -19,6 +19,7 @@ mod notify;
 mod object_store;
 mod proxy;
 mod proxy_load;
+mod proxy_ports;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;

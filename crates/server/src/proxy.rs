@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
 use synod_diagnose::ProbeReport;
+use synod_jobs::model::releases::PortReport;
 use synod_join::identity::{BALANCER_REVOKED, Holder, Identity, Interruption};
 use synod_proxy::{
     AcmeSettings, AdminServer, Catalog, DnsServer, HashBy, LETS_ENCRYPT, Prober, Proxy, Settings,
@@ -305,11 +306,13 @@ async fn serve(mut args: ProxyArgs) -> CliResult {
     }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
     sd_notify::ready();
-    let balancer = Balancer { name: &args.listen, exposed, probes: &probes };
+    let ports = own_ports(identity.as_ref(), [&public, &https]);
+    let balancer = Balancer { name: &args.listen, exposed, probes: &probes, ports: &ports };
     let work = ClusterWork { catalog: &catalog, acme, address: proxy.address(), balancer };
     let result = tokio::select! {
         () = run_probes(prober, &probes) => Ok(()),
         result = work.run(args.members.endpoints, identity) => result,
+        () = serve_ports(public.as_ref(), &catalog) => Ok(()),
         () = sweep => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -362,6 +365,24 @@ async fn start_https(configured: Option<&str>, catalog: &Arc<Catalog>) -> CliRes
     Ok(Some(https))
 }
 
+/// Serves the TCP routes at the public listener's address.
+async fn serve_ports(public: Option<&Proxy>, catalog: &Arc<Catalog>) {
+    match public {
+        Some(public) => synod_proxy::serve_ports(catalog, public.address().ip()).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+fn own_ports(identity: Option<&Identity>, listeners: [&Option<Proxy>; 2]) -> PortReport {
+    let [http, https] = listeners.map(|listener| listener.as_ref().map(|one| one.address().port()));
+    let machine = identity.map_or_else(host_name, |own| own.name.clone());
+    PortReport { machine, http, https, ..PortReport::default() }
+}
+
 /// Returns the prober of the public and the HTTPS listener, if there are any, and its first report.
 fn prepare_probes(
     catalog: &Arc<Catalog>,
@@ -370,7 +391,7 @@ fn prepare_probes(
 ) -> CliResult<(Option<Prober>, watch::Sender<ProbeReport>)> {
     let [public, https] = listeners.map(|listener| listener.as_ref().map(Proxy::address));
     let balancer = identity.map(|own| own.name.clone()).unwrap_or_else(|| {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let host = host_name();
         public.map_or(host.clone(), |address| format!("{host} ({address})"))
     });
     let report = ProbeReport { balancer, is_public: public.is_some(), ..ProbeReport::default() };

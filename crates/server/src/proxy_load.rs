@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Error, SessionOptions};
 use synod_diagnose::{EXPOSED_PROXIES, PROBE_REPORTS, ProbeReport};
+use synod_jobs::model::releases::PortReport;
 use synod_jobs::{BalancerLoad, Latency, RequestCounts};
 use synod_proxy::{Catalog, Traffic};
 use tokio::sync::watch;
@@ -139,6 +140,8 @@ pub(crate) struct Balancer<'a> {
     /// An address that `synod doctor` should warn about.
     pub exposed: Option<SocketAddr>,
     pub probes: &'a watch::Sender<ProbeReport>,
+    /// Its machine and its public listeners.
+    pub ports: &'a PortReport,
 }
 
 /// Reports load and probes for as long as the future is polled.
@@ -185,7 +188,7 @@ async fn report_probes(
 async fn report_in_session(
     client: &Client,
     catalog: &Catalog,
-    Balancer { name, exposed, probes }: Balancer<'_>,
+    Balancer { name, exposed, probes, ports }: Balancer<'_>,
     samples: &mut Samples,
 ) -> Error {
     let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
@@ -205,6 +208,7 @@ async fn report_in_session(
     tokio::select! {
         error = report_probes(client, probes, session.id()) => error,
         error = report_samples(client, catalog, name, session.id(), samples) => error,
+        error = crate::proxy_ports::report(client, catalog, ports, session.id()), if ports.http.is_some() => error,
         () = session.over() => Error::SessionOver,
     }
 }

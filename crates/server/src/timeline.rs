@@ -40,10 +40,12 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
         let listing = listing.filter(|kv| prefix != BUCKETS || name(&kv.key) != "synod-logs");
         // A release writes its routes again without a change.
         let state = |value: &[u8], version| match serde_json::from_slice::<RouteTarget>(value) {
-            Ok(RouteTarget { service, strip, probe }) => {
+            Ok(RouteTarget { service, strip, probe, options }) => {
                 let strip = if strip { ", without its prefix" } else { "" };
                 let probe = probe.map(|path| format!(", probe {path}")).unwrap_or_default();
-                format!("to {service}{strip}{probe}")
+                [vec![format!("to {service}{strip}{probe}")], options.describe()]
+                    .concat()
+                    .join(", ")
             }
             Err(_) => format!("revision {version}"),
         };

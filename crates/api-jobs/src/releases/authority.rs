@@ -13,6 +13,7 @@ use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{JOBS, ROUTES, key_of_file, prefix_range};
 use synod_kv_state::KeyPermission::{self, Read, Write};
+use synod_proxy::RouteKind;
 
 pub(super) struct Submitter<'a> {
     permissions: Permissions<'a>,
@@ -63,6 +64,12 @@ impl<'a> Submitter<'a> {
             || self.permissions.has_permission(&single_key(key), Write)
         {
             return Ok(());
+        }
+        if host == "*" {
+            return Err(JobError::Denied(format!(
+                "without a host name, the application would get the visitors of all hosts that have no route. Name its host with `x-synod: {{ hosts: [NAME] }}`, or ask an administrator to run {}",
+                synod_advice::role_grant_application(self.application).flag("--host").arg("*")
+            )));
         }
         Err(JobError::Denied(format!(
             "the host name {host:?} does not belong to the user's application; see `synod role grant-application --host`"
@@ -119,7 +126,13 @@ impl Authority for Submitter<'_> {
     }
 
     fn check_route(&self, route: &str) -> Result<(), JobError> {
-        self.check_host(route, format!("{ROUTES}{route}"))
+        let key = format!("{ROUTES}{route}");
+        match RouteKind::of(route) {
+            RouteKind::Http => self.check_host(route, key),
+            RouteKind::Tls(host) => self.check_host(host, key),
+            // The plan requires the port in the service's spec, where `check_change` has judged it.
+            RouteKind::Tcp(_) => Ok(()),
+        }
     }
 
     fn check_file(&self, file: &str) -> Result<(), JobError> {

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use synod_api_records::routes::{NO_PROBE, ROUTES, RouteTarget, certificate_key, route_key};
+use synod_api_records::routes::{
+    NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, certificate_key, route_key,
+};
 use synod_client::{Client, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::JobClient;
@@ -30,7 +32,7 @@ enum RouteCommand {
     /// Route requests for a host, or a path prefix on it, to a service
     #[command(alias = "add")]
     Set {
-        /// Host and optional path prefix; * matches any host
+        /// Host and optional path prefix; * matches any host. tls:HOST and tcp:PORT pass connections through
         #[arg(value_name = "HOST[/PATH]")]
         place: String,
         /// Service name
@@ -67,10 +69,12 @@ fn parse_probe(text: &str) -> Result<String, String> {
     }
 }
 
-/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe.
-async fn check_balancers_probe(client: &Client) -> CliResult {
+/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
+/// has options. For a team, the job API checks that, unless the route `is_plain`.
+async fn check_balancers(client: &Client, is_plain: bool) -> CliResult {
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
+        Err(error) if is_denied(&error) && !is_plain => return Ok(()),
         Err(error) if is_denied(&error) => {
             note(
                 "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
@@ -81,7 +85,7 @@ async fn check_balancers_probe(client: &Client) -> CliResult {
     };
     let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
     let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
-    let reason = "a balancer runs an older release, which would stop serving a route with --probe: upgrade it first";
+    let reason = "a balancer runs an older release, which would stop serving a route with --probe or other options: upgrade it first";
     entries
         .values()
         .all(|entry| probing.contains(&entry.session))
@@ -105,11 +109,17 @@ impl RouteCommand {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                if probe.is_some() {
-                    check_balancers_probe(client).await?;
+                let passthrough = RouteKind::of(route) != RouteKind::Http;
+                let options = RouteOptions { passthrough, ..RouteOptions::default() };
+                if probe.is_some() || !options.is_empty() {
+                    check_balancers(client, options.is_empty()).await?;
                 }
-                let target =
-                    RouteTarget { service: service.clone(), strip: *strip, probe: probe.clone() };
+                let target = RouteTarget {
+                    service: service.clone(),
+                    strip: *strip,
+                    probe: probe.clone(),
+                    options,
+                };
                 set(client, route, target).await?;
                 match certificate.as_deref() {
                     Some("auto") => certificates::request(client, route).await?,
@@ -149,7 +159,7 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => {
-            set(client, route, RouteTarget { service: service.into(), strip: false, probe: None })
+            set(client, route, RouteTarget { service: service.into(), ..RouteTarget::default() })
                 .await
         }
     }
@@ -158,6 +168,7 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 /// Routes a host, or a path prefix on it, to a service.
 async fn set(client: &Client, route: &str, target: RouteTarget) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
+    target.validate(route)?;
     let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
     match client.put(&route_key(route)?, value, 0).await {
         Ok(()) => Ok(()),
@@ -219,7 +230,10 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     };
     let json = |(route, goal): (String, Option<RouteTarget>)| {
         let mut json = json!({"route": route, "service": null, "strip": false});
-        if let Some(RouteTarget { service, strip, probe }) = goal {
+        if let Some(RouteTarget { service, strip, probe, options }) = goal {
+            if !options.is_empty() {
+                json["options"] = json!(options);
+            }
             (json["service"], json["strip"]) = (service.into(), strip.into());
             probe.into_iter().for_each(|probe| json["probe"] = probe.into());
         }
@@ -229,11 +243,11 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
             None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
-            Some(RouteTarget { service, strip, probe }) => {
+            Some(RouteTarget { service, strip, probe, options }) => {
                 let strip =
                     (strip && !path.is_empty()).then(|| format!("the prefix {path} is stripped"));
                 let notes = strip.into_iter().chain(probe.map(|probe| format!("probe: {probe}")));
-                (service, Vec::from_iter(notes).join("; "))
+                (service, Vec::from_iter(notes.chain(options.describe())).join("; "))
             }
         };
         [route, service, description]

@@ -55,6 +55,8 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     for job in project.services.iter_mut().map(|service| &mut service.job) {
         job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
+    let held = held_ports(application, &project).await?;
+    project.route_web_ports(&held, &view);
     let uploads = uploads::Uploads::read(&view, &mut project);
     project.findings.refused.extend(synod_compose::conflicts(&project, &view));
     if !deploy.take_over {
@@ -106,6 +108,16 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     }
     uploads.store(&jobs.client(), &name).await?;
     release(application, &project, intent, deploy.detach).await
+}
+
+/// Returns the ports that the project can publish only through routes.
+async fn held_ports(application: Application<'_>, project: &Project) -> CliResult<BTreeSet<u16>> {
+    if !project.publishes_web_ports() {
+        return Ok(BTreeSet::new());
+    }
+    let request = json!({});
+    let ports = application.jobs.call::<BTreeSet<u16>>("web-ports", &request, None);
+    Ok(with_timeout(application.connect, ports).await?.unwrap_or_default())
 }
 
 async fn release(
@@ -266,6 +278,7 @@ fn print_plan(
                 "action": action.name(),
                 "changes": changes,
                 "node": service.job.named_node(),
+                "routes": service.routes,
                 "host_resources": Vec::from_iter(service.job.host_resources()),
             })
         };
@@ -325,7 +338,9 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
                 let Some(target) = isolation.published.get(&port.name) else { continue };
                 let offer = view.offers.get(node).filter(|_| job.balancer_port() == Some(port));
                 let key = synod_jobs::PRIVATE_PORTS_ATTRIBUTE.0;
-                if offer.is_some_and(|offer| offer.record.attributes.contains_key(key)) {
+                if port.routed_number().is_some()
+                    || offer.is_some_and(|offer| offer.record.attributes.contains_key(key))
+                {
                     continue;
                 }
                 let address = isolation.addresses.get(&port.name);

@@ -80,6 +80,9 @@ pub struct NetworkSpec {
     /// The container port that balancers reach through the relay.
     #[serde(default)]
     pub served_port: Option<u16>,
+    /// The ports whose connections balancers pass through, as (public port, container port).
+    #[serde(default)]
+    pub routed: Vec<(u16, u16)>,
     /// The address at which other relays connect, if the container is a service.
     pub relay: Option<SocketAddr>,
     /// The published ports, as (host port, container port).

@@ -149,6 +149,12 @@ impl Relay {
             (Request::Port(port), _) => {
                 (self.connect_for(self.attachment.gateway().into(), port).await, None)
             }
+            // These connections may last for ever, so they take no lock for which a drain would wait.
+            (Request::Routed(public), _) => {
+                let found = self.spec.routed.iter().find(|(own, _)| *own == public);
+                let Some(&(_, port)) = found else { return send_reply(client, false).await };
+                (self.connect_published(from, port).await, None)
+            }
             (Request::Served, None) => return send_reply(client, false).await,
             (Request::Served, Some(port)) => {
                 let lock = self.balancers.share(&self.spec.dir);

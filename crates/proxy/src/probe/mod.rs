@@ -7,6 +7,7 @@
 mod redirects;
 
 use crate::catalog::Catalog;
+use crate::route_table::RouteKind;
 use bytes::Bytes;
 use http::response::Parts;
 use http::{Request, header};
@@ -162,8 +163,8 @@ impl Prober {
             let (Some(routes), now) = (prober.catalog.loaded_rules(), Instant::now()) else {
                 continue;
             };
-            let paths = routes.iter().filter_map(|(route, (to, revision))| {
-                Some((route, (to.probe_path(route)?, *revision)))
+            let paths = routes.iter().filter_map(|(route, rule)| {
+                Some((route, (rule.target.probe_path(route)?, rule.revision)))
             });
             let paths: BTreeMap<&String, (&str, i64)> = paths.take(PROBES_MAX).collect();
             schedules.retain(|route, _| paths.contains_key(route));
@@ -208,7 +209,7 @@ impl Prober {
                 .collect();
             let awaited = schedules.values().filter(|one| !one.has_result);
             let awaited = awaited.map(|one| one.revision).min();
-            let newest = routes.iter().map(|(_, (_, revision))| *revision).max().unwrap_or(0);
+            let newest = routes.iter().map(|(_, rule)| rule.revision).max().unwrap_or(0);
             let revision = awaited.map_or(newest, |revision| revision - 1);
             report.send_if_modified(|report| {
                 let is_ready = report.is_ready || awaited.is_none();
@@ -219,12 +220,20 @@ impl Prober {
     }
 
     async fn probe(&self, host: &str, target: String) -> Result<Outcome, String> {
+        if let RouteKind::Tcp(port) = RouteKind::of(host) {
+            let failure = self.catalog.port_failures.borrow().get(&port).cloned();
+            return Ok(Outcome { status: None, failure });
+        }
         let mut ports = self.listeners.map(|listener| listener.map(|address| address.port()));
         // A load balancer in front serves HTTPS for the hosts that have no certificate here.
         if ports[0].is_some()
             && !self.catalog.settings.trusted_proxies.is_empty()
             && !self.catalog.certificates.has_certificate(host)
         {
+            ports[1] = None;
+        }
+        // A service that ends TLS itself may ask for a client certificate.
+        if ports[0].is_some() && self.catalog.rules().find_tls(host).is_some() {
             ports[1] = None;
         }
         let (site, deadline) = (Site { host, ports }, Instant::now() + TIMEOUT);

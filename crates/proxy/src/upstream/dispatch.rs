@@ -68,11 +68,14 @@ impl<'a> Dispatcher<'a> {
     }
 
     /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
-    pub async fn connect(&mut self) -> Result<(InstanceStream, PickedInstance), ProxyError> {
+    pub async fn connect(
+        &mut self,
+        routed: Option<u16>,
+    ) -> Result<(InstanceStream, PickedInstance), ProxyError> {
         loop {
             let (pick, started) = (self.pick_instance().await?, Instant::now());
-            let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await
-            {
+            let limit = self.catalog.settings.timeouts.connect;
+            let failure = match pick.target().connect_for(routed, limit).await {
                 Ok(stream) => {
                     pick.record_outcome(Outcome::Answered(micros(started)));
                     return Ok((stream, pick));

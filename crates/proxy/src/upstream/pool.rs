@@ -188,8 +188,17 @@ impl InstancePool {
 
     /// Opens a connection.
     pub async fn connect(&self, timeout: Duration) -> Result<InstanceStream, AttemptFailure> {
+        self.connect_for(None, timeout).await
+    }
+
+    /// Opens a connection. A container gets it at the port that it has published as `routed`.
+    pub async fn connect_for(
+        &self,
+        routed: Option<u16>,
+        timeout: Duration,
+    ) -> Result<InstanceStream, AttemptFailure> {
         self.counters.connections.inc();
-        match tokio::time::timeout(timeout, self.dial()).await {
+        match tokio::time::timeout(timeout, self.dial(routed)).await {
             Ok(Ok(stream)) => Ok(InstanceStream(stream)),
             Ok(Err(e)) => Err(self.unreachable(&e.to_string())),
             Err(_) => {
@@ -198,11 +207,11 @@ impl InstancePool {
         }
     }
 
-    async fn dial(&self) -> std::io::Result<Stream> {
+    async fn dial(&self, routed: Option<u16>) -> std::io::Result<Stream> {
         let route = self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone();
         // Boxed, because a handshake's state would enlarge the future of every tunnel.
         if let Some(route) = route
-            && let Some(stream) = Box::pin(route.connect()).await?
+            && let Some(stream) = Box::pin(route.connect(routed)).await?
         {
             return Ok(stream);
         }

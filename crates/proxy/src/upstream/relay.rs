@@ -95,30 +95,38 @@ impl RelayRoute {
         RelayRoute { relay, is_direct, access: access.clone(), dialer: Mutex::default() }
     }
 
-    /// Connects to the instance, or returns `None` if its registered address is to be used.
-    pub async fn connect(&self) -> io::Result<Option<Stream>> {
-        if self.is_direct {
+    /// Connects to the instance, or returns `None` if its registered address is to be used. Only the
+    /// relay knows where a `routed` port leads.
+    pub async fn connect(&self, routed: Option<u16>) -> io::Result<Option<Stream>> {
+        if self.is_direct && routed.is_none() {
             return Ok(None);
+        }
+        if self.is_direct && self.access.secrets.borrow().current.is_none() {
+            self.access.wanted.notify_one();
         }
         let mut updates = self.access.secrets.subscribe();
         let known = updates.wait_for(|secrets| secrets.current.is_some()).await.map(|s| s.clone());
-        match self.try_secrets(known.map_err(io::Error::other)?).await {
+        match self.try_secrets(known.map_err(io::Error::other)?, routed).await {
             Err(e) if e.kind() == ErrorKind::PermissionDenied => {
                 // The relay may have learned of a rotation first.
                 self.access.wanted.notify_one();
                 updates.changed().await.map_err(io::Error::other)?;
                 let known = updates.borrow().clone();
-                self.try_secrets(known).await
+                self.try_secrets(known, routed).await
             }
             connected => connected,
         }
     }
 
-    async fn try_secrets(&self, secrets: Secrets) -> io::Result<Option<Stream>> {
+    async fn try_secrets(
+        &self,
+        secrets: Secrets,
+        routed: Option<u16>,
+    ) -> io::Result<Option<Stream>> {
         let (Announcement { id, tls, .. }, address) = (&self.relay, &self.relay.nearest_address());
         let current = match secrets.current.unwrap_or(Err(String::new())) {
             Ok(secret) => secret,
-            Err(_) if *tls != TlsSupport::Required => return Ok(None),
+            Err(_) if *tls != TlsSupport::Required && routed.is_none() => return Ok(None),
             Err(reason) => {
                 let message =
                     format!("its worker requires TLS, and the secret is missing: {reason}");
@@ -126,9 +134,9 @@ impl RelayRoute {
             }
         };
         let previous = secrets.previous.filter(|(_, since)| since.elapsed() < ROTATION_GRACE);
-        match (self.dialer(current)?.connect(address).await, previous) {
+        match (self.dialer(current)?.connect_for(address, routed).await, previous) {
             (Err(e), Some((secret, _))) if e.kind() == ErrorKind::PermissionDenied => {
-                BalancerDialer::new(&secret, id)?.connect(address).await.map(Some)
+                BalancerDialer::new(&secret, id)?.connect_for(address, routed).await.map(Some)
             }
             (connected, _) => connected.map(Some),
         }

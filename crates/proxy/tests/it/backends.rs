@@ -169,6 +169,15 @@ pub async fn proxy(settings: Settings, instances: Vec<Instance>) -> (Proxy, Arc<
     (proxy, directory)
 }
 
+/// Replaces the routes, each given as its name, service and options.
+pub fn set_routes(catalog: &Catalog, routes: &[(&str, &str, serde_json::Value)]) {
+    let pairs = Vec::from_iter(routes.iter().map(|(route, service, options)| {
+        let target = serde_json::json!({ "service": service, "options": options });
+        (synod_proxy::route_key(route).unwrap(), target.to_string())
+    }));
+    catalog.set_routes(pairs.iter().map(|(key, target)| (key.as_bytes(), target.as_bytes())));
+}
+
 /// Sends these bytes and reads until the connection is closed.
 pub async fn wire(to: SocketAddr, bytes: &str) -> String {
     let mut stream = TcpStream::connect(to).await.unwrap();

@@ -8,6 +8,7 @@ mod framing;
 mod grpc;
 mod limits;
 mod observability;
+mod passthrough;
 mod public;
 mod relays;
 mod trusted_proxies;

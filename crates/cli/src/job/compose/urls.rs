@@ -2,6 +2,7 @@
 
 use crate::client::ConnectArgs;
 use crate::client::routes::certificates;
+use synod_api_records::routes::{ANY_HOST, RouteKind};
 use synod_client::Client;
 use synod_compose::{Project, Service};
 use synod_jobs::model::releases::{Action, Plan};
@@ -13,9 +14,16 @@ const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 /// Prints each route's URL. If there is none, tells a new application how to get one.
 pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Project, plan: &Plan) {
     for Service { job, routes, wants_certificates, .. } in project.selected() {
-        for route in routes.iter().filter(|route| !route.starts_with('*')) {
-            let mut url = format!("http://{route}");
-            if *wants_certificates {
+        for route in routes.iter().filter(|route| !route.starts_with("*/")) {
+            let kind = RouteKind::of(route);
+            let mut url = match kind {
+                RouteKind::Http if route == ANY_HOST => "port 80 of every machine".to_owned(),
+                RouteKind::Http => format!("http://{route}"),
+                RouteKind::Tls(ANY_HOST) => "port 443 of every machine".to_owned(),
+                RouteKind::Tls(host) => format!("https://{host}"),
+                RouteKind::Tcp(port) => format!("port {port} of every machine"),
+            };
+            if *wants_certificates && kind == RouteKind::Http {
                 let obstacle = certificates::obstacle(client, route);
                 let obstacle = tokio::time::timeout(connect.time_limit(), obstacle);
                 url = match obstacle.await.ok().flatten() {

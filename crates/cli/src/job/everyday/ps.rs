@@ -119,7 +119,10 @@ fn ports(job: &FoundJob, grant: &Grant) -> Vec<PublishedPort> {
     let pairs = spec.extras.ports.iter().zip(&grant.extras.ports);
     pairs
         .filter(|(port, _)| port.name != RELAY_PORT)
-        .map(|(port, &published)| PublishedPort { published, target: target(&port.name) })
+        .map(|(port, &granted)| PublishedPort {
+            published: port.routed_number().unwrap_or(granted),
+            target: target(&port.name),
+        })
         .collect()
 }
 

@@ -67,7 +67,9 @@ impl Round<'_> {
             RunKind::Release(number) => self.archive.release(number)?.content,
             _ => {
                 let routes = self.cluster.routes_to(application)?.into_iter();
-                let claim = |(route, service)| (route, Route { service, certificate: true });
+                let claim = |(route, service)| {
+                    (route, Route { service, certificate: true, options: Default::default() })
+                };
                 target.routes.extend(routes.map(claim));
                 Content::default()
             }

@@ -19,6 +19,7 @@ mod deployment;
 mod finish;
 mod operations;
 mod plan;
+mod ports;
 mod probes;
 mod progress;
 mod record;
@@ -32,10 +33,11 @@ mod submit;
 pub use advance::{Advance, abandon, advance};
 pub use archive::{Archive, source_key};
 pub use finish::Chores;
+pub use ports::PortReport;
 pub use progress::{Aftermath, Failure, Progress};
 pub use record::{
-    Action, Content, Dependency, Outcome, Release, ReleaseKind, Route, Run, RunKind, RunState,
-    Service, Step, StepState, Target,
+    Action, Content, Dependency, Outcome, Release, ReleaseKind, Route, RouteOptions, Run, RunKind,
+    RunState, Service, Step, StepState, Target,
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,

@@ -329,6 +329,7 @@ impl Draft<'_> {
             self.cluster.route_changes(self.archive.application, &self.target, content)?;
         for change in &changes {
             self.authority.check_route(&change.route)?;
+            self.check_route_change(change, content)?;
             self.submission
                 .plan
                 .deletions

@@ -145,7 +145,8 @@ impl Round<'_> {
         let (mut routes, reports) = (cluster.serving_routes(application)?, cluster.reports()?);
         // These switch only once the release has succeeded.
         let content = self.archive.release(run.number())?.content;
-        for change in cluster.route_changes(application, target, &content)? {
+        let changes = cluster.route_changes(application, target, &content)?;
+        for change in changes.iter().filter(|change| !change.keeps_service) {
             routes.remove(&change.route);
         }
         routes.retain(|route, _| run.verification.routes.contains(route));

@@ -77,7 +77,12 @@ pub struct Route {
     /// Whether the balancers obtain a certificate for the host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub certificate: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: RouteOptions,
 }
+
+/// The options of a route, by name. Releases only store them for the balancers.
+pub type RouteOptions = serde_json::Map<String, serde_json::Value>;
 
 impl<Spec> Default for Content<Spec> {
     fn default() -> Self {

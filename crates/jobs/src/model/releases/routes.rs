@@ -1,37 +1,74 @@
 //! Compares the balancers' routes with those of a release.
 
 use super::archive::{CHANGES_MAX, read_key, read_prefix};
-use super::{Cluster, Content, Route, Target};
+use super::{Cluster, Content, Route, RouteOptions, Target};
 use crate::JobError;
 use crate::model::scheduling::decide::Transaction;
+use crate::model::spec::routed::{TLS_ROUTE, port_of_route};
 use crate::model::state::records::{decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
 use synod_kv_coordination::ROUTES;
 
-/// The part of a stored route that releases know.
-#[derive(Serialize, Deserialize)]
-struct StoredRoute {
-    service: String,
+/// A route as the balancers read it.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Default)]
+pub(super) struct StoredRoute {
+    pub service: String,
+    #[serde(default, skip_serializing_if = "RouteOptions::is_empty")]
+    pub options: RouteOptions,
+    /// The settings that only `synod route set` writes.
+    #[serde(flatten)]
+    rest: BTreeMap<String, serde_json::Value>,
 }
 
-fn service_of(route: &str, entry: &Entry) -> Result<String, JobError> {
-    let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
-    Ok(decode::<StoredRoute>(&entry.value).ok_or_else(unreadable)?.service)
+impl StoredRoute {
+    fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
+        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
+        decode(&entry.value).ok_or_else(unreadable)
+    }
+
+    /// Replaces what an `earlier` release has set. An option that was set by hand stays, because it may
+    /// protect the route.
+    fn updated(mut self, earlier: Option<&Route>, wanted: &Route) -> StoredRoute {
+        self.options
+            .retain(|name, value| earlier.is_none_or(|own| own.options.get(name) != Some(&*value)));
+        self.options.extend(wanted.options.clone());
+        if self.service != wanted.service {
+            (self.service, self.rest) = (wanted.service.clone(), BTreeMap::new());
+        }
+        self
+    }
 }
 
-fn host_of(route: &str) -> &str {
+pub(super) fn host_of(route: &str) -> &str {
     route.split('/').next().unwrap_or(route)
+}
+
+/// Advises no command, because a copy of an application would take the original's visitors.
+pub(super) fn conflict(route: &str, other: &str, service: &str) -> JobError {
+    JobError::Invalid(match port_of_route(route) {
+        Some(port) => format!(
+            "every machine serves port {port} for service {other:?}; publish another port for {service}"
+        ),
+        None if route.trim_start_matches(TLS_ROUTE) == "*" => format!(
+            "service {other:?} is the default, which gets the visitors of all hosts without a route; give {service} a host of its own with `x-synod: {{ hosts: [NAME] }}`"
+        ),
+        None => format!(
+            "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
+        ),
+    })
 }
 
 /// A difference between a route and a release.
 pub(super) struct RouteChange {
     pub route: String,
     /// The revision of the route's key, or 0.
-    revision: i64,
-    /// The service to which it will lead, or `None` to delete it.
-    pub to: Option<String>,
+    pub revision: i64,
+    /// Its new value, or `None` to delete it.
+    pub to: Option<StoredRoute>,
+    /// Whether only its options change.
+    pub keeps_service: bool,
     /// Whether the route serves visitors who must not notice a release that fails.
     pub is_in_use: bool,
 }
@@ -66,8 +103,12 @@ impl Cluster<'_> {
         let dropped = target.routes.keys().filter(|route| !content.routes.contains_key(*route));
         for route in content.routes.keys().chain(dropped) {
             let entry = read_key(self.read, &format!("{ROUTES}{route}"))?;
-            let from = entry.as_ref().map(|entry| service_of(route, entry)).transpose()?;
-            let to = content.routes.get(route).map(|wanted| wanted.service.clone());
+            let old = entry.as_ref().map(|entry| StoredRoute::read(route, entry)).transpose()?;
+            let from = old.as_ref().map(|old| old.service.clone());
+            let update =
+                |wanted| old.clone().unwrap_or_default().updated(target.routes.get(route), wanted);
+            let to = content.routes.get(route).map(update);
+            let keeps_service = from.as_ref() == to.as_ref().map(|new| &new.service);
             let holder = from.as_ref().and_then(|service| self.jobs.record(service));
             let is_claimed = target.routes.get(route).map(|own| &own.service) == from.as_ref();
             let is_leaving = holder.is_some_and(|holder| {
@@ -75,19 +116,26 @@ impl Cluster<'_> {
                     && content.service(&holder.job.name).is_none()
             });
             match (&from, &to) {
-                _ if from == to => continue,
+                _ if old == to => continue,
                 (Some(_), None) if !is_claimed => continue,
-                // No command is advised, because a copy of an application would take the original's visitors.
-                (Some(other), Some(service)) if !is_claimed && !is_leaving => {
-                    return Err(JobError::Invalid(format!(
-                        "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
-                    )));
+                (Some(other), Some(new)) if !keeps_service && !is_claimed && !is_leaving => {
+                    return Err(conflict(route, other, &new.service));
                 }
                 _ => {}
             }
-            let is_in_use = to.is_none() || holder.is_some_and(|holder| !holder.stopped);
+            let is_in_use = match (port_of_route(route), &from, &to) {
+                (Some(port), _, None) => !self.waits_for_port(application, port),
+                (Some(port), None, _) => self.may_return_to_port(application, port),
+                _ => to.is_none() || holder.is_some_and(|holder| !holder.stopped),
+            };
             let revision = entry.map_or(0, |entry| entry.modified);
-            changes.push(RouteChange { route: route.clone(), revision, to, is_in_use });
+            changes.push(RouteChange {
+                route: route.clone(),
+                revision,
+                to,
+                keeps_service,
+                is_in_use,
+            });
         }
         Ok(changes)
     }
@@ -118,7 +166,7 @@ pub(super) fn apply(
         let key = format!("{ROUTES}{route}");
         txn.conditions.push(Condition::Modified(key.clone(), revision));
         txn.changes.push(match to {
-            Some(service) => Change::Put(key, encode(&StoredRoute { service }), 0),
+            Some(stored) => Change::Put(key, encode(&stored), 0),
             None => Change::Delete(key),
         });
         target.routes.extend(wanted.get(&route).map(|own| (route.clone(), own.clone())));

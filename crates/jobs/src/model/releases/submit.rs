@@ -293,6 +293,7 @@ impl<'a> Draft<'a> {
         let mut steps = self.plan_steps(&wanted, &content)?;
         let carried = self.carry_over(&mut steps, has_drifted);
         let has_route_changes = self.plan_routes(&wanted.content)?;
+        self.check_fixed_ports(&wanted)?;
         let is_idle =
             steps.iter().all(|step| step.action == Action::Unchanged) && !has_route_changes;
         let latest =
@@ -402,7 +403,9 @@ impl<'a> Draft<'a> {
         }
         for (name, service) in self.cluster.routes_to(self.archive.application)? {
             if let Some(Route { certificate, .. }) = wanted.content.routes.get(&name) {
-                content.routes.insert(name, Route { service, certificate: *certificate });
+                let options =
+                    content.routes.remove(&name).map(|own| own.options).unwrap_or_default();
+                content.routes.insert(name, Route { service, certificate: *certificate, options });
             }
         }
         let completed = self.lasting_jobs().filter(|record| view.has_completed(record));

@@ -146,7 +146,7 @@ pub fn reachable(applications: &Applications, isolation: &Isolation) -> Services
 }
 
 fn fixed_ports(job: &Job) -> impl Iterator<Item = u16> {
-    job.extras.ports.iter().filter_map(|port| port.number)
+    job.extras.ports.iter().filter_map(|port| port.claimed_number())
 }
 
 impl Job {

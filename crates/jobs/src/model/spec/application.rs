@@ -132,12 +132,10 @@ impl Application {
         for port in job.extras.ports.iter().filter(|port| {
             port.name != RELAY_PORT || port.number.is_some() || job.isolation.is_none()
         }) {
-            if !ranges
-                .iter()
-                .any(|(first, last)| (*first..=*last).contains(&port.number.unwrap_or(0)))
-            {
+            let number = port.claimed_number();
+            if !ranges.iter().any(|(first, last)| (*first..=*last).contains(&number.unwrap_or(0))) {
                 let port =
-                    port.number.map_or("a dynamic port".into(), |number| format!("port {number}"));
+                    number.map_or("a dynamic port".into(), |number| format!("port {number}"));
                 return Err(format!(
                     "the application may not publish {port}; {}",
                     ask("--host-ports")

@@ -178,7 +178,9 @@ impl Job {
         let is_chosen = isolation.addresses.contains_key(BALANCER_PORT)
             || isolation.published_udp.contains_key(BALANCER_PORT);
         let first = self.extras.ports.first().filter(|_| !is_chosen);
-        first.filter(|port| port.name == BALANCER_PORT && port.number.is_none())
+        first.filter(|port| {
+            port.name == BALANCER_PORT && port.number.is_none() || port.routed_number().is_some()
+        })
     }
 }
 

@@ -11,5 +11,6 @@ pub mod lifecycle;
 pub(crate) mod locality;
 pub(crate) mod ownership;
 pub mod replication;
+pub mod routed;
 pub mod units;
 pub(crate) mod volume_mount;

@@ -1,5 +1,6 @@
 //! Releases of an application with a database, a migration, a seed, two services and a schedule.
 
+mod ports;
 mod probes;
 mod removal;
 mod simulation;

@@ -96,7 +96,8 @@ impl File {
                 after.map(|one| Dependency { job: format!("shop-{one}"), needs_health: false }),
             ),
         };
-        let route = Route { service: "shop-web".into(), certificate: false };
+        let route =
+            Route { service: "shop-web".into(), certificate: false, options: Default::default() };
         let is_orphan = !has_extra
             && self.only.is_none()
             && view.jobs.get("shop-extra").is_some_and(|one| !one.record.stopped);

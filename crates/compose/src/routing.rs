@@ -1,0 +1,158 @@
+//! Turns published ports into routes: 80 and 443 where the balancers hold them, and those that the file
+//! wants on every machine.
+//!
+//! **Invariant**: a port that the file publishes on one address never becomes a route.
+
+use crate::{Findings, Project, Service};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use synod_jobs::model::releases::{Route, RouteOptions};
+use synod_jobs::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE};
+use synod_jobs::{JobSnapshot, Port};
+
+const ANY_HOST: &str = "*";
+
+/// The settings that shape a service's routes.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub(crate) struct Routing {
+    /// The container's port for HTTP requests, if the file names it.
+    pub served_port: Option<u16>,
+    pub every_machine: Vec<RangeInclusive<u16>>,
+    /// Whether it has the route `*` because it publishes port 80 and names no host.
+    is_default: bool,
+}
+
+fn is_http(route: &str) -> bool {
+    !route.starts_with(TLS_ROUTE) && !route.starts_with(TCP_ROUTE)
+}
+
+impl Service {
+    /// Returns the routes that take HTTP requests.
+    fn http_routes(&self) -> impl Iterator<Item = &String> {
+        self.routes.iter().filter(|route| is_http(route))
+    }
+
+    /// Returns the target of one of its routes.
+    pub(crate) fn route(&self, name: &str) -> Route {
+        let mut options = RouteOptions::new();
+        if !is_http(name) {
+            options.insert("passthrough".into(), true.into());
+        } else if self.routing.is_default {
+            options.insert("is_default".into(), true.into());
+        }
+        let certificate = self.wants_certificates && is_http(name);
+        Route { service: self.job.name.clone(), certificate, options }
+    }
+
+    /// Returns the position and the target of a TCP port that it publishes on all addresses.
+    fn public_port(&self, number: u16) -> Option<(usize, u16)> {
+        let isolation = self.job.isolation.as_ref().filter(|_| self.job.is_service)?;
+        let index = self.job.extras.ports.iter().position(|port| port.number == Some(number))?;
+        let name = &self.job.extras.ports[index].name;
+        let is_public = isolation.addresses.get(name).is_none_or(|one| one.is_unspecified());
+        Some((index, *isolation.published.get(name).filter(|_| is_public)?))
+    }
+
+    /// Replaces such a port with a routed one. UDP at the same number stays on the instance's machine.
+    fn hand_to_balancers(&mut self, number: u16) -> Option<(usize, u16)> {
+        let ((index, target), routed) = (self.public_port(number)?, Port::routed(number));
+        let (ports, isolation) = (&mut self.job.extras.ports, self.job.isolation.as_mut()?);
+        isolation.published.insert(routed.name.clone(), target);
+        let fixed = std::mem::replace(&mut ports[index], routed);
+        isolation.published.remove(&fixed.name);
+        if isolation.published_udp.contains_key(&fixed.name) {
+            ports.push(fixed);
+        } else {
+            isolation.addresses.remove(&fixed.name);
+        }
+        Some((index, target))
+    }
+
+    pub(crate) fn route_on_every_machine(&mut self, findings: &mut Findings) {
+        let path = format!("{}.x-synod.every_machine", self.path());
+        for number in std::mem::take(&mut self.routing.every_machine).into_iter().flatten() {
+            if [HTTP, HTTPS].contains(&number) {
+                return findings.refuse(
+                    &path,
+                    format!("remove {number}, which the balancers serve by host name"),
+                );
+            }
+            if self.hand_to_balancers(number).is_none() {
+                return findings.refuse(&path, format!(
+                    "{number}: expected a TCP port that a long-running service publishes on all addresses, such as 2222 for \"2222:22\""
+                ));
+            }
+            self.routes.push(format!("{TCP_ROUTE}{number}"));
+        }
+    }
+
+    fn route_http(&mut self, findings: &mut Findings) {
+        let Some((index, target)) = self.hand_to_balancers(HTTP) else { return };
+        let (path, served) =
+            (format!("{}.ports", self.path()), self.routing.served_port.unwrap_or(target));
+        if served == target {
+            self.job.extras.ports[..=index].rotate_right(1);
+        }
+        self.job.tcp = false;
+        self.routing.is_default = !self.routes.iter().any(|route| is_http(route));
+        self.routes.extend(self.routing.is_default.then(|| ANY_HOST.to_owned()));
+        let hosts = if self.routing.is_default { "all hosts without a route" } else { "its hosts" };
+        findings.ignore(&path, format!(
+            "80: the balancers hold this port on every machine, and send the requests for {hosts} to the container's port {served}"
+        ));
+    }
+
+    fn route_https(&mut self, findings: &mut Findings) {
+        let Some((index, _)) = self.public_port(HTTPS) else { return };
+        let (path, name) =
+            (format!("{}.ports", self.path()), self.job.extras.ports[index].name.clone());
+        if self.isolation().published_udp.remove(&name).is_some() {
+            findings
+                .ignore(&path, "443/udp: the balancers do not pass on HTTP/3, so browsers use TCP");
+        }
+        self.hand_to_balancers(HTTPS);
+        let takes_http = index > 0 || self.routing.served_port.is_some();
+        if self.wants_certificates && takes_http {
+            return findings.ignore(&path, "443: with `certificate: auto` the balancers end TLS, so this port gets no connections");
+        }
+        if self.wants_certificates || self.http_routes().any(|route| route.contains('/')) {
+            return findings.refuse(&path, "443: the service ends TLS itself, so the balancers can neither present a certificate nor see a path. Remove this port, and name the container's HTTP port in `x-synod.port`");
+        }
+        let mut hosts = Vec::from_iter(self.http_routes().cloned());
+        hosts.extend(hosts.is_empty().then(|| ANY_HOST.to_owned()));
+        if !takes_http {
+            self.routes.retain(|route| !is_http(route));
+            self.job.tcp = true;
+        }
+        self.routes.extend(hosts.iter().map(|host| format!("{TLS_ROUTE}{host}")));
+        let hosts = if hosts == [ANY_HOST] { "all hosts without a route" } else { "its hosts" };
+        findings.ignore(&path, format!(
+            "443: the balancers hold this port on every machine, and pass on the TLS connections for {hosts}. The container does not see its clients' addresses"
+        ));
+    }
+}
+
+impl Project {
+    /// Returns whether [`Project::route_web_ports`] has anything to decide.
+    pub fn publishes_web_ports(&self) -> bool {
+        self.services.iter().any(|one| one.public_port(HTTP).or(one.public_port(HTTPS)).is_some())
+    }
+
+    /// Turns the ports 80 and 443 into routes if the balancers hold them. A deployed service keeps the
+    /// way that works for it, whichever balancers are running now.
+    pub fn route_web_ports(&mut self, held: &BTreeSet<u16>, view: &JobSnapshot) {
+        for service in self.services.iter_mut().filter(|service| !service.is_skipped) {
+            let name = &service.job.name;
+            let [http, https] = [HTTP, HTTPS].map(|number| {
+                view.jobs.get(name).is_some_and(|one| one.record.job.has_routed_port(number))
+                    || held.contains(&number) && !view.serves_fixed_port(name, number)
+            });
+            if http {
+                service.route_http(&mut self.findings);
+            }
+            if https {
+                service.route_https(&mut self.findings);
+            }
+        }
+    }
+}

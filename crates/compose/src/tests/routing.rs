@@ -1,0 +1,70 @@
+//! Published ports that become routes.
+
+use super::{cluster, only_refusal, read_service};
+use crate::Project;
+use synod_jobs::Port;
+
+fn behind_balancers(settings: &str) -> Project {
+    let mut project = read_service(settings);
+    project.route_web_ports(&[80, 443].into(), &cluster([]));
+    project
+}
+
+/// Lists the job's ports, and then its routes.
+fn summary(project: &Project) -> String {
+    assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+    let service = &project.services[0];
+    assert_eq!(service.job.validate(), Ok(()));
+    let name = |port: &Port| port.number.map_or(port.name.clone(), |number| number.to_string());
+    let ports = Vec::from_iter(service.job.extras.ports.iter().map(name));
+    format!("{}; {}", ports.join(" "), service.routes.join(" "))
+}
+
+#[test]
+fn ports_that_the_balancers_hold_become_routes() {
+    for (settings, expected) in [
+        ("ports: ['25:25', '80:8080']", "routed-80 25; *"),
+        ("ports: ['443:443', '443:443/udp', '80:80']", "routed-80 routed-443; * tls:*"),
+        ("ports: ['443:443'], x-synod: { hosts: [a.test] }", "routed-443; tls:a.test"),
+        (
+            "ports: ['443:443', '80:80'], x-synod: { hosts: [a.test] }",
+            "routed-80 routed-443; a.test tls:a.test",
+        ),
+        (
+            "ports: ['443:443', '80:80'], x-synod: { hosts: [a.test], certificate: auto }",
+            "routed-80 routed-443; a.test",
+        ),
+        ("ports: ['80:80'], x-synod: { hosts: [a.test], port: 81 }", "http routed-80; a.test"),
+        ("ports: ['127.0.0.1:80:80', '443:443/udp']", "80 443; "),
+        (
+            "ports: ['2222:22', '80:3000'], x-synod: { every_machine: 2222 }",
+            "routed-80 routed-2222; tcp:2222 *",
+        ),
+        ("ports: ['53:53', '53:53/udp'], x-synod: { every_machine: [53] }", "routed-53 53; tcp:53"),
+    ] {
+        assert_eq!(summary(&behind_balancers(settings)), expected, "{settings}");
+    }
+}
+
+#[test]
+fn port_80_stays_without_a_balancer_unless_it_was_deployed_as_a_route() {
+    let deployed = behind_balancers("ports: ['80:80']").services.remove(0).job;
+    for (job, expected) in [(None, "80; "), (Some(deployed), "routed-80; *")] {
+        let mut project = read_service("ports: ['80:80']");
+        project.route_web_ports(&[].into(), &cluster(job));
+        assert_eq!(summary(&project), expected);
+    }
+}
+
+#[test]
+fn route_that_cannot_work_is_refused() {
+    for (settings, reason) in [
+        ("ports: ['2222:22'], x-synod: { every_machine: [22] }", "22: expected a TCP port"),
+        ("ports: ['127.0.0.1:25:25'], x-synod: { every_machine: [25] }", "on all addresses"),
+        ("ports: ['80:80'], x-synod: { every_machine: [80] }", "by host name"),
+        ("ports: ['443:443'], x-synod: { hosts: [a.test/api] }", "ends TLS itself"),
+        ("ports: ['443:443'], x-synod: { hosts: [a.test], certificate: auto }", "ends TLS itself"),
+    ] {
+        assert!(only_refusal(&behind_balancers(settings)).contains(reason), "{settings}");
+    }
+}

@@ -1,0 +1,265 @@
+//! Refuses a release whose ports or routes could never be served.
+//!
+//! The scheduler knows only the ports of jobs. Each public balancer reports the other ports that are in
+//! use on its machine.
+
+use super::archive::{read_key, read_prefix};
+use super::routes::{RouteChange, StoredRoute, conflict, host_of};
+use super::submit::{Draft, Wanted};
+use super::{Cluster, Content};
+use crate::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE, port_of_route};
+use crate::model::state::keys;
+use crate::model::state::records::decode;
+use crate::{Job, JobError, JobRecord, Port};
+use core::net::{IpAddr, SocketAddr};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use synod_base::feature_level;
+use synod_kv_coordination::ROUTES;
+
+/// The TCP ports that are in use on a balancer's machine.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct PortReport {
+    pub machine: String,
+    /// The ports at which the balancer serves routes, without and with TLS.
+    pub http: Option<u16>,
+    pub https: Option<u16>,
+    /// The addresses at which any program listens, except for the ports of TCP routes.
+    pub listening: BTreeSet<SocketAddr>,
+}
+
+impl PortReport {
+    /// Returns the key of the report that is bound to a balancer's session.
+    pub fn key(session: i64) -> String {
+        keys::load(&format!("ports/{session}"))
+    }
+
+    /// Returns whether a port cannot be opened at an address, or with `None` at all addresses.
+    fn is_taken(&self, number: u16, address: Option<IpAddr>) -> bool {
+        let overlaps = |own: IpAddr| {
+            own.is_unspecified() || address.is_none_or(|one| one == own || one.is_unspecified())
+        };
+        self.listening.iter().any(|own| own.port() == number && overlaps(own.ip()))
+    }
+}
+
+fn refuse(reason: String) -> Result<(), JobError> {
+    Err(JobError::Invalid(reason))
+}
+
+impl Cluster<'_> {
+    fn port_reports(&self) -> Result<Vec<PortReport>, JobError> {
+        let entries = read_prefix(self.read, &keys::load("ports/"))?;
+        Ok(entries.values().filter_map(|entry| decode(&entry.value)).collect())
+    }
+
+    /// Returns which of the ports 80 and 443 a balancer holds on a machine that runs jobs.
+    pub fn web_ports(&self) -> Result<BTreeSet<u16>, JobError> {
+        let mut ports = BTreeSet::new();
+        for PortReport { machine, http, https, .. } in self.port_reports()? {
+            if self.jobs.offers.contains_key(&machine) || self.jobs.nodes.contains_key(&machine) {
+                ports.extend(http.filter(|port| *port == HTTP));
+                ports.extend(https.filter(|port| *port == HTTPS));
+            }
+        }
+        Ok(ports)
+    }
+
+    /// Fails if a balancer runs release 0.3, which reports no probes and ignores a route with options.
+    pub fn check_balancers(&self, route: &str) -> Result<(), JobError> {
+        let sessions = |prefix: &str| -> Result<BTreeSet<i64>, JobError> {
+            let entries = read_prefix(self.read, &keys::load(prefix))?;
+            Ok(entries.values().map(|entry| entry.session).collect())
+        };
+        match sessions("")? == sessions("probes/")? {
+            true => Ok(()),
+            false => refuse(format!(
+                "a balancer runs an older release, which would not serve the route {route}: upgrade it first"
+            )),
+        }
+    }
+
+    /// Returns whether one of an application's jobs cannot start until the balancers let go of a port.
+    pub(super) fn waits_for_port(&self, application: &str, number: u16) -> bool {
+        self.jobs.jobs_of(application).any(|one| !one.stopped && one.job.has_fixed_port(number))
+    }
+
+    /// Returns whether one of an application's jobs may need a port again if its update fails.
+    pub(super) fn may_return_to_port(&self, application: &str, number: u16) -> bool {
+        let running = self.jobs.jobs_of(application).filter(|one| !one.stopped);
+        running.flat_map(JobRecord::specs).any(|spec| spec.has_fixed_port(number))
+    }
+
+    /// Returns the machines on which a program has a port. It may be an instance if any job has had that
+    /// port, and then the scheduler decides.
+    fn machines_using(
+        &self,
+        number: u16,
+        address: Option<IpAddr>,
+    ) -> Result<BTreeSet<String>, JobError> {
+        let mut specs = self.jobs.jobs.values().flat_map(|stored| stored.record.specs());
+        let is_of_job = specs.any(|spec| spec.has_fixed_port(number));
+        let is_taken = |report: &PortReport| {
+            report.is_taken(number, address)
+                && (!is_of_job || [report.http, report.https].contains(&Some(number)))
+        };
+        Ok(self.port_reports()?.into_iter().filter(is_taken).map(|one| one.machine).collect())
+    }
+
+    fn may_run_on(&self, job: &Job, node: &str) -> bool {
+        self.jobs.offers.get(node).is_some_and(|offer| {
+            let mut constraints = job.constraints.iter();
+            constraints.all(|one| {
+                (offer.record.attributes.get(&one.attribute) == Some(&one.value)) == one.equals
+            })
+        })
+    }
+
+    fn route_at(&self, route: &str) -> Result<Option<StoredRoute>, JobError> {
+        Ok(read_key(self.read, &format!("{ROUTES}{route}"))?.and_then(|entry| decode(&entry.value)))
+    }
+}
+
+impl Draft<'_> {
+    /// Checks a route that the release adds or changes.
+    pub fn check_route_change(
+        &self,
+        change: &RouteChange,
+        content: &Content<Job>,
+    ) -> Result<(), JobError> {
+        let (route, Some(StoredRoute { service, options, .. })) = (&change.route, &change.to)
+        else {
+            return Ok(());
+        };
+        if !options.is_empty() {
+            self.cluster.check_balancers(route)?;
+        }
+        let port = port_of_route(route);
+        if let Some(number) = port.or(route.starts_with(TLS_ROUTE).then_some(HTTPS)) {
+            // The right to a port is checked with the spec.
+            if !content.service(service).is_some_and(|one| one.spec.has_routed_port(number)) {
+                return refuse(format!("route {route}: {service} does not publish port {number}"));
+            }
+            if self.cluster.jobs.feature_level() < feature_level::RELEASES {
+                return refuse(format!(
+                    "{service}: a worker runs an older release, to which balancers cannot pass port {number}: upgrade it first"
+                ));
+            }
+        }
+        match port {
+            _ if change.revision != 0 => Ok(()),
+            Some(number) => self.check_routed_port(number, service, content),
+            None => self.check_host_is_whole(route, service),
+        }
+    }
+
+    /// Refuses to give a host's TLS connections to one application, and its requests to another.
+    fn check_host_is_whole(&self, route: &str, service: &str) -> Result<(), JobError> {
+        let rivals = match route.strip_prefix(TLS_ROUTE) {
+            Some(host) => {
+                let paths = read_prefix(self.cluster.read, &format!("{ROUTES}{host}/"))?;
+                let paths = paths.values().filter_map(|entry| decode::<StoredRoute>(&entry.value));
+                Vec::from_iter(paths.chain(self.cluster.route_at(host)?))
+            }
+            None => {
+                Vec::from_iter(self.cluster.route_at(&format!("{TLS_ROUTE}{}", host_of(route)))?)
+            }
+        };
+        let is_own = |other: &str| {
+            other == service
+                || self.live(other).is_some()
+                || self.target.routes.values().any(|own| own.service == other)
+        };
+        match rivals.iter().find(|rival| !is_own(&rival.service)) {
+            Some(rival) => {
+                Err(conflict(host_of(route.trim_start_matches(TLS_ROUTE)), &rival.service, service))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn check_routed_port(
+        &self,
+        number: u16,
+        service: &str,
+        content: &Content<Job>,
+    ) -> Result<(), JobError> {
+        let (view, application) = (self.cluster.jobs, self.archive.application);
+        let records = view.jobs.values().map(|stored| &stored.record);
+        let others =
+            records.filter(|one| one.job.application_name() != application && !view.has_ended(one));
+        let mut specs =
+            others.map(|one| &one.job).chain(content.services.iter().map(|one| &one.spec));
+        let mut ranges = view.offers.values().map(|offer| offer.record.ports);
+        let machines = Vec::from_iter(self.cluster.machines_using(number, None)?).join(", ");
+        let obstacle = if self.cluster.port_reports()?.is_empty() {
+            "no balancer has a public listener; remove `x-synod.every_machine`".to_owned()
+        } else if specs.any(|spec| spec.has_fixed_port(number)) {
+            "another service publishes it; publish another port".to_owned()
+        } else if let Some((first, last)) = ranges.find(|one| (one.0..=one.1).contains(&number)) {
+            format!("the nodes assign the ports {first} to {last}; publish another port")
+        } else if !machines.is_empty() {
+            format!(
+                "a program listens there on {machines}; publish another port, or stop that program"
+            )
+        } else {
+            return Ok(());
+        };
+        refuse(format!(
+            "{service}: port {number} cannot be served on every machine, because {obstacle}"
+        ))
+    }
+
+    /// Checks the TCP ports that a deployment's containers open on their own machines.
+    pub fn check_fixed_ports(&self, wanted: &Wanted) -> Result<(), JobError> {
+        let services = wanted.content.services.iter();
+        for service in
+            services.filter(|one| wanted.checks_room && wanted.selected.contains(&one.job))
+        {
+            for port in &service.spec.extras.ports {
+                self.check_fixed_port(&service.spec, port, &wanted.content)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_fixed_port(
+        &self,
+        job: &Job,
+        port: &Port,
+        content: &Content<Job>,
+    ) -> Result<(), JobError> {
+        let (Some(number), Some(isolation)) = (port.number, &job.isolation) else { return Ok(()) };
+        let Some(target) = isolation.published.get(&port.name) else { return Ok(()) };
+        let (name, route) = (&job.name, format!("{TCP_ROUTE}{number}"));
+        let is_dropped =
+            self.target.routes.contains_key(&route) && !content.routes.contains_key(&route);
+        if let Some(other) = self.cluster.route_at(&route)?.filter(|_| !is_dropped) {
+            return Err(conflict(&route, &other.service, name));
+        }
+        if self.cluster.jobs.serves_fixed_port(name, number) {
+            return Ok(());
+        }
+        let address = isolation.addresses.get(&port.name).copied();
+        let mut machines = self.cluster.machines_using(number, address)?;
+        machines.retain(|machine| self.cluster.may_run_on(job, machine));
+        if machines.is_empty() {
+            return Ok(());
+        }
+        refuse(format!(
+            "{name}: port {number} is in use on {}, where `ss -ltnp 'sport = :{number}'` names the program. Publish another port (\"PORT:{target}\"), or replace it with a host name: `x-synod: {{ hosts: [NAME], port: {target} }}`",
+            Vec::from_iter(machines).join(", ")
+        ))
+    }
+}
+
+impl crate::JobSnapshot {
+    /// Returns whether a service has a healthy instance at this port of its machine.
+    pub fn serves_fixed_port(&self, job: &str, number: u16) -> bool {
+        self.record(job).is_some_and(|one| {
+            let mut tasks = (0..one.job.count).filter_map(|task| self.task(job, task));
+            one.job.has_fixed_port(number) && tasks.any(|task| task.healthy_ms.is_some())
+        })
+    }
+}
