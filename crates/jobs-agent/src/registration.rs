@@ -10,6 +10,7 @@ use synod_client::{
 use synod_health::{Check, CheckFailure, CheckFlags, CheckResult, HttpTarget};
 use synod_jobs::CheckSettings;
 use synod_jobs_containers::has_balancer_connections;
+use synod_jobs_relay::REPLACED_TAG;
 use synod_kv_coordination::{HealthTracker, ServiceMode};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -136,7 +137,9 @@ pub(crate) struct Registration {
 enum Directive {
     Run,
     /// Stop receiving new requests.
-    Drain,
+    Drain {
+        has_successor: bool,
+    },
     Deregister,
     /// Stay registered for the next agent.
     HandOver,
@@ -204,11 +207,12 @@ impl Registration {
     }
 
     /// Deregisters the instance, first draining it for at most `timeout` if it was ever healthy.
-    /// Balancers treat a deregistered instance as lost and retry its requests elsewhere.
-    pub async fn deregister(self, timeout: Duration) {
+    /// Balancers treat a deregistered instance as lost and retry its requests elsewhere. If it
+    /// `has_successor`, they hold new requests for that.
+    pub async fn deregister(self, timeout: Duration, has_successor: bool) {
         let was_healthy = self.was_healthy || self.status.borrow().health == Some(Ok(()));
         if was_healthy && !self.has_primary {
-            let _ = self.stop.send(Directive::Drain);
+            let _ = self.stop.send(Directive::Drain { has_successor });
             let (port, is_tcp, propagation_delay) =
                 (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
             let bundle = &self.bundle;
@@ -224,6 +228,12 @@ impl Registration {
         let _ = self.stop.send(Directive::Deregister);
         let _ = self.registrar.await;
     }
+}
+
+/// Waits until the instance is to drain, and returns whether it has a successor.
+async fn drain_requested(directives: &mut watch::Receiver<Directive>) -> bool {
+    let drain = directives.wait_for(|one| matches!(one, Directive::Drain { .. })).await;
+    drain.is_ok_and(|one| *one == Directive::Drain { has_successor: true })
 }
 
 fn has_socket(port: u16, state: &str) -> bool {
@@ -388,10 +398,11 @@ impl Registrar {
             }
             let result = tokio::select! {
                 () = session.over() => return,
-                () = async { drop(directives.wait_for(|stop| *stop == Directive::Drain).await) },
+                has_successor = drain_requested(&mut directives),
                     if self.record.weight.is_none() =>
                 {
                     (self.record.weight, is_changed) = (Some(0), true);
+                    self.record.tags.extend(has_successor.then(|| REPLACED_TAG.to_owned()));
                     continue;
                 }
                 Some(is_primary) = async { self.roles.as_mut()?.recv().await } => {

@@ -6,6 +6,8 @@ use synod_kv_coordination::{InstanceRecord, RELAY_TAG};
 
 /// The prefix of the tag that holds a container's own address.
 pub const ADDRESS_TAG: &str = "synod-address=";
+/// The tag of a draining instance whose successor is about to start. Balancers hold requests for that.
+pub const REPLACED_TAG: &str = "synod-replaced";
 
 /// The callers that a relay accepts by TLS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

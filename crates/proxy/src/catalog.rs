@@ -253,6 +253,15 @@ impl Catalog {
         }
     }
 
+    /// Drops the services whose planned restart has brought no instance in time.
+    fn end_holds(&self) {
+        let is_gone = |service: &Arc<Service>| service.is_gone(self.settings.timeouts.hold);
+        if self.services().values().any(is_gone) {
+            let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
+            Arc::make_mut(&mut *services).retain(|_, service| !is_gone(service));
+        }
+    }
+
     fn replace(&self, instances: Vec<Instance>) {
         self.hosts.refresh(&instances);
         let mut by_service: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
@@ -271,9 +280,15 @@ impl Catalog {
             services.insert(name, service);
         }
         // In-flight requests may still reference a removed service.
-        for (name, service) in before.iter().filter(|(name, _)| !services.contains_key(*name)) {
+        let removed =
+            Vec::from_iter(before.iter().filter(|(name, _)| !services.contains_key(*name)));
+        for (name, service) in removed {
             service.set(Vec::new(), &self.relays);
-            tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
+            if service.is_gone(self.settings.timeouts.hold) {
+                tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
+            } else {
+                services.insert(name.clone(), service.clone());
+            }
         }
         let names = services.keys().map(|name| (name.to_ascii_lowercase(), name.clone()));
         *self.capitalized.write().unwrap_or_else(PoisonError::into_inner) =
@@ -348,6 +363,7 @@ impl Catalog {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             self.end_grace_period();
+            self.end_holds();
             // The watch reports errors.
             if client.get(SERVICES).await.is_ok() {
                 self.record_contact();

@@ -53,7 +53,7 @@ pub(crate) async fn exchange(
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
             let destination =
-                Destination { catalog, client, service: &service, prefix, interim_to };
+                Destination { catalog, client, service: &service, prefix, interim_to, is_probe };
             let caller = catalog.callers.identify(&client.caller).await;
             let mut record = catalog.requests.record(&service.unassigned, caller, &route);
             if is_probe {
@@ -142,6 +142,7 @@ struct Destination<'a> {
     service: &'a Arc<Service>,
     prefix: usize,
     interim_to: Option<&'a Connection>,
+    is_probe: bool,
 }
 
 impl Destination<'_> {
@@ -153,7 +154,7 @@ impl Destination<'_> {
         trace: &mut RequestTrace,
         record: &mut RequestRecord<'_>,
     ) -> Result<(Response, ResponseBody), ProxyError> {
-        let &Destination { catalog, client, service, prefix, interim_to } = self;
+        let &Destination { catalog, client, service, prefix, interim_to, is_probe } = self;
         if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
             return Err(ProxyError::redirect(pick));
         }
@@ -176,6 +177,8 @@ impl Destination<'_> {
         }
         let _in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
         let mut dispatcher = Dispatcher::new(catalog, service, key, &mut trace.attempts);
+        // A probe must notice a restart that hangs as soon as any other outage.
+        dispatcher.may_hold = !is_probe;
         let (mut response, body, pick) = dispatcher.run(request, body, interim_to, record).await?;
         headers::rewrite_response(&mut response);
         if let Some(prefix) = request.fields.text(Name::ForwardedPrefix) {
@@ -184,7 +187,12 @@ impl Destination<'_> {
         }
         let response_body = match body {
             UpstreamBody::Http1(instance) if response.status == StatusCode::SWITCHING_PROTOCOLS => {
-                let guards = TunnelGuards { pick, _in_flight, changes: catalog.subscribe() };
+                let guards = TunnelGuards {
+                    pick,
+                    _in_flight,
+                    changes: catalog.subscribe(),
+                    is_upgrade: true,
+                };
                 let idle = catalog.settings.timeouts.tunnel;
                 ResponseBody::Upgraded(Box::new(UpgradedConnection { instance, idle, guards }))
             }

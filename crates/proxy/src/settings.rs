@@ -111,6 +111,8 @@ pub struct Timeouts {
     pub tunnel: Duration,
     /// For an instance to become available when there is none.
     pub wait: Duration,
+    /// The same during a planned restart.
+    pub hold: Duration,
     /// For in-flight requests during shutdown.
     pub drain: Duration,
 }
@@ -124,6 +126,7 @@ impl Default for Timeouts {
             idle: Duration::from_secs(60),
             tunnel: Duration::from_secs(3_600),
             wait: Duration::from_secs(1),
+            hold: Duration::from_secs(60),
             drain: Duration::from_secs(30),
         }
     }

@@ -53,7 +53,12 @@ pub(crate) async fn tunnel_to(
     let mut attempts = Vec::new();
     let (instance, pick) =
         Dispatcher::new(catalog, service, key, &mut attempts).connect(routed).await?;
-    let guards = TunnelGuards { pick, _in_flight: in_flight, changes: catalog.subscribe() };
+    let guards = TunnelGuards {
+        pick,
+        _in_flight: in_flight,
+        changes: catalog.subscribe(),
+        is_upgrade: false,
+    };
     let directions = Default::default();
     tunnel(stream, instance, directions, client, catalog.settings.timeouts.tunnel, guards).await;
     Ok(())
@@ -84,6 +89,8 @@ pub(crate) struct TunnelGuards {
     pub _in_flight: InFlight,
     /// Notifies of table changes.
     pub changes: watch::Receiver<u64>,
+    /// Whether it began as an HTTP request.
+    pub is_upgrade: bool,
 }
 
 /// Copies data until both sides finish, one fails, the idle timeout expires, or the instance is no
@@ -112,6 +119,8 @@ async fn tunnel(
             let instance = &guards.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "closing an idle tunnel");
         }
+        // A WebSocket would make the drain last its full time, for which all new requests wait.
+        () = guards.pick.until_replaced(guards.changes.clone()), if guards.is_upgrade => {}
         () = guards.pick.until_deposed(guards.changes) => {
             let instance = &guards.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "closing a tunnel: its instance is no longer active");

@@ -91,6 +91,9 @@ pub struct ProxyArgs {
     /// How long a request waits when no instance is active, such as during a failover
     #[arg(long, default_value_t = 1_000, value_name = "MS")]
     wait: u32,
+    /// How long a request waits while a service's only instance is updated, restarted or moved
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    hold: u32,
     /// TLS certificate to present to clients (PEM); enables TLS and is reloaded when it changes
     #[arg(long, requires = "tls_key", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
@@ -201,7 +204,11 @@ fn settings(args: &ProxyArgs) -> CliResult<Settings> {
             slow_start_ms: u64::from(args.slow_start) * 1_000,
         },
         hash_by: args.hash_by.clone(),
-        timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
+        timeouts: Timeouts {
+            wait: Duration::from_millis(args.wait.into()),
+            hold: Duration::from_secs(args.hold.into()),
+            ..Timeouts::default()
+        },
         tls: tls_options.map(Tls::open).transpose()?,
         proxy_protocol: args.proxy_protocol,
         trusted_proxies,

@@ -89,7 +89,7 @@ impl TaskRunner {
                 }
                 () = health.wait_until_hung(job, &self.shared.session), if instance.is_some() => {
                     hung = Some(RunEnd::Unhealthy { error: health.error.clone() });
-                    draining = deregister(instance.take(), SHUTDOWN_DRAIN_TIMEOUT);
+                    draining = deregister(instance.take(), SHUTDOWN_DRAIN_TIMEOUT, false);
                 }
                 () = await_pending(&mut draining) => {
                     draining = None;
@@ -102,7 +102,7 @@ impl TaskRunner {
                         is_granted = !commands.is_closed();
                         shutting_down |= command == TaskCommand::Shutdown;
                         gate = None;
-                        begin_stop(&mut shim, instance.take(), &mut draining, &command).await;
+                        begin_stop(&mut shim, instance.take(), &mut draining, &command, job).await;
                         if let (TaskCommand::Stop(reason), false) = (command, *stop_reason == Some(StopReason::Stopped)) {
                             *stop_reason = Some(reason);
                         }
@@ -244,8 +244,12 @@ fn resolve_command(
 type PendingFuture<'a> = Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
 
 /// Starts to drain and deregister an instance.
-fn deregister<'a>(instance: Option<Registration>, timeout: Duration) -> PendingFuture<'a> {
-    Some(Box::pin(instance?.deregister(timeout)))
+fn deregister<'a>(
+    instance: Option<Registration>,
+    timeout: Duration,
+    has_successor: bool,
+) -> PendingFuture<'a> {
+    Some(Box::pin(instance?.deregister(timeout, has_successor)))
 }
 
 /// Drains a registered instance, or else signals the task.
@@ -254,6 +258,7 @@ async fn begin_stop(
     instance: Option<Registration>,
     draining: &mut PendingFuture<'_>,
     command: &TaskCommand,
+    job: &Job,
 ) {
     let shutting_down = *command == TaskCommand::Shutdown;
     if instance.is_some() {
@@ -263,7 +268,9 @@ async fn begin_stop(
             TaskCommand::Stop(_) => DRAIN_TIMEOUT,
             _ => SHUTDOWN_DRAIN_TIMEOUT,
         };
-        *draining = deregister(instance, timeout);
+        let has_successor =
+            matches!(command, TaskCommand::Stop(reason) if reason.has_successor(job));
+        *draining = deregister(instance, timeout, has_successor);
     } else if draining.is_none() || shutting_down {
         *draining = None;
         shim.send(&ShimCommand::Stop).await;

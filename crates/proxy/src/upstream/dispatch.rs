@@ -7,6 +7,7 @@ use crate::fields::Name;
 use crate::http1::server::Connection;
 use crate::message::{Request, Response};
 use crate::request_series::RequestRecord;
+use crate::settings::Timeouts;
 use crate::trace::Attempt;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::service::{PickedInstance, SLOW_RESPONSE, Service, micros};
@@ -21,6 +22,8 @@ use tokio::time::timeout_at;
 
 /// Maximum instances tried per request.
 const ATTEMPTS_MAX: usize = 4;
+/// Maximum requests of a service that wait for a planned restart.
+const HELD_MAX: i64 = 4_096;
 
 /// The instance selection and retry state of one request.
 pub(crate) struct Dispatcher<'a> {
@@ -31,6 +34,8 @@ pub(crate) struct Dispatcher<'a> {
     failures: usize,
     last_failure: Option<AttemptFailure>,
     attempts: &'a mut Vec<Attempt>,
+    /// Whether the request waits for a planned restart.
+    pub may_hold: bool,
 }
 
 /// The outcome of one attempt.
@@ -64,6 +69,7 @@ impl<'a> Dispatcher<'a> {
             failures: 0,
             last_failure: None,
             attempts,
+            may_hold: true,
         }
     }
 
@@ -173,23 +179,27 @@ impl<'a> Dispatcher<'a> {
         ProxyError::failed(&self.service.name, self.failures, failure)
     }
 
-    /// Picks an untried instance. If there is none, waits briefly for one to become active.
+    /// Picks an untried instance. If there is none, waits briefly for one to become active, or
+    /// longer during a planned restart.
     async fn pick_instance(&mut self) -> Result<PickedInstance, ProxyError> {
-        let wait = self.catalog.settings.timeouts.wait;
+        let Timeouts { wait, hold, .. } = self.catalog.settings.timeouts;
         let mut waiting = None;
         loop {
             let refusal = match self.service.pick(self.key, &self.tried) {
                 Ok(pick) => return Ok(pick),
                 Err(refusal) => refusal,
             };
-            let Some((changes, until, _)) = &mut waiting else {
+            let Some((changes, since, _)) = &mut waiting else {
                 // Pick again after subscribing, in case the table just changed.
-                let until = tokio::time::Instant::now() + wait;
+                let since = tokio::time::Instant::now();
+                self.may_hold &= self.service.counters.waiting.get() < HELD_MAX;
                 waiting =
-                    Some((self.catalog.subscribe(), until, self.service.counters.waiting.track()));
+                    Some((self.catalog.subscribe(), since, self.service.counters.waiting.track()));
                 continue;
             };
-            if timeout_at(*until, changes.changed()).await.is_err() {
+            let left = if self.may_hold { self.service.hold_left(hold) } else { Duration::ZERO };
+            let wait = (since.elapsed() + left).min(hold).max(wait);
+            if timeout_at(*since + wait, changes.changed()).await.is_err() {
                 return Err(match (&self.last_failure, refusal) {
                     (Some(failure), _) => self.give_up(failure),
                     (None, PickError::Full(limit)) => {

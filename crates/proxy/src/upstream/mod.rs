@@ -2,6 +2,7 @@
 
 pub(crate) mod connection;
 pub(crate) mod dispatch;
+mod hold;
 pub(crate) mod pool;
 pub(crate) mod relay;
 pub(crate) mod service;

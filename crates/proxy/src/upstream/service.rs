@@ -3,8 +3,9 @@
 use crate::error::{AttemptFailure, FailureKind};
 use crate::metrics::ServiceCounters;
 use crate::request_series::{RequestCounters, RequestSeries};
-use crate::settings::Clock;
+use crate::settings::{Clock, to_millis};
 use crate::traffic::{Traffic, round_latency};
+use crate::upstream::hold::Hold;
 use crate::upstream::pool::{InstancePool, host_port};
 use crate::upstream::relay::RelayAccess;
 use std::collections::{BTreeMap, VecDeque};
@@ -50,6 +51,7 @@ struct State {
     named_targets: Vec<(String, Option<u64>, Arc<InstancePool>)>,
     /// Instances as listed in the registry.
     instances: Vec<Instance>,
+    hold: Hold,
     events: VecDeque<(Instant, BalancerEvent)>,
     /// See [`Traffic::latencies`].
     latencies: BTreeMap<u64, u64>,
@@ -84,6 +86,7 @@ impl Service {
             targets: BTreeMap::new(),
             named_targets: Vec::new(),
             instances: Vec::new(),
+            hold: Hold::None,
             events: VecDeque::new(),
             latencies: BTreeMap::new(),
         };
@@ -169,8 +172,19 @@ impl Service {
                 (e.id, target)
             });
             state.targets = targets.collect();
+            state.hold = state.hold.next(&instances, now);
             state.instances = instances;
         });
+    }
+
+    /// Returns how much longer requests wait for a planned restart, which may take up to `limit`.
+    pub fn hold_left(&self, limit: Duration) -> Duration {
+        Duration::from_millis(self.lock().hold.left_ms(to_millis(limit), self.clock.now()))
+    }
+
+    /// Returns whether it has no instance, and awaits none.
+    pub fn is_gone(&self, hold: Duration) -> bool {
+        self.hold_left(hold).is_zero() && self.lock().instances.is_empty()
     }
 
     /// Admits a request.
@@ -267,7 +281,10 @@ impl Service {
             reason if reason.is_empty() => "ejected after consecutive failures".into(),
             reason => reason,
         };
-        state.instances.iter().map(|i| format!("{}: {}", i.instance, reason(i))).collect()
+        let reasons = state.instances.iter().map(|i| format!("{}: {}", i.instance, reason(i)));
+        reasons
+            .chain((state.hold != Hold::None).then(|| "its restart has not finished".into()))
+            .collect()
     }
 }
 
@@ -365,6 +382,15 @@ impl PickedInstance {
         while !self.service.lock().balancer.is_deposed(self.id) {
             if changes.changed().await.is_err() {
                 // The table will never change again.
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Waits until requests are held for the successor of the service's last instance.
+    pub async fn until_replaced(&self, mut changes: watch::Receiver<u64>) {
+        while self.service.lock().hold != Hold::Draining {
+            if changes.changed().await.is_err() {
                 std::future::pending().await
             }
         }

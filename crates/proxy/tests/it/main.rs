@@ -11,6 +11,7 @@ mod observability;
 mod passthrough;
 mod public;
 mod relays;
+mod restarts;
 mod trusted_proxies;
 mod tunnels;
 

@@ -8,5 +8,6 @@ pub(crate) mod custom_metric;
 pub mod network;
 mod primary;
 pub(crate) mod release;
+mod replacement;
 pub mod rollout;
 pub(crate) mod versions;
