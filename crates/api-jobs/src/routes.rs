@@ -1,17 +1,19 @@
 //! Routes, for callers who are limited to applications. Others write the route keys themselves.
 
 use crate::access::Permissions;
-use crate::service::{JobApi, job_error};
+use crate::replica::Replica;
+use crate::service::{JobApi, job_error, parse};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
-use synod_jobs::model::releases::Cluster;
+use synod_jobs::model::releases::{Cluster, Deployment, Plan};
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
-use synod_proxy::{ROUTES, RouteTarget, route_key};
+use synod_proxy::{ROUTES, RouteTarget, check_restrictions, route_key};
 
 pub(crate) fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
@@ -33,6 +35,32 @@ fn check_target(
         "the host name {host:?}, the service it routes to now and the new service must all belong \
          to the user's application; see `synod role grant-application --host`"
     )))
+}
+
+/// Checks that a deployment's routes, and those that stay beside them, keep each other's restrictions.
+pub(crate) fn check_deployment(
+    replica: &Replica,
+    deployment: &Deployment,
+    plan: &Plan,
+) -> Result<(), JobError> {
+    let mut routes = BTreeMap::<String, RouteTarget>::new();
+    for (key, entry) in replica.reader()(ROUTES.into(), prefix_range(ROUTES.as_bytes()).end, 0)? {
+        let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+        if !plan.deletions.contains(&format!("route {name}")) {
+            routes.extend(serde_json::from_slice(&entry.value).ok().map(|target| (name, target)));
+        }
+    }
+    for (name, route) in &deployment.routes {
+        routes.insert(
+            name.clone(),
+            parse(json!({ "service": route.service, "options": route.options }))?,
+        );
+    }
+    let services = BTreeSet::from_iter(deployment.routes.values().map(|route| &route.service));
+    services
+        .into_iter()
+        .try_for_each(|service| check_restrictions(&routes, service))
+        .map_err(JobError::Invalid)
 }
 
 impl JobApi {

@@ -2,7 +2,7 @@
 
 mod options;
 
-pub use options::RouteOptions;
+pub use options::{RouteOptions, check_restrictions};
 use serde::{Deserialize, Serialize};
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;

@@ -3,6 +3,8 @@
 use crate::findings::Section;
 use crate::syntax::{count, duration_ms, port_range, scalar};
 use crate::{Findings, Service};
+use serde_json::Value;
+use synod_jobs::model::releases::RouteOptions;
 use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, PrimaryCheck, ScalingPolicy, Schedule};
 
 /// The name of the port that the balancer serves, if the file does not publish it.
@@ -37,6 +39,7 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     apply_replication(service, &mut section, findings);
     let port = section.parse("port", findings, port_number);
     service.routing.served_port = port;
+    service.routing.options = route_options(&mut section, findings);
     for value in section.list("every_machine") {
         let range = scalar(&value).and_then(|text| port_range(&text));
         service
@@ -55,7 +58,27 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     section.finish(&[], findings);
 }
 
-fn port_number(value: &serde_json::Value) -> Result<u16, String> {
+/// Reads the options of a service's routes. The cluster checks their values.
+fn route_options(section: &mut Section, findings: &mut Findings) -> RouteOptions {
+    // A restriction that has lost its entries must not open the service.
+    let list = |value: &Value| -> Result<Vec<String>, String> {
+        match value {
+            Value::Array(items) if items.is_empty() => Err("expected at least one entry".into()),
+            Value::Array(items) => items.iter().map(scalar).collect(),
+            single => Ok(vec![scalar(single)?]),
+        }
+    };
+    let options = [
+        ("timeout_ms", section.parse("timeout", findings, duration_ms).map(Value::from)),
+        ("redirect_to", section.parse("redirect_to", findings, scalar).map(Value::from)),
+        ("rate_limit", section.parse("rate_limit", findings, scalar).map(Value::from)),
+        ("allow", section.parse("allow", findings, list).map(Value::from)),
+        ("basic_auth", section.parse("basic_auth", findings, list).map(Value::from)),
+    ];
+    options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+}
+
+fn port_number(value: &Value) -> Result<u16, String> {
     Ok(*port_range(&scalar(value)?)?.start())
 }
 

@@ -18,6 +18,7 @@ pub(crate) struct Routing {
     /// The container's port for HTTP requests, if the file names it.
     pub served_port: Option<u16>,
     pub every_machine: Vec<RangeInclusive<u16>>,
+    pub options: RouteOptions,
     /// Whether it has the route `*` because it publishes port 80 and names no host.
     is_default: bool,
 }
@@ -34,7 +35,12 @@ impl Service {
 
     /// Returns the target of one of its routes.
     pub(crate) fn route(&self, name: &str) -> Route {
-        let mut options = RouteOptions::new();
+        let mut options = self.routing.options.clone();
+        // Beside a web site, a port such as that of ssh takes the options that fit it. For any other route,
+        // the cluster refuses those that do not.
+        if name.starts_with(TCP_ROUTE) && self.http_routes().next().is_some() {
+            options.retain(|name, _| name == "allow" || name == "timeout_ms");
+        }
         if !is_http(name) {
             options.insert("passthrough".into(), true.into());
         } else if self.routing.is_default {
@@ -83,6 +89,38 @@ impl Service {
                 ));
             }
             self.routes.push(format!("{TCP_ROUTE}{number}"));
+        }
+    }
+
+    /// Refuses options that no route would carry, or that a published port would bypass.
+    fn check_route_options(&self, findings: &mut Findings) {
+        let (options, path) = (&self.routing.options, format!("{}.x-synod", self.path()));
+        if !options.is_empty() && self.routes.is_empty() {
+            return findings.refuse(&path, "the options of a route need `hosts`");
+        }
+        let is_restricted = options.contains_key("allow") || options.contains_key("basic_auth");
+        let Some(isolation) = self.job.isolation.as_ref().filter(|_| is_restricted) else { return };
+        let (ports, target_of) =
+            (&self.job.extras.ports, |port: &Port| isolation.published.get(&port.name));
+        let served =
+            ports.first().and_then(target_of).filter(|_| self.http_routes().next().is_some());
+        for port in ports.iter().filter(|port| {
+            self.job.balancer_port() != Some(*port) || port.routed_number().is_some()
+        }) {
+            let is_open = match port.routed_number() {
+                Some(HTTP | HTTPS) => false,
+                Some(_) => options.contains_key("basic_auth"),
+                None => !isolation.addresses.get(&port.name).is_some_and(|one| one.is_loopback()),
+            };
+            match target_of(port).filter(|_| is_open) {
+                Some(target) if Some(target) == served => findings.refuse(&path, format!(
+                    "publishing the container's port {target} would bypass `allow` and `basic_auth`: remove it from `ports`, and set `x-synod.port: {target}`"
+                )),
+                Some(target) => findings.ignore(&path, format!(
+                    "the container's port {target} is published without the restrictions of its HTTP routes"
+                )),
+                None => {}
+            }
         }
     }
 
@@ -153,6 +191,7 @@ impl Project {
             if https {
                 service.route_https(&mut self.findings);
             }
+            service.check_route_options(&mut self.findings);
         }
     }
 }

@@ -3,6 +3,7 @@
 use crate::acme::Certificates;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
+use crate::gate::Gate;
 use crate::listen::Audience;
 use crate::metrics::FrontendCounters;
 use crate::request_series::RequestSeries;
@@ -52,6 +53,7 @@ pub(crate) struct Resolved {
     pub prefix: usize,
     /// The pattern of the route that selected it, or an empty string.
     pub route: String,
+    pub gate: Option<Arc<Gate>>,
 }
 
 /// The services that a proxy sends requests to.
@@ -87,6 +89,7 @@ pub struct Catalog {
     pub(crate) loop_token: String,
     /// The request ID of this proxy's probes.
     pub(crate) probe_id: String,
+    probe_key: RandomState,
 }
 
 /// Times of contact with the cluster.
@@ -114,6 +117,7 @@ impl Catalog {
         Arc::new(Catalog {
             loop_token,
             probe_id: format!("probe-{:016x}", RandomState::new().hash_one(first_index())),
+            probe_key: RandomState::new(),
             contact: Mutex::new(Contact { last: Instant::now(), reconnected: None }),
             latest: Mutex::default(),
             hosts: HostCache::default(),
@@ -184,7 +188,8 @@ impl Catalog {
     }
 
     fn set_route_entries<'a>(&self, entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>) {
-        let (rules, bad) = RouteTable::parse(entries);
+        let (mut rules, bad) = RouteTable::parse(entries);
+        rules.keep_gates(&self.rules());
         for route in bad {
             tracing::warn!(
                 target: "synod::proxy",
@@ -195,6 +200,12 @@ impl Catalog {
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
         self.has_rules.store(true, Ordering::Release);
         self.routes_changed.send_replace(());
+    }
+
+    /// Returns the `Proxy-Authorization` with which this proxy's probes pass a host's gates. Unlike their
+    /// request ID, it is not forwarded.
+    pub(crate) fn probe_token(&self, host: &str) -> String {
+        format!("probe {:016x}", self.probe_key.hash_one(host))
     }
 
     /// Returns the ports of the TCP routes.
@@ -450,7 +461,9 @@ impl Catalog {
     ) -> Result<Resolved, ProxyError> {
         let name = &rule.target.service;
         match self.services().get(name).cloned() {
-            Some(service) => Ok(Resolved { service, prefix, route: pattern }),
+            Some(service) => {
+                Ok(Resolved { service, prefix, route: pattern, gate: rule.gate.clone() })
+            }
             None if name.is_empty() => Err(ProxyError::invalid_route(&pattern)),
             None => Err(match self.state() {
                 RegistryState::Unknown(reason) => ProxyError::no_table(&reason),
@@ -474,7 +487,9 @@ impl Catalog {
         };
         let service_name = match found {
             Ok(RouteMatch { service, prefix }) => match services.get(&service).cloned() {
-                Some(service) => return Ok(Resolved { service, prefix, route: String::new() }),
+                Some(service) => {
+                    return Ok(Resolved { service, prefix, route: String::new(), gate: None });
+                }
                 None => Some(service),
             },
             Err(requested) => requested,

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) struct ClientConnection {
     /// Client address, as forwarded to instances.
     pub name: String,
+    pub address: IpAddr,
     /// The same address, if it is that of a trusted proxy.
     pub trusted_proxy: Option<IpAddr>,
     pub caller: CallerSlot,
@@ -37,6 +38,8 @@ pub(crate) struct ClientConnection {
     last_activity: AtomicU64,
     /// Start time of the request head being read, or 0.
     head_started: AtomicU64,
+    /// The longest timeout, in ms, of the routes that it has used.
+    route_timeout: AtomicU64,
     /// Whether to close once no request is in flight.
     closing: AtomicBool,
 }
@@ -52,6 +55,7 @@ impl ClientConnection {
     ) -> Arc<ClientConnection> {
         Arc::new(ClientConnection {
             name: address.to_canonical().to_string(),
+            address: address.to_canonical(),
             trusted_proxy: is_trusted.then_some(address),
             scheme: if secure { "https" } else { "http" },
             clock,
@@ -62,6 +66,7 @@ impl ClientConnection {
             waiting: AtomicU32::new(0),
             last_activity: AtomicU64::new(clock.now().0),
             head_started: AtomicU64::new(0),
+            route_timeout: AtomicU64::new(0),
             closing: AtomicBool::new(false),
         })
     }
@@ -75,10 +80,22 @@ impl ClientConnection {
         self.closing.load(Relaxed)
     }
 
+    /// Lets the connection's responses and tunnels pause for this long.
+    pub fn allow_pauses(&self, timeout: Option<Duration>) {
+        self.route_timeout.fetch_max(timeout.map_or(0, to_millis), Relaxed);
+    }
+
+    fn patience(&self, default: Duration) -> Duration {
+        default.max(Duration::from_millis(self.route_timeout.load(Relaxed)))
+    }
+
     /// Returns the time until the connection times out, or `None` if it has.
     pub fn time_left(&self, timeouts: &Timeouts) -> Option<Duration> {
         let (since, limit) = match self.head_started.load(Relaxed) {
             _ if self.waiting.load(Relaxed) > 0 => return Some(timeouts.idle),
+            0 if self.in_flight.load(Relaxed) > 0 => {
+                (self.last_activity.load(Relaxed), self.patience(timeouts.idle))
+            }
             0 => (self.last_activity.load(Relaxed), timeouts.idle),
             begun => (begun, timeouts.head),
         };
@@ -91,11 +108,11 @@ impl ClientConnection {
         synod_base::hash64(&[self.name.as_bytes()])
     }
 
-    /// Waits until the connection has been idle for `limit`.
+    /// Waits until the connection has been idle for `limit`, and for its route's timeout.
     pub async fn wait_until_idle(&self, limit: Duration) {
         loop {
             let idle_ms = self.clock.now().since(Tick(self.last_activity.load(Relaxed)));
-            match to_millis(limit).saturating_sub(idle_ms) {
+            match to_millis(self.patience(limit)).saturating_sub(idle_ms) {
                 0 => return,
                 left => tokio::time::sleep(Duration::from_millis(left)).await,
             }

@@ -8,6 +8,7 @@ use crate::message::Response;
 use bytes::Bytes;
 use http::StatusCode;
 use std::fmt::Write;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// The reason a request got no response from an instance.
@@ -19,8 +20,8 @@ pub(crate) struct ProxyError {
     message: String,
     /// Whether to close the client's connection.
     close: bool,
-    /// Redirect location.
-    location: Option<String>,
+    /// The header that the status calls for.
+    header: Option<(Name, String)>,
     /// The requested service's name, if the request failed because the service is not registered.
     pub unregistered: Option<Box<str>>,
 }
@@ -44,7 +45,7 @@ pub(crate) enum FailureKind {
 
 impl ProxyError {
     fn new(status: StatusCode, kind: &'static str, message: String) -> ProxyError {
-        ProxyError { status, kind, message, close: false, location: None, unregistered: None }
+        ProxyError { status, kind, message, close: false, header: None, unregistered: None }
     }
 
     /// The request is invalid or ambiguous.
@@ -79,7 +80,32 @@ impl ProxyError {
     pub fn redirect(location: String) -> ProxyError {
         let message = format!("redirecting to {location}");
         let error = ProxyError::new(StatusCode::TEMPORARY_REDIRECT, "", message);
-        ProxyError { location: Some(location), ..error }
+        ProxyError { header: Some((Name::Location, location)), ..error }
+    }
+
+    /// Redirects the client to `location` for good.
+    pub fn moved(location: String) -> ProxyError {
+        ProxyError { status: StatusCode::PERMANENT_REDIRECT, ..ProxyError::redirect(location) }
+    }
+
+    pub fn forbidden(client: IpAddr) -> ProxyError {
+        let message = format!("the route does not allow the address {client}");
+        ProxyError::new(StatusCode::FORBIDDEN, "http_request_denied", message)
+    }
+
+    pub fn unauthorized() -> ProxyError {
+        let message = "the route needs the name and the password of one of its users".into();
+        let error = ProxyError::new(StatusCode::UNAUTHORIZED, "http_request_denied", message);
+        let challenge = r#"Basic realm="restricted", charset="UTF-8""#.into();
+        ProxyError { header: Some((Name::WwwAuthenticate, challenge)), ..error }
+    }
+
+    /// The client should try again after `wait`.
+    pub fn too_many(reason: &str, wait: Duration) -> ProxyError {
+        let error =
+            ProxyError::new(StatusCode::TOO_MANY_REQUESTS, "http_request_denied", reason.into());
+        let seconds = wait.as_secs_f64().ceil().to_string();
+        ProxyError { header: Some((Name::RetryAfter, seconds)), ..error }
     }
 
     pub fn connect_not_allowed() -> ProxyError {
@@ -220,8 +246,8 @@ impl ProxyError {
         let mut response = Response::new(self.status);
         let fields = &mut response.fields;
         fields.add(Name::ContentType, "text/plain; charset=utf-8");
-        if let Some(location) = &self.location {
-            fields.add(Name::Location, location);
+        if let Some((name, value)) = &self.header {
+            fields.add(*name, value);
         }
         if !self.kind.is_empty() {
             fields.add(Name::ProxyStatus, format!("synod; error={}", self.kind));

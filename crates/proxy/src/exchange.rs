@@ -6,6 +6,7 @@ use crate::downstream::ClientConnection;
 use crate::error::ProxyError;
 use crate::fields::Name;
 use crate::forwarding::{self, Peer};
+use crate::gate::Gate;
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
@@ -48,12 +49,19 @@ pub(crate) async fn exchange(
     // The series describe what visitors experience.
     let is_probe = trace.id == catalog.probe_id;
     let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
-        Ok(Resolved { service, prefix, route }) => {
+        Ok(Resolved { service, prefix, route, gate }) => {
             service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
-            let destination =
-                Destination { catalog, client, service: &service, prefix, interim_to, is_probe };
+            let destination = Destination {
+                catalog,
+                client,
+                service: &service,
+                prefix,
+                interim_to,
+                is_probe,
+                gate: gate.as_deref(),
+            };
             let caller = catalog.callers.identify(&client.caller).await;
             let mut record = catalog.requests.record(&service.unassigned, caller, &route);
             if is_probe {
@@ -143,9 +151,26 @@ struct Destination<'a> {
     prefix: usize,
     interim_to: Option<&'a Connection>,
     is_probe: bool,
+    gate: Option<&'a Gate>,
 }
 
 impl Destination<'_> {
+    /// Applies the route's options, or fails with the response that the client gets instead.
+    async fn pass(&self, gate: &Gate, request: &Request) -> Result<(), ProxyError> {
+        let (Destination { catalog, client, .. }, fields) = (self, &request.fields);
+        gate.check_host(request, is_secure(client, request))?;
+        client.allow_pauses(gate.timeout);
+        // A probe that ended at the gate would hide an outage.
+        let token = || catalog.probe_token(fields.text(Name::Host).unwrap_or_default());
+        if self.is_probe && fields.text(Name::ProxyAuthorization) == Some(token().as_str()) {
+            return Ok(());
+        }
+        let origin = client
+            .trusted_proxy
+            .map(|peer| catalog.settings.trusted_proxies.client_of(peer, fields));
+        gate.admit(request, origin.unwrap_or(client.address)).await
+    }
+
     /// Sends the request to one of the service's instances.
     async fn forward(
         &self,
@@ -154,7 +179,11 @@ impl Destination<'_> {
         trace: &mut RequestTrace,
         record: &mut RequestRecord<'_>,
     ) -> Result<(Response, ResponseBody), ProxyError> {
-        let &Destination { catalog, client, service, prefix, interim_to, is_probe } = self;
+        let &Destination { catalog, client, service, prefix, interim_to, is_probe, gate } = self;
+        if let Some(gate) = gate {
+            // Boxed so that plain routes do not pay for this future.
+            Box::pin(self.pass(gate, request)).await?;
+        }
         if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
             return Err(ProxyError::redirect(pick));
         }
@@ -179,6 +208,9 @@ impl Destination<'_> {
         let mut dispatcher = Dispatcher::new(catalog, service, key, &mut trace.attempts);
         // A probe must notice a restart that hangs as soon as any other outage.
         dispatcher.may_hold = !is_probe;
+        if let Some(timeout) = gate.and_then(|gate| gate.timeout) {
+            dispatcher.first_byte = timeout;
+        }
         let (mut response, body, pick) = dispatcher.run(request, body, interim_to, record).await?;
         headers::rewrite_response(&mut response);
         if let Some(prefix) = request.fields.text(Name::ForwardedPrefix) {

@@ -63,9 +63,11 @@ names! {
     ProxyStatus b"proxy-status",
     RealIp b"x-real-ip",
     RequestId b"x-request-id",
+    RetryAfter b"retry-after",
     Te b"te",
     TransferEncoding b"transfer-encoding",
     Upgrade b"upgrade",
+    WwwAuthenticate b"www-authenticate",
 }
 
 /// A bit set of known header names.

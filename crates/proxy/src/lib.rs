@@ -24,6 +24,7 @@ mod error;
 mod exchange;
 mod fields;
 mod forwarding;
+mod gate;
 mod headers;
 mod http1;
 mod http2;
@@ -54,6 +55,8 @@ pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use passthrough::serve_ports;
 pub use probe::Prober;
-pub use route_table::{NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, route_key};
+pub use route_table::{
+    NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
+};
 pub use settings::{HashBy, Settings, Timeouts};
 pub use traffic::Traffic;

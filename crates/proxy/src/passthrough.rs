@@ -75,6 +75,12 @@ impl Passthrough {
             Passthrough::Tls(name) => (rules.find_tls(&name), TLS_PORT),
             Passthrough::Tcp(port) => (rules.find_tcp(port), port),
         };
+        if let Some(gate) = rule.and_then(|rule| rule.gate.as_ref()) {
+            if !gate.allows(stream.client.address) {
+                return;
+            }
+            stream.client.allow_pauses(gate.timeout);
+        }
         let service = rule.and_then(|rule| catalog.services().get(&rule.target.service).cloned());
         drop(rules);
         if let Some(service) = service

@@ -2,10 +2,12 @@
 //!
 //! Each route is a key, so all proxies of a cluster share it and changes drop no connections.
 
+use crate::gate::Gate;
 use crate::listen::Audience;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 pub use synod_api_records::routes::{
-    ANY_HOST, NO_PROBE, RouteKind, RouteOptions, RouteTarget, route_key,
+    ANY_HOST, NO_PROBE, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
 };
 
 pub use synod_kv_coordination::ROUTES;
@@ -15,6 +17,7 @@ pub(crate) struct Rule {
     pub target: RouteTarget,
     /// The revision of its last change.
     pub revision: i64,
+    pub gate: Option<Arc<Gate>>,
 }
 
 /// The route that a request matches.
@@ -55,9 +58,21 @@ impl RouteTable {
             }
             // An invalid route leads to no service, so that a broader one does not get its visitors.
             let target = parsed.unwrap_or_default();
-            table.rules.insert(pattern.to_owned(), Rule { target, revision });
+            let gate = Gate::new(&target.options).map(Arc::new);
+            table.rules.insert(pattern.to_owned(), Rule { target, revision, gate });
         }
         (table, bad)
+    }
+
+    /// Takes over the rates and verified passwords of the routes whose options are unchanged.
+    pub fn keep_gates(&mut self, earlier: &RouteTable) {
+        for (name, rule) in &mut self.rules {
+            if let Some(old) =
+                earlier.rules.get(name).filter(|old| old.target.options == rule.target.options)
+            {
+                rule.gate.clone_from(&old.gate);
+            }
+        }
     }
 
     /// Returns the valid routes.

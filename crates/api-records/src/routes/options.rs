@@ -2,9 +2,21 @@
 //!
 //! **Invariant**: a balancer that does not know one of them cannot read the route, and so does not serve it.
 
-use super::RouteKind;
+use super::{ANY_HOST, RouteKind, RouteTarget};
 use serde::{Deserialize, Serialize};
-use std::ops::Not;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::{Not, RangeInclusive};
+use std::time::Duration;
+
+const TIMEOUT_MS_MAX: u64 = 24 * 3_600_000;
+/// Maximum users, and maximum networks, of a route.
+const ENTRIES_MAX: usize = 100;
+/// Maximum bytes of a user's name or a host name.
+const NAME_MAX: usize = 253;
+/// The costs of bcrypt that a balancer spends on a password. The highest takes about a second.
+const COSTS: RangeInclusive<u8> = 4..=14;
+const RATE_MAX: u32 = 1_000_000;
 
 /// How a route differs from a plain one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -17,6 +29,76 @@ pub struct RouteOptions {
     /// internal listener ignores it.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_default: bool,
+    /// How long an instance may take to begin its response, or pause within it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+    /// The host to which the requests for any other host are redirected.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub redirect_to: Option<String>,
+    /// The addresses and CIDR blocks of the only clients.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allow: Vec<String>,
+    /// The only users, each as `NAME:HASH` with a hash of bcrypt.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub basic_auth: Vec<String>,
+    /// The requests that each client may make, such as `100/m`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<String>,
+}
+
+/// Returns the address and the prefix length of an address or a CIDR block.
+fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
+    let (address, length) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+    let address = address.parse::<IpAddr>().ok()?.to_canonical();
+    let bits = if address.is_ipv4() { 32 } else { 128 };
+    Some((address, length.map_or(Ok(bits), str::parse).ok().filter(|length| *length <= bits)?))
+}
+
+fn is_user(entry: &str) -> bool {
+    let Some((name, hash)) = entry.split_once(':') else { return false };
+    let ["", "2a" | "2b" | "2y", cost, digest] = Vec::from_iter(hash.split('$'))[..] else {
+        return false;
+    };
+    (1..=NAME_MAX).contains(&name.len())
+        && !name.contains(char::is_control)
+        && cost.len() == 2
+        && cost.parse::<u8>().is_ok_and(|cost| COSTS.contains(&cost))
+        && digest.len() == 53
+        && digest.chars().all(|c| c.is_ascii_alphanumeric() || "./".contains(c))
+}
+
+fn is_host(text: &str) -> bool {
+    (1..=NAME_MAX).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+}
+
+/// Checks that no route of the same host, or of any host, leads around the users or addresses of one of a
+/// service's routes. A server may take `//admin` or `/open/../admin` for `/admin`, and an older balancer
+/// would fall back to a broader route.
+pub fn check_restrictions(
+    routes: &BTreeMap<String, RouteTarget>,
+    service: &str,
+) -> Result<(), String> {
+    let own = Vec::from_iter(
+        routes.iter().filter(|(_, to)| to.service == service && !to.options.passthrough),
+    );
+    let overlaps = |open: &str, restricted: &str| {
+        open.starts_with(ANY_HOST) || open.split('/').next() == restricted.split('/').next()
+    };
+    for (restricted, RouteTarget { options, .. }) in &own {
+        let is_laxer = |other: &RouteOptions| {
+            !options.allow.is_empty() && other.allow != options.allow
+                || !options.basic_auth.is_empty() && other.basic_auth != options.basic_auth
+        };
+        if let Some((open, _)) =
+            own.iter().find(|(open, to)| is_laxer(&to.options) && overlaps(open, restricted))
+        {
+            return Err(format!(
+                "the route {open} would reach {service} without the users or addresses that {restricted} requires: give both the same, or remove one of them"
+            ));
+        }
+    }
+    Ok(())
 }
 
 impl RouteOptions {
@@ -31,14 +113,62 @@ impl RouteOptions {
                 "route {route}: expected HOST/PATH for requests, and tls:HOST or tcp:PORT for connections"
             ));
         }
-        Ok(())
+        let needs_http =
+            self.redirect_to.is_some() || self.rate_limit.is_some() || !self.basic_auth.is_empty();
+        let problem: String = if self.passthrough && needs_http {
+            "it passes connections through, so only a timeout and allowed addresses apply".into()
+        } else if self.timeout_ms.is_some_and(|ms| !(1..=TIMEOUT_MS_MAX).contains(&ms)) {
+            "the timeout must be above 0, and at most 24h".into()
+        } else if self.allow.len().max(self.basic_auth.len()) > ENTRIES_MAX {
+            format!("it can have at most {ENTRIES_MAX} users and {ENTRIES_MAX} allowed networks")
+        } else if let Some(bad) = self.allow.iter().find(|one| parse_network(one).is_none()) {
+            format!("{bad:?}: expected an IP address, or a CIDR block such as 10.0.0.0/8")
+        } else if !self.basic_auth.iter().all(|entry| is_user(entry)) {
+            // The entry may be a password.
+            format!(
+                "expected each user as `htpasswd -nB NAME` prints it, with a cost of at most {}. In a Compose file, write each $ as $$",
+                COSTS.end()
+            )
+        } else if self.rate_limit.is_some() && self.rate().is_none() {
+            "expected a rate limit such as 10/s, 100/m or 1000/h".into()
+        } else if self.redirect_to.as_deref().is_some_and(|host| !is_host(host)) {
+            "expected a host name to redirect to, without a scheme, a port or a path".into()
+        } else {
+            return Ok(());
+        };
+        Err(format!("route {route}: {problem}"))
     }
 
-    /// Describes each option that is set.
+    /// Returns the allowed networks, each as an address and a prefix length.
+    pub fn networks(&self) -> impl Iterator<Item = (IpAddr, u8)> {
+        self.allow.iter().filter_map(|text| parse_network(text))
+    }
+
+    /// Returns each user's name and hash.
+    pub fn users(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.basic_auth.iter().filter_map(|entry| entry.split_once(':'))
+    }
+
+    /// Returns the requests that a client may make, and their period.
+    pub fn rate(&self) -> Option<(u32, Duration)> {
+        let (count, unit) = self.rate_limit.as_ref()?.split_once('/')?;
+        let (_, seconds) =
+            [("s", 1), ("m", 60), ("h", 3_600)].into_iter().find(|one| one.0 == unit)?;
+        let count = count.parse::<u32>().ok().filter(|count| (1..=RATE_MAX).contains(count))?;
+        Some((count, Duration::from_secs(seconds)))
+    }
+
+    /// Describes each option that is set, without the hashes.
     pub fn describe(&self) -> Vec<String> {
+        let users = Vec::from_iter(self.users().map(|(name, _)| name));
         let notes = [
             self.passthrough.then(|| "connections are passed through".to_owned()),
             self.is_default.then(|| "the default application".to_owned()),
+            self.timeout_ms.map(|ms| format!("timeout: {:?}", Duration::from_millis(ms))),
+            self.redirect_to.as_ref().map(|host| format!("redirects to {host}")),
+            (!self.allow.is_empty()).then(|| format!("only from {}", self.allow.join(" "))),
+            (!users.is_empty()).then(|| format!("only for {}", users.join(" "))),
+            self.rate_limit.as_ref().map(|rate| format!("rate limit: {rate}")),
         ];
         notes.into_iter().flatten().collect()
     }

@@ -1,19 +1,20 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
 pub(crate) mod certificates;
+mod options;
 
 use super::ConnectArgs;
 use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::routes::{
-    NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, certificate_key, route_key,
+    NO_PROBE, ROUTES, RouteTarget, certificate_key, check_restrictions, route_key,
 };
 use synod_client::{Client, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
-use synod_jobs::JobClient;
+use synod_jobs::{JobClient, JobError};
 use synod_supervisor::note;
 
 /// Arguments of `synod route`.
@@ -47,6 +48,8 @@ enum RouteCommand {
         /// --https-listen`; `none` deletes it [default: no change]
         #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
         certificate: Option<String>,
+        #[command(flatten)]
+        options: Box<options::OptionArgs>,
     },
     /// List the hosts that have or await a certificate
     Certificates,
@@ -105,12 +108,12 @@ impl RouteCommand {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
-            RouteCommand::Set { place: route, service, strip, probe, certificate } => {
+            RouteCommand::Set { place: route, service, strip, probe, certificate, options } => {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                let passthrough = RouteKind::of(route) != RouteKind::Http;
-                let options = RouteOptions { passthrough, ..RouteOptions::default() };
+                let stored = current(client, route).await?;
+                let options = options.apply(route, stored.unwrap_or_default().options);
                 if probe.is_some() || !options.is_empty() {
                     check_balancers(client, options.is_empty()).await?;
                 }
@@ -169,6 +172,9 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 async fn set(client: &Client, route: &str, target: RouteTarget) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
     target.validate(route)?;
+    let mut routes = visible_routes(client).await?;
+    routes.insert(route_key(route)?.split_off(ROUTES.len()), target.clone());
+    check_restrictions(&routes, &target.service)?;
     let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
     match client.put(&route_key(route)?, value, 0).await {
         Ok(()) => Ok(()),
@@ -199,17 +205,47 @@ async fn retry_through_job_api(
 
 /// Returns the key and the value of each route that the user may see.
 async fn list(client: &Client) -> CliResult<Vec<(Bytes, Bytes)>> {
+    try_list(client).await?
+}
+
+/// Like [`list`], with a denial as the inner error.
+async fn try_list(client: &Client) -> CliResult<CliResult<Vec<(Bytes, Bytes)>>> {
     let error = match client.list(ROUTES).await {
         Err(error) if is_denied(&error) => error,
-        all => return all.map_err(|e| e.to_string()),
+        all => return all.map(Ok).map_err(|e| e.to_string()),
     };
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
-    let visible_routes = visible_routes.ok().flatten().ok_or_else(|| error.to_string())?;
+    let visible_routes = match visible_routes {
+        Ok(Some(routes)) => routes,
+        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.to_string())),
+        Err(other) => return Err(other.to_string()),
+    };
     let pair = |(route, target): (&String, &Value)| {
         (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
     };
-    Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect())
+    Ok(Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect()))
+}
+
+/// Returns the valid routes that the user may list. A user who may only write single routes has none.
+async fn visible_routes(client: &Client) -> CliResult<BTreeMap<String, RouteTarget>> {
+    let parse = |(key, value): (Bytes, Bytes)| {
+        let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+        Some((name, serde_json::from_slice(&value).ok()?))
+    };
+    Ok(try_list(client).await?.unwrap_or_default().into_iter().filter_map(parse).collect())
+}
+
+/// Returns a route's target, if it is valid and the user may see it.
+async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
+    let key = route_key(route)?;
+    match client.get(&key).await {
+        Ok(value) => Ok(value.and_then(|value| serde_json::from_slice(&value).ok())),
+        Err(error) if is_denied(&error) => {
+            Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]))
+        }
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Returns a route's value, if the user may see it.

@@ -2,6 +2,7 @@
 
 use super::{cluster, only_refusal, read_service};
 use crate::Project;
+use serde_json::json;
 use synod_jobs::Port;
 
 fn behind_balancers(settings: &str) -> Project {
@@ -62,9 +63,28 @@ fn route_that_cannot_work_is_refused() {
         ("ports: ['2222:22'], x-synod: { every_machine: [22] }", "22: expected a TCP port"),
         ("ports: ['127.0.0.1:25:25'], x-synod: { every_machine: [25] }", "on all addresses"),
         ("ports: ['80:80'], x-synod: { every_machine: [80] }", "by host name"),
+        ("x-synod: { timeout: 90s }", "need `hosts`"),
+        ("x-synod: { hosts: [a.test], allow: [] }", "at least one"),
+        ("ports: ['8080:80'], x-synod: { hosts: [a.test], allow: 10.0.0.1 }", "would bypass"),
+        (
+            "ports: ['80:80', '81:80'], x-synod: { every_machine: 81, basic_auth: x }",
+            "would bypass",
+        ),
         ("ports: ['443:443'], x-synod: { hosts: [a.test/api] }", "ends TLS itself"),
         ("ports: ['443:443'], x-synod: { hosts: [a.test], certificate: auto }", "ends TLS itself"),
     ] {
         assert!(only_refusal(&behind_balancers(settings)).contains(reason), "{settings}");
     }
+}
+
+#[test]
+fn each_route_gets_the_options_that_fit_it() {
+    let project = behind_balancers(
+        "ports: ['80:80', '2222:22'], x-synod: { every_machine: 2222, timeout: 2m, allow: '::1', basic_auth: ['a:$$2y'] }",
+    );
+    assert_eq!(summary(&project), "routed-80 routed-2222; tcp:2222 *");
+    let routes = project.deployment(&cluster([])).routes;
+    let web = json!({ "is_default": true, "timeout_ms": 120_000, "allow": ["::1"], "basic_auth": ["a:$2y"] });
+    let ssh = json!({ "passthrough": true, "timeout_ms": 120_000, "allow": ["::1"] });
+    assert_eq!(["*", "tcp:2222"].map(|name| json!(routes[name].options)), [web, ssh]);
 }

@@ -281,6 +281,7 @@ impl Prober {
                 .header(header::HOST, host)
                 .header(header::USER_AGENT, "synod-probe")
                 .header(header::ACCEPT, "*/*")
+                .header(header::PROXY_AUTHORIZATION, self.catalog.probe_token(host))
                 .header("x-request-id", &self.catalog.probe_id);
         if !cookies.is_empty() {
             let pairs =

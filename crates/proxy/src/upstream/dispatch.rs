@@ -36,6 +36,8 @@ pub(crate) struct Dispatcher<'a> {
     attempts: &'a mut Vec<Attempt>,
     /// Whether the request waits for a planned restart.
     pub may_hold: bool,
+    /// The time for an instance to start its response.
+    pub first_byte: Duration,
 }
 
 /// The outcome of one attempt.
@@ -70,6 +72,7 @@ impl<'a> Dispatcher<'a> {
             last_failure: None,
             attempts,
             may_hold: true,
+            first_byte: catalog.settings.timeouts.first_byte,
         }
     }
 
@@ -239,7 +242,7 @@ impl<'a> Dispatcher<'a> {
             };
             connection.send_request(request, body);
             // Most responses arrive within this time, which avoids subscribing to table changes.
-            let slow_threshold = self.catalog.settings.timeouts.first_byte.min(SLOW_RESPONSE);
+            let slow_threshold = self.first_byte.min(SLOW_RESPONSE);
             let result = match connection.read_response(slow_threshold, interim_to).await {
                 Some(result) => Ok(result),
                 None => {
@@ -279,7 +282,7 @@ impl<'a> Dispatcher<'a> {
         retryable: bool,
         interim_to: Option<&Connection>,
     ) -> Result<io::Result<Response>, AttemptFailure> {
-        let (name, limit) = (&pick.target().name, self.catalog.settings.timeouts.first_byte);
+        let (name, limit) = (&pick.target().name, self.first_byte);
         tokio::select! {
             result = connection.read_response(limit, interim_to) => result.ok_or_else(|| {
                 let reason = format!("{name} did not respond within {limit:?}");

@@ -8,6 +8,7 @@ mod framing;
 mod grpc;
 mod limits;
 mod observability;
+mod options;
 mod passthrough;
 mod public;
 mod relays;

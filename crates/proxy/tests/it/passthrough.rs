@@ -96,6 +96,9 @@ async fn port_is_open_while_its_route_exists() {
     );
     timeout(scaled(LONG), until_open(true)).await.unwrap();
     assert_eq!(receiver(address, b"SSH-2.0").await.as_deref(), Some("git"));
+    let restricted = json!({ "passthrough": true, "allow": ["10.0.0.0/8"] });
+    set_routes(&catalog, &[(&format!("tcp:{}", address.port()), "git", restricted)]);
+    assert_eq!(receiver(address, b"SSH-2.0").await, None);
     set_routes(&catalog, &[]);
     timeout(scaled(LONG), until_open(false)).await.unwrap();
 }

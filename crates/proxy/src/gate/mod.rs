@@ -1,0 +1,84 @@
+//! Applies a route's options to its clients. A plain route has no gate, and pays nothing for one.
+
+mod passwords;
+mod rate;
+
+use crate::error::ProxyError;
+use crate::fields::Name;
+use crate::message::Request;
+use crate::route::without_port;
+use crate::route_table::RouteOptions;
+use http::header::AUTHORIZATION;
+use ipnet::IpNet;
+use passwords::Passwords;
+use rate::RateLimiter;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// The options of one route, and what it remembers about its clients.
+pub(crate) struct Gate {
+    pub timeout: Option<Duration>,
+    redirect_to: Option<String>,
+    allowed: Option<Vec<IpNet>>,
+    limiter: Option<Mutex<RateLimiter>>,
+    passwords: Option<Passwords>,
+}
+
+impl Gate {
+    pub fn new(options: &RouteOptions) -> Option<Gate> {
+        let RouteOptions { passthrough, is_default, .. } = *options;
+        let is_plain =
+            *options == RouteOptions { passthrough, is_default, ..RouteOptions::default() };
+        let networks = options.networks().flat_map(|(address, length)| IpNet::new(address, length));
+        (!is_plain).then(|| Gate {
+            timeout: options.timeout_ms.map(Duration::from_millis),
+            redirect_to: options.redirect_to.clone(),
+            allowed: (!options.allow.is_empty()).then(|| networks.collect()),
+            limiter: options
+                .rate()
+                .map(|(count, period)| Mutex::new(RateLimiter::new(count, period))),
+            passwords: (!options.basic_auth.is_empty()).then(|| Passwords::new(options.users())),
+        })
+    }
+
+    pub fn allows(&self, client: IpAddr) -> bool {
+        self.allowed
+            .as_ref()
+            .is_none_or(|networks| networks.iter().any(|one| one.contains(&client)))
+    }
+
+    /// Fails with a redirect if the request names another host than the route's main one.
+    pub fn check_host(&self, request: &Request, is_secure: bool) -> Result<(), ProxyError> {
+        let authority = request.fields.text(Name::Host).unwrap_or_default();
+        let (host, port) = authority.split_at(without_port(authority).len());
+        let Some(main) = self.redirect_to.as_ref().filter(|main| !main.eq_ignore_ascii_case(host))
+        else {
+            return Ok(());
+        };
+        let scheme = if is_secure { "https" } else { "http" };
+        let path = request.target.strip_prefix('/').unwrap_or_default();
+        Err(ProxyError::moved(format!("{scheme}://{main}{port}/{path}")))
+    }
+
+    /// Checks the client's address, its rate and its password, the cheapest first.
+    pub async fn admit(&self, request: &Request, client: IpAddr) -> Result<(), ProxyError> {
+        if !self.allows(client) {
+            return Err(ProxyError::forbidden(client));
+        }
+        if let Some(limiter) = &self.limiter {
+            let admitted = limiter
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .admit(client, Instant::now());
+            admitted.map_err(|wait| {
+                ProxyError::too_many("the client exceeds the route's rate limit", wait)
+            })?;
+        }
+        let header = request.fields.get_by_name(&AUTHORIZATION);
+        match &self.passwords {
+            Some(passwords) => passwords.check(header.unwrap_or_default()).await,
+            None => Ok(()),
+        }
+    }
+}

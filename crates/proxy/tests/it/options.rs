@@ -1,0 +1,175 @@
+//! The options of a route.
+
+use crate::backends::{LONG, Reply, Web, get, message, proxy, set_routes, split, wire};
+use crate::tunnels;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use synod_client::Instance;
+use synod_proxy::{Catalog, Prober, Proxy, RouteTarget, Settings, Timeouts, check_restrictions};
+use synod_testkit::scaled;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+fn user(password: &str) -> String {
+    format!("ann:{}", bcrypt::hash(password, 4).unwrap())
+}
+
+fn login(pair: &str) -> String {
+    format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(pair))
+}
+
+fn every_option() -> Value {
+    json!({ "timeout_ms": 600_000, "redirect_to": "web", "allow": ["127.0.0.0/8"], "basic_auth": [user("pw")], "rate_limit": "9/s" })
+}
+
+async fn start(settings: Settings, instance: Instance, options: Value) -> (Proxy, Arc<Catalog>) {
+    let (_, catalog) = proxy(settings, vec![instance]).await;
+    set_routes(&catalog, &[("web", "web", options.clone()), ("www.web", "web", options)]);
+    (Proxy::start_public("127.0.0.1:0", catalog.clone()).await.unwrap(), catalog)
+}
+
+async fn ask(proxy: &Proxy, headers: &str) -> String {
+    wire(
+        proxy.address(),
+        &format!("GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n{headers}\r\n"),
+    )
+    .await
+}
+
+async fn status(proxy: &Proxy, headers: &str) -> u16 {
+    split(&ask(proxy, headers).await).0
+}
+
+#[tokio::test]
+async fn late_response_and_pausing_events_pass_with_every_option() {
+    const DEFAULT: Duration = Duration::from_millis(300);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut instance = Web::start_ok("a").await.instance("web");
+    instance.record.address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        message(&mut stream, &mut String::new()).await.unwrap();
+        for part in
+            ["HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n", "data: 2\n\n"]
+        {
+            sleep(2 * DEFAULT).await;
+            stream.write_all(part.as_bytes()).await.unwrap();
+        }
+    });
+    let timeouts = Timeouts { first_byte: DEFAULT, idle: DEFAULT, ..Timeouts::default() };
+    let (proxy, _) =
+        start(Settings { timeouts, ..Settings::default() }, instance, every_option()).await;
+    let answer = ask(&proxy, &login("ann:pw")).await;
+    assert!(answer.contains("data: 1") && answer.contains("data: 2"), "{answer}");
+}
+
+#[tokio::test]
+async fn websocket_passes_with_every_option_and_www_is_redirected() {
+    let web = tunnels::websocket_backend().await;
+    let (proxy, _) = start(Settings::default(), web.instance("web"), every_option()).await;
+    let request = tunnels::UPGRADE_REQUEST.replace("Host:", &(login("ann:pw") + "Host:"));
+    let mut stream = TcpStream::connect(proxy.address()).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    tunnels::read_until(&mut stream, String::new(), "welcome;").await;
+    let answer = wire(proxy.address(), "GET /a?b HTTP/1.0\r\nHost: www.web:81\r\n\r\n").await;
+    assert!(
+        split(&answer).0 == 308 && answer.contains("location: http://web:81/a?b\r\n"),
+        "{answer}"
+    );
+}
+
+#[tokio::test]
+async fn short_timeout_ends_a_request_early() {
+    let web = Web::start("a", |_| Reply::Silence).await;
+    let (proxy, _) =
+        start(Settings::default(), web.instance("web"), json!({ "timeout_ms": 20 })).await;
+    assert_eq!(get(proxy.address(), "web", "/").await.0, 504);
+}
+
+#[tokio::test]
+async fn only_the_current_password_reaches_the_service() {
+    let web = Web::start_ok("a").await;
+    let (proxy, catalog) =
+        start(Settings::default(), web.instance("web"), json!({ "basic_auth": [user("p:w")] }))
+            .await;
+    assert!(ask(&proxy, "").await.contains("www-authenticate: Basic"));
+    for (pair, expected) in
+        [("ann:p:w", 200), ("ann:p", 401), ("bob:p:w", 401), ("ann", 401), ("ann:p:w", 200)]
+    {
+        assert_eq!(status(&proxy, &login(pair)).await, expected, "{pair}");
+    }
+    set_routes(&catalog, &[("web", "web", json!({ "basic_auth": [user("new")] }))]);
+    assert_eq!((status(&proxy, &login("ann:p:w")).await, web.seen().len()), (401, 2));
+}
+
+#[tokio::test]
+async fn address_and_rate_are_those_of_the_client_behind_a_trusted_proxy() {
+    let (web, options) =
+        (Web::start_ok("a").await, json!({ "allow": ["10.0.0.0/8"], "rate_limit": "1/h" }));
+    let from = |client: &str| format!("X-Forwarded-For: {client}\r\n");
+    let (untrusting, _) = start(Settings::default(), web.instance("web"), options.clone()).await;
+    assert_eq!(status(&untrusting, &from("10.0.0.1")).await, 403);
+    let settings =
+        Settings { trusted_proxies: "127.0.0.1".parse().unwrap(), ..Settings::default() };
+    let (proxy, catalog) = start(settings, web.instance("web"), options.clone()).await;
+    for (client, expected) in
+        [("10.0.0.1", 200), ("10.0.0.1", 429), ("10.0.0.2", 200), ("10.0.0.3, 192.0.2.1", 403)]
+    {
+        assert_eq!(status(&proxy, &from(client)).await, expected, "{client}");
+        set_routes(&catalog, &[("web", "web", options.clone())]);
+    }
+    assert!(ask(&proxy, &from("10.0.0.1")).await.contains("retry-after: "));
+}
+
+#[tokio::test]
+async fn probe_reaches_a_restricted_service_which_learns_no_way_in() {
+    let web = Web::start_ok("a").await;
+    let (proxy, catalog) = start(Settings::default(), web.instance("web"), every_option()).await;
+    let (report, mut reports) = watch::channel(synod_diagnose::ProbeReport::default());
+    let prober = Prober::new(catalog, proxy.address(), None).unwrap();
+    tokio::spawn(async move { prober.run(&report).await });
+    timeout(scaled(LONG), reports.wait_for(|report| report.is_ready)).await.unwrap().unwrap();
+    let copy = web.seen()[0].replace("HTTP/1.1", "HTTP/1.0");
+    assert_eq!(split(&wire(proxy.address(), &copy).await).0, 401);
+}
+
+fn target(service: &str, options: Value) -> RouteTarget {
+    serde_json::from_value(json!({ "service": service, "options": options })).unwrap()
+}
+
+#[test]
+fn invalid_options_are_refused_without_quoting_a_password() {
+    for (route, options) in [
+        ("a", json!({ "timeout_ms": 0 })),
+        ("a", json!({ "allow": ["10.0.0.0/33"] })),
+        ("a", json!({ "allow": [""] })),
+        ("a", json!({ "basic_auth": ["ann:hush"] })),
+        ("a", json!({ "basic_auth": [user("pw").replace("$04$", "$31$")] })),
+        ("a", json!({ "rate_limit": "0/s" })),
+        ("a", json!({ "redirect_to": "b\r\nx: y" })),
+        ("tls:a", json!({ "passthrough": true, "basic_auth": [user("pw")] })),
+        ("tcp:25", json!({})),
+    ] {
+        assert!(!target("web", options).validate(route).unwrap_err().contains("hush"));
+    }
+}
+
+#[test]
+fn overlapping_route_to_the_same_service_cannot_be_more_open() {
+    let restricted = || json!({ "allow": ["10.0.0.1"] });
+    for (route, other, is_accepted) in [
+        ("a", target("web", json!({})), false),
+        ("a/open", target("web", json!({})), false),
+        ("*", target("web", json!({})), false),
+        ("a", target("web", restricted()), true),
+        ("a", target("blog", json!({})), true),
+        ("b", target("web", json!({})), true),
+    ] {
+        let routes = [("a/admin".into(), target("web", restricted())), (route.into(), other)];
+        assert_eq!(check_restrictions(&routes.into(), "web").is_ok(), is_accepted, "{route}");
+    }
+}
