@@ -26,6 +26,11 @@ fn killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machin
 }
 
 #[test]
+fn published_ports_become_routes_and_planned_restarts_fail_no_request() {
+    run_on_machines("machines.ports", &[]);
+}
+
+#[test]
 fn reboots_under_traffic_lose_nothing() {
     run_on_machines("machines.reboot", &[]);
 }
