@@ -2,13 +2,13 @@
 
 use crate::access::Permissions;
 use crate::replica::Replica;
-use crate::service::{JobApi, job_error, parse};
+use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
-use synod_jobs::model::releases::{Cluster, Deployment, Plan};
+use synod_jobs::model::releases::{Cluster, Submission};
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
@@ -37,28 +37,36 @@ fn check_target(
     )))
 }
 
-/// Checks that a deployment's routes, and those that stay beside them, keep each other's restrictions.
-pub(crate) fn check_deployment(
+/// Checks that the routes after a release keep each other's restrictions, and notes those that it lifts.
+pub(crate) fn check_release(
     replica: &Replica,
-    deployment: &Deployment,
-    plan: &Plan,
+    submission: &mut Submission,
 ) -> Result<(), JobError> {
-    let mut routes = BTreeMap::<String, RouteTarget>::new();
+    let read = |value: &[u8]| serde_json::from_slice::<RouteTarget>(value).ok();
+    let (mut routes, mut services) =
+        (BTreeMap::<String, RouteTarget>::new(), BTreeSet::<String>::new());
     for (key, entry) in replica.reader()(ROUTES.into(), prefix_range(ROUTES.as_bytes()).end, 0)? {
         let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        if !plan.deletions.contains(&format!("route {name}")) {
-            routes.extend(serde_json::from_slice(&entry.value).ok().map(|target| (name, target)));
+        routes.extend(read(&entry.value).map(|target| (name, target)));
+    }
+    for (name, value) in &submission.routes {
+        let target = value.as_deref().and_then(read);
+        let [old, new] =
+            [routes.remove(name), target.clone()].map(|one| one.unwrap_or_default().options);
+        for (option, had, has) in
+            [("allow", old.allow, new.allow), ("basic_auth", old.basic_auth, new.basic_auth)]
+        {
+            if !had.is_empty() && has.is_empty() {
+                submission.plan.notices.push(format!("route {name}: its `{option}` is removed"));
+            }
+        }
+        if let Some(target) = target {
+            services.insert(target.service.clone());
+            routes.insert(name.clone(), target);
         }
     }
-    for (name, route) in &deployment.routes {
-        routes.insert(
-            name.clone(),
-            parse(json!({ "service": route.service, "options": route.options }))?,
-        );
-    }
-    let services = BTreeSet::from_iter(deployment.routes.values().map(|route| &route.service));
     services
-        .into_iter()
+        .iter()
         .try_for_each(|service| check_restrictions(&routes, service))
         .map_err(JobError::Invalid)
 }
@@ -135,6 +143,8 @@ impl JobApi {
         let key = route_key(&route).map_err(JobError::Invalid)?;
         let host = key[ROUTES.len()..].split('/').next().unwrap_or_default();
         let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
+        // Only a release creates a team's TLS route, because it checks who has the host's requests.
+        let host = host.strip_prefix("tls:").filter(|_| current.is_some()).unwrap_or(host);
         let mut services =
             Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
         let change = match &target {

@@ -67,7 +67,7 @@ impl RouteTarget {
     }
 
     /// Returns the path that the probes of `route` request, if it has any. That of a TCP route only
-    /// checks the listener.
+    /// checks for a listener and an instance.
     pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
         let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
         let path = self.probe.as_deref().unwrap_or(path);

@@ -61,6 +61,9 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
 /// Reads the options of a service's routes. The cluster checks their values.
 fn route_options(section: &mut Section, findings: &mut Findings) -> RouteOptions {
     // A restriction that has lost its entries must not open the service.
+    for key in ["allow", "basic_auth"].into_iter().filter(|key| section.is_blank(key)) {
+        findings.refuse(&section.path_of(key), "expected at least one entry");
+    }
     let list = |value: &Value| -> Result<Vec<String>, String> {
         match value {
             Value::Array(items) if items.is_empty() => Err("expected at least one entry".into()),

@@ -82,6 +82,11 @@ impl Section {
         self.entries.remove(key).filter(|value| !value.is_null())
     }
 
+    /// Returns whether a key is there without a value.
+    pub fn is_blank(&self, key: &str) -> bool {
+        self.entries.get(key).is_some_and(Value::is_null)
+    }
+
     /// Takes and parses a value. An invalid one is refused.
     pub fn parse<T>(
         &mut self,

@@ -104,6 +104,8 @@ impl Service {
             (&self.job.extras.ports, |port: &Port| isolation.published.get(&port.name));
         let served =
             ports.first().and_then(target_of).filter(|_| self.http_routes().next().is_some());
+        let routed = ports.iter().filter(|port| port.routed_number().is_some());
+        let routed = Vec::from_iter(routed.filter_map(target_of));
         for port in ports.iter().filter(|port| {
             self.job.balancer_port() != Some(*port) || port.routed_number().is_some()
         }) {
@@ -113,8 +115,8 @@ impl Service {
                 None => !isolation.addresses.get(&port.name).is_some_and(|one| one.is_loopback()),
             };
             match target_of(port).filter(|_| is_open) {
-                Some(target) if Some(target) == served => findings.refuse(&path, format!(
-                    "publishing the container's port {target} would bypass `allow` and `basic_auth`: remove it from `ports`, and set `x-synod.port: {target}`"
+                Some(target) if Some(target) == served || port.routed_number().is_none() && routed.contains(&target) => findings.refuse(&path, format!(
+                    "publishing the container's port {target} would bypass `allow` and `basic_auth`: remove that entry from `ports`. `x-synod.port` names the port for HTTP without publishing it"
                 )),
                 Some(target) => findings.ignore(&path, format!(
                     "the container's port {target} is published without the restrictions of its HTTP routes"
@@ -149,7 +151,7 @@ impl Service {
                 .ignore(&path, "443/udp: the balancers do not pass on HTTP/3, so browsers use TCP");
         }
         self.hand_to_balancers(HTTPS);
-        let takes_http = index > 0 || self.routing.served_port.is_some();
+        let takes_http = self.job.has_routed_port(HTTP) || self.routing.served_port.is_some();
         if self.wants_certificates && takes_http {
             return findings.ignore(&path, "443: with `certificate: auto` the balancers end TLS, so this port gets no connections");
         }

@@ -147,9 +147,7 @@ impl JobApi {
                 files::read(&keyspace, replica, file)
             };
             let mut submission = submit(cluster, (&request, attempt), &submitter, &read_file)?;
-            if let Intent::Deploy(deployment) = &request.intent {
-                crate::routes::check_deployment(replica, deployment, &submission.plan)?;
-            }
+            crate::routes::check_release(replica, &mut submission)?;
             submitter.plan_certificates(replica, &mut submission)?;
             Ok(submission)
         });

@@ -79,13 +79,16 @@ pub fn check_restrictions(
     routes: &BTreeMap<String, RouteTarget>,
     service: &str,
 ) -> Result<(), String> {
-    let own = Vec::from_iter(
-        routes.iter().filter(|(_, to)| to.service == service && !to.options.passthrough),
-    );
+    let own = Vec::from_iter(routes.iter().filter(|(_, to)| to.service == service));
     let overlaps = |open: &str, restricted: &str| {
-        open.starts_with(ANY_HOST) || open.split('/').next() == restricted.split('/').next()
+        // A TLS connection can carry requests for any host.
+        matches!(RouteKind::of(open), RouteKind::Tls(_))
+            || open.starts_with(ANY_HOST)
+            || open.split('/').next() == restricted.split('/').next()
     };
-    for (restricted, RouteTarget { options, .. }) in &own {
+    for (restricted, RouteTarget { options, .. }) in
+        own.iter().filter(|(_, to)| !to.options.passthrough)
+    {
         let is_laxer = |other: &RouteOptions| {
             !options.allow.is_empty() && other.allow != options.allow
                 || !options.basic_auth.is_empty() && other.basic_auth != options.basic_auth

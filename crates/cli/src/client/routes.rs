@@ -240,6 +240,18 @@ async fn visible_routes(client: &Client) -> CliResult<BTreeMap<String, RouteTarg
 async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
     let key = route_key(route)?;
     match client.get(&key).await {
+        // Its options may be a later release's, and may protect it.
+        Ok(Some(value))
+            if serde_json::from_slice::<Value>(&value)
+                .is_ok_and(|json| json["options"].is_object()) =>
+        {
+            let unknown = |e: serde_json::Error| {
+                format!(
+                    "cannot keep the options of route {route} ({e}): upgrade this program, or remove the route"
+                )
+            };
+            serde_json::from_slice(&value).map_err(unknown)
+        }
         Ok(value) => Ok(value.and_then(|value| serde_json::from_slice(&value).ok())),
         Err(error) if is_denied(&error) => {
             Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]))

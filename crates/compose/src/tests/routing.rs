@@ -27,6 +27,7 @@ fn ports_that_the_balancers_hold_become_routes() {
         ("ports: ['25:25', '80:8080']", "routed-80 25; *"),
         ("ports: ['443:443', '443:443/udp', '80:80']", "routed-80 routed-443; * tls:*"),
         ("ports: ['443:443'], x-synod: { hosts: [a.test] }", "routed-443; tls:a.test"),
+        ("ports: ['22:22', '443:443'], x-synod: { hosts: [a.test] }", "22 routed-443; tls:a.test"),
         (
             "ports: ['443:443', '80:80'], x-synod: { hosts: [a.test] }",
             "routed-80 routed-443; a.test tls:a.test",
@@ -65,6 +66,8 @@ fn route_that_cannot_work_is_refused() {
         ("ports: ['80:80'], x-synod: { every_machine: [80] }", "by host name"),
         ("x-synod: { timeout: 90s }", "need `hosts`"),
         ("x-synod: { hosts: [a.test], allow: [] }", "at least one"),
+        ("x-synod: { hosts: [a.test], basic_auth: null }", "at least one"),
+        ("ports: ['443:443', '8443:443'], x-synod: { allow: 10.0.0.1 }", "would bypass"),
         ("ports: ['8080:80'], x-synod: { hosts: [a.test], allow: 10.0.0.1 }", "would bypass"),
         (
             "ports: ['80:80', '81:80'], x-synod: { every_machine: 81, basic_auth: x }",

@@ -222,6 +222,12 @@ impl Prober {
     async fn probe(&self, host: &str, target: String) -> Result<Outcome, String> {
         if let RouteKind::Tcp(port) = RouteKind::of(host) {
             let failure = self.catalog.port_failures.borrow().get(&port).cloned();
+            let (rules, services) = (self.catalog.rules(), self.catalog.services());
+            let service = rules.find_tcp(port).and_then(|rule| services.get(&rule.target.service));
+            let serves =
+                service.is_some_and(|one| one.instances().iter().any(|(_, is_used)| *is_used));
+            let failure =
+                failure.or((!serves).then(|| format!("port {port} leads to no healthy instance")));
             return Ok(Outcome { status: None, failure });
         }
         let mut ports = self.listeners.map(|listener| listener.map(|address| address.port()));

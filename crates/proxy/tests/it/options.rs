@@ -164,6 +164,7 @@ fn overlapping_route_to_the_same_service_cannot_be_more_open() {
     for (route, other, is_accepted) in [
         ("a", target("web", json!({})), false),
         ("a/open", target("web", json!({})), false),
+        ("tls:b", target("web", json!({ "passthrough": true })), false),
         ("*", target("web", json!({})), false),
         ("a", target("web", restricted()), true),
         ("a", target("blog", json!({})), true),

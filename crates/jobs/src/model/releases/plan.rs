@@ -4,6 +4,7 @@ use super::advance::change_of;
 use super::record::{Baseline, fingerprint, size_of, sized};
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
+use crate::model::state::records::encode;
 use crate::{Job, JobChange, JobError, JobRecord, JobSnapshot, Stored, TaskState, Visibility};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -330,6 +331,7 @@ impl Draft<'_> {
         for change in &changes {
             self.authority.check_route(&change.route)?;
             self.check_route_change(change, content)?;
+            self.submission.routes.push((change.route.clone(), change.to.as_ref().map(encode)));
             self.submission
                 .plan
                 .deletions

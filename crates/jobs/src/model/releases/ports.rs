@@ -10,7 +10,7 @@ use super::{Cluster, Content};
 use crate::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE, port_of_route};
 use crate::model::state::keys;
 use crate::model::state::records::decode;
-use crate::{Job, JobError, JobRecord, Port};
+use crate::{Isolation, Job, JobError, JobRecord, Port};
 use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -35,12 +35,12 @@ impl PortReport {
         keys::load(&format!("ports/{session}"))
     }
 
-    /// Returns whether a port cannot be opened at an address, or with `None` at all addresses.
-    fn is_taken(&self, number: u16, address: Option<IpAddr>) -> bool {
-        let overlaps = |own: IpAddr| {
-            own.is_unspecified() || address.is_none_or(|one| one == own || one.is_unspecified())
-        };
-        self.listening.iter().any(|own| own.port() == number && overlaps(own.ip()))
+    /// Returns the addresses that keep a port from opening at `address`, or with `None` at all addresses.
+    fn obstacles(&self, number: u16, address: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
+        let same_port = self.listening.iter().filter(move |own| own.port() == number);
+        same_port.map(SocketAddr::ip).filter(move |own| {
+            own.is_unspecified() || address.is_none_or(|one| one == *own || one.is_unspecified())
+        })
     }
 }
 
@@ -91,18 +91,26 @@ impl Cluster<'_> {
         running.flat_map(JobRecord::specs).any(|spec| spec.has_fixed_port(number))
     }
 
-    /// Returns the machines on which a program has a port. It may be an instance if any job has had that
-    /// port, and then the scheduler decides.
+    /// Returns the machines on which a program has a port, unless that may be an instance of a job that
+    /// `counts`.
     fn machines_using(
         &self,
         number: u16,
         address: Option<IpAddr>,
+        counts: impl Fn(&str) -> bool,
     ) -> Result<BTreeSet<String>, JobError> {
-        let mut specs = self.jobs.jobs.values().flat_map(|stored| stored.record.specs());
-        let is_of_job = specs.any(|spec| spec.has_fixed_port(number));
+        let specs = self.jobs.jobs.values().flat_map(|stored| stored.record.specs());
+        let specs =
+            Vec::from_iter(specs.filter(|spec| spec.has_fixed_port(number) && counts(&spec.name)));
+        let is_of_job = |ip: IpAddr| {
+            let binds = |own: &Isolation| own.addresses.values().any(|one| *one == ip);
+            specs
+                .iter()
+                .any(|spec| ip.is_unspecified() || spec.isolation.as_ref().is_none_or(binds))
+        };
         let is_taken = |report: &PortReport| {
-            report.is_taken(number, address)
-                && (!is_of_job || [report.http, report.https].contains(&Some(number)))
+            let is_of_balancer = [report.http, report.https].contains(&Some(number));
+            report.obstacles(number, address).any(|ip| is_of_balancer || !is_of_job(ip))
         };
         Ok(self.port_reports()?.into_iter().filter(is_taken).map(|one| one.machine).collect())
     }
@@ -192,7 +200,9 @@ impl Draft<'_> {
         let mut specs =
             others.map(|one| &one.job).chain(content.services.iter().map(|one| &one.spec));
         let mut ranges = view.offers.values().map(|offer| offer.record.ports);
-        let machines = Vec::from_iter(self.cluster.machines_using(number, None)?).join(", ");
+        let serves = |job: &str| view.serves_fixed_port(job, number);
+        let machines =
+            Vec::from_iter(self.cluster.machines_using(number, None, serves)?).join(", ");
         let obstacle = if self.cluster.port_reports()?.is_empty() {
             "no balancer has a public listener; remove `x-synod.every_machine`".to_owned()
         } else if specs.any(|spec| spec.has_fixed_port(number)) {
@@ -242,7 +252,8 @@ impl Draft<'_> {
             return Ok(());
         }
         let address = isolation.addresses.get(&port.name).copied();
-        let mut machines = self.cluster.machines_using(number, address)?;
+        // An instance that fails, or has just stopped, must not keep its own fix from being deployed.
+        let mut machines = self.cluster.machines_using(number, address, |_| true)?;
         machines.retain(|machine| self.cluster.may_run_on(job, machine));
         if machines.is_empty() {
             return Ok(());

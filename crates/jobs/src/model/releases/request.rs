@@ -107,6 +107,8 @@ pub struct Submission {
     pub files: Vec<(String, Bytes)>,
     /// The routes whose hosts need a certificate.
     pub certificates: Vec<String>,
+    /// The new value of each route that the release will change, or `None` if it deletes the route.
+    pub routes: Vec<(String, Option<Bytes>)>,
     /// The key for the Compose files, which belongs into the last transaction.
     pub source_key: Option<String>,
     /// The last one writes the target. If one fails, the request has to be planned again.

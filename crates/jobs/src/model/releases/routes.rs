@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
 use synod_kv_coordination::ROUTES;
 
+/// The options that keep clients out.
+const RESTRICTIONS: [&str; 2] = ["allow", "basic_auth"];
+
 /// A route as the balancers read it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Default)]
 pub(super) struct StoredRoute {
@@ -26,6 +29,17 @@ impl StoredRoute {
     fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
         let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
         decode(&entry.value).ok_or_else(unreadable)
+    }
+
+    /// Returns whether it has a kind of restriction that `other` lacks.
+    fn restricts_beyond(&self, other: &StoredRoute) -> bool {
+        RESTRICTIONS
+            .iter()
+            .any(|name| self.options.contains_key(*name) && !other.options.contains_key(*name))
+    }
+
+    fn is_stricter_than(&self, other: &StoredRoute) -> bool {
+        self.restricts_beyond(other) && !other.restricts_beyond(self)
     }
 
     /// Replaces what an `earlier` release has set. An option that was set by hand stays, because it may
@@ -126,6 +140,17 @@ impl Cluster<'_> {
             let is_in_use = match (port_of_route(route), &from, &to) {
                 (Some(port), _, None) => !self.waits_for_port(application, port),
                 (Some(port), None, _) => self.may_return_to_port(application, port),
+                // The host's HTTPS must work until an instance can take its connections.
+                (None, None, _) => route
+                    .strip_prefix(TLS_ROUTE)
+                    .is_some_and(|host| target.routes.keys().any(|own| host_of(own) == host)),
+                // The new version may rely on a new restriction.
+                (_, _, Some(new))
+                    if keeps_service
+                        && old.as_ref().is_some_and(|old| new.is_stricter_than(old)) =>
+                {
+                    false
+                }
                 _ => to.is_none() || holder.is_some_and(|holder| !holder.stopped),
             };
             let revision = entry.map_or(0, |entry| entry.modified);

@@ -35,9 +35,14 @@ impl Port {
 }
 
 impl Job {
-    /// Returns whether its instances listen at this port of their own machines.
+    /// Returns whether its instances listen at this TCP port of their own machines.
     pub fn has_fixed_port(&self, number: u16) -> bool {
-        self.extras.ports.iter().any(|port| port.number == Some(number))
+        let is_udp = |name: &String| {
+            self.isolation.as_ref().is_some_and(|own| {
+                own.published_udp.contains_key(name) && !own.published.contains_key(name)
+            })
+        };
+        self.extras.ports.iter().any(|port| port.number == Some(number) && !is_udp(&port.name))
     }
 
     /// Returns whether its instances take what the balancers accept at this port.

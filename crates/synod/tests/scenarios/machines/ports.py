@@ -105,6 +105,8 @@ def check_conflicts(a: Booted) -> None:
         ("", "new", "'127.0.0.1:80:80'", "", "port 80 is in use on a, b"),
         ("", "new", "'2222:22'", "", "every machine serves port 2222"),
         ("", "new", "'443:443'", "hosts: [wiki.test]", "wiki.test is routed to"),
+        ("", "new", "'80:80'", "hosts: [new.test], allow: null", "at least one"),
+        ("", "new", "'443:443', '8443:443'", "hosts: [new.test], allow: 10.0.0.1", "would bypass"),
         (AS_TEAM, "shop", "'443:443'", "", "is the default"),
         (AS_TEAM, "shop", "'443:443'", "hosts: [wiki.test]", "does not belong"),
         (AS_TEAM, "shop", "'2222:22'", "", "belongs to another application"),
@@ -112,6 +114,7 @@ def check_conflicts(a: Booted) -> None:
         (AS_TEAM, "shop", "'8404:22'", "every_machine: [8404]", "a program listens there"),
     ]:
         a.refuses(f"{user}{deployment(a, name, ports, settings)} --dry-run", reason)
+    a.run(deployment(a, "new", "'5353:22', '5353:22/udp'", "every_machine: 5353") + " --dry-run")
     for route in ("'*'", "tls:wiki.test", "tcp:2222", "tcp:2223"):
         a.refuses(f"{AS_TEAM}synod route set {route} shop-web", "must all belong")
 
@@ -164,6 +167,12 @@ def check_options(a: Booted, b: Booted) -> None:
     expect(request(b, "wiki.test")[-3:], "401")
     a.run(f"{AS_TEAM}synod route set shop.test shop-web --rate-limit 1/h")
     wait_for("the rate limit", lambda: request(b, "shop.test").endswith("429"))
+    restrict = AS_TEAM + "synod route set {} shop-web --allow 10.0.0.1"
+    a.refuses(restrict.format("shop.test"), "the route tls:shop.test would reach")
+    a.run(f"{restrict.format('tls:shop.test')} && {restrict.format('shop.test')}")
+    wait_for("the restricted TLS route", lambda: greeting(b, 443, "shop.test") == "")
+    a.refuses(deployment(a, "shop", "'80:80'", "hosts: [shop.test, shop.test/api]"), "the route shop.test/api would reach")
+    assert "`basic_auth` is removed" in a.run(deployment(a, "wiki", "'80:80'", "hosts: [wiki.test]") + " --dry-run")
     print(a.run("synod route list; synod ps"))
 
 
