@@ -1,16 +1,19 @@
 //! Routes, for callers who are limited to applications. Others write the route keys themselves.
 
 use crate::access::Permissions;
+use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
-use synod_jobs::{JobError, Scope, Visibility};
+use synod_jobs::model::releases::{Cluster, Submission};
+use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
-use synod_proxy::{ROUTES, RouteTarget, route_key};
+use synod_proxy::{ROUTES, RouteTarget, check_restrictions, route_key};
 
 pub(crate) fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
@@ -32,6 +35,40 @@ fn check_target(
         "the host name {host:?}, the service it routes to now and the new service must all belong \
          to the user's application; see `synod role grant-application --host`"
     )))
+}
+
+/// Checks that the routes after a release keep each other's restrictions, and notes those that it lifts.
+pub(crate) fn check_release(
+    replica: &Replica,
+    submission: &mut Submission,
+) -> Result<(), JobError> {
+    let read = |value: &[u8]| serde_json::from_slice::<RouteTarget>(value).ok();
+    let (mut routes, mut services) =
+        (BTreeMap::<String, RouteTarget>::new(), BTreeSet::<String>::new());
+    for (key, entry) in replica.reader()(ROUTES.into(), prefix_range(ROUTES.as_bytes()).end, 0)? {
+        let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+        routes.extend(read(&entry.value).map(|target| (name, target)));
+    }
+    for (name, value) in &submission.routes {
+        let target = value.as_deref().and_then(read);
+        let [old, new] =
+            [routes.remove(name), target.clone()].map(|one| one.unwrap_or_default().options);
+        for (option, had, has) in
+            [("allow", old.allow, new.allow), ("basic_auth", old.basic_auth, new.basic_auth)]
+        {
+            if !had.is_empty() && has.is_empty() {
+                submission.plan.notices.push(format!("route {name}: its `{option}` is removed"));
+            }
+        }
+        if let Some(target) = target {
+            services.insert(target.service.clone());
+            routes.insert(name.clone(), target);
+        }
+    }
+    services
+        .iter()
+        .try_for_each(|service| check_restrictions(&routes, service))
+        .map_err(JobError::Invalid)
 }
 
 impl JobApi {
@@ -78,6 +115,25 @@ impl JobApi {
         Ok(json!({ "routes": routes }))
     }
 
+    /// Lets a caller who has any application ask about the balancers.
+    async fn with_balancers<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        ask: impl FnOnce(Cluster<'_>) -> Result<T, JobError> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let answer = self.with_state(caller, move |replica, permissions| {
+            permissions.with_visibility(|_| Ok(()))?;
+            let jobs = replica.view(&Scope::Capacity, Visibility::All)?;
+            ask(Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() })
+        });
+        answer.await
+    }
+
+    /// Returns the ports that a Compose file can publish only through routes.
+    pub(super) async fn web_ports(&self, caller: &Caller) -> Result<Value, JobError> {
+        self.with_balancers(caller, |cluster| Ok(json!(cluster.web_ports()?))).await
+    }
+
     /// Sets or removes a route.
     pub(super) async fn change_route(
         &self,
@@ -87,11 +143,19 @@ impl JobApi {
         let key = route_key(&route).map_err(JobError::Invalid)?;
         let host = key[ROUTES.len()..].split('/').next().unwrap_or_default();
         let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
+        // Only a release creates a team's TLS route, because it checks who has the host's requests.
+        let host = host.strip_prefix("tls:").filter(|_| current.is_some()).unwrap_or(host);
         let mut services =
             Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
         let change = match &target {
             Some(target) => {
                 check_service_name("service", &target.service).map_err(JobError::Invalid)?;
+                target.validate(&key[ROUTES.len()..]).map_err(JobError::Invalid)?;
+                if !target.options.is_empty() {
+                    let route = route.clone();
+                    self.with_balancers(caller, move |cluster| cluster.check_balancers(&route))
+                        .await?;
+                }
                 services.push(target.service.clone());
                 txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
             }

@@ -3,16 +3,18 @@
 use crate::acme::Certificates;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
+use crate::gate::Gate;
+use crate::listen::Audience;
 use crate::metrics::FrontendCounters;
 use crate::request_series::RequestSeries;
 use crate::route::{RouteMatch, route, without_port};
-use crate::route_table::{ROUTES, RouteTable};
+use crate::route_table::{Matched, ROUTES, RouteTable};
 use crate::settings::{Clock, Settings};
 use crate::trace::TraceStore;
 use crate::traffic::Traffic;
 use crate::upstream::relay::RelayAccess;
 use crate::upstream::service::Service;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -51,6 +53,7 @@ pub(crate) struct Resolved {
     pub prefix: usize,
     /// The pattern of the route that selected it, or an empty string.
     pub route: String,
+    pub gate: Option<Arc<Gate>>,
 }
 
 /// The services that a proxy sends requests to.
@@ -69,6 +72,10 @@ pub struct Catalog {
     rules: RwLock<Arc<RouteTable>>,
     /// Whether the routes have been read at least once.
     has_rules: AtomicBool,
+    /// Notifies of new routes.
+    pub(crate) routes_changed: watch::Sender<()>,
+    /// Why the ports of TCP routes cannot be opened.
+    pub(crate) port_failures: watch::Sender<BTreeMap<u16, String>>,
     /// Table version.
     changed: watch::Sender<u64>,
     registry: Mutex<RegistryState>,
@@ -82,6 +89,7 @@ pub struct Catalog {
     pub(crate) loop_token: String,
     /// The request ID of this proxy's probes.
     pub(crate) probe_id: String,
+    probe_key: RandomState,
 }
 
 /// Times of contact with the cluster.
@@ -109,6 +117,7 @@ impl Catalog {
         Arc::new(Catalog {
             loop_token,
             probe_id: format!("probe-{:016x}", RandomState::new().hash_one(first_index())),
+            probe_key: RandomState::new(),
             contact: Mutex::new(Contact { last: Instant::now(), reconnected: None }),
             latest: Mutex::default(),
             hosts: HostCache::default(),
@@ -124,6 +133,8 @@ impl Catalog {
             capitalized: RwLock::default(),
             rules: RwLock::default(),
             has_rules: AtomicBool::new(false),
+            routes_changed: watch::Sender::default(),
+            port_failures: watch::Sender::default(),
             changed: watch::Sender::new(first_index()),
             registry: Mutex::new(RegistryState::Unknown("no response from the cluster yet".into())),
         })
@@ -177,16 +188,29 @@ impl Catalog {
     }
 
     fn set_route_entries<'a>(&self, entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>) {
-        let (rules, bad) = RouteTable::parse(entries);
+        let (mut rules, bad) = RouteTable::parse(entries);
+        rules.keep_gates(&self.rules());
         for route in bad {
             tracing::warn!(
                 target: "synod::proxy",
                 key = route,
-                "ignoring an invalid route; replace it with `synod route set`"
+                "not serving an invalid route; replace it with `synod route set`"
             );
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
         self.has_rules.store(true, Ordering::Release);
+        self.routes_changed.send_replace(());
+    }
+
+    /// Returns the `Proxy-Authorization` with which this proxy's probes pass a host's gates. Unlike their
+    /// request ID, it is not forwarded.
+    pub(crate) fn probe_token(&self, host: &str) -> String {
+        format!("probe {:016x}", self.probe_key.hash_one(host))
+    }
+
+    /// Returns the ports of the TCP routes.
+    pub fn routed_ports(&self) -> BTreeSet<u16> {
+        self.rules().ports.clone()
     }
 
     async fn watch(&self, client: &Client) {
@@ -240,6 +264,15 @@ impl Catalog {
         }
     }
 
+    /// Drops the services whose planned restart has brought no instance in time.
+    fn end_holds(&self) {
+        let is_gone = |service: &Arc<Service>| service.is_gone(self.settings.timeouts.hold);
+        if self.services().values().any(is_gone) {
+            let mut services = self.services.write().unwrap_or_else(PoisonError::into_inner);
+            Arc::make_mut(&mut *services).retain(|_, service| !is_gone(service));
+        }
+    }
+
     fn replace(&self, instances: Vec<Instance>) {
         self.hosts.refresh(&instances);
         let mut by_service: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
@@ -258,9 +291,15 @@ impl Catalog {
             services.insert(name, service);
         }
         // In-flight requests may still reference a removed service.
-        for (name, service) in before.iter().filter(|(name, _)| !services.contains_key(*name)) {
+        let removed =
+            Vec::from_iter(before.iter().filter(|(name, _)| !services.contains_key(*name)));
+        for (name, service) in removed {
             service.set(Vec::new(), &self.relays);
-            tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
+            if service.is_gone(self.settings.timeouts.hold) {
+                tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
+            } else {
+                services.insert(name.clone(), service.clone());
+            }
         }
         let names = services.keys().map(|name| (name.to_ascii_lowercase(), name.clone()));
         *self.capitalized.write().unwrap_or_else(PoisonError::into_inner) =
@@ -335,6 +374,7 @@ impl Catalog {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             self.end_grace_period();
+            self.end_holds();
             // The watch reports errors.
             if client.get(SERVICES).await.is_ok() {
                 self.record_contact();
@@ -365,7 +405,7 @@ impl Catalog {
         self.changed.subscribe()
     }
 
-    fn rules(&self) -> Arc<RouteTable> {
+    pub(crate) fn rules(&self) -> Arc<RouteTable> {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -389,7 +429,9 @@ impl Catalog {
         if self.settings.service.is_some() {
             return "by --service".into();
         }
-        if let Some((pattern, _)) = self.rules().find(without_port(host), path) {
+        if let Some(Matched { pattern, .. }) =
+            self.rules().find(without_port(host), path, Audience::Public)
+        {
             return format!("by the route {pattern}");
         }
         match self.route(&self.services(), Some(host), path) {
@@ -409,35 +451,51 @@ impl Catalog {
         if !self.has_rules.load(Ordering::Acquire) {
             return Err(ProxyError::no_table("the routes are not loaded yet"));
         }
-        let found = self.rules().find(without_port(host.unwrap_or_default()), path);
-        let (pattern, RouteMatch { service, prefix }) = found.ok_or_else(ProxyError::no_route)?;
-        let found = self.services().get(&service).cloned();
-        let service = found.ok_or_else(|| ProxyError::dangling_route(&pattern, &service))?;
-        Ok(Resolved { service, prefix, route: pattern })
+        let (rules, host) = (self.rules(), without_port(host.unwrap_or_default()));
+        self.resolve(rules.find(host, path, Audience::Public).ok_or_else(ProxyError::no_route)?)
+    }
+
+    fn resolve(
+        &self,
+        Matched { pattern, rule, prefix }: Matched<'_>,
+    ) -> Result<Resolved, ProxyError> {
+        let name = &rule.target.service;
+        match self.services().get(name).cloned() {
+            Some(service) => {
+                Ok(Resolved { service, prefix, route: pattern, gate: rule.gate.clone() })
+            }
+            None if name.is_empty() => Err(ProxyError::invalid_route(&pattern)),
+            None => Err(match self.state() {
+                RegistryState::Unknown(reason) => ProxyError::no_table(&reason),
+                _ => ProxyError::dangling_route(&pattern, name),
+            }),
+        }
     }
 
     /// Returns a request's service.
     pub(crate) fn find(&self, host: Option<&str>, path: &str) -> Result<Resolved, ProxyError> {
+        if self.settings.service.is_none()
+            && let Some(matched) =
+                self.rules().find(without_port(host.unwrap_or_default()), path, Audience::Internal)
+        {
+            return self.resolve(matched);
+        }
         let services = self.services();
-        let (route, found) = match &self.settings.service {
-            Some(name) => (String::new(), Ok(RouteMatch { service: name.clone(), prefix: 0 })),
-            None => match self.rules().find(without_port(host.unwrap_or_default()), path) {
-                Some((pattern, found)) => (pattern, Ok(found)),
-                None => (String::new(), self.route(&services, host, path)),
-            },
+        let found = match &self.settings.service {
+            Some(name) => Ok(RouteMatch { service: name.clone(), prefix: 0 }),
+            None => self.route(&services, host, path),
         };
         let service_name = match found {
-            Ok(RouteMatch { service, prefix }) => match services.get(&service) {
-                Some(found) => return Ok(Resolved { service: found.clone(), prefix, route }),
+            Ok(RouteMatch { service, prefix }) => match services.get(&service).cloned() {
+                Some(service) => {
+                    return Ok(Resolved { service, prefix, route: String::new(), gate: None });
+                }
                 None => Some(service),
             },
             Err(requested) => requested,
         };
         if let RegistryState::Unknown(reason) = self.state() {
             return Err(ProxyError::no_table(&reason));
-        }
-        if let Some(service) = service_name.as_ref().filter(|_| !route.is_empty()) {
-            return Err(ProxyError::dangling_route(&route, service));
         }
         let service_names: Vec<String> = services.keys().cloned().collect();
         Err(ProxyError::no_service(service_name.as_deref(), &service_names))

@@ -24,6 +24,7 @@ mod error;
 mod exchange;
 mod fields;
 mod forwarding;
+mod gate;
 mod headers;
 mod http1;
 mod http2;
@@ -31,6 +32,7 @@ mod listen;
 mod listing;
 mod message;
 mod metrics;
+mod passthrough;
 mod path_series;
 mod probe;
 mod proxy_protocol;
@@ -51,7 +53,10 @@ pub use dns::server::DnsServer;
 pub use forwarding::TrustedProxies;
 pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
+pub use passthrough::serve_ports;
 pub use probe::Prober;
-pub use route_table::{NO_PROBE, ROUTES, RouteTarget, route_key};
+pub use route_table::{
+    NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
+};
 pub use settings::{HashBy, Settings, Timeouts};
 pub use traffic::Traffic;

@@ -1,17 +1,20 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
 pub(crate) mod certificates;
+mod options;
 
 use super::ConnectArgs;
 use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
-use synod_api_records::routes::{NO_PROBE, ROUTES, RouteTarget, certificate_key, route_key};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_api_records::routes::{
+    NO_PROBE, ROUTES, RouteTarget, certificate_key, check_restrictions, route_key,
+};
 use synod_client::{Client, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
-use synod_jobs::JobClient;
+use synod_jobs::{JobClient, JobError};
 use synod_supervisor::note;
 
 /// Arguments of `synod route`.
@@ -30,7 +33,7 @@ enum RouteCommand {
     /// Route requests for a host, or a path prefix on it, to a service
     #[command(alias = "add")]
     Set {
-        /// Host and optional path prefix; * matches any host
+        /// Host and optional path prefix; * matches any host. tls:HOST and tcp:PORT pass connections through
         #[arg(value_name = "HOST[/PATH]")]
         place: String,
         /// Service name
@@ -45,6 +48,8 @@ enum RouteCommand {
         /// --https-listen`; `none` deletes it [default: no change]
         #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
         certificate: Option<String>,
+        #[command(flatten)]
+        options: Box<options::OptionArgs>,
     },
     /// List the hosts that have or await a certificate
     Certificates,
@@ -67,10 +72,12 @@ fn parse_probe(text: &str) -> Result<String, String> {
     }
 }
 
-/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe.
-async fn check_balancers_probe(client: &Client) -> CliResult {
+/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
+/// has options. For a team, the job API checks that, unless the route `is_plain`.
+async fn check_balancers(client: &Client, is_plain: bool) -> CliResult {
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
+        Err(error) if is_denied(&error) && !is_plain => return Ok(()),
         Err(error) if is_denied(&error) => {
             note(
                 "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
@@ -81,7 +88,7 @@ async fn check_balancers_probe(client: &Client) -> CliResult {
     };
     let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
     let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
-    let reason = "a balancer runs an older release, which would stop serving a route with --probe: upgrade it first";
+    let reason = "a balancer runs an older release, which would stop serving a route with --probe or other options: upgrade it first";
     entries
         .values()
         .all(|entry| probing.contains(&entry.session))
@@ -101,15 +108,21 @@ impl RouteCommand {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
-            RouteCommand::Set { place: route, service, strip, probe, certificate } => {
+            RouteCommand::Set { place: route, service, strip, probe, certificate, options } => {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                if probe.is_some() {
-                    check_balancers_probe(client).await?;
+                let stored = current(client, route).await?;
+                let options = options.apply(route, stored.unwrap_or_default().options);
+                if probe.is_some() || !options.is_empty() {
+                    check_balancers(client, options.is_empty()).await?;
                 }
-                let target =
-                    RouteTarget { service: service.clone(), strip: *strip, probe: probe.clone() };
+                let target = RouteTarget {
+                    service: service.clone(),
+                    strip: *strip,
+                    probe: probe.clone(),
+                    options,
+                };
                 set(client, route, target).await?;
                 match certificate.as_deref() {
                     Some("auto") => certificates::request(client, route).await?,
@@ -149,7 +162,7 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => {
-            set(client, route, RouteTarget { service: service.into(), strip: false, probe: None })
+            set(client, route, RouteTarget { service: service.into(), ..RouteTarget::default() })
                 .await
         }
     }
@@ -158,6 +171,10 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 /// Routes a host, or a path prefix on it, to a service.
 async fn set(client: &Client, route: &str, target: RouteTarget) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
+    target.validate(route)?;
+    let mut routes = visible_routes(client).await?;
+    routes.insert(route_key(route)?.split_off(ROUTES.len()), target.clone());
+    check_restrictions(&routes, &target.service)?;
     let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
     match client.put(&route_key(route)?, value, 0).await {
         Ok(()) => Ok(()),
@@ -188,17 +205,59 @@ async fn retry_through_job_api(
 
 /// Returns the key and the value of each route that the user may see.
 async fn list(client: &Client) -> CliResult<Vec<(Bytes, Bytes)>> {
+    try_list(client).await?
+}
+
+/// Like [`list`], with a denial as the inner error.
+async fn try_list(client: &Client) -> CliResult<CliResult<Vec<(Bytes, Bytes)>>> {
     let error = match client.list(ROUTES).await {
         Err(error) if is_denied(&error) => error,
-        all => return all.map_err(|e| e.to_string()),
+        all => return all.map(Ok).map_err(|e| e.to_string()),
     };
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
-    let visible_routes = visible_routes.ok().flatten().ok_or_else(|| error.to_string())?;
+    let visible_routes = match visible_routes {
+        Ok(Some(routes)) => routes,
+        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.to_string())),
+        Err(other) => return Err(other.to_string()),
+    };
     let pair = |(route, target): (&String, &Value)| {
         (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
     };
-    Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect())
+    Ok(Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect()))
+}
+
+/// Returns the valid routes that the user may list. A user who may only write single routes has none.
+async fn visible_routes(client: &Client) -> CliResult<BTreeMap<String, RouteTarget>> {
+    let parse = |(key, value): (Bytes, Bytes)| {
+        let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
+        Some((name, serde_json::from_slice(&value).ok()?))
+    };
+    Ok(try_list(client).await?.unwrap_or_default().into_iter().filter_map(parse).collect())
+}
+
+/// Returns a route's target, if it is valid and the user may see it.
+async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
+    let key = route_key(route)?;
+    match client.get(&key).await {
+        // Its options may be a later release's, and may protect it.
+        Ok(Some(value))
+            if serde_json::from_slice::<Value>(&value)
+                .is_ok_and(|json| json["options"].is_object()) =>
+        {
+            let unknown = |e: serde_json::Error| {
+                format!(
+                    "cannot keep the options of route {route} ({e}): upgrade this program, or remove the route"
+                )
+            };
+            serde_json::from_slice(&value).map_err(unknown)
+        }
+        Ok(value) => Ok(value.and_then(|value| serde_json::from_slice(&value).ok())),
+        Err(error) if is_denied(&error) => {
+            Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]))
+        }
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Returns a route's value, if the user may see it.
@@ -219,7 +278,10 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     };
     let json = |(route, goal): (String, Option<RouteTarget>)| {
         let mut json = json!({"route": route, "service": null, "strip": false});
-        if let Some(RouteTarget { service, strip, probe }) = goal {
+        if let Some(RouteTarget { service, strip, probe, options }) = goal {
+            if !options.is_empty() {
+                json["options"] = json!(options);
+            }
             (json["service"], json["strip"]) = (service.into(), strip.into());
             probe.into_iter().for_each(|probe| json["probe"] = probe.into());
         }
@@ -229,11 +291,11 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
             None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
-            Some(RouteTarget { service, strip, probe }) => {
+            Some(RouteTarget { service, strip, probe, options }) => {
                 let strip =
                     (strip && !path.is_empty()).then(|| format!("the prefix {path} is stripped"));
                 let notes = strip.into_iter().chain(probe.map(|probe| format!("probe: {probe}")));
-                (service, Vec::from_iter(notes).join("; "))
+                (service, Vec::from_iter(notes.chain(options.describe())).join("; "))
             }
         };
         [route, service, description]

@@ -7,6 +7,7 @@ use crate::fields::Name;
 use crate::http1::server::Connection;
 use crate::message::{Request, Response};
 use crate::request_series::RequestRecord;
+use crate::settings::Timeouts;
 use crate::trace::Attempt;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::service::{PickedInstance, SLOW_RESPONSE, Service, micros};
@@ -21,6 +22,8 @@ use tokio::time::timeout_at;
 
 /// Maximum instances tried per request.
 const ATTEMPTS_MAX: usize = 4;
+/// Maximum requests of a service that wait for a planned restart.
+const HELD_MAX: i64 = 4_096;
 
 /// The instance selection and retry state of one request.
 pub(crate) struct Dispatcher<'a> {
@@ -31,6 +34,10 @@ pub(crate) struct Dispatcher<'a> {
     failures: usize,
     last_failure: Option<AttemptFailure>,
     attempts: &'a mut Vec<Attempt>,
+    /// Whether the request waits for a planned restart.
+    pub may_hold: bool,
+    /// The time for an instance to start its response.
+    pub first_byte: Duration,
 }
 
 /// The outcome of one attempt.
@@ -64,15 +71,20 @@ impl<'a> Dispatcher<'a> {
             failures: 0,
             last_failure: None,
             attempts,
+            may_hold: true,
+            first_byte: catalog.settings.timeouts.first_byte,
         }
     }
 
     /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
-    pub async fn connect(&mut self) -> Result<(InstanceStream, PickedInstance), ProxyError> {
+    pub async fn connect(
+        &mut self,
+        routed: Option<u16>,
+    ) -> Result<(InstanceStream, PickedInstance), ProxyError> {
         loop {
             let (pick, started) = (self.pick_instance().await?, Instant::now());
-            let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await
-            {
+            let limit = self.catalog.settings.timeouts.connect;
+            let failure = match pick.target().connect_for(routed, limit).await {
                 Ok(stream) => {
                     pick.record_outcome(Outcome::Answered(micros(started)));
                     return Ok((stream, pick));
@@ -170,23 +182,27 @@ impl<'a> Dispatcher<'a> {
         ProxyError::failed(&self.service.name, self.failures, failure)
     }
 
-    /// Picks an untried instance. If there is none, waits briefly for one to become active.
+    /// Picks an untried instance. If there is none, waits briefly for one to become active, or
+    /// longer during a planned restart.
     async fn pick_instance(&mut self) -> Result<PickedInstance, ProxyError> {
-        let wait = self.catalog.settings.timeouts.wait;
+        let Timeouts { wait, hold, .. } = self.catalog.settings.timeouts;
         let mut waiting = None;
         loop {
             let refusal = match self.service.pick(self.key, &self.tried) {
                 Ok(pick) => return Ok(pick),
                 Err(refusal) => refusal,
             };
-            let Some((changes, until, _)) = &mut waiting else {
+            let Some((changes, since, _)) = &mut waiting else {
                 // Pick again after subscribing, in case the table just changed.
-                let until = tokio::time::Instant::now() + wait;
+                let since = tokio::time::Instant::now();
+                self.may_hold &= self.service.counters.waiting.get() < HELD_MAX;
                 waiting =
-                    Some((self.catalog.subscribe(), until, self.service.counters.waiting.track()));
+                    Some((self.catalog.subscribe(), since, self.service.counters.waiting.track()));
                 continue;
             };
-            if timeout_at(*until, changes.changed()).await.is_err() {
+            let left = if self.may_hold { self.service.hold_left(hold) } else { Duration::ZERO };
+            let wait = (since.elapsed() + left).min(hold).max(wait);
+            if timeout_at(*since + wait, changes.changed()).await.is_err() {
                 return Err(match (&self.last_failure, refusal) {
                     (Some(failure), _) => self.give_up(failure),
                     (None, PickError::Full(limit)) => {
@@ -226,7 +242,7 @@ impl<'a> Dispatcher<'a> {
             };
             connection.send_request(request, body);
             // Most responses arrive within this time, which avoids subscribing to table changes.
-            let slow_threshold = self.catalog.settings.timeouts.first_byte.min(SLOW_RESPONSE);
+            let slow_threshold = self.first_byte.min(SLOW_RESPONSE);
             let result = match connection.read_response(slow_threshold, interim_to).await {
                 Some(result) => Ok(result),
                 None => {
@@ -266,7 +282,7 @@ impl<'a> Dispatcher<'a> {
         retryable: bool,
         interim_to: Option<&Connection>,
     ) -> Result<io::Result<Response>, AttemptFailure> {
-        let (name, limit) = (&pick.target().name, self.catalog.settings.timeouts.first_byte);
+        let (name, limit) = (&pick.target().name, self.first_byte);
         tokio::select! {
             result = connection.read_response(limit, interim_to) => result.ok_or_else(|| {
                 let reason = format!("{name} did not respond within {limit:?}");

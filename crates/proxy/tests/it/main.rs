@@ -8,8 +8,11 @@ mod framing;
 mod grpc;
 mod limits;
 mod observability;
+mod options;
+mod passthrough;
 mod public;
 mod relays;
+mod restarts;
 mod trusted_proxies;
 mod tunnels;
 

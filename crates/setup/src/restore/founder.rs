@@ -40,6 +40,12 @@ pub fn stage() -> Result<Option<Stage>> {
     Ok(Record::read()?.map(|record| record.progress.stage))
 }
 
+/// Returns the object store's port in the cluster that this machine founds or restores.
+pub fn s3_port() -> Result<u16> {
+    let file = Record::read()?.and_then(|record| record.file);
+    Ok(file.map_or(crate::layout::S3_PORT, |file| file.s3_port()))
+}
+
 async fn connect(machine: &Machine) -> Result<JobClient> {
     let client = Client::connect_as(&[machine.endpoint()], &root_access()?).await;
     client.map(JobClient::new).map_err(|e| Error::Cluster(e.to_string()))

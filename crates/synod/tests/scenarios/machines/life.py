@@ -123,7 +123,7 @@ def change(laptop: Booted, command: str, *interruptions: tuple[Booted, str]) -> 
 def push_images(voter: Booted, archives: list[str]) -> None:
     key = voter.run("synod object key --output json")
     trusted = os.environ | {"SSL_CERT_FILE": str(voter.root / "etc/synod/cluster.pem")}
-    run(sys.executable, REFERENCE / "push.py", f"https://{voter.address}:9000", *archives, input=key, env=trusted)
+    run(sys.executable, REFERENCE / "push.py", f"https://{voter.address}:{voter.s3_port()}", *archives, input=key, env=trusted)
 
 
 class Shop:
