@@ -53,7 +53,7 @@ def neighbours() -> None:
         "api": box(f"mkdir /www; echo up >/www/index.html; httpd -h /www; {IDLE}", healthcheck=check("wget -qO- 127.0.0.1")),
         "web": box(IDLE, "data:/data", healthcheck=check(call, retries=10), environment=has_file) | after_api,
         "worker": box(f"{call} || exit 3; {IDLE}", "data:/data", "spool:/spool", environment=has_file) | after_api,
-        "slow": box(IDLE, "slow:/slow", environment={"SYNOD_BACKUP_CHECK": "sleep 300"}, mem_reservation="3g", mem_limit="3g"),
+        "slow": box(IDLE, "slow:/slow", environment={"SYNOD_BACKUP_CHECK": "touch /slow/checking; sleep 300"}, mem_reservation="3g", mem_limit="3g"),
         "hollow": box(f"[ $SYNOD_BACKUP_TRIAL ] || head -c 2000000 /dev/urandom >/rows/all; {IDLE}", "rows:/rows", environment=dumped),
     }
     deploy(services, data={}, spool={}, slow={}, rows={})
@@ -66,7 +66,7 @@ def neighbours() -> None:
 
     def begin_slowly() -> Any:
         command = start("trial", SYNOD, *TRIAL, "shop_slow")
-        wait_for("the temporary service", lambda: shell("slow-verify", "pgrep -fx 'sleep 300'"))
+        wait_for("the temporary service", lambda: shell("slow-verify", "ls /slow/checking"))
         return command
 
     command = begin_slowly()
