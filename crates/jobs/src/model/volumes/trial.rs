@@ -18,8 +18,10 @@ use synod_jobs_placement::{format_bytes, plan};
 
 /// A trial plans to leave this fraction of a disk, or of a quota on volumes.
 const PLANNED_FREE_DIVISOR: u64 = 8;
-/// It ends when less is left of a disk. The alert `SynodDiskNearlyFull` fires at a tenth.
+/// It ends when less is left of a disk.
 const LEAST_FREE_DIVISOR: u64 = 9;
+/// A larger disk gets the margins of one with this many bytes.
+const COUNTED_DISK_MAX: u64 = 64 << 30;
 /// Maximum nodes for which an error says why they have no room.
 const REASONS_MAX: usize = 3;
 
@@ -155,7 +157,7 @@ impl JobSnapshot {
         });
         let mut reasons = Vec::new();
         for ((free, total), node) in BTreeSet::from_iter(disks).into_iter().rev() {
-            let spare = free.saturating_sub(total / PLANNED_FREE_DIVISOR);
+            let spare = free.saturating_sub(total.min(COUNTED_DISK_MAX) / PLANNED_FREE_DIVISOR);
             if spare < needs.disk_bytes {
                 let [needed, spare] = [needs.disk_bytes, spare].map(format_bytes);
                 reasons.push(format!("it needs {needed} of disk, and {node} can spare {spare}"));
@@ -196,8 +198,9 @@ impl JobSnapshot {
         let is_short = |(_, mark): (_, &PendingLoad)| {
             let Some((node, _)) = &mark.directory else { return false };
             let Some(offer) = self.offers.get(node) else { return false };
-            offer.record.disk_space.is_some_and(|(free, total)| free < total / LEAST_FREE_DIVISOR)
-                || self.drains.contains_key(node)
+            offer.record.disk_space.is_some_and(|(free, total)| {
+                free < total.min(COUNTED_DISK_MAX) / LEAST_FREE_DIVISOR
+            }) || self.drains.contains_key(node)
                 || self.check_volume_quota(&mark.application, 0).is_err()
         };
         let placeable = |view: &JobSnapshot| {
