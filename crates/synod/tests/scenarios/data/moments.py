@@ -161,7 +161,7 @@ class Site:
             wait_for("a bounded queue", lambda: all(int(sql(waiting, one)) <= QUEUE_SEGMENTS for one in REPLICAS), 60)
         wait_for_archive(now())
         refused("does not have", *RESTORE, "--time", dropped, "--replace")
-        assert "~part~2" in self.stored()
+        assert re.search(r"~part~\w+-2", self.stored())
 
     def rights(self) -> None:
         [own] = set(re.findall(r"shop-db/\d+-\d+", self.stored()))
