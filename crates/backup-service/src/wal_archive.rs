@@ -98,6 +98,20 @@ impl Gateway {
         Ok(application)
     }
 
+    /// Refuses the series of an earlier service with this name, which may have been another team's. A
+    /// service that has taken over its keys continues its series.
+    fn check_series(&self, application: &str, call: &Call) -> Result<(), Refusal> {
+        let read = |key| lag::read(self.keyspace.handle(), key).map_err(unavailable);
+        let revision = call.series.split('-').next().and_then(|text| text.parse::<i64>().ok());
+        let job = read(synod_jobs::model::state::keys::job(&call.service))?;
+        let current = read(format!("{}db/initialize", etcd_prefix(application)))?;
+        let is_own = job.is_some_and(|job| revision > Some(job.create_revision))
+            || current.is_some_and(|key| revision == Some(key.mod_revision));
+        is_own
+            .then_some(())
+            .ok_or((StatusCode::FORBIDDEN, "this is an earlier service's archive".into()))
+    }
+
     async fn take_turn(&self, application: &str) -> Result<Turn, Refusal> {
         let own = {
             let mut all = self.application_turns.lock().unwrap_or_else(PoisonError::into_inner);
@@ -161,6 +175,7 @@ impl Gateway {
             lag::record(&self.keyspace, &service, None).await;
             return Ok(respond(StatusCode::OK, "application/json", "{}"));
         }
+        self.check_series(&application, &call)?;
         let turn = self.take_turn(&application).await?;
         let content = match file {
             Some(body) => read_body(body, PART_BYTES_MAX).await.map_err(invalid)?.into(),

@@ -144,6 +144,12 @@ impl History {
         self
     }
 
+    /// Drops the backups that were made before this revision of the keyspace.
+    pub fn since(mut self, revision: i64) -> History {
+        self.backups.retain(|backup| backup.revision() >= revision);
+        self
+    }
+
     /// Drops the dumps, or the copies of files.
     pub fn of_kind(mut self, is_files: bool) -> History {
         for backup in &mut self.backups {

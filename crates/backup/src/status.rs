@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 pub const ROOT: &str = "synod/backup/";
 pub const IDENTITY_KEY: &str = "synod/backup/identity";
 pub const LAST_BACKUP_KEY: &str = "synod/backup/last";
+/// Followed by a service's name. The value is the latest time that can be restored, in Unix ms, or at
+/// first the time at which the service began to archive.
+pub const ARCHIVES: &str = "synod/backup/archives/";
 /// Exists in a cluster that was restored as a rehearsal, which must not write to the backups.
 pub const REHEARSAL_KEY: &str = "synod/backup/rehearsal";
 

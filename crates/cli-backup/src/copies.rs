@@ -1,7 +1,7 @@
 //! `synod volume backups`: the copies of one volume, which its team may see without the backups' key.
 
 use crate::cluster::Jobs;
-use crate::operation::{check_owner, owner_of};
+use crate::operation::{check_owner, first_revision, owner_of};
 use crate::{CliResult, LocationArgs, SelectionArgs, format_age, kind_of};
 use clap::Args;
 use serde::{Deserialize, Serialize};
@@ -34,11 +34,13 @@ impl CopiesArgs {
 
     /// Prints the copies, oldest first. The user may be confined to the application `team`.
     pub fn run(&self, connect: &ConnectArgs, team: Option<&str>) -> CliResult {
+        let mut history = SelectionArgs::default().history(&self.location.open()?.for_volumes())?;
         if team.is_some() {
-            check_owner(&Jobs::connect(connect)?.view()?, &self.volume, team)?;
+            let view = Jobs::connect(connect)?.view()?;
+            check_owner(&view, &self.volume, team)?;
+            self.location.check_own(&history)?;
+            history = history.since(first_revision(&view, team));
         }
-        let history = SelectionArgs::default().history(&self.location.open()?.for_volumes())?;
-        team.map_or(Ok(()), |_| self.location.check_own(&history))?;
         let mut rows = Vec::new();
         for backup in history.backups() {
             let copies = backup.dumps();

@@ -58,6 +58,14 @@ pub(super) fn check_owner(view: &JobSnapshot, volume: &str, team: Option<&str>) 
     }
 }
 
+/// Returns the revision from which a team may read backups. Earlier ones may be those of a team that had
+/// the application's name before its jobs were deleted.
+pub(super) fn first_revision(view: &JobSnapshot, team: Option<&str>) -> i64 {
+    let Some(team) = team else { return 0 };
+    let own = view.jobs.values().filter(|stored| stored.record.job.application_name() == team);
+    own.map(|stored| stored.created).min().unwrap_or(i64::MAX)
+}
+
 fn options<T: DeserializeOwned>(operation: &Operation) -> CliResult<T> {
     serde_json::from_value(operation.request.options.clone()).map_err(|e| {
         format!("nothing was changed: this node's release does not accept the options: {e}")

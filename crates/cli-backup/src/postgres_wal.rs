@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
+use synod_backup::wal_archive::Mark;
 
 const PAGE_BYTES: usize = 8_192;
 /// The length of a page's header, and of that of a segment's first page, which has this flag.
@@ -18,6 +19,12 @@ const DEPTH_MAX: usize = 3;
 pub(super) struct WalPosition {
     timeline: u32,
     lsn: u64,
+}
+
+impl From<Mark> for WalPosition {
+    fn from(mark: Mark) -> WalPosition {
+        WalPosition { timeline: mark.timeline, lsn: mark.lsn }
+    }
 }
 
 fn little_endian(bytes: &[u8]) -> u64 {

@@ -18,7 +18,10 @@ fn copies<'a>(backup: &'a Manifest, volume: &str) -> Vec<VolumeCopy<'a>> {
     dumps.map(|(volumes, dump)| VolumeCopy { backup, volumes, dump }).collect()
 }
 
-fn position(repository: &Repository, copy: &VolumeCopy<'_>) -> CliResult<Option<WalPosition>> {
+pub(super) fn position(
+    repository: &Repository,
+    copy: &VolumeCopy<'_>,
+) -> CliResult<Option<WalPosition>> {
     let mut end = None;
     for name in copy.volumes.names.iter().filter(|_| copy.volumes.is_files) {
         let temp = tempfile::tempdir().map_err(|e| e.to_string())?;

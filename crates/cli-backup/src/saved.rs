@@ -56,3 +56,20 @@ pub(super) fn application_keys(
     });
     read.map(|()| keys).map_err(|e| e.to_string())
 }
+
+/// Returns how far a database's WAL archive reached at the end of a backup, in Unix ms.
+pub(super) fn archived_until_ms(
+    repository: &Repository,
+    manifest: &Manifest,
+    service: &str,
+) -> CliResult<u64> {
+    let main = manifest.cells.first().ok_or("the backup has no cells")?;
+    let (key, mut until_ms) = (format!("{}{service}", synod_backup::status::ARCHIVES), 0);
+    let read = read_keys(repository, main, key.as_bytes(), |pairs| {
+        for pair in pairs.into_iter().filter(|pair| pair.key == key) {
+            until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(u64::MAX);
+        }
+        Ok(())
+    });
+    read.map(|()| until_ms).map_err(|e| e.to_string())
+}

@@ -1,5 +1,6 @@
 //! How far each archive is behind. The keyspace has it, so it is known while the target is down.
 
+use synod_backup::status::ARCHIVES as PREFIX;
 use synod_jobs::model::state::keys;
 use synod_jobs::{JobRecord, now_ms};
 use synod_kv_coordination::prefix_range;
@@ -9,9 +10,6 @@ use synod_kv_services::Keyspace;
 use synod_kv_state::{Command, KeyValue};
 use synod_metrics::{Family, MetricsPage, gauge};
 
-/// Followed by a service's name. The value is the latest time that can be restored, in Unix ms, or at
-/// first the time at which the service began to archive.
-const PREFIX: &str = "synod/backup/archives/";
 const DATABASES_MAX: usize = 10_000;
 const LAG: &str = "synod_backup_archive_lag_seconds";
 
@@ -21,7 +19,7 @@ pub const METRICS: &[Family] = &[gauge(
     "Age of the latest moment to which each running database can be restored from its WAL archive.",
 )];
 
-fn read(handle: &MemberHandle, key: String) -> Result<Option<KeyValue>, String> {
+pub(super) fn read(handle: &MemberHandle, key: String) -> Result<Option<KeyValue>, String> {
     let page = handle.published().page(&single_key(key), 1, usize::MAX);
     page.map(|mut pairs| pairs.pop()).map_err(|e| e.to_string())
 }

@@ -36,7 +36,7 @@ pub struct WalArchive {
 #[derive(Clone)]
 pub struct Series {
     pub(super) archive: WalArchive,
-    pub(super) revision: u64,
+    pub revision: u64,
     pub system_id: u64,
 }
 
@@ -87,6 +87,11 @@ impl WalArchive {
 }
 
 impl Series {
+    /// Returns whether a restore, or a break in this series, has started a later one.
+    pub fn has_successor(&self) -> Result<bool> {
+        Ok(self.archive.all_series()?.iter().any(|other| other.revision > self.revision))
+    }
+
     fn target(&self) -> &Target {
         self.archive.repository.parts().0
     }

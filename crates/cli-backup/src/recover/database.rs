@@ -5,7 +5,7 @@ use super::files::restored_record;
 use super::replay::{self, Replay};
 use crate::CliResult;
 use crate::load::Loader;
-use crate::saved::application_keys;
+use crate::saved::{application_keys, archived_until_ms};
 use crate::volumes::RemoteCommand;
 use crate::{describe_copy, progress_printer, replicas};
 use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
@@ -102,7 +102,20 @@ fn roll_forward(
     let windows = replay::windows(recovery.repository, cluster, job)?.into_iter();
     let newer =
         windows.filter(|one| is_saved(one.series.system_id) && one.mark.time_ms > copied_ms);
-    newer.max_by_key(|one| one.mark.time_ms).map(|one| Replay::new(one, None)).transpose()
+    let Some(window) = newer.max_by_key(|one| one.mark.time_ms) else { return Ok(None) };
+    // If the archive has not advanced since the backup ended, it may have stalled before the copy.
+    if window.mark.time_ms <= archived_until_ms(recovery.repository, copy.backup, &job.name)?
+        && replicas::position(recovery.repository, copy)? > Some(window.mark.into())
+    {
+        return Ok(None);
+    }
+    if window.series.has_successor().map_err(|e| e.to_string())? {
+        note(&format!(
+            "warning: the latest archive of {} has no base backup yet, so an earlier one is used. If you had just restored the database, repeat that with `--cluster {cluster}`",
+            job.name
+        ));
+    }
+    Replay::new(window, None).map(Some)
 }
 
 /// Adds the way around an archive that cannot be used.

@@ -18,11 +18,17 @@ const ARCHIVE_DELAY_MS: u64 = 90_000;
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Returns the window with the latest base backup that leads to a time.
-fn find_window(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> CliResult<Window> {
+fn find_window(
+    recovery: &Recovery<'_>,
+    job: &Job,
+    time_ms: u64,
+    first_revision: i64,
+) -> CliResult<Window> {
     let mut has_waited = false;
     loop {
         let mut windows =
             replay::windows(recovery.repository, recovery.manifest.cluster_id(), job)?;
+        windows.retain(|window| window.series.revision >= first_revision.unsigned_abs());
         if let Some(index) = windows.iter().rposition(|window| window.covers(time_ms)) {
             return Ok(windows.swap_remove(index));
         }
@@ -120,9 +126,15 @@ impl Restore<'_> {
     }
 }
 
-pub(super) fn restore(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> CliResult {
+pub(super) fn restore(
+    recovery: &Recovery<'_>,
+    job: &Job,
+    time_ms: u64,
+    first_revision: i64,
+) -> CliResult {
     let Recovery { connect, replace, dry_run, .. } = *recovery;
-    let replay = find_window(recovery, job, time_ms).and_then(|w| Replay::new(w, Some(time_ms)));
+    let replay = find_window(recovery, job, time_ms, first_revision)
+        .and_then(|w| Replay::new(w, Some(time_ms)));
     let replay = replay.map_err(|reason| format!("nothing was changed: {reason}"))?;
     let (time, base, name) = (iso(time_ms), iso(replay.window.start_ms()), &job.name);
     let owner = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);

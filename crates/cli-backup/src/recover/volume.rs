@@ -49,6 +49,10 @@ pub(crate) struct RestoreArgs {
     #[arg(skip)]
     #[serde(skip)]
     is_confined: bool,
+    /// The revision before which the user may read no backup or archive.
+    #[arg(skip)]
+    #[serde(skip)]
+    first_revision: i64,
     /// For the PostgreSQL of deploy/postgres.yaml: restore this moment, such as 2026-03-01T14:05:30Z, from
     /// its WAL archive. Without --replace, it starts as a new service beside the original
     #[arg(long, value_parser = parse_time, conflicts_with_all = ["backup", "kind", "replica"])]
@@ -171,6 +175,9 @@ impl RestoreArgs {
     fn open(&self) -> CliResult<(Repository, History)> {
         let repository = self.location.open()?.for_volumes();
         let history = self.selection.history(&repository)?;
+        // An archive needs no backup of its own time, and checks the revision itself.
+        let history =
+            if self.time.is_some() { history } else { history.since(self.first_revision) };
         Ok((repository, self.kind.filter(history)))
     }
 
@@ -191,7 +198,7 @@ impl RestoreArgs {
             flags,
         )?;
         if let Some(time_ms) = self.time {
-            return moment::restore(&recovery, job, time_ms);
+            return moment::restore(&recovery, job, time_ms, self.first_revision);
         }
         recovery.replica = self.replica;
         let loader = Loader::connect(&repository, &recovery.runtime, connect)?;

@@ -108,7 +108,8 @@ impl fmt::Display for Progress {
             ),
             Stage::Planned => write!(
                 f,
-                "The cluster gets the data of backup {id}, and loses what was written after {created}.\n\
+                "The cluster gets the data of backup {id}, and loses what was written after {created},\n\
+                 except that a PostgreSQL with a WAL archive rolls forward from the newest backup.\n\
                  It takes the original's place: it runs the same services and schedules, sends alerts, backs up to the same bucket,\n\
                  and gets your login. Do not go on while the original runs."
             ),

@@ -3,7 +3,7 @@
 use super::RestoreArgs;
 use crate::CliResult;
 use crate::cluster::Jobs;
-use crate::operation::{check_owner, owner_of};
+use crate::operation::{check_owner, first_revision, owner_of};
 use crate::transfer::parse_key;
 use serde_json::json;
 use synod_backup::Manifest;
@@ -103,6 +103,7 @@ impl RestoreArgs {
             }
         }
         self.is_confined = team.is_some();
+        self.first_revision = first_revision(&view, team);
         if self.is_confined {
             self.check_confined(&view, &key)?;
         }

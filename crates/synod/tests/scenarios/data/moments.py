@@ -169,6 +169,7 @@ class Site:
         synod("put", "synod/job/job/bank-db", json.dumps(other | {"stopped": True}))
         assert gateway("GET", "bank-db/1-1/marks.json") == gateway("PUT", "bank-db/1-1/file") == "403"
         synod("del", "synod/job/job/bank-db")
+        assert gateway("GET", "shop-db/1-1/marks.json") == "403"
         both = f"<Delete><Object><Key>{own}/a</Key></Object><Object><Key>bank-db/1-1/a</Key></Object></Delete>"
         assert gateway("PUT", f"{own}/../file") == gateway("GET", "?prefix=") == gateway("POST", "?delete", both) == "400"
         synod("put", "synod/backup/rehearsal", "1")

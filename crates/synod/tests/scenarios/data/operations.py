@@ -17,6 +17,7 @@ from scenarios.harness.boxes import IDLE, box, check, push_box
 from scenarios.harness.users import add_team, enable_passwords
 
 ANN, BOB = "--user=ann:ann", "--user=bob:bob"
+BLOG = ["deploy", "blog-web", "--application=blog", "--volume=blog_data", "--no-port", "--cores=0.1", "--min-healthy-time=1s", "--command", "sleep", "900"]
 DUMPED = {
     "SYNOD_BACKUP_DUMP": "while [ -e /rows/hold ]; do touch /rows/held; sleep 0.2; done; cat /rows/all",
     "SYNOD_BACKUP_RESTORE": "cat >/rows/all && touch /rows/loading && sleep 6",
@@ -66,6 +67,16 @@ def teams(machine: Machine) -> None:
     assert query("backup", "check", "--from", *BACKUP)[0]["backup"]["id"] == whole["id"]
     refused("only the volumes", "backup", "verify", "--from", *BACKUP, f"--backup={own['id']}")
     assert query("backup", "prune", "--from", *BACKUP, "--keep=last=1,min-age=0s,before-shrink=0s")[0]["kept"] == [whole["id"], own["id"]]
+
+
+def next_owner() -> None:
+    synod("job", "stop", "blog-web")
+    wait_for("the removal", lambda: synod("volume", "remove", "blog_data"))
+    synod("application", "forget", "blog")
+    synod(*BLOG)
+    refused("no copy", "volume", "backups", "blog_data", BOB)
+    refused("no copy", "volume", "restore", "blog_data", "--replace", BOB)
+    assert query("volume", "backups", "blog_data")
 
 
 def held_backup() -> subprocess.Popen[bytes]:
@@ -125,13 +136,14 @@ def test() -> None:
     push_box(f"{machines[0].address}:9000", key_pair())
     web = box(f"sleep 5; touch /ready; {IDLE}", "data:/data", healthcheck=check("test -e /ready"))
     deploy({"web": web, "db": box(IDLE, "rows:/rows", environment=DUMPED)}, data={}, rows={})
-    synod("deploy", "blog-web", "--application=blog", "--volume=blog_data", "--no-port", "--cores=0.1", "--min-healthy-time=1s", "--command", "sleep", "900")
+    synod(*BLOG)
     shell("db", "echo rows >/rows/all")
     enable_passwords()
     for team, application in (("ann", "shop"), ("bob", "blog")):
         add_team(team)
         synod("role", "grant-application", team, application)
     teams(machines[0])
+    next_owner()
     interruptions(machines)
 
 
