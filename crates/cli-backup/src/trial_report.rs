@@ -34,7 +34,7 @@ pub(super) fn print(volumes: &[VolumeTrials]) {
         [volume.clone(), kind.clone(), tried, last.outcome.name().into(), worked, took]
     });
     let head = ["VOLUME", "COPY", "LAST TRIAL", "RESULT", "LAST WORKED", "TOOK"];
-    table::print(head, &Vec::from_iter(rows));
+    table::print(head, Vec::from_iter(rows));
     for VolumeTrials { volume, kind, last, .. } in volumes {
         last.notes.iter().for_each(|text| line!("{volume} ({kind}): {text}"));
     }

@@ -210,16 +210,8 @@ impl RemoteInit<'_> {
         }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);
         let context = context.map(|(name, _)| name.as_str());
-        println!(
-            "\n{}",
-            Advice {
-                machine: names[0],
-                ssh: first.root_prefix(),
-                context,
-                has_backups,
-                recovery_file: kept
-            }
-        );
+        let (machine, ssh) = (names[0], first.root_prefix());
+        println!("\n{}", Advice { machine, ssh, context, has_backups, recovery_file: kept });
         Ok(())
     }
 

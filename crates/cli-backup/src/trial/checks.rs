@@ -169,8 +169,9 @@ impl Examination<'_> {
         match self.run_service() {
             Err(Halt::Crashed(reason)) if !self.must_run() => {
                 let text = format!("it does not run {ALONE}: {reason}");
-                // The files of a database prove nothing without it.
-                self.is_restored &= self.subject.database.is_none();
+                // The copy may be the cause, so it has worked only if the user's check says so.
+                self.is_restored &= self.subject.database.is_none()
+                    && self.subject.job.command_in(CHECK_VARIABLE).is_some();
                 self.gap(&text);
             }
             result => return result,

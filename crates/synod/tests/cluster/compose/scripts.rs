@@ -239,22 +239,22 @@ fn official_databases_are_dumped_without_being_asked() {
 
 #[test]
 fn trials_raise_no_false_alarm_give_way_and_leave_nothing() {
-    run("data.trials", &["deb/busybox-static"], &["neighbours"]);
+    run("data.trials", &["deb/busybox-static"], &["neighbours".into()]);
 }
 
 #[test]
 fn trials_find_damage_in_mariadb_and_redis() {
-    run("data.trials", &["deb/busybox-static"], &["databases"]);
+    run("data.trials", &["deb/busybox-static"], &["databases".into()]);
 }
 
 #[test]
 fn empty_dump_and_corrupt_database_raise_alerts() {
-    run("data.trials", &["deb/busybox-static"], &["alerts"]);
+    run("data.trials", &["deb/busybox-static"], &["alerts".into()]);
 }
 
 #[test]
 fn trial_starts_the_copy_of_a_replicated_database_alone() {
-    run("data.trials", &["deb/busybox-static"], &["replicated"]);
+    run("data.trials", &["deb/busybox-static"], &["replicated".into()]);
 }
 
 #[test]

@@ -23,7 +23,7 @@ from scenarios.harness.judge import REFERENCE
 
 STORE, TARGET = "http://198.18.0.100:9000", "s3://backups/synod"
 FROM = ["--from", TARGET, "--key-file=backup.key"]
-RESTORE = ["volume", "restore", VOLUME, *FROM]
+RESTORE = ["volume", "restore", VOLUME]
 SCHEDULE = [f"--backup-to={TARGET}", "--backup-key-file=backup.key", "--backup-schedule=@every 24h"]
 QUEUE_SEGMENTS = 10
 ROWS = "SELECT string_agg(id::text, ',' ORDER BY id) FROM rows"
@@ -136,6 +136,8 @@ class Site:
             wait_for("another primary", lambda: primary() != old and sql("SELECT pg_is_in_recovery()") == "f", 90)
             before = add(3)
             sql("DROP TABLE rows")
+            lag = synod("query", "max(synod_backup_archive_lag_seconds) > 15", "--output=json", check=False)
+            step(f"the lag of the archive: {lag}")
             step("the table is dropped")
         wait_for_archive(before)
         refused("does not have", *RESTORE, "--time=2001-01-01T00:00:00Z")

@@ -92,13 +92,15 @@ def audit(visitors: list[Visitor]) -> None:
 
 def kill_at_random(laptop: Booted, seen: set[str]) -> None:
     """Kills the restore a few steps after those that earlier runs have reached."""
-    due = len(seen) + random.randint(4, 14)
+    due = len(seen) + random.randint(4, 10)
 
     def is_due(line: str) -> bool:
         seen.add(re.sub(r"\d+", "", line))
         return len(seen) >= due
 
-    assert laptop.run_or_kill(RESTORE, is_due) is None
+    if laptop.run_or_kill(RESTORE, is_due) is not None:
+        phase("  it has finished first, so its repetition is killed")
+        assert laptop.run_or_kill(RESTORE, bool) is None
 
 
 def play(cluster: Cluster, stop: threading.Event) -> None:
