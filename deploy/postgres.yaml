@@ -450,9 +450,9 @@ configs:
               shutil.rmtree(DATA, ignore_errors=True)
               subprocess.run(["pgbackrest", "restore", "--type=none", f"--set={wanted['base']}"], check=True)
               (DATA / "recovery.signal").touch()
-              # Patroni's empty targets would conflict with ours.
+              # Patroni's empty targets would conflict with ours, and its list of standbys can be invalid while there are none.
               lines = (DATA / "postgresql.conf").read_text().splitlines(keepends=True)
-              (DATA / "postgresql.conf").write_text("".join(one for one in lines if not one.startswith("recovery_")))
+              (DATA / "postgresql.conf").write_text("".join(one for one in lines if not one.startswith(("recovery_", "synchronous_standby_names"))))
               timeline = f"recovery_target_timeline={wanted['timeline'] or 'current'}"
               moment = wanted["time_ms"] and at(wanted["time_ms"])
               server = moment and recover(timeline, f"recovery_target_time={moment}")
