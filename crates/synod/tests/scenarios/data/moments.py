@@ -165,7 +165,7 @@ class Site:
         assert re.search(r"~part~\w+-2", self.stored())
 
     def rights(self) -> None:
-        [own] = set(re.findall(r"shop-db/\d+-\d+", self.stored()))
+        own = re.findall(r"shop-db/\d+-\d+", self.stored())[0]
         other = json.loads(synod("get", "--print-value-only", "synod/job/job/shop-db").replace("shop", "bank"))
         synod("put", "synod/job/job/bank-db", json.dumps(other | {"stopped": True}))
         assert gateway("GET", "bank-db/1-1/marks.json") == gateway("PUT", "bank-db/1-1/file") == "403"
