@@ -141,18 +141,11 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     let greedy = (greedy, 1, "out of memory: its limit is 100 MiB");
     let greedy = limited.contains("would start now").then_some(greedy);
     for (script, code, words) in greedy.into_iter().chain(exit_cases) {
-        let endpoints = cluster.endpoints();
+        // A script that ends by itself must not race the limit on a busy machine.
+        let run_time = if script.contains("sleep") { "3s" } else { "10m" };
         let run = std::process::Command::new(SYNOD)
-            .args([
-                "job",
-                "run",
-                "--endpoints",
-                &endpoints,
-                "--run-time",
-                "3s",
-                "--memory",
-                "100MiB",
-            ])
+            .args(["job", "run", "--endpoints", &cluster.endpoints()])
+            .args(["--run-time", run_time, "--memory", "100MiB"])
             .args(["--name", "ends", "--command", "sh", "-c", script])
             .output()
             .unwrap();
