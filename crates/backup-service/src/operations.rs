@@ -4,9 +4,9 @@
 mod process;
 
 use crate::Config;
+use crate::child::Launcher;
 use process::{Event, Process};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_client::{Access, Change, Client, Condition, Session, SessionOptions};
@@ -21,11 +21,17 @@ use synod_kv_services::Keyspace;
 use synod_kv_state::KeyValue;
 use synod_metrics::progress::Progress;
 use synod_metrics::{Family, MetricsPage, counter};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
 const STALLED_AFTER: Duration = Duration::from_secs(600);
+/// A claim outlasts an overloaded node's delays, because a second attempt only adds to the load.
+const CLAIM_TTL: Duration = Duration::from_secs(45);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long before its claim could end a process is interrupted, so that it can clean up.
+const STOP_MARGIN: Duration = Duration::from_secs(5);
 /// Each write stores the whole record, so a long output is stored less often.
 const OUTPUT_BYTES_PER_MS: usize = 4;
 /// The records that one read covers, and that one transaction forgets.
@@ -52,9 +58,7 @@ struct Runner {
     abilities: Abilities,
     keyspace: Keyspace,
     access: Access,
-    program: PathBuf,
-    /// This node's client URL.
-    endpoint: String,
+    launcher: Launcher,
 }
 
 /// Starts taking operations, if this node can run any.
@@ -69,13 +73,11 @@ pub fn start(
         return Ok(());
     }
     let runner = Arc::new(Runner {
+        launcher: Launcher::new(&config, endpoint.to_owned())?,
         config,
         abilities,
         keyspace: keyspace.clone(),
         access: Access::default().with_inside(move || in_process.connect()),
-        program: std::env::current_exe()
-            .map_err(|e| format!("cannot find the current executable: {e}"))?,
-        endpoint: endpoint.to_owned(),
     });
     tokio::spawn(async move {
         let progress = Progress::new("the queue of backups, moves and restores");
@@ -121,8 +123,9 @@ impl Runner {
         let Some((position, next)) = next_step(&active, node, self.abilities, now_ms()) else {
             return Ok(());
         };
-        let client =
-            Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
+        let client = Client::connect_as([self.launcher.endpoint.clone()], &self.access)
+            .await
+            .map_err(message)?;
         let conditions = vec![
             Condition::Modified(next.key(ACTIVE), revisions[position]),
             Condition::Created(next.key(CLAIMS), 0),
@@ -131,7 +134,11 @@ impl Runner {
             return self.store(&client, &next, conditions).await.map(drop);
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let options = SessionOptions::named(&format!("operation {} at {node}", next.request.id));
+        let options = SessionOptions {
+            ttl: CLAIM_TTL,
+            heartbeat: Some(RENEWAL_INTERVAL),
+            ..SessionOptions::named(&format!("operation {} at {node}", next.request.id))
+        };
         let session = client.open_session(options).await.map_err(message)?;
         let changes = vec![
             Change::Put(next.key(CLAIMS), node.clone().into(), session.id()),
@@ -194,7 +201,16 @@ impl Runner {
             count = attempt,
             "an operation begins"
         );
-        let mut process = Process::start(self, &one, cluster);
+        let deadline = watch::Sender::new(session.may_run_until_ms());
+        let mut process = Process::start(self, &one, cluster, deadline.subscribe());
+        let hold_claim = async {
+            while tokio::time::timeout(RENEWAL_INTERVAL, session.closer_than(STOP_MARGIN))
+                .await
+                .is_err()
+            {
+                deadline.send_replace(session.may_run_until_ms());
+            }
+        };
         let mut stored_at = Instant::now();
         let work = async {
             loop {
@@ -235,10 +251,13 @@ impl Runner {
             }
         };
         tokio::select! {
-            () = work => {}
-            () = session.in_doubt() => {
-                tracing::warn!(operation = id, "stopping an operation, because this node may have lost its claim");
+            biased;
+            () = hold_claim => {
+                tracing::warn!(operation = id, "stopping an operation, because this node may lose its claim");
             }
+            () = work => {}
         }
+        // Another member may begin as soon as the session is closed.
+        process.stop().await;
     }
 }

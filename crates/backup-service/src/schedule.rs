@@ -8,10 +8,9 @@
 
 use super::status::{is_rehearsal, read_key, read_record};
 use crate::Config;
+use crate::child::{Launcher, Priority};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
 use synod_backup::status::LAST_BACKUP_KEY;
 use synod_backup::trials::{TRIALS_KEY, Trials};
@@ -41,8 +40,6 @@ const ERROR_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MS: u64 = 15 * 60_000;
 /// The extra delay in ms on the node where a step last failed, so that other nodes try first.
 const HEAD_START_MS: u64 = 5_000;
-/// The niceness of a step's process.
-const NICENESS: i32 = 10;
 /// How much of a step's output is logged.
 const OUTPUT_BYTES_MAX: usize = 2 << 10;
 
@@ -159,9 +156,7 @@ struct Scheduler {
     /// The revision of the [`Runs`], and when this node first saw it, in Unix ms.
     runs_seen: (i64, u64),
     access: Access,
-    program: PathBuf,
-    /// This node's client URL.
-    endpoint: String,
+    launcher: Launcher,
 }
 
 /// Starts to supervise trials, and to run the schedule if this node has one. `endpoint` is its client URL.
@@ -186,9 +181,7 @@ pub fn start(
         keyspace: keyspace.clone(),
         runs_seen: (0, 0),
         access,
-        program: std::env::current_exe()
-            .map_err(|e| format!("cannot find the current executable: {e}"))?,
-        endpoint,
+        launcher: Launcher::new(config, endpoint)?,
     };
     if config.trial_schedule.is_some() {
         let trials = Scheduler { lane: TRIALS, ..scheduler.clone() };
@@ -249,8 +242,9 @@ impl Scheduler {
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
         let (node, message) = (&self.config.name, |e: synod_client::Error| e.to_string());
-        let client =
-            Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
+        let client = Client::connect_as([self.launcher.endpoint.clone()], &self.access)
+            .await
+            .map_err(message)?;
         let options = SessionOptions::named(&format!("backups at {node}"));
         let session = client.open_session(options).await.map_err(message)?;
         let unchanged = Condition::Modified(runs_key.into(), stored.mod_revision);
@@ -289,20 +283,16 @@ impl Scheduler {
     }
 
     fn command(&self, step: Step, cluster: &str) -> Command {
-        let Config { target, key_file, cluster_file, data_dir, .. } = &self.config;
-        let mut command = Command::new(&self.program);
-        // The program acts as etcd if it is called by that name.
-        command.arg0("synod").args(["backup", step.name(), "--key-file"]).arg(key_file);
+        let Config { target, key_file, data_dir, .. } = &self.config;
+        let mut command = self.launcher.command(step.name());
+        command.arg("--key-file").arg(key_file);
         if step == Step::Create {
             command.arg("--to").arg(target);
         } else {
             command.arg("--from").arg(target).arg("--cluster").arg(cluster);
         }
         if matches!(step, Step::Create | Step::Trial) {
-            command.arg("--endpoints").arg(&self.endpoint);
-            if !cluster_file.as_os_str().is_empty() && self.endpoint.starts_with("https://") {
-                command.arg("--cluster-file").arg(cluster_file);
-            }
+            self.launcher.add_login(&mut command);
         }
         if step == Step::Prune {
             command.arg("--keep").arg(self.config.keep.as_deref().unwrap_or_default());
@@ -314,13 +304,7 @@ impl Scheduler {
 
     /// Runs a step's command, and returns what it printed.
     async fn execute(&self, step: Step, cluster: &str) -> Result<String, String> {
-        let mut command = self.command(step, cluster);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = command.kill_on_drop(true).spawn();
-        let child = child.map_err(|e| format!("cannot run {}: {e}", self.program.display()))?;
-        if let Some(pid) = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32)) {
-            let _ = rustix::process::setpriority_process(Some(pid), NICENESS);
-        }
+        let child = self.launcher.spawn(self.command(step, cluster), Priority::Background)?;
         let output = child.wait_with_output().await.map_err(|e| e.to_string())?;
         let text = |bytes: &[u8]| {
             let tail = &bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..];

@@ -12,8 +12,11 @@ use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
 use serde::de::DeserializeOwned;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use synod_cli::client::{ConnectArgs, OutputFormat};
 use synod_cli::job::VolumeMove;
+use synod_client::since_boot_ms;
 use synod_jobs::model::volumes::operations::{ERROR_MARK, Kind, Operation};
 use synod_jobs::{JobSnapshot, now_ms};
 use synod_supervisor::terminal;
@@ -21,6 +24,8 @@ use synod_supervisor::terminal;
 /// The backups that a team may make in a day. Retention keeps all that are younger.
 const DAILY_BACKUPS_MAX: usize = 24;
 const DAY_MS: u64 = 86_400_000;
+/// A timer would not count the time for which the machine is suspended.
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub(super) struct RunArgs {
@@ -72,6 +77,31 @@ fn options<T: DeserializeOwned>(operation: &Operation) -> CliResult<T> {
     })
 }
 
+fn read_deadline() -> Option<u64> {
+    synod_supervisor::input::read_line().ok()?.trim().parse().ok()
+}
+
+/// Interrupts this process when stdin ends. Kills it at the last deadline that stdin has given, because
+/// another member may then begin the operation again.
+fn obey_node() -> CliResult {
+    static DEADLINE_MS: AtomicU64 = AtomicU64::new(0);
+    let first = read_deadline().filter(|deadline| since_boot_ms() < *deadline);
+    DEADLINE_MS.store(first.ok_or("the node has no claim to the operation")?, Ordering::Relaxed);
+    std::thread::spawn(|| {
+        while let Some(deadline) = read_deadline() {
+            DEADLINE_MS.store(deadline, Ordering::Relaxed);
+        }
+        let _ = kill_process(getpid(), Signal::TERM);
+    });
+    std::thread::spawn(|| {
+        while since_boot_ms() < DEADLINE_MS.load(Ordering::Relaxed) {
+            std::thread::sleep(DEADLINE_POLL_INTERVAL);
+        }
+        let _ = kill_process(getpid(), Signal::KILL);
+    });
+    Ok(())
+}
+
 impl RunArgs {
     pub fn run(self) -> CliResult {
         if let Err(error) = self.read_and_run() {
@@ -85,10 +115,7 @@ impl RunArgs {
         let mut line = String::new();
         io::stdin().read_line(&mut line).map_err(|e| e.to_string())?;
         let operation: Operation = serde_json::from_str(&line).map_err(|e| e.to_string())?;
-        std::thread::spawn(|| {
-            let _ = io::copy(&mut io::stdin(), &mut io::sink());
-            let _ = kill_process(getpid(), Signal::TERM);
-        });
+        obey_node()?;
         // The watching command adds its own flags to the advice.
         synod_supervisor::scope::update(|scope| *scope = Default::default());
         self.location.own_cluster = Some(self.cluster.clone());

@@ -1,14 +1,16 @@
-//! The child process of an operation, which keeps its memory use and its failures away from the node.
+//! The child process of an operation.
 //!
-//! The process reads the record from stdin, and stops when stdin ends, so it never outlives the node.
+//! The process reads the record from stdin, and then one line for each new deadline of the claim. It stops
+//! when stdin ends, and kills itself at the deadline, so it does not outlive the claim of a node that hangs.
 
 use super::Runner;
+use crate::child::Priority;
 use std::process::Stdio;
 use std::time::Duration;
-use synod_jobs::model::volumes::operations::{ERROR_MARK, Line, OUTPUT_BYTES_MAX, Operation};
+use synod_jobs::model::volumes::operations::{ERROR_MARK, Kind, Line, OUTPUT_BYTES_MAX, Operation};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::Command;
-use tokio::sync::{mpsc, oneshot};
+use tokio::process::{Child, ChildStdin};
+use tokio::sync::{mpsc, oneshot, watch};
 
 const QUEUE_MAX: usize = 256;
 /// How long an interrupted process may take to remove its lock from the target.
@@ -26,23 +28,33 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub fn start(runner: &Runner, operation: &Operation, cluster: &str) -> Process {
-        let Runner { config, endpoint, program, .. } = runner;
-        let mut command = Command::new(program);
-        // The program acts as etcd if it is called by that name.
-        command.arg0("synod").args(["backup", "run-operation", "--cluster", cluster]);
-        command.arg("--endpoints").arg(endpoint);
+    /// `deadline` is on the clock of [`synod_client::since_boot_ms`].
+    pub fn start(
+        runner: &Runner,
+        operation: &Operation,
+        cluster: &str,
+        deadline: watch::Receiver<u64>,
+    ) -> Process {
+        let Runner { config, launcher, .. } = runner;
+        let mut command = launcher.command("run-operation");
+        command.args(["--cluster", cluster]).stdin(Stdio::piped());
+        launcher.add_login(&mut command);
         if !config.target.is_empty() {
             command.arg("--from").arg(&config.target).arg("--key-file").arg(&config.key_file);
         }
-        if !config.cluster_file.as_os_str().is_empty() && endpoint.starts_with("https://") {
-            command.arg("--cluster-file").arg(&config.cluster_file);
-        }
+        let priority = match operation.request.kind {
+            Kind::BackupCreate | Kind::VolumeBackups => Priority::Background,
+            _ => Priority::Normal,
+        };
+        let child = launcher.spawn(command, priority);
         let input = format!("{}\n", serde_json::json!(operation));
         let ((sender, events), (keep_running, stop)) =
             (mpsc::channel(QUEUE_MAX), oneshot::channel());
         tokio::spawn(async move {
-            let result = execute(command, &input, &sender, stop).await;
+            let result = match child {
+                Ok(child) => execute(child, &input, deadline, &sender, stop).await,
+                Err(reason) => Err(reason),
+            };
             let _ = sender.send(Event::Exited(result)).await;
         });
         Process { events, keep_running: Some(keep_running) }
@@ -55,6 +67,22 @@ impl Process {
     pub fn interrupt(&mut self) {
         self.keep_running = None;
     }
+
+    /// Interrupts the process, and waits until it has exited or was killed.
+    pub async fn stop(mut self) {
+        self.interrupt();
+        while self.events.recv().await.is_some() {}
+    }
+}
+
+/// Writes the record, and then each deadline, until it is dropped.
+async fn feed(mut stdin: ChildStdin, record: &str, mut deadline: watch::Receiver<u64>) {
+    let mut text = format!("{record}{}\n", *deadline.borrow_and_update());
+    while stdin.write_all(text.as_bytes()).await.is_ok() && deadline.changed().await.is_ok() {
+        text = format!("{}\n", *deadline.borrow_and_update());
+    }
+    // A process that has exited may still have output to forward, however long that takes.
+    std::future::pending::<()>().await;
 }
 
 /// Forwards a stream's lines, and returns the error that is among them.
@@ -78,19 +106,19 @@ async fn forward(
 }
 
 async fn execute(
-    mut command: Command,
+    mut child: Child,
     input: &str,
+    deadline: watch::Receiver<u64>,
     events: &mpsc::Sender<Event>,
     stop: oneshot::Receiver<()>,
 ) -> Result<(), String> {
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = command.kill_on_drop(true).spawn();
-    let mut child = child.map_err(|e| format!("cannot start the operation's process: {e}"))?;
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let interrupted = async move {
-        if let Some(mut stdin) = stdin {
-            let _ = stdin.write_all(input.as_bytes()).await;
-            let _ = stop.await;
+        if let Some(stdin) = stdin {
+            tokio::select! {
+                () = feed(stdin, input, deadline) => {}
+                _ = stop => {}
+            }
         }
         tokio::time::sleep(STOP_TIMEOUT).await;
     };
