@@ -64,19 +64,21 @@ impl Permissions<'_> {
     }
 }
 
-/// Leaves out the records that only a newer release can read.
 fn read_all(replica: &Replica, prefix: &str) -> Result<Vec<Operation>, JobError> {
     let range = prefix_range(prefix.as_bytes());
-    let entries = replica.reader()(range.key, range.end, 0)?.into_values();
-    Ok(entries.filter_map(|entry| serde_json::from_slice(&entry.value).ok()).collect())
+    let entries = replica.reader()(range.key, range.end, 0)?;
+    Ok(entries.iter().map(|(key, entry)| Operation::decode(prefix, key, &entry.value)).collect())
 }
 
 /// Returns an operation, and the revision of its record.
 fn find(replica: &Replica, id: &str) -> Result<Option<(Operation, i64)>, JobError> {
-    let get = |prefix: &str| replica.get(format!("{prefix}{id}").as_bytes());
-    let Some(entry) = get(ACTIVE)?.or(get(ENDED)?) else { return Ok(None) };
-    let invalid = |e| JobError::Invalid(format!("operation {id} cannot be read: {e}"));
-    Ok(Some((serde_json::from_slice(&entry.value).map_err(invalid)?, entry.modified)))
+    for prefix in [ACTIVE, ENDED] {
+        let key = format!("{prefix}{id}").into_bytes();
+        if let Some(entry) = replica.get(&key)? {
+            return Ok(Some((Operation::decode(prefix, &key, &entry.value), entry.modified)));
+        }
+    }
+    Ok(None)
 }
 
 fn not_found(id: &str) -> JobError {
@@ -154,7 +156,7 @@ impl JobApi {
             let listed = all.filter(|one| !(one.has_ended() && one.request.is_read_only()));
             let mut listed = Vec::from_iter(listed.filter_map(|one| permissions.redact(one)));
             listed.iter_mut().for_each(|one| one.status.output.skip_to(usize::MAX));
-            listed.sort_by_key(|one| one.submitted_ms);
+            listed.sort_by_key(|one| (one.is_unreadable(), one.submitted_ms));
             Ok(listed)
         });
         read.await
@@ -172,12 +174,11 @@ impl JobApi {
             let read = self.with_state(caller, move |replica, permissions| {
                 let is_visible =
                     |(one, _): &(Operation, i64)| permissions.redact(one.clone()).is_some();
-                find(replica, &id)?.filter(is_visible).ok_or_else(|| not_found(&id))
+                let found = find(replica, &id)?.filter(is_visible).ok_or_else(|| not_found(&id))?;
+                let is_active = replica.get(found.0.key(ACTIVE).as_bytes())?.is_some();
+                Ok(is_active.then_some(found))
             });
-            let (mut one, revision) = read.await?;
-            if one.has_ended() {
-                return Ok(false);
-            }
+            let Some((mut one, revision)) = read.await? else { return Ok(false) };
             one.status.is_cancelled = true;
             let unchanged = [Condition::Modified(one.key(ACTIVE), revision)];
             if self.store_operation(&one, &unchanged, "CancelOperation", caller).await? {

@@ -7,6 +7,7 @@ use crate::Config;
 use crate::child::Launcher;
 use process::{Event, Process};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_client::{Access, Change, Client, Condition, Session, SessionOptions};
@@ -59,6 +60,8 @@ struct Runner {
     keyspace: Keyspace,
     access: Access,
     launcher: Launcher,
+    /// The latest revision among the unfinished operations that have been read.
+    seen_revision: AtomicI64,
 }
 
 /// Starts taking operations, if this node can run any.
@@ -76,6 +79,7 @@ pub fn start(
         launcher: Launcher::new(&config, endpoint.to_owned())?,
         config,
         abilities,
+        seen_revision: AtomicI64::new(0),
         keyspace: keyspace.clone(),
         access: Access::default().with_inside(move || in_process.connect()),
     });
@@ -100,17 +104,29 @@ impl Runner {
         page.map_err(|e| format!("cannot read {prefix}: {e}"))
     }
 
-    /// Returns the records with their revisions, oldest first. Those of a newer release are left to it.
+    /// Returns the records with their revisions, oldest first.
     fn records(&self, prefix: &str) -> Result<Vec<(Operation, i64)>, String> {
         let mut pairs = self.read(prefix)?;
         pairs.sort_by_key(|pair| pair.create_revision);
         let decode =
-            |kv: &KeyValue| Some((serde_json::from_slice(&kv.value).ok()?, kv.mod_revision));
-        Ok(pairs.iter().filter_map(decode).collect())
+            |kv: &KeyValue| (Operation::decode(prefix, &kv.key, &kv.value), kv.mod_revision);
+        Ok(pairs.iter().map(decode).collect())
+    }
+
+    /// Logs each unreadable record once.
+    fn report_unreadable(&self, records: &[(Operation, i64)]) {
+        let latest = records.iter().map(|(_, revision)| *revision).max().unwrap_or(0);
+        let seen = self.seen_revision.fetch_max(latest, Ordering::Relaxed);
+        for (one, _) in records.iter().filter(|(one, at)| *at > seen && one.is_unreadable()) {
+            let (id, error) = (&one.request.id, &one.status.error);
+            tracing::warn!(operation = id, error, "cannot read an operation");
+        }
     }
 
     async fn take_step(self: Arc<Runner>) -> Result<(), String> {
-        let (operations, revisions): (Vec<_>, Vec<_>) = self.records(ACTIVE)?.into_iter().unzip();
+        let records = self.records(ACTIVE)?;
+        self.report_unreadable(&records);
+        let (operations, revisions): (Vec<_>, Vec<_>) = records.into_iter().unzip();
         if operations.is_empty() || self.keyspace.handle().leader().is_none() {
             return Ok(());
         }
@@ -215,12 +231,11 @@ impl Runner {
         let work = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let Ok(records) = self.records(&one.key(ACTIVE)) else { continue };
+                let key = one.key(ACTIVE);
+                let Ok(pairs) = self.read(&key) else { continue };
                 // An earlier write may have ended it without an answer.
-                let Some((stored, revision)) = records.iter().find(|it| it.0.request.id == id)
-                else {
-                    return;
-                };
+                let Some(pair) = pairs.iter().find(|pair| pair.key == key) else { return };
+                let stored = Operation::decode(ACTIVE, &pair.key, &pair.value);
                 one.status.is_cancelled = stored.status.is_cancelled;
                 if one.status.is_cancelled {
                     process.interrupt();
@@ -235,7 +250,7 @@ impl Runner {
                 let has_news = one.status.output != stored.status.output;
                 if one.has_ended() || has_news && stored_at.elapsed().as_millis() > pause {
                     let conditions = vec![
-                        Condition::Modified(one.key(ACTIVE), *revision),
+                        Condition::Modified(key, pair.mod_revision),
                         Condition::Created(one.key(CLAIMS), claimed),
                     ];
                     (one.status.updated_ms, stored_at) = (now_ms(), Instant::now());

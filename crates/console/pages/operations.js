@@ -21,8 +21,8 @@ function operation_item({ request, user, submitted_ms, status }) {
     ["Error", status.error ? make("pre", status.error) : ""],
     ["Command", make("code", `synod backup operations ${request.id}`)],
   ]);
-  const summary = make("summary", status.state === "failed" ? bad(what) : what, make("span.quiet", ` (${status.state})`));
-  return /** @type {[string, Node]} */ ([format_time(submitted_ms), make("details", summary, facts)]);
+  const summary = make("summary", ["failed", "unreadable"].includes(status.state) ? bad(what) : what, make("span.quiet", ` (${status.state})`));
+  return /** @type {[string, Node]} */ ([submitted_ms ? format_time(submitted_ms) : "", make("details", summary, facts)]);
 }
 
 export function operations() {

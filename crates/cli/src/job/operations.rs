@@ -92,7 +92,7 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
                         "the operation has succeeded, but its JSON was too long to keep".into()
                     );
                 }
-                if one.has_ended() {
+                if one.has_ended() || one.is_unreadable() && !one.status.is_cancelled {
                     return Ok(one);
                 }
                 answered = Instant::now();
@@ -161,7 +161,7 @@ impl OperationsArgs {
             println!("{}", serde_json::json!(one));
         }
         match one.status.state {
-            _ if !cancel => return outcome(&one),
+            _ if !cancel || one.is_unreadable() => return outcome(&one),
             State::Cancelled => note(&cancellation(&one)),
             state => return Err(format!("too late: operation {id} has {}", state.name())),
         }
@@ -181,7 +181,7 @@ fn list(connect: &ConnectArgs, operations: &[Operation]) {
     let row = |Operation { request, user, submitted_ms, status, .. }: &Operation| {
         [
             request.id.clone(),
-            format_timestamp(*submitted_ms),
+            if *submitted_ms == 0 { String::new() } else { format_timestamp(*submitted_ms) },
             status.state.name().to_owned(),
             request.application.clone().unwrap_or_default(),
             user.clone().unwrap_or_default(),
@@ -192,4 +192,8 @@ fn list(connect: &ConnectArgs, operations: &[Operation]) {
     };
     let rows = Vec::from_iter(operations.iter().map(row));
     table::print(["ID", "SUBMITTED", "STATE", "APPLICATION", "USER", "NODE", "COMMAND"], &rows);
+    let unreadable = operations.iter().filter(|one| one.is_unreadable());
+    for error in unreadable.filter_map(|one| one.status.error.as_ref()) {
+        note(&format!("warning: {error}"));
+    }
 }

@@ -6,6 +6,7 @@
 //! - An operation has succeeded only if its process has exited with 0. One that has lost its member is
 //!   repeated if that is safe, and fails otherwise.
 //! - The moves and restores of one application run one at a time, in order. So do its backups.
+//! - An unreadable record may be any restore of a newer release, so later moves and restores wait for it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -41,6 +42,8 @@ pub enum Kind {
     VolumeMove,
     VolumeRestore,
     VolumeRecover,
+    /// The record cannot be read.
+    Unknown,
 }
 
 impl Kind {
@@ -52,6 +55,7 @@ impl Kind {
             Kind::VolumeMove => "volume move",
             Kind::VolumeRestore => "volume restore",
             Kind::VolumeRecover => "volume recover",
+            Kind::Unknown => "unknown command",
         }
     }
 
@@ -77,7 +81,7 @@ pub struct Abilities {
 
 impl Abilities {
     pub fn include(self, kind: Kind) -> bool {
-        self.has_login && (self.has_backups || kind == Kind::VolumeMove)
+        kind != Kind::Unknown && self.has_login && (self.has_backups || kind == Kind::VolumeMove)
     }
 }
 
@@ -125,7 +129,7 @@ impl OperationRequest {
     fn conflicts_with(&self, other: &OperationRequest) -> bool {
         let spans_all = |one: &OperationRequest| {
             one.application.is_none()
-                && matches!(one.kind, Kind::BackupRecover | Kind::VolumeRecover)
+                && matches!(one.kind, Kind::BackupRecover | Kind::VolumeRecover | Kind::Unknown)
         };
         (self.application == other.application || spans_all(self) || spans_all(other))
             && (self.kind == Kind::BackupCreate) == (other.kind == Kind::BackupCreate)
@@ -153,6 +157,7 @@ pub enum State {
     Succeeded,
     Failed,
     Cancelled,
+    Unreadable,
 }
 
 impl State {
@@ -163,6 +168,7 @@ impl State {
             State::Succeeded => "succeeded",
             State::Failed => "failed",
             State::Cancelled => "cancelled",
+            State::Unreadable => "unreadable",
         }
     }
 }
@@ -227,8 +233,36 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Reads the record at a key below `prefix`. If that fails, returns a stand-in that says why.
+    pub fn decode(prefix: &str, key: &[u8], value: &[u8]) -> Operation {
+        let id = String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
+        let reason = match serde_json::from_slice::<Operation>(value) {
+            Ok(one) if one.request.id == id => return one,
+            Ok(_) => "it has another ID".to_owned(),
+            Err(e) => e.to_string(),
+        };
+        let mut error = format!("operation {id} is damaged, or needs a newer release: {reason}");
+        if prefix == ACTIVE {
+            let cancel = synod_advice::backup_operation(&id).flag("--cancel");
+            error += &format!(". Later moves and restores wait for it, unless you run {cancel}");
+        }
+        let (kind, options) = (Kind::Unknown, Value::Null);
+        let request = OperationRequest { id, kind, application: None, options, json: false };
+        let status = Status {
+            state: State::Unreadable,
+            attempts: 1,
+            error: Some(error),
+            ..Status::default()
+        };
+        Operation { request, user: None, is_confined: false, submitted_ms: 0, status }
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        self.status.state == State::Unreadable
+    }
+
     pub fn has_ended(&self) -> bool {
-        !matches!(self.status.state, State::Queued | State::Running)
+        matches!(self.status.state, State::Succeeded | State::Failed | State::Cancelled)
     }
 
     pub fn key(&self, prefix: &str) -> String {
@@ -253,6 +287,8 @@ impl Operation {
         let may_repeat = self.request.kind.is_repeatable() && *attempts < ATTEMPTS_MAX;
         if *is_cancelled {
             Some(String::new())
+        } else if self.is_unreadable() {
+            None
         } else if *attempts == 0 {
             is_stale.then(|| "nothing was changed: it could not begin within an hour".into())
         } else {

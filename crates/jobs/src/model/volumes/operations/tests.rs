@@ -82,3 +82,17 @@ fn output_keeps_its_last_lines_and_their_positions() {
     output.skip_to(299);
     assert_eq!(output.lines, [Line::Stderr(format!("{:1000}", 299))]);
 }
+
+#[test]
+fn unreadable_record_holds_back_restores_until_it_is_cancelled() {
+    let operation = Operation::decode(ACTIVE, format!("{ACTIVE}ff").as_bytes(), b"{");
+    assert!(operation.status.error.as_ref().unwrap().contains("operations ff --cancel"));
+    let unreadable = Active { operation, is_claimed: false };
+    let mut active =
+        vec![unreadable, queued(Kind::VolumeRestore, "shop"), queued(Kind::BackupCreate, "shop")];
+    assert_eq!(step(&mut active, "a", 1), Some((2, State::Running)));
+    assert_eq!(step(&mut active, "a", 1), None);
+    active[0].operation.status.is_cancelled = true;
+    assert_eq!(step(&mut active, "a", 1), Some((0, State::Cancelled)));
+    assert_eq!(step(&mut active, "a", 1), Some((0, State::Running)));
+}
