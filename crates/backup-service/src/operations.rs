@@ -242,7 +242,7 @@ impl Runner {
                 }
                 while let Some(event) = process.next_event() {
                     match event {
-                        Event::Printed(line) => one.status.output.push(line),
+                        Event::Printed(line) => one.push_line(line),
                         Event::Exited(result) => one.end(result, now_ms()),
                     }
                 }

@@ -31,7 +31,7 @@ pub(super) struct CreateArgs {
     to: Option<String>,
     #[command(flatten)]
     key: KeyFileArg,
-    /// Back up only this application's volumes, as its team may
+    /// Back up only this application's volumes, as its team may. Its buckets are only in the cluster's backups
     #[arg(long, value_name = "NAME")]
     application: Option<String>,
     #[command(flatten)]
@@ -216,7 +216,7 @@ fn summary(manifest: &Manifest) -> String {
         dumps.flat_map(|(volumes, _)| volumes.labels()).collect()
     };
     let content = match manifest.application() {
-        Some(name) => format!("the volumes of application {name}"),
+        Some(name) => format!("the volumes of application {name}, without its buckets"),
         None => {
             format!("{} keys and {} of objects", manifest.keys(), format_bytes(manifest.blob_bytes))
         }

@@ -56,7 +56,18 @@ impl RestoreArgs {
         self.run(connect)
     }
 
-    fn check_confined(&self, view: &JobSnapshot, key: &VolumeKey) -> CliResult {
+    fn check_confined(&self, view: &JobSnapshot, key: &VolumeKey, team: &str) -> CliResult {
+        // A dump or a database is restored with all volumes of its service.
+        for job in view.jobs.values().map(|stored| &stored.record.job) {
+            if job.own_volumes().any(|mount| mount.name == key.0) {
+                let owned = job
+                    .own_volumes()
+                    .try_for_each(|mount| check_owner(view, &mount.name, Some(team)));
+                owned.map_err(|e| {
+                    format!("{e}, which {} also has: ask an administrator", job.name)
+                })?;
+            }
+        }
         self.location.check_own(&self.open()?.1)?;
         let is_stopped = |job: &&Job| view.jobs.get(&job.name).is_none_or(|it| it.record.stopped);
         if let Some(job) = view.database_with(&key.0).filter(is_stopped) {
@@ -67,7 +78,7 @@ impl RestoreArgs {
         if self.replace && times.len() >= ORPHANS_MAX {
             let remove = synod_advice::volume_remove_orphan(volume_label(key), times.join(","));
             return Err(format!(
-                "nothing was changed: the volume has {} orphans with earlier data. Ask an administrator to delete some: {remove}",
+                "nothing was changed: the volume has {} orphans with earlier data. At least one must go first, and {remove} deletes them all",
                 times.len()
             ));
         }
@@ -104,8 +115,8 @@ impl RestoreArgs {
         }
         self.is_confined = team.is_some();
         self.first_revision = first_revision(&view, team);
-        if self.is_confined {
-            self.check_confined(&view, &key)?;
+        if let Some(team) = team {
+            self.check_confined(&view, &key, team)?;
         }
         self.run(connect)
     }

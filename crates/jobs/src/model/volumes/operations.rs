@@ -28,9 +28,26 @@ const ATTEMPTS_MAX: u32 = 3;
 /// Nobody expects a restore to begin long after it was asked for.
 const WAIT_MAX_MS: u64 = 3_600_000;
 const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// A record and a list nest the options further, and must stay within the depth that parsers accept.
+const OPTIONS_DEPTH_MAX: usize = 8;
 pub const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const ENDED_MAX: usize = 200;
 const ENDED_PER_APPLICATION_MAX: usize = 20;
+/// The beginnings of the advice that a team may not follow. `--service` is an option of `backup recover`.
+const ADMINISTRATORS_ADVICE: [&str; 12] = [
+    "--service ",
+    "synod application set",
+    "synod backup check",
+    "synod backup dump",
+    "synod backup list",
+    "synod backup recover",
+    "synod job drain",
+    "synod volume adopt",
+    "synod volume cancel-load",
+    "synod volume import",
+    "synod volume move",
+    "synod volume recover",
+];
 
 /// The command that an operation carries out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -102,6 +119,14 @@ pub struct OperationRequest {
     pub json: bool,
 }
 
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
 impl OperationRequest {
     pub fn validate(&self) -> Result<(), String> {
         let is_hex = self.id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -110,6 +135,13 @@ impl OperationRequest {
         }
         if self.options.to_string().len() > REQUEST_BYTES_MAX {
             return Err(format!("an operation's options exceed {REQUEST_BYTES_MAX} bytes"));
+        }
+        if depth(&self.options) > OPTIONS_DEPTH_MAX {
+            return Err(format!("an operation's options exceed {OPTIONS_DEPTH_MAX} levels"));
+        }
+        // With `dry_run`, a real backup would pass the queue, and stay out of the list.
+        if self.kind == Kind::BackupCreate && !self.options.is_null() {
+            return Err("backup create takes no options in this node's release".into());
         }
         let name = self.application.as_deref();
         name.map_or(Ok(()), |name| synod_jobs_placement::validate_name("application", name))
@@ -269,8 +301,32 @@ impl Operation {
         format!("{prefix}{}", self.request.id)
     }
 
+    /// Marks the advised commands that the user may not run. The process writes its messages as root.
+    fn for_user(&self, message: &str) -> String {
+        let mut marked = String::new();
+        for piece in message.split_inclusive('`') {
+            let is_quoted = marked.ends_with('`') && piece.ends_with('`');
+            let is_reserved = ADMINISTRATORS_ADVICE.iter().any(|start| piece.starts_with(*start))
+                || piece.starts_with("synod volume remove ") && piece.contains(" --orphan ");
+            marked += piece;
+            if self.is_confined && is_quoted && is_reserved {
+                marked += " (ask an administrator)";
+            }
+        }
+        marked
+    }
+
+    /// Records a line of the process's output.
+    pub fn push_line(&mut self, mut line: Line) {
+        if let Line::Stderr(text) = &mut line {
+            *text = self.for_user(text);
+        }
+        self.status.output.push(line);
+    }
+
     /// Records the outcome. A cancellation that came too late changes nothing.
     pub fn end(&mut self, result: Result<(), String>, now_ms: u64) {
+        let result = result.map_err(|reason| self.for_user(&reason));
         let status = &mut self.status;
         status.updated_ms = now_ms;
         (status.state, status.error) = match result {

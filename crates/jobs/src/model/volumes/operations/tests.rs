@@ -96,3 +96,26 @@ fn unreadable_record_holds_back_restores_until_it_is_cancelled() {
     assert_eq!(step(&mut active, "a", 1), Some((0, State::Cancelled)));
     assert_eq!(step(&mut active, "a", 1), Some((0, State::Running)));
 }
+
+#[test]
+fn options_can_neither_hide_a_backup_nor_make_a_record_unreadable() {
+    let is_valid = |kind, options| {
+        OperationRequest { options, ..queued(kind, "shop").operation.request }.validate().is_ok()
+    };
+    assert!(is_valid(Kind::BackupCreate, Value::Null));
+    assert!(!is_valid(Kind::BackupCreate, json!({ "dry_run": true })));
+    let nested = (0..OPTIONS_DEPTH_MAX).fold(Value::Null, |inner, _| json!([inner]));
+    assert!(!is_valid(Kind::VolumeRestore, json!({ "volume": nested })));
+    assert!(is_valid(Kind::VolumeRestore, nested));
+}
+
+#[test]
+fn team_is_told_which_advice_needs_an_administrator() {
+    let adopt = synod_advice::volume_adopt_replacing("a", "data/0", "1");
+    let orphan = synod_advice::volume_remove_orphan("data/0", "1");
+    let own = synod_advice::volume_remove("data");
+    let (message, mark) = (format!("{adopt}, {own} or {orphan}"), "(ask an administrator)");
+    let team = queued(Kind::VolumeRestore, "shop").operation;
+    assert_eq!(team.for_user(&message), format!("{adopt} {mark}, {own} or {orphan} {mark}"));
+    assert_eq!(Operation { is_confined: false, ..team }.for_user(&message), message);
+}
