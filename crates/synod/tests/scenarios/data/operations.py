@@ -1,19 +1,25 @@
-"""operations.py SYNOD PEERS: backups, moves and restores run in the cluster, also for a team.
+"""operations.py SYNOD PEERS [CASE...]: backups, moves and restores run in the cluster, also for a team.
 
 They outlive their command and their node, and never replace what was written after their first attempt.
 """
 
 import base64
+import contextlib
 import http.client
 import json
 import os
+import pty
+import re
+import signal
 import subprocess
+import time
 from pathlib import Path
 from typing import Any
 
 from scenarios.data.volumes import BACKUP, deploy, refused, shell, volumes
-from scenarios.harness.base import SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.harness.base import SCALE, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, check, push_box
+from scenarios.harness.cases import run_cases
 from scenarios.harness.users import add_team, enable_passwords
 
 ANN, BOB = "--user=ann:ann", "--user=bob:bob"
@@ -22,6 +28,7 @@ DUMPED = {
     "SYNOD_BACKUP_DUMP": "while [ -e /rows/hold ]; do touch /rows/held; sleep 0.2; done; cat /rows/all",
     "SYNOD_BACKUP_RESTORE": "cat >/rows/all && touch /rows/loading && sleep 6",
 }
+MACHINES: list[Machine] = []
 
 
 def query(*command: str) -> list[Any]:
@@ -29,7 +36,7 @@ def query(*command: str) -> list[Any]:
 
 
 def latest() -> Any:
-    return query("backup", "operations")[-1]
+    return max(query("backup", "operations"), key=lambda one: int(one["submitted_ms"]))
 
 
 def forge(machine: Machine, kind: str, application: str, options: object) -> str:
@@ -41,7 +48,8 @@ def forge(machine: Machine, kind: str, application: str, options: object) -> str
     return synod("backup", "operations", str(request["id"]), BOB, check=False) if answer == "true" else answer
 
 
-def teams(machine: Machine) -> None:
+def teams() -> None:
+    machine = MACHINES[0]
     [whole] = query("backup", "create")
     shell("web", "echo saved >/data/text")
     [own] = query("backup", "create", "--application=shop", ANN)
@@ -49,8 +57,10 @@ def teams(machine: Machine) -> None:
     assert [one["backup"] for one in query("volume", "backups", "shop_data", ANN)][-2:] == [whole["id"], own["id"]]
     shell("web", "echo wrong >/data/text")
     refused("--replace", "volume", "restore", "shop_data", ANN)
-    print(synod("volume", "restore", "shop_data", "--replace", ANN, check=False))
-    assert shell("web", "cat /data/text") == "saved"
+    said = synod("volume", "restore", "shop_data", "--replace", ANN, check=False)
+    assert shell("web", "cat /data/text") == "saved" and said.count("` (ask an administrator)") == 2, said
+    [removal] = re.findall(r"`synod (volume remove \S+ --orphan \d+)", said)
+    wait_for("the administrator's deletion", lambda: synod(*removal.split()))
     refused("not found", "backup", "operations", latest()["request"]["id"], BOB)
     assert not query("backup", "operations", BOB)
 
@@ -62,6 +72,8 @@ def teams(machine: Machine) -> None:
     for kind in ("volume_restore", "volume_backups"):
         assert "of its own" in forge(machine, kind, "blog", {"volume": "shop_data"})
     assert "does not accept" in forge(machine, "volume_restore", "blog", {"volume": "blog_data", "location": {"from": "backups"}})
+    assert "takes no options" in forge(machine, "backup_create", "blog", {"dry_run": True})
+    assert "levels" in forge(machine, "volume_restore", "blog", json.loads("[" * 20 + "]" * 20))
 
     # A team's backup never stands in for the cluster's.
     assert query("backup", "check", "--from", *BACKUP)[0]["backup"]["id"] == whole["id"]
@@ -69,7 +81,57 @@ def teams(machine: Machine) -> None:
     assert query("backup", "prune", "--from", *BACKUP, "--keep=last=1,min-age=0s,before-shrink=0s")[0]["kept"] == [whole["id"], own["id"]]
 
 
+def undo() -> None:
+    ids = {}
+    for text in ("earlier", "saved"):
+        shell("web", f"echo {text} >/data/text")
+        assert "without its buckets" in synod("backup", "create", "--application=shop", ANN)
+        ids[text] = query("volume", "backups", "shop_data", ANN)[-1]["backup"]
+    for text, backup in ids.items():
+        said = synod("volume", "restore", "shop_data", "--replace", f"--backup={backup}", ANN, check=False)
+        assert shell("web", "cat /data/text") == text, said
+
+
+def value() -> str:
+    return synod("get", "--print-value-only", "notes/one").strip()
+
+
+def spoil_key() -> list[str]:
+    """Returns the command that recovers it."""
+    synod("put", "notes/one", "saved")
+    synod("backup", "create")
+    synod("put", "notes/one", "wrong")
+    return ["backup", "recover", "--prefix=notes/", "--replace"]
+
+
+def prompt() -> None:
+    recover = spoil_key()
+    for answer, expected in (("n", (1, "wrong", "failed")), ("y", (0, "saved", "succeeded"))):
+        keyboard, terminal = pty.openpty()
+        os.write(keyboard, f"{answer}\n".encode())
+        code = subprocess.call([SYNOD, *recover], stdin=terminal, stderr=terminal, timeout=60 * SCALE)
+        shown = os.read(keyboard, 4096).decode()
+        assert shown.count("Continue?") == 1 and "overwrite 1 " in shown.split("Continue?")[0], shown
+        assert (code, value(), latest()["status"]["state"]) == expected, shown
+
+
+def unreadable() -> None:
+    synod("put", "synod/backup/operation/active/0bad0bad", "{")
+    try:
+        said = synod("backup", "operations", check=False)
+        assert "unreadable" in said and "operations 0bad0bad --cancel" in said, said
+        refused("is damaged", "backup", "operations", "0bad0bad")
+        refused("not found", "backup", "operations", "0bad0bad", "--cancel", ANN)
+        command = start("waiting", SYNOD, *spoil_key())
+        wait_for("the notice", lambda: "waiting for earlier" in Path("waiting.log").read_text())
+        assert value() == "wrong" and "cannot read an operation" in Path("n1.log").read_text()
+    finally:
+        synod("backup", "operations", "0bad0bad", "--cancel", timeout=30 * SCALE)
+    assert command.wait(60 * SCALE) == 0 and value() == "saved"
+
+
 def next_owner() -> None:
+    synod("backup", "create")
     synod("job", "stop", "blog-web")
     wait_for("the removal", lambda: synod("volume", "remove", "blog_data"))
     synod("application", "forget", "blog")
@@ -86,20 +148,48 @@ def held_backup() -> subprocess.Popen[bytes]:
     return command
 
 
-def crash_runner(machines: list[Machine]) -> None:
+def runner() -> Machine:
     status = latest()["status"]
     assert status["state"] == "running", status
-    next(one for one in machines if one.name == status["node"]).crash()
+    return next(one for one in MACHINES if one.name == status["node"])
 
 
-def interruptions(machines: list[Machine]) -> None:
+def processes() -> list[int]:
+    """Returns the IDs of the operations' processes. One that has exited has no command line."""
+    found = []
+    for file in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            if b"\0run-operation\0" in file.read_bytes():
+                found.append(int(file.parent.name))
+    return found
+
+
+def hang() -> None:
+    """The claim outlasts a long delay, and the process has ended when the claim does."""
+    held_backup().kill()
+    [process], hung, operation = processes(), runner(), latest()["request"]["id"]
+    others = "--endpoints=" + ",".join(f"{one.address}:2379" for one in MACHINES if one != hung)
+    priority, began = os.getpriority(os.PRIO_PROCESS, process), time.monotonic()
+    hung.node.send_signal(signal.SIGSTOP)
+    try:
+        wait_for("the second attempt", lambda: query("backup", "operations", others)[-1]["status"]["attempts"] == 2, 90)
+        seen = (process in processes(), time.monotonic() - began > 30, priority >= 10)
+        assert seen == (False, True, True), seen
+    finally:
+        hung.node.send_signal(signal.SIGCONT)
+        print(synod("backup", "operations", operation, "--cancel", others, check=False))
+        wait_for("the instance", lambda: shell("db", "rm -f /rows/hold; echo done"), 60)
+
+
+def interruptions() -> None:
+    shell("web", "echo saved >/data/text")
     command = held_backup()
     synod("backup", "operations", latest()["request"]["id"], "--cancel", ANN)
     assert command.wait(30) == 1 and latest()["status"]["state"] == "cancelled"
     assert not any(Path("backups/locks").iterdir())
 
     held_backup().kill()
-    crash_runner(machines)
+    runner().crash()
     wait_for("the instance", lambda: shell("db", "rm /rows/hold; echo done"))
     assert "created backup" in synod("backup", "operations", latest()["request"]["id"], ANN)
     assert latest()["status"]["attempts"] == 2
@@ -107,17 +197,17 @@ def interruptions(machines: list[Machine]) -> None:
     shell("db", "echo wrong >/rows/all")
     command = start("command", SYNOD, "volume", "restore", "shop_rows", "--replace", ANN)
     wait_for("the load", lambda: shell("db", "ls /rows/loading"), 60)
-    crash_runner(machines)
-    assert command.wait(120) == 0 and shell("db", "cat /rows/all") == "rows" and latest()["status"]["attempts"] == 2
+    runner().crash()
+    assert command.wait(150 * SCALE) == 0 and shell("db", "cat /rows/all") == "rows" and latest()["status"]["attempts"] == 2
 
     shell("web", "echo wrong >/data/text")
     command = start("command", SYNOD, "volume", "restore", "shop_data", "--replace", ANN)
     wait_for("the switch", lambda: shell("web", "grep saved /data/text && echo newer >/data/text"), 60)
-    crash_runner(machines)
-    assert command.wait(120) == 0 and latest()["status"]["attempts"] == 2
+    runner().crash()
+    assert command.wait(150 * SCALE) == 0 and latest()["status"]["attempts"] == 2
     assert shell("web", "cat /data/text") == "newer"
 
-    target = next(one.name for one in machines if one.name != volumes()["shop_data/0"]["node"])
+    target = next(one.name for one in MACHINES if one.name != volumes()["shop_data/0"]["node"])
     command = start("command", SYNOD, "volume", "move", "shop_data", target)
     wait_for("the move", lambda: latest()["request"]["kind"] == "volume_move")
     command.kill()
@@ -132,8 +222,8 @@ def test() -> None:
     schedule = [f"--backup-to={Path('backups').resolve()}", f"--backup-key-file={Path('backup.key').resolve()}", "--backup-schedule=@yearly"]
     # The nodes pass this login on to their operations.
     os.environ["SYNOD_USER"] = "root:root"
-    machines = start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", *schedule, is_apart=True, has_ids=True)
-    push_box(f"{machines[0].address}:9000", key_pair())
+    MACHINES[:] = start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", *schedule, is_apart=True, has_ids=True)
+    push_box(f"{MACHINES[0].address}:9000", key_pair())
     web = box(f"sleep 5; touch /ready; {IDLE}", "data:/data", healthcheck=check("test -e /ready"))
     deploy({"web": web, "db": box(IDLE, "rows:/rows", environment=DUMPED)}, data={}, rows={})
     synod(*BLOG)
@@ -142,9 +232,7 @@ def test() -> None:
     for team, application in (("ann", "shop"), ("bob", "blog")):
         add_team(team)
         synod("role", "grant-application", team, application)
-    teams(machines[0])
-    next_owner()
-    interruptions(machines)
+    run_cases(teams, undo, prompt, unreadable, next_owner, interruptions, hang)
 
 
 main(test)

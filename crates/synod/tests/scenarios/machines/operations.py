@@ -101,7 +101,7 @@ def use_from_laptop(laptop: Booted) -> None:
 
 
 def restore_database(laptop: Booted) -> None:
-    """No command names the bucket or the key, and the laptop has neither."""
+    """No command names the key or the bucket's credentials."""
     psql = "synod exec -T db psql -U postgres -Atc"
     laptop.run(f"{psql} 'create table kept as select 7 as n'")
     assert "created backup" in laptop.run("synod backup create")
@@ -118,7 +118,12 @@ def restore_database(laptop: Booted) -> None:
     laptop.refuses(first, "no such orphan")
 
     restore = "synod volume restore shop_db --replace"
-    laptop.run(f"{restore} >out 2>&1 & until synod volume list | grep -q unloaded; do :; done; kill -9 $!")
+    killed = ">out 2>&1 & until synod volume list | grep -q unloaded; do :; done; kill -9 $!"
+    laptop.run(f"{restore} {killed}")
+    operation = json.loads(laptop.run("synod backup operations --output json").splitlines()[-1])["request"]["id"]
+    assert "restored shop_db/0" in laptop.run(f"synod backup operations {operation}")
+    # With --from, the work runs on the laptop, and ends with the command.
+    laptop.run(f"{restore} --from {BUCKET} {killed}")
     wait_for("the diagnosis", lambda: "restore of shop_db/0 has not" in laptop.run("synod explain | head -1"))
     laptop.run(restore)
 

@@ -1,5 +1,5 @@
 """upgrade.py SYNOD PEERS OLDER: three nodes of an older release are upgraded by hand, under a Compose
-application whose services call each other across machines."""
+application whose services call each other across machines. The older release's backup is then restored."""
 
 import itertools
 import json
@@ -17,6 +17,8 @@ SCRIPTS = {
     "web": 'stored=$(wget -qO- "http://db/cgi-bin/note?$QUERY_STRING") && printf "\\r\\n$VERSION $(cat /run/secrets/word) $stored"',
     "db": 'echo "$QUERY_STRING" >>/data/notes && printf "\\r\\n$VERSION"',
 }
+DUMPED = {"SYNOD_BACKUP_DUMP": "cat /data/notes", "SYNOD_BACKUP_RESTORE": "cat >/data/notes"}
+BACKUP = ["backups", "--key-file=backup.key"]
 ACKNOWLEDGED: list[str] = []
 NUMBERS = itertools.count()
 
@@ -30,6 +32,7 @@ def deploy(program: Path, **versions: str) -> None:
         services[name] = box(start, f"./{name}:/www/cgi-bin/note:ro", f"{name}:/data", image="box:1", restart="always")
         services[name]["environment"] = {"VERSION": versions[name]}
         services[name]["deploy"] = {"placement": {"constraints": [f"node.hostname == {node}"]}}
+    services["db"]["environment"] |= DUMPED
     services["web"] |= {"ports": ["8080:80"], "secrets": ["word"], "depends_on": ["db"]}
     Path("word").write_text("secret")
     project = {"name": "shop", "services": services, "volumes": dict.fromkeys(services), "secrets": {"word": {"file": "word"}}}
@@ -61,6 +64,9 @@ def test() -> None:
     push_box(f"{front.address}:9000", key_pair())
     deploy(OLDER, web="1", db="1")
     wait_for("the application", lambda: write(front, "1 secret 1"))
+    saved = ACKNOWLEDGED[-1]
+    run(OLDER, "backup", "key", "backup.key")
+    run(OLDER, "backup", "create", "--to", *BACKUP)
 
     def keep_writing() -> None:
         while not stop.wait(0.1):
@@ -99,6 +105,10 @@ def test() -> None:
     write(front, "3 secret 3")
     assert set(ACKNOWLEDGED) <= set(synod("exec", "-T", "db", "cat", "/data/notes", input="").split())
     print(f"all {len(ACKNOWLEDGED)} acknowledged writes are there")
+
+    print(synod("backup", "verify", "--from", *BACKUP))
+    synod("volume", "restore", "shop_db", "--replace", "--from", *BACKUP)
+    assert synod("exec", "-T", "db", "cat", "/data/notes", input="").split()[-1] == saved
 
 
 main(test)
