@@ -4,9 +4,10 @@
 mod process;
 
 use crate::Config;
+use crate::child::Launcher;
 use process::{Event, Process};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_client::{Access, Change, Client, Condition, Session, SessionOptions};
@@ -21,11 +22,17 @@ use synod_kv_services::Keyspace;
 use synod_kv_state::KeyValue;
 use synod_metrics::progress::Progress;
 use synod_metrics::{Family, MetricsPage, counter};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
 const STALLED_AFTER: Duration = Duration::from_secs(600);
+/// A claim outlasts an overloaded node's delays, because a second attempt only adds to the load.
+const CLAIM_TTL: Duration = Duration::from_secs(45);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long before its claim could end a process is interrupted, so that it can clean up.
+const STOP_MARGIN: Duration = Duration::from_secs(5);
 /// Each write stores the whole record, so a long output is stored less often.
 const OUTPUT_BYTES_PER_MS: usize = 4;
 /// The records that one read covers, and that one transaction forgets.
@@ -52,9 +59,9 @@ struct Runner {
     abilities: Abilities,
     keyspace: Keyspace,
     access: Access,
-    program: PathBuf,
-    /// This node's client URL.
-    endpoint: String,
+    launcher: Launcher,
+    /// The latest revision among the unfinished operations that have been read.
+    seen_revision: AtomicI64,
 }
 
 /// Starts taking operations, if this node can run any.
@@ -69,13 +76,12 @@ pub fn start(
         return Ok(());
     }
     let runner = Arc::new(Runner {
+        launcher: Launcher::new(&config, endpoint.to_owned())?,
         config,
         abilities,
+        seen_revision: AtomicI64::new(0),
         keyspace: keyspace.clone(),
         access: Access::default().with_inside(move || in_process.connect()),
-        program: std::env::current_exe()
-            .map_err(|e| format!("cannot find the current executable: {e}"))?,
-        endpoint: endpoint.to_owned(),
     });
     tokio::spawn(async move {
         let progress = Progress::new("the queue of backups, moves and restores");
@@ -98,17 +104,29 @@ impl Runner {
         page.map_err(|e| format!("cannot read {prefix}: {e}"))
     }
 
-    /// Returns the records with their revisions, oldest first. Those of a newer release are left to it.
+    /// Returns the records with their revisions, oldest first.
     fn records(&self, prefix: &str) -> Result<Vec<(Operation, i64)>, String> {
         let mut pairs = self.read(prefix)?;
         pairs.sort_by_key(|pair| pair.create_revision);
         let decode =
-            |kv: &KeyValue| Some((serde_json::from_slice(&kv.value).ok()?, kv.mod_revision));
-        Ok(pairs.iter().filter_map(decode).collect())
+            |kv: &KeyValue| (Operation::decode(prefix, &kv.key, &kv.value), kv.mod_revision);
+        Ok(pairs.iter().map(decode).collect())
+    }
+
+    /// Logs each unreadable record once.
+    fn report_unreadable(&self, records: &[(Operation, i64)]) {
+        let latest = records.iter().map(|(_, revision)| *revision).max().unwrap_or(0);
+        let seen = self.seen_revision.fetch_max(latest, Ordering::Relaxed);
+        for (one, _) in records.iter().filter(|(one, at)| *at > seen && one.is_unreadable()) {
+            let (id, error) = (&one.request.id, &one.status.error);
+            tracing::warn!(operation = id, error, "cannot read an operation");
+        }
     }
 
     async fn take_step(self: Arc<Runner>) -> Result<(), String> {
-        let (operations, revisions): (Vec<_>, Vec<_>) = self.records(ACTIVE)?.into_iter().unzip();
+        let records = self.records(ACTIVE)?;
+        self.report_unreadable(&records);
+        let (operations, revisions): (Vec<_>, Vec<_>) = records.into_iter().unzip();
         if operations.is_empty() || self.keyspace.handle().leader().is_none() {
             return Ok(());
         }
@@ -121,8 +139,9 @@ impl Runner {
         let Some((position, next)) = next_step(&active, node, self.abilities, now_ms()) else {
             return Ok(());
         };
-        let client =
-            Client::connect_as([self.endpoint.clone()], &self.access).await.map_err(message)?;
+        let client = Client::connect_as([self.launcher.endpoint.clone()], &self.access)
+            .await
+            .map_err(message)?;
         let conditions = vec![
             Condition::Modified(next.key(ACTIVE), revisions[position]),
             Condition::Created(next.key(CLAIMS), 0),
@@ -131,7 +150,11 @@ impl Runner {
             return self.store(&client, &next, conditions).await.map(drop);
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let options = SessionOptions::named(&format!("operation {} at {node}", next.request.id));
+        let options = SessionOptions {
+            ttl: CLAIM_TTL,
+            heartbeat: Some(RENEWAL_INTERVAL),
+            ..SessionOptions::named(&format!("operation {} at {node}", next.request.id))
+        };
         let session = client.open_session(options).await.map_err(message)?;
         let changes = vec![
             Change::Put(next.key(CLAIMS), node.clone().into(), session.id()),
@@ -194,24 +217,32 @@ impl Runner {
             count = attempt,
             "an operation begins"
         );
-        let mut process = Process::start(self, &one, cluster);
+        let deadline = watch::Sender::new(session.may_run_until_ms());
+        let mut process = Process::start(self, &one, cluster, deadline.subscribe());
+        let hold_claim = async {
+            while tokio::time::timeout(RENEWAL_INTERVAL, session.closer_than(STOP_MARGIN))
+                .await
+                .is_err()
+            {
+                deadline.send_replace(session.may_run_until_ms());
+            }
+        };
         let mut stored_at = Instant::now();
         let work = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let Ok(records) = self.records(&one.key(ACTIVE)) else { continue };
+                let key = one.key(ACTIVE);
+                let Ok(pairs) = self.read(&key) else { continue };
                 // An earlier write may have ended it without an answer.
-                let Some((stored, revision)) = records.iter().find(|it| it.0.request.id == id)
-                else {
-                    return;
-                };
+                let Some(pair) = pairs.iter().find(|pair| pair.key == key) else { return };
+                let stored = Operation::decode(ACTIVE, &pair.key, &pair.value);
                 one.status.is_cancelled = stored.status.is_cancelled;
                 if one.status.is_cancelled {
                     process.interrupt();
                 }
                 while let Some(event) = process.next_event() {
                     match event {
-                        Event::Printed(line) => one.status.output.push(line),
+                        Event::Printed(line) => one.push_line(line),
                         Event::Exited(result) => one.end(result, now_ms()),
                     }
                 }
@@ -219,7 +250,7 @@ impl Runner {
                 let has_news = one.status.output != stored.status.output;
                 if one.has_ended() || has_news && stored_at.elapsed().as_millis() > pause {
                     let conditions = vec![
-                        Condition::Modified(one.key(ACTIVE), *revision),
+                        Condition::Modified(key, pair.mod_revision),
                         Condition::Created(one.key(CLAIMS), claimed),
                     ];
                     (one.status.updated_ms, stored_at) = (now_ms(), Instant::now());
@@ -235,10 +266,13 @@ impl Runner {
             }
         };
         tokio::select! {
-            () = work => {}
-            () = session.in_doubt() => {
-                tracing::warn!(operation = id, "stopping an operation, because this node may have lost its claim");
+            biased;
+            () = hold_claim => {
+                tracing::warn!(operation = id, "stopping an operation, because this node may lose its claim");
             }
+            () = work => {}
         }
+        // Another member may begin as soon as the session is closed.
+        process.stop().await;
     }
 }

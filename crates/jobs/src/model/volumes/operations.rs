@@ -6,6 +6,7 @@
 //! - An operation has succeeded only if its process has exited with 0. One that has lost its member is
 //!   repeated if that is safe, and fails otherwise.
 //! - The moves and restores of one application run one at a time, in order. So do its backups.
+//! - An unreadable record may be any restore of a newer release, so later moves and restores wait for it.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -27,9 +28,26 @@ const ATTEMPTS_MAX: u32 = 3;
 /// Nobody expects a restore to begin long after it was asked for.
 const WAIT_MAX_MS: u64 = 3_600_000;
 const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// A record and a list nest the options further, and must stay within the depth that parsers accept.
+const OPTIONS_DEPTH_MAX: usize = 8;
 pub const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const ENDED_MAX: usize = 200;
 const ENDED_PER_APPLICATION_MAX: usize = 20;
+/// The beginnings of the advice that a team may not follow. `--service` is an option of `backup recover`.
+const ADMINISTRATORS_ADVICE: [&str; 12] = [
+    "--service ",
+    "synod application set",
+    "synod backup check",
+    "synod backup dump",
+    "synod backup list",
+    "synod backup recover",
+    "synod job drain",
+    "synod volume adopt",
+    "synod volume cancel-load",
+    "synod volume import",
+    "synod volume move",
+    "synod volume recover",
+];
 
 /// The command that an operation carries out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,6 +59,8 @@ pub enum Kind {
     VolumeMove,
     VolumeRestore,
     VolumeRecover,
+    /// The record cannot be read.
+    Unknown,
 }
 
 impl Kind {
@@ -52,6 +72,7 @@ impl Kind {
             Kind::VolumeMove => "volume move",
             Kind::VolumeRestore => "volume restore",
             Kind::VolumeRecover => "volume recover",
+            Kind::Unknown => "unknown command",
         }
     }
 
@@ -77,7 +98,7 @@ pub struct Abilities {
 
 impl Abilities {
     pub fn include(self, kind: Kind) -> bool {
-        self.has_login && (self.has_backups || kind == Kind::VolumeMove)
+        kind != Kind::Unknown && self.has_login && (self.has_backups || kind == Kind::VolumeMove)
     }
 }
 
@@ -98,6 +119,14 @@ pub struct OperationRequest {
     pub json: bool,
 }
 
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
+
 impl OperationRequest {
     pub fn validate(&self) -> Result<(), String> {
         let is_hex = self.id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -106,6 +135,13 @@ impl OperationRequest {
         }
         if self.options.to_string().len() > REQUEST_BYTES_MAX {
             return Err(format!("an operation's options exceed {REQUEST_BYTES_MAX} bytes"));
+        }
+        if depth(&self.options) > OPTIONS_DEPTH_MAX {
+            return Err(format!("an operation's options exceed {OPTIONS_DEPTH_MAX} levels"));
+        }
+        // With `dry_run`, a real backup would pass the queue, and stay out of the list.
+        if self.kind == Kind::BackupCreate && !self.options.is_null() {
+            return Err("backup create takes no options in this node's release".into());
         }
         let name = self.application.as_deref();
         name.map_or(Ok(()), |name| synod_jobs_placement::validate_name("application", name))
@@ -125,7 +161,7 @@ impl OperationRequest {
     fn conflicts_with(&self, other: &OperationRequest) -> bool {
         let spans_all = |one: &OperationRequest| {
             one.application.is_none()
-                && matches!(one.kind, Kind::BackupRecover | Kind::VolumeRecover)
+                && matches!(one.kind, Kind::BackupRecover | Kind::VolumeRecover | Kind::Unknown)
         };
         (self.application == other.application || spans_all(self) || spans_all(other))
             && (self.kind == Kind::BackupCreate) == (other.kind == Kind::BackupCreate)
@@ -153,6 +189,7 @@ pub enum State {
     Succeeded,
     Failed,
     Cancelled,
+    Unreadable,
 }
 
 impl State {
@@ -163,6 +200,7 @@ impl State {
             State::Succeeded => "succeeded",
             State::Failed => "failed",
             State::Cancelled => "cancelled",
+            State::Unreadable => "unreadable",
         }
     }
 }
@@ -227,16 +265,68 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Reads the record at a key below `prefix`. If that fails, returns a stand-in that says why.
+    pub fn decode(prefix: &str, key: &[u8], value: &[u8]) -> Operation {
+        let id = String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
+        let reason = match serde_json::from_slice::<Operation>(value) {
+            Ok(one) if one.request.id == id => return one,
+            Ok(_) => "it has another ID".to_owned(),
+            Err(e) => e.to_string(),
+        };
+        let mut error = format!("operation {id} is damaged, or needs a newer release: {reason}");
+        if prefix == ACTIVE {
+            let cancel = synod_advice::backup_operation(&id).flag("--cancel");
+            error += &format!(". Later moves and restores wait for it, unless you run {cancel}");
+        }
+        let (kind, options) = (Kind::Unknown, Value::Null);
+        let request = OperationRequest { id, kind, application: None, options, json: false };
+        let status = Status {
+            state: State::Unreadable,
+            attempts: 1,
+            error: Some(error),
+            ..Status::default()
+        };
+        Operation { request, user: None, is_confined: false, submitted_ms: 0, status }
+    }
+
+    pub fn is_unreadable(&self) -> bool {
+        self.status.state == State::Unreadable
+    }
+
     pub fn has_ended(&self) -> bool {
-        !matches!(self.status.state, State::Queued | State::Running)
+        matches!(self.status.state, State::Succeeded | State::Failed | State::Cancelled)
     }
 
     pub fn key(&self, prefix: &str) -> String {
         format!("{prefix}{}", self.request.id)
     }
 
+    /// Marks the advised commands that the user may not run. The process writes its messages as root.
+    fn for_user(&self, message: &str) -> String {
+        let mut marked = String::new();
+        for piece in message.split_inclusive('`') {
+            let is_quoted = marked.ends_with('`') && piece.ends_with('`');
+            let is_reserved = ADMINISTRATORS_ADVICE.iter().any(|start| piece.starts_with(*start))
+                || piece.starts_with("synod volume remove ") && piece.contains(" --orphan ");
+            marked += piece;
+            if self.is_confined && is_quoted && is_reserved {
+                marked += " (ask an administrator)";
+            }
+        }
+        marked
+    }
+
+    /// Records a line of the process's output.
+    pub fn push_line(&mut self, mut line: Line) {
+        if let Line::Stderr(text) = &mut line {
+            *text = self.for_user(text);
+        }
+        self.status.output.push(line);
+    }
+
     /// Records the outcome. A cancellation that came too late changes nothing.
     pub fn end(&mut self, result: Result<(), String>, now_ms: u64) {
+        let result = result.map_err(|reason| self.for_user(&reason));
         let status = &mut self.status;
         status.updated_ms = now_ms;
         (status.state, status.error) = match result {
@@ -253,6 +343,8 @@ impl Operation {
         let may_repeat = self.request.kind.is_repeatable() && *attempts < ATTEMPTS_MAX;
         if *is_cancelled {
             Some(String::new())
+        } else if self.is_unreadable() {
+            None
         } else if *attempts == 0 {
             is_stale.then(|| "nothing was changed: it could not begin within an hour".into())
         } else {

@@ -82,3 +82,40 @@ fn output_keeps_its_last_lines_and_their_positions() {
     output.skip_to(299);
     assert_eq!(output.lines, [Line::Stderr(format!("{:1000}", 299))]);
 }
+
+#[test]
+fn unreadable_record_holds_back_restores_until_it_is_cancelled() {
+    let operation = Operation::decode(ACTIVE, format!("{ACTIVE}ff").as_bytes(), b"{");
+    assert!(operation.status.error.as_ref().unwrap().contains("operations ff --cancel"));
+    let unreadable = Active { operation, is_claimed: false };
+    let mut active =
+        vec![unreadable, queued(Kind::VolumeRestore, "shop"), queued(Kind::BackupCreate, "shop")];
+    assert_eq!(step(&mut active, "a", 1), Some((2, State::Running)));
+    assert_eq!(step(&mut active, "a", 1), None);
+    active[0].operation.status.is_cancelled = true;
+    assert_eq!(step(&mut active, "a", 1), Some((0, State::Cancelled)));
+    assert_eq!(step(&mut active, "a", 1), Some((0, State::Running)));
+}
+
+#[test]
+fn options_can_neither_hide_a_backup_nor_make_a_record_unreadable() {
+    let is_valid = |kind, options| {
+        OperationRequest { options, ..queued(kind, "shop").operation.request }.validate().is_ok()
+    };
+    assert!(is_valid(Kind::BackupCreate, Value::Null));
+    assert!(!is_valid(Kind::BackupCreate, json!({ "dry_run": true })));
+    let nested = (0..OPTIONS_DEPTH_MAX).fold(Value::Null, |inner, _| json!([inner]));
+    assert!(!is_valid(Kind::VolumeRestore, json!({ "volume": nested })));
+    assert!(is_valid(Kind::VolumeRestore, nested));
+}
+
+#[test]
+fn team_is_told_which_advice_needs_an_administrator() {
+    let adopt = synod_advice::volume_adopt_replacing("a", "data/0", "1");
+    let orphan = synod_advice::volume_remove_orphan("data/0", "1");
+    let own = synod_advice::volume_remove("data");
+    let (message, mark) = (format!("{adopt}, {own} or {orphan}"), "(ask an administrator)");
+    let team = queued(Kind::VolumeRestore, "shop").operation;
+    assert_eq!(team.for_user(&message), format!("{adopt} {mark}, {own} or {orphan} {mark}"));
+    assert_eq!(Operation { is_confined: false, ..team }.for_user(&message), message);
+}
