@@ -1,11 +1,12 @@
-//! Copies files and forwards connections for a task, without any program from its image.
+//! Copies files, checks SQLite and forwards connections for a task, without any program from its image.
 //!
 //! The shim starts this code as a process of its own, like any command in the task. Without a
 //! container it has the task's user. With one, it moves into the container's root directory or
 //! network, and then keeps only the capabilities that root has there for files.
 
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, LinkNameSpaceType, move_into_link_name_space, set_capabilities,
+    self, CapabilitySet, CapabilitySets, Gid, LinkNameSpaceType, Uid, move_into_link_name_space,
+    set_capabilities,
 };
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -21,6 +22,8 @@ use synod_volume_archive::copy::{Descriptors, Destination, Packer};
 
 /// The subcommand that calls [`run`].
 pub(crate) const BUILTIN_COMMAND: [&str; 2] = ["job", "builtin"];
+/// The user and group that parse databases. Debian reserves this ID, so no account has it.
+const PARSER_ID: u32 = 65_533;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An address from the range for documentation, whose route reveals the task's own address.
 const ANY_REMOTE: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 1), 9);
@@ -52,23 +55,44 @@ impl MainProcess {
         id("Uid:").zip(id("Gid:")).ok_or_else(|| io::Error::other("the container has ended"))
     }
 
-    fn enter_root(&self) -> io::Result<()> {
+    fn change_root(&self) -> io::Result<()> {
         let (root, own) = (File::open(self.0.join("root"))?, fs::metadata("/")?);
         let found = root.metadata()?;
         if (found.dev(), found.ino()) == (own.dev(), own.ino()) {
             return Err(io::Error::other("the container is not running"));
         }
         rustix::process::fchdir(&root)?;
-        rustix::process::chroot(".")?;
+        Ok(rustix::process::chroot(".")?)
+    }
+
+    fn enter_root(&self) -> io::Result<()> {
+        self.change_root()?;
         keep_capabilities(
             CapabilitySet::CHOWN | CapabilitySet::DAC_OVERRIDE | CapabilitySet::FOWNER,
         )
     }
 
-    fn enter_network(&self) -> io::Result<()> {
+    fn change_network(&self) -> io::Result<()> {
         let namespace = File::open(self.0.join("ns/net"))?;
-        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+        Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+    }
+
+    fn enter_network(&self) -> io::Result<()> {
+        self.change_network()?;
         keep_capabilities(CapabilitySet::empty())
+    }
+
+    /// Enters both, and stops being root, because C code is about to parse the application's files.
+    fn enter_as_parser(&self) -> io::Result<()> {
+        self.change_network()?;
+        self.change_root()?;
+        let (uid, gid) = (Uid::from_raw(PARSER_ID), Gid::from_raw(PARSER_ID));
+        thread::set_no_new_privs(true)?;
+        thread::set_keep_capabilities(true)?;
+        thread::set_thread_groups(&[])?;
+        thread::set_thread_res_gid(gid, gid, gid)?;
+        thread::set_thread_res_uid(uid, uid, uid)?;
+        keep_capabilities(CapabilitySet::DAC_OVERRIDE)
     }
 }
 
@@ -108,6 +132,11 @@ pub fn run(pid_file: Option<&Path>, command: &[String]) -> io::Result<()> {
                 sender.shutdown(Shutdown::Write)
             });
             forward(&mut stream, &mut stdout)
+        }
+        Some(Builtin::CheckSqlite { dirs }) => {
+            container.iter().try_for_each(MainProcess::enter_as_parser)?;
+            let report = crate::sqlite::check(dirs.into_iter().map(PathBuf::from).collect());
+            stdout.write_all(&serde_json::to_vec(&report)?)
         }
         _ => Err(io::Error::other("this command is internal")),
     }

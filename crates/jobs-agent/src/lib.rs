@@ -49,6 +49,7 @@ mod scheduler;
 pub mod shim;
 mod shim_handle;
 mod shutdown;
+mod sqlite;
 mod start_queue;
 mod task_health;
 mod task_runner;

@@ -45,6 +45,19 @@ pub enum Builtin {
     Unpack { path: String, name: String },
     /// Connects the streams to a TCP port of the task.
     Connect { port: u16 },
+    /// Checks the SQLite databases below these directories, and writes a [`SqliteReport`] as JSON.
+    CheckSqlite { dirs: Vec<String> },
+}
+
+/// The result of [`Builtin::CheckSqlite`].
+#[derive(Serialize, Deserialize, Debug, Default)]
+pub struct SqliteReport {
+    /// The number of databases that have passed.
+    pub intact: u64,
+    /// The first damaged database, with its fault.
+    pub damaged: Option<String>,
+    /// The first path that could not be checked, with the reason.
+    pub unchecked: Option<String>,
 }
 
 /// The beginning of the first word of a [`Builtin`].
@@ -61,6 +74,7 @@ impl Builtin {
             Builtin::Pack { path } => ("pack", vec![path.clone()]),
             Builtin::Unpack { path, name } => ("unpack", vec![path.clone(), name.clone()]),
             Builtin::Connect { port } => ("connect", vec![port.to_string()]),
+            Builtin::CheckSqlite { dirs } => ("check-sqlite", dirs.clone()),
         };
         [format!("{BUILTIN_PREFIX}{name}")].into_iter().chain(arguments).collect()
     }
@@ -76,6 +90,7 @@ impl Builtin {
             ("pack", [path]) => Builtin::Pack { path: path.clone() },
             ("unpack", [path, name]) => Builtin::Unpack { path: path.clone(), name: name.clone() },
             ("connect", [port]) => Builtin::Connect { port: port.parse().ok()? },
+            ("check-sqlite", dirs) => Builtin::CheckSqlite { dirs: dirs.to_vec() },
             _ => return None,
         })
     }
