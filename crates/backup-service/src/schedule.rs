@@ -103,6 +103,9 @@ pub(super) struct Run {
     /// Whether trials have run to their end, and have found a problem, which has its own alert.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     has_findings: bool,
+    /// Whether only the trials with a problem have run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_repeat: bool,
 }
 
 /// The last run of each step, by step name.
@@ -114,6 +117,13 @@ fn correct_future_times(runs: &mut Runs, seen_ms: u64) {
     for run in runs.values_mut().filter(|run| run.ended_ms > seen_ms + CLOCK_SKEW_MAX_MS) {
         (run.began_ms, run.ended_ms) = (seen_ms, seen_ms);
     }
+}
+
+/// Returns when all copies are to be tried. A repetition of some does not stand in for that.
+fn all_trials_due_ms(last: &Run, config: &Config) -> Option<u64> {
+    let since_ms = if last.is_repeat { last.began_ms } else { last.ended_ms };
+    let retry = (last.failed && !last.is_repeat).then(|| since_ms.saturating_add(TRIAL_RETRY_MS));
+    config.trial_schedule.as_ref()?.next_after(since_ms).into_iter().chain(retry).min()
 }
 
 /// Returns when a step is due on this node, if ever. A step that has never run is due immediately,
@@ -143,7 +153,7 @@ fn due_ms(step: Step, runs: &Runs, config: &Config) -> Option<u64> {
             let retry = last.failed.then_some(TRIAL_RETRY_MS);
             let delay = retry.or(last.has_findings.then_some(TRIAL_REPEAT_MS));
             let early = delay.map(|delay| last.ended_ms.saturating_add(delay));
-            config.trial_schedule.as_ref().and_then(next).into_iter().chain(early).min()
+            all_trials_due_ms(last, config).into_iter().chain(early).min()
         }
     };
     let has_failed_here = last.failed && last.node == config.name;
@@ -241,11 +251,15 @@ impl Scheduler {
         {
             return Ok(());
         }
-        if step == Step::Trial
-            && (read_key(handle, LAST_BACKUP_KEY)?.is_none()
-                || !super::trials::are_supported(handle)?)
-        {
-            return Ok(());
+        if step == Step::Trial {
+            // An upgrade gets some time before the trials that it prevents count as failed.
+            let is_recent = due_ms(step, &runs, &self.config)
+                .is_some_and(|due| now_ms().saturating_sub(due) < TRIAL_RETRY_MS);
+            if read_key(handle, LAST_BACKUP_KEY)?.is_none()
+                || is_recent && super::trials::obstacle(handle)?.is_some()
+            {
+                return Ok(());
+            }
         }
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
         let (node, message) = (&self.config.name, |e: synod_client::Error| e.to_string());
@@ -257,7 +271,7 @@ impl Scheduler {
         let conditions = vec![unchanged.clone(), Condition::Created(running_key.into(), 0)];
         let claim = Change::Put(running_key.into(), node.clone().into(), session.id());
         if client.write_if(conditions, vec![claim], None).await.map_err(message)?.is_some() {
-            let run = self.run(step, &cluster).await;
+            let run = self.run(step, &cluster, runs.get(step.name())).await;
             runs.insert(step.name().into(), run);
             let json = serde_json::to_vec(&runs).map_err(|e| e.to_string())?;
             let record = Change::Put(runs_key.into(), json.into(), 0);
@@ -266,10 +280,13 @@ impl Scheduler {
         session.close().await.map_err(message)
     }
 
-    async fn run(&self, step: Step, cluster: &str) -> Run {
+    async fn run(&self, step: Step, cluster: &str, last: Option<&Run>) -> Run {
         let (name, began_ms) = (step.name(), now_ms());
         tracing::info!(step = name, "running a scheduled backup step");
-        let result = self.execute(step, cluster).await;
+        let is_early =
+            |last: &Run| all_trials_due_ms(last, &self.config).is_none_or(|due| due > began_ms);
+        let is_repeat = step == Step::Trial && last.is_some_and(is_early);
+        let result = self.execute(step, cluster, is_repeat).await;
         self.remove_verify_dir().await;
         let ended_ms = now_ms();
         let took_ms = ended_ms.saturating_sub(began_ms);
@@ -285,7 +302,7 @@ impl Scheduler {
         let is_finding = |all: Trials| all.finished_ms >= began_ms && all.problems().count() > 0;
         let has_findings = step == Step::Trial && trials().is_some_and(is_finding);
         let failed = result.is_err() && !has_findings;
-        Run { node: self.config.name.clone(), began_ms, ended_ms, failed, has_findings }
+        Run { node: self.config.name.clone(), began_ms, ended_ms, failed, has_findings, is_repeat }
     }
 
     fn command(&self, step: Step, cluster: &str) -> Command {
@@ -313,8 +330,14 @@ impl Scheduler {
     }
 
     /// Runs a step's command, and returns what it printed.
-    async fn execute(&self, step: Step, cluster: &str) -> Result<String, String> {
+    async fn execute(&self, step: Step, cluster: &str, is_repeat: bool) -> Result<String, String> {
+        if step == Step::Trial
+            && let Some(reason) = super::trials::obstacle(self.keyspace.handle())?
+        {
+            return Err(reason);
+        }
         let mut command = self.command(step, cluster);
+        command.args(is_repeat.then_some("--problems"));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.kill_on_drop(true).spawn();
         let child = child.map_err(|e| format!("cannot run {}: {e}", self.program.display()))?;
@@ -388,6 +411,11 @@ mod tests {
             due_ms(Step::Trial, &runs, &config).unwrap() / HOUR_MS
         };
         assert_eq!([(false, false), (false, true), (true, false)].map(due_hours), [77, 24, 1]);
+        let all_due_hours = |(failed, is_repeat)| {
+            let run = Run { failed, is_repeat, ended_ms: 78 * HOUR_MS, ..Run::default() };
+            all_trials_due_ms(&run, &config).unwrap() / HOUR_MS
+        };
+        assert_eq!([(false, false), (true, false), (true, true)].map(all_due_hours), [245, 79, 77]);
     }
 
     #[test]

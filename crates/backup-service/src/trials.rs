@@ -18,11 +18,21 @@ fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>, String> {
     page.map_err(|e| format!("cannot read {prefix}: {e}"))
 }
 
-/// Returns whether all nodes that run jobs report their disks. Those of an older release do not, and
-/// would take a trial's service for one that fails.
-pub(super) fn are_supported(handle: &MemberHandle) -> Result<bool, String> {
-    let reports = |kv: &KeyValue| decode::<NodeOffer>(&kv.value)?.disk_space;
-    Ok(list(handle, OFFERS)?.iter().all(|kv| reports(kv).is_some()))
+/// Returns why an older release, which reports no disk, prevents trials. As a member, it would take a
+/// trial's service for one that fails. As a worker, it only gets no trial itself.
+pub(super) fn obstacle(handle: &MemberHandle) -> Result<Option<String>, String> {
+    let (offers, published) = (list(handle, OFFERS)?, handle.published());
+    let is_older = |kv: &KeyValue| {
+        decode::<NodeOffer>(&kv.value).is_none_or(|offer| offer.disk_space.is_none())
+    };
+    let are_all_older = offers.iter().all(is_older);
+    for kv in offers.iter().filter(|kv| is_older(kv)) {
+        let node = String::from_utf8_lossy(&kv.key[OFFERS.len()..]).into_owned();
+        if are_all_older || published.members().values().any(|member| member.name == node) {
+            return Ok(Some(format!("trials cannot run until {node} is upgraded")));
+        }
+    }
+    Ok(None)
 }
 
 async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result<(), String> {

@@ -2,6 +2,7 @@
 
 use crate::{BackupError, Repository, Result};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// The key that holds the cluster's [`Trials`]. The target has a copy, which outlives the cluster.
 pub const TRIALS_KEY: &str = "synod/backup/trials";
@@ -75,13 +76,15 @@ pub struct VolumeTrials {
     pub last_worked: Option<Trial>,
     /// Hashes of the specs that have been healthy in isolation, and so must be again.
     pub healthy_specs: Vec<u32>,
+    /// The checks that have failed since a trial last worked.
+    pub failed_checks: BTreeSet<String>,
 }
 
 /// The trials of a cluster's volumes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trials {
-    /// When all copies of a backup were last tried, in Unix ms.
+    /// When the trials of all copies, or of all with a problem, last ended, in Unix ms.
     pub finished_ms: u64,
     pub volumes: Vec<VolumeTrials>,
 }
@@ -91,15 +94,28 @@ impl Trials {
         self.volumes.iter().find(|one| one.volume == volume && one.kind == kind)
     }
 
-    /// Replaces a volume's last trial, and keeps the last one that has worked. A blocked trial ends no failure.
-    pub fn record(&mut self, mut new: VolumeTrials) {
+    /// Replaces a volume's last trial, and keeps the last one that has worked.
+    ///
+    /// Only a pass ends a failure. Some services never get more than a partial result, which is enough
+    /// if all checks that had failed are among those that have now `passed`.
+    pub fn record(&mut self, mut new: VolumeTrials, passed: &BTreeSet<String>) {
         if let Some(old) = self.find(&new.volume, &new.kind)
-            && (old.last.outcome, new.last.outcome) == (Outcome::Failed, Outcome::Blocked)
+            && old.last.outcome == Outcome::Failed
         {
-            let blocked =
-                new.last.notes.first().map(|why| format!("its repetition was blocked: {why}"));
-            new.last.notes = old.last.notes.first().cloned().into_iter().chain(blocked).collect();
-            new.last.outcome = Outcome::Failed;
+            let is_refuted = !old.failed_checks.is_empty() && old.failed_checks.is_subset(passed);
+            match new.last.outcome {
+                Outcome::Passed => {}
+                Outcome::Partial if is_refuted => {}
+                Outcome::Failed => new.failed_checks.extend(old.failed_checks.iter().cloned()),
+                outcome => {
+                    let later =
+                        |why: &String| format!("its repetition was {}: {why}", outcome.name());
+                    let reason = old.last.notes.iter().take(1).cloned();
+                    new.last.notes = reason.chain(new.last.notes.iter().map(later)).collect();
+                    new.last.outcome = Outcome::Failed;
+                    new.failed_checks.clone_from(&old.failed_checks);
+                }
+            }
         }
         new.last_worked = match new.last.outcome.has_worked() {
             true => Some(Trial { notes: Vec::new(), ..new.last.clone() }),
@@ -132,5 +148,30 @@ impl Repository {
             &file_name(cluster),
             &serde_json::to_vec(trials).map_err(BackupError::local)?,
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_lasts_until_its_check_passes() {
+        let mut trials = Trials::default();
+        let mut has_problem_after = |outcome: Outcome, passed: &str| {
+            let failed_checks =
+                BTreeSet::from_iter((outcome == Outcome::Failed).then(|| "own".to_owned()));
+            let last = Trial { outcome, ..Trial::default() };
+            let new = VolumeTrials { last, failed_checks, ..VolumeTrials::default() };
+            trials.record(new, &BTreeSet::from([passed.to_owned()]));
+            trials.problems().count() == 1
+        };
+        for outcome in [Outcome::Failed, Outcome::Blocked, Outcome::Untested, Outcome::Partial] {
+            assert!(has_problem_after(outcome, "start"));
+        }
+        assert!(has_problem_after(Outcome::Untested, "own"));
+        assert!(!has_problem_after(Outcome::Partial, "own"));
+        assert!(has_problem_after(Outcome::Failed, "start"));
+        assert!(!has_problem_after(Outcome::Passed, "start"));
     }
 }

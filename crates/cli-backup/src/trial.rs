@@ -1,6 +1,7 @@
 //! `synod backup trial` and `synod backup verify --load`: start each copy of a volume in a temporary
 //! service, check it, and record the result.
 
+mod census;
 mod checks;
 mod plan;
 mod stage;
@@ -14,10 +15,10 @@ use plan::Plan;
 use std::time::{Duration, Instant};
 use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KEY};
 use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
-use synod_backup::{Manifest, Repository};
+use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
 use synod_client::{Change, Condition, Session, SessionOptions};
-use synod_jobs::now_ms;
+use synod_jobs::{JobSnapshot, now_ms};
 use synod_supervisor::{note, printable};
 
 /// How long to wait for the trials of another command.
@@ -32,6 +33,9 @@ pub(super) struct TrialArgs {
     /// Try only the copies of these volumes [default: all]
     #[arg(value_name = "VOLUME")]
     volumes: Vec<String>,
+    /// Try only the copies whose last trial has failed or was blocked
+    #[arg(long, conflicts_with = "backup")]
+    problems: bool,
     #[command(flatten)]
     location: LocationArgs,
     #[command(flatten)]
@@ -48,6 +52,7 @@ pub(super) struct Request<'a> {
     pub is_latest: bool,
     /// Empty for all.
     pub volumes: &'a [String],
+    pub only_problems: bool,
 }
 
 fn take_lock(loader: &Loader<'_>) -> CliResult<Session> {
@@ -77,9 +82,22 @@ fn shorten(text: &str) -> String {
     String::from_iter(chars)
 }
 
+/// Returns whether a failure outlasts a backup that lacks the copy, because the service was stopped or
+/// its automatic dump has failed.
+fn is_unresolved(trials: &VolumeTrials, saved: &InstanceVolumes, jobs: &JobSnapshot) -> bool {
+    let is_wanted = |name: &String| {
+        let key = (name.clone(), saved.instance);
+        jobs.volumes.contains_key(&key) && jobs.job_excluding(&key).is_none()
+    };
+    trials.last.outcome == Outcome::Failed
+        && trial_report::is_same_volume(trials, saved)
+        && (saved.dump().is_none() || saved.remark.is_some())
+        && saved.names.iter().any(is_wanted)
+}
+
 impl Request<'_> {
     /// Returns the recorded trials, or `None` if this cluster is not to record those of this backup.
-    fn recorded(&self, loader: &Loader<'_>) -> CliResult<Option<Trials>> {
+    fn recorded(&self, loader: &Loader<'_>, jobs: &JobSnapshot) -> CliResult<Option<Trials>> {
         let client = loader.jobs.client();
         let read = |key| loader.call(client.get(key));
         let is_own = match read(IDENTITY_KEY)? {
@@ -96,7 +114,10 @@ impl Request<'_> {
             return Ok(None);
         }
         trials.volumes.retain(|one| {
-            self.backup.volumes.iter().any(|saved| trial_report::concerns(one, saved))
+            self.backup
+                .volumes
+                .iter()
+                .any(|saved| trial_report::concerns(one, saved) || is_unresolved(one, saved, jobs))
         });
         Ok(Some(trials))
     }
@@ -131,7 +152,7 @@ impl Request<'_> {
             return Err(format!("backup {} was pruned during its trial", last.backup));
         }
         for label in &plan.labels {
-            trials.record(VolumeTrials {
+            let new = VolumeTrials {
                 volume: label.clone(),
                 kind: kind.into(),
                 application: plan.application.into(),
@@ -139,7 +160,9 @@ impl Request<'_> {
                 last: last.clone(),
                 last_worked: None,
                 healthy_specs: found.healthy_specs.clone(),
-            });
+                failed_checks: found.failed.clone(),
+            };
+            trials.record(new, &found.passed);
         }
         Ok(())
     }
@@ -166,7 +189,14 @@ impl Request<'_> {
         let (runtime, connect) = (runtime.map_err(|e| e.to_string())?, &reachable_first(connect)?);
         let loader = &Loader::connect(self.repository, &runtime, connect)?;
         let (session, began_ms) = (take_lock(loader)?, now_ms());
-        let recorded = self.recorded(loader)?;
+        let recorded = self.recorded(loader, &saved)?;
+        if self.only_problems {
+            let known = recorded.as_ref().ok_or("--problems needs recorded results")?;
+            plans.retain(|plan| {
+                let kind = kind_of(plan.copy.volumes);
+                known.problems().any(|one| one.kind == kind && plan.labels.contains(&one.volume))
+            });
+        }
         let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
         let store = |trials: &Trials| if records { self.store(loader, trials) } else { Ok(()) };
         stage::clear(loader)?;
@@ -213,13 +243,16 @@ pub(super) fn conclude(trials: &Trials) -> CliResult {
     }
 }
 
-pub(super) fn run(TrialArgs { volumes, location, selection, connect }: &TrialArgs) -> CliResult {
+pub(super) fn run(
+    TrialArgs { volumes, problems, location, selection, connect }: &TrialArgs,
+) -> CliResult {
     let repository = &location.open()?;
     let backup = &repository.select(selection.get()).map_err(|e| e.to_string())?;
     note(&format!("trying {}", describe(backup)));
     crate::report_left_out(backup);
     let is_latest = selection.backup.is_none();
-    let trials = Request { repository, backup, is_latest, volumes }.run(connect)?;
+    let trials = Request { repository, backup, is_latest, volumes, only_problems: *problems }
+        .run(connect)?;
     if trials.volumes.is_empty() {
         note("the backup has no copy to try");
     } else if connect.is_json() {

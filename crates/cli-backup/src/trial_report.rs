@@ -8,9 +8,13 @@ use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::table;
 use synod_supervisor::{line, note};
 
+pub(super) fn is_same_volume(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
+    saved.has(&trials.volume) || saved.labels().contains(&trials.volume)
+}
+
 /// Returns whether these are the trials of a backup's entry. One without a copy stands for both kinds.
 pub(super) fn concerns(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
-    (saved.has(&trials.volume) || saved.labels().contains(&trials.volume))
+    is_same_volume(trials, saved)
         && match saved.data {
             synod_backup::VolumeData::Skipped(_) => false,
             _ => saved.dump().is_none() || trials.kind == kind_of(saved),
@@ -66,16 +70,16 @@ impl Listing {
     pub fn print(self) {
         for (cluster, (volumes, trials)) in self.0 {
             let Some(mut trials) = trials else { continue };
-            trials.volumes.retain(|one| volumes.iter().any(|saved| concerns(one, saved)));
+            trials.volumes.retain(|one| {
+                one.last.outcome.is_problem() || volumes.iter().any(|saved| concerns(one, saved))
+            });
             for saved in volumes.iter().filter(|saved| saved.dump().is_some()) {
                 let kind = kind_of(saved);
                 for (name, volume) in saved.names.iter().zip(saved.labels()) {
                     if trials.find(name, kind).or(trials.find(&volume, kind)).is_none() {
-                        trials.record(VolumeTrials {
-                            volume,
-                            kind: kind.into(),
-                            ..Default::default()
-                        });
+                        let untried =
+                            VolumeTrials { volume, kind: kind.into(), ..Default::default() };
+                        trials.record(untried, &Default::default());
                     }
                 }
             }

@@ -67,7 +67,8 @@ pub(super) fn run(
     dir.close().map_err(failed)?;
     report_left_out(&manifest);
     let (repository, backup, is_latest) = (&repository, &manifest, selection.backup.is_none());
-    let request = trial::Request { repository, backup, is_latest, volumes: &[] };
+    let request =
+        trial::Request { repository, backup, is_latest, volumes: &[], only_problems: false };
     let trials = if *load { request.run(connect)? } else { Trials::default() };
     if !connect.is_json() && !trials.volumes.is_empty() {
         trial_report::print(&trials.volumes);

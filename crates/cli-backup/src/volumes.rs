@@ -117,7 +117,7 @@ impl RemoteCommand {
         })
     }
 
-    fn open<F: Future<Output = CliResult<DuplexStream>>>(
+    pub fn open<F: Future<Output = CliResult<DuplexStream>>>(
         is_command: bool,
         start: impl FnOnce(mpsc::Receiver<Vec<u8>>) -> F,
     ) -> CliResult<RemoteCommand> {

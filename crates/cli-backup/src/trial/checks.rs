@@ -1,10 +1,12 @@
 //! The checks of one copy, and the outcome that follows from them.
 
-use super::plan::{CHECK_VARIABLE, PATIENCE_MAX, Plan, Subject, with_script};
-use super::stage::{Halt, Stage};
+use super::census::{self, Effect};
+use super::plan::{CHECK_VARIABLE, PATIENCE_MAX, Plan, SQLITE_VARIABLE, Subject, with_script};
+use super::stage::{Halt, OUTPUT_BYTES_MAX, Stage};
 use crate::load::{Load, Loader};
 use std::collections::BTreeSet;
 use synod_backup::trials::Outcome;
+use synod_jobs::exec::{Builtin, SqliteReport};
 use synod_jobs::{Database, Job, Script};
 use synod_jobs_placement::format_bytes;
 
@@ -20,11 +22,25 @@ while IFS= read -r dir; do find "$dir" -type f -size +0c -exec sh -c 'echo .' sh
 const IDLE: &str = "while sleep 3600; do :; done";
 const ALONE: &str = "in isolation, where it may lack other services or the network";
 
+/// The names of the checks. They are stored, because a failure lasts until the same check passes.
+const READ: &str = "read";
+const START: &str = "start";
+const LOAD: &str = "load";
+const CONTENT: &str = "content";
+const INTEGRITY: &str = "integrity";
+const SQLITE: &str = "sqlite";
+const OWN: &str = "own";
+
 /// What a trial has found.
 #[derive(Default)]
 pub(super) struct Findings {
     pub notes: Vec<(Outcome, String)>,
     pub healthy_specs: Vec<u32>,
+    /// The checks that have passed, or that the user has withdrawn.
+    pub passed: BTreeSet<String>,
+    pub failed: BTreeSet<String>,
+    /// The volumes whose SQLite databases are all intact.
+    searched: BTreeSet<String>,
 }
 
 /// The checks that one service makes.
@@ -36,6 +52,8 @@ struct Examination<'a> {
     is_restored: bool,
     /// Whether the same spec has been healthy in an earlier trial.
     is_proven: bool,
+    /// The check that is being made.
+    check: &'static str,
 }
 
 fn failure(what: &str, (code, text): (u8, String)) -> Halt {
@@ -52,6 +70,38 @@ impl Examination<'_> {
         self.note(if self.is_restored { Outcome::Partial } else { Outcome::Untested }, text);
     }
 
+    fn full_name(&self, check: &str) -> String {
+        format!("{}/{check}", self.subject.service.name)
+    }
+
+    fn pass(&mut self, check: &str) {
+        let name = self.full_name(check);
+        self.findings.passed.insert(name);
+    }
+
+    fn is_own_dump(&self) -> bool {
+        let volumes = self.stage.plan.copy.volumes;
+        !volumes.is_files && volumes.database.is_none()
+    }
+
+    /// Returns a script that gets the paths of the dump's volumes.
+    fn on_volumes(&self, command: &str) -> Script {
+        let paths = self.subject.service.own_volumes().map(|mount| format!("{}\n", mount.path));
+        Script { command: command.into(), input: paths.collect() }
+    }
+
+    /// Returns the service's [`census`], or why there is none.
+    fn take_census(&self) -> Result<Result<String, String>, Halt> {
+        let script = match self.subject.database {
+            Some(database) => database.census_script(self.subject.service),
+            None => self.on_volumes(census::OF_FILES),
+        };
+        Ok(match self.stage.check(&self.subject.job, &script)? {
+            Ok(lines) if lines.len() >= OUTPUT_BYTES_MAX => Err("it has too many tables".into()),
+            exit => exit.map_err(|(_, text)| text),
+        })
+    }
+
     /// Returns whether only the copy can be at fault if the service does not run.
     fn must_run(&self) -> bool {
         self.is_proven || self.subject.database.is_some() && self.subject.is_complete
@@ -66,8 +116,17 @@ impl Examination<'_> {
         let Subject { service, job, .. } = self.subject;
         let script = Load::new(service, 0, self.stage.plan.copy).restore_command()?;
         let is_ready = self.await_health()? || self.must_run();
+        // The load of an automatic dump first drops all that the service has created.
+        let before = self.is_own_dump().then(|| self.take_census()).transpose()?;
+        self.check = LOAD;
         match self.stage.load(job, &script)? {
-            Ok(_) => self.is_restored = true,
+            Ok(_) => {
+                self.is_restored = true;
+                self.pass(LOAD);
+                if let Some(before) = before {
+                    self.check_content(before)?;
+                }
+            }
             Err((_, text)) if !is_ready || self.subject.blames_neighbour(&text) => {
                 self.gap(&format!("its restore command does not work {ALONE}: {text}"));
             }
@@ -76,16 +135,116 @@ impl Examination<'_> {
         Ok(())
     }
 
-    fn check_database(&mut self, database: Database, is_own_dump: bool) -> Result<(), Halt> {
+    /// Checks that the user's dump has loaded something. `before` is the census before the load.
+    fn check_content(&mut self, before: Result<String, String>) -> Result<(), Halt> {
+        self.check = CONTENT;
+        let (subject, plan) = (self.subject, self.stage.plan);
+        let (bytes, had_data) = (plan.copy.dump.bytes, plan.original_bytes >= NOT_EMPTY_BYTES);
+        if had_data && bytes <= HEADER_BYTES {
+            return Err(Halt::Failed(format!("the dump is empty: it has only {bytes} bytes")));
+        } else if had_data && subject.database.is_none() {
+            self.check_not_empty()?;
+        }
+        let effect = match before {
+            Ok(before) => self.take_census()?.map(|after| census::compare(&before, &after)),
+            Err(reason) => Err(reason),
+        };
+        // A cache may be empty, and the user's check knows better what the data should be.
+        let has_own_check = subject.job.command_in(CHECK_VARIABLE).is_some();
+        let must_add =
+            !has_own_check && subject.database.map_or(had_data, |one| one != Database::Redis);
+        let nothing = "adds nothing to what the service creates at its start";
+        match effect {
+            Ok(Effect::Data) => self.pass(CONTENT),
+            Ok(Effect::Nothing) if must_add => {
+                return Err(Halt::Failed(format!("the dump is empty: it {nothing}")));
+            }
+            Ok(Effect::Nothing) => self.gap(&format!("the dump {nothing}")),
+            Ok(Effect::OnlyOtherTables) => self.gap(
+                "the dump may be of another database: it fills no table that the service creates at its start",
+            ),
+            Err(reason) => self.gap(&format!("what the dump loads was not checked: {reason}")),
+        }
+        Ok(())
+    }
+
+    /// Starts a container without the service's program, which could lock a database, or replace a
+    /// damaged one. An image without a shell has to run that program.
+    fn start_for_sqlite(&self) -> Result<Job, Halt> {
+        let Subject { job, .. } = self.subject;
+        let mut idle = with_script(job, IDLE);
+        // SQLite writes while it applies a WAL or a journal.
+        for mount in idle.isolation.iter_mut().flat_map(|own| &mut own.container.mounts) {
+            mount.read_only &= job.volumes.iter().all(|volume| volume.path != mount.path);
+        }
+        self.stage.start(&idle)?;
+        if self.stage.await_health(&idle, self.subject.patience()).is_ok() {
+            return Ok(idle);
+        }
+        // A trial that has given way must not start again.
+        self.stage.view()?;
+        self.stage.start(job)?;
+        self.await_health().map(|_| job.clone())
+    }
+
+    fn search_sqlite(&self, dirs: Vec<String>) -> Result<SqliteReport, Halt> {
+        if dirs.is_empty() {
+            return Ok(SqliteReport::default());
+        }
+        let (job, builtin) = (self.start_for_sqlite(), Builtin::CheckSqlite { dirs });
+        let report = match job.and_then(|job| self.stage.run_builtin(&job, &builtin)) {
+            Ok(Ok(json)) => serde_json::from_str::<SqliteReport>(&json).map_err(|e| e.to_string()),
+            Ok(Err((code, text))) => Err(format!("exit code {code}: {text}")),
+            Err(Halt::Crashed(reason)) => Err(reason),
+            Err(halt) => return Err(halt),
+        };
+        Ok(report.unwrap_or_else(|e| SqliteReport { unchecked: Some(e), ..Default::default() }))
+    }
+
+    fn check_sqlite(&mut self) -> Result<(), Halt> {
+        self.check = SQLITE;
+        let Subject { service, database, .. } = self.subject;
+        if service.command_in(SQLITE_VARIABLE) == Some("off") {
+            self.gap(&format!("{SQLITE_VARIABLE} is off"));
+            self.pass(SQLITE);
+            return Ok(());
+        }
+        let mounts = Vec::from_iter(service.volumes.iter().filter(|mount| {
+            self.stage.plan.copy.volumes.has(&mount.name)
+                && !self.findings.searched.contains(&mount.name)
+                && !database.is_some_and(|one| one.keeps_data_in(service, &mount.path))
+        }));
+        let report = self.search_sqlite(mounts.iter().map(|mount| mount.path.clone()).collect())?;
+        if let Some(fault) = report.damaged {
+            return Err(Halt::Failed(format!("an SQLite database is damaged: {fault}")));
+        } else if let Some(reason) = report.unchecked {
+            self.gap(&format!("the check of SQLite databases is incomplete: {reason}"));
+        } else {
+            self.findings.searched.extend(mounts.iter().map(|mount| mount.name.clone()));
+            self.pass(SQLITE);
+        }
+        if report.intact > 0 {
+            self.note(Outcome::Passed, &format!("intact SQLite databases: {}", report.intact));
+        }
+        Ok(())
+    }
+
+    fn check_database(&mut self, database: Database) -> Result<(), Halt> {
+        self.check = INTEGRITY;
         let Subject { service, job, .. } = self.subject;
         match self.stage.check(job, &database.check_script(service))? {
             Ok(output) => {
                 let tables = output.lines().filter_map(|line| line.parse::<u64>().ok()).max();
-                if is_own_dump && tables == Some(0) {
+                if self.is_own_dump() && tables == Some(0) {
                     return Err(Halt::Failed("the dump is empty: it creates no table".into()));
                 }
                 let remarks = output.lines().filter(|line| line.parse::<u64>().is_err());
-                BTreeSet::from_iter(remarks).into_iter().for_each(|remark| self.gap(remark));
+                let remarks = BTreeSet::from_iter(remarks);
+                if remarks.is_empty() {
+                    self.pass(START);
+                    self.pass(INTEGRITY);
+                }
+                remarks.into_iter().for_each(|remark| self.gap(remark));
                 if tables == Some(0) {
                     self.note(Outcome::Passed, "the database has no tables");
                 }
@@ -102,9 +261,7 @@ impl Examination<'_> {
     }
 
     fn check_not_empty(&mut self) -> Result<(), Halt> {
-        let paths = self.subject.service.own_volumes().map(|mount| format!("{}\n", mount.path));
-        let script = Script { command: FIND_DATA.into(), input: paths.collect() };
-        match self.stage.check(&self.subject.job, &script)? {
+        match self.stage.check(&self.subject.job, &self.on_volumes(FIND_DATA))? {
             Ok(found) if found.is_empty() => {
                 let size = format_bytes(self.stage.plan.original_bytes);
                 return Err(Halt::Failed(format!(
@@ -118,10 +275,17 @@ impl Examination<'_> {
     }
 
     fn run_own_check(&mut self, job: &Job) -> Result<(), Halt> {
-        let Some(command) = job.command_in(CHECK_VARIABLE) else { return Ok(()) };
+        self.check = OWN;
+        let Some(command) = job.command_in(CHECK_VARIABLE) else {
+            self.pass(OWN);
+            return Ok(());
+        };
         let script = Script { command: command.into(), input: String::new() };
         match self.stage.check(job, &script)? {
-            Ok(_) => {}
+            Ok(_) => {
+                self.pass(OWN);
+                self.pass(CONTENT);
+            }
             Err(exit) if self.subject.has_all_data || self.subject.database.is_some() => {
                 return Err(failure(CHECK_VARIABLE, exit));
             }
@@ -132,7 +296,8 @@ impl Examination<'_> {
     }
 
     fn run_service(&mut self) -> Result<(), Halt> {
-        let (subject, plan) = (self.subject, self.stage.plan);
+        let subject = self.subject;
+        self.check = START;
         self.stage.start(&subject.job)?;
         if !self.is_restored {
             self.load_dump()?;
@@ -141,31 +306,36 @@ impl Examination<'_> {
             return Ok(());
         }
         subject.gap.into_iter().for_each(|gap| self.gap(gap));
+        self.check = START;
         match self.await_health()? {
-            true => self.findings.healthy_specs.extend(subject.lone_spec()),
+            true => {
+                self.findings.healthy_specs.extend(subject.lone_spec());
+                self.pass(START);
+            }
             false if self.is_proven => {
                 let reason = "it does not become healthy, although it did with an earlier copy";
                 return Err(Halt::Failed(reason.into()));
             }
             false => self.gap(&format!("its health check does not pass {ALONE}")),
         }
-        let is_own_dump = !plan.copy.volumes.is_files && plan.copy.volumes.database.is_none();
-        // The other checks may be satisfied by what the service has created at its start.
-        let bytes = plan.copy.dump.bytes;
-        if is_own_dump && bytes <= HEADER_BYTES && plan.original_bytes >= NOT_EMPTY_BYTES {
-            return Err(Halt::Failed(format!("the dump is empty: it has only {bytes} bytes")));
-        }
-        match subject.database {
-            Some(database) => self.check_database(database, is_own_dump)?,
-            None if is_own_dump && plan.original_bytes >= NOT_EMPTY_BYTES => {
-                self.check_not_empty()?
-            }
-            None => {}
+        if let Some(database) = subject.database {
+            self.check_database(database)?;
         }
         self.run_own_check(&subject.job)
     }
 
     fn run(&mut self) -> Result<(), Halt> {
+        if self.is_restored {
+            self.check_sqlite()?;
+        }
+        self.try_service()?;
+        if self.is_restored && self.is_own_dump() {
+            self.check_sqlite()?;
+        }
+        Ok(())
+    }
+
+    fn try_service(&mut self) -> Result<(), Halt> {
         match self.run_service() {
             Err(Halt::Crashed(reason)) if !self.must_run() => {
                 let text = format!("it does not run {ALONE}: {reason}");
@@ -187,10 +357,16 @@ impl Examination<'_> {
     }
 }
 
-fn judge(halt: Halt) -> (Outcome, String) {
-    match halt {
-        Halt::Failed(reason) | Halt::Crashed(reason) => (Outcome::Failed, reason),
-        Halt::Blocked(reason) => (Outcome::Blocked, reason),
+impl Findings {
+    /// Returns the outcome of a check that has ended the trial, with the reason.
+    fn judge(&mut self, check: String, halt: Halt) -> (Outcome, String) {
+        match halt {
+            Halt::Failed(reason) | Halt::Crashed(reason) => {
+                self.failed.insert(check);
+                (Outcome::Failed, reason)
+            }
+            Halt::Blocked(reason) => (Outcome::Blocked, reason),
+        }
     }
 }
 
@@ -203,6 +379,10 @@ pub(super) fn examine(loader: &Loader<'_>, plan: &Plan<'_>, proven: &[u32]) -> F
         findings.notes.push((Outcome::Untested, format!("{CHECK_VARIABLE} is off")));
         return findings;
     }
+    if plan.has_archive {
+        let text = "the WAL archive was not tested, nor a restore to a point in time";
+        findings.notes.push((Outcome::Partial, text.into()));
+    }
     if plan.subjects.is_empty() {
         let outcome = if is_files { Outcome::Partial } else { Outcome::Untested };
         let text =
@@ -213,14 +393,26 @@ pub(super) fn examine(loader: &Loader<'_>, plan: &Plan<'_>, proven: &[u32]) -> F
         }
     }
     match Stage::set_up(loader, plan) {
-        Err(halt) => findings.notes.push(judge(halt)),
+        Err(halt) => {
+            let note = findings.judge(READ.into(), halt);
+            findings.notes.push(note);
+        }
         Ok(stage) => {
+            findings.passed.insert(READ.into());
             for subject in &plan.subjects {
                 let is_proven = subject.lone_spec().is_some_and(|spec| proven.contains(&spec));
                 let (stage, findings) = (&stage, &mut findings);
-                let mut one =
-                    Examination { stage, subject, findings, is_restored: is_files, is_proven };
-                if let Err((outcome, text)) = one.run().map_err(judge) {
+                let mut one = Examination {
+                    stage,
+                    subject,
+                    findings,
+                    is_restored: is_files,
+                    is_proven,
+                    check: START,
+                };
+                if let Err(halt) = one.run() {
+                    let check = one.full_name(one.check);
+                    let (outcome, text) = one.findings.judge(check, halt);
                     one.note(outcome, &text);
                     break;
                 }

@@ -11,6 +11,8 @@ use synod_jobs::{
 
 /// The variable that holds a service's own check of a copy, or `off` for no trials.
 pub(super) const CHECK_VARIABLE: &str = "SYNOD_BACKUP_CHECK";
+/// The variable whose value `off` leaves a service's SQLite databases unchecked.
+pub(super) const SQLITE_VARIABLE: &str = "SYNOD_BACKUP_CHECK_SQLITE";
 /// It has no guaranteed share, with which a trial could preempt other tasks.
 const QUEUE: &str = "backup-trials";
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -42,6 +44,8 @@ pub(super) struct Plan<'a> {
     pub application: &'a str,
     pub subjects: Vec<Subject<'a>>,
     pub is_off: bool,
+    /// Whether the database also has a WAL archive, which no trial reads.
+    pub has_archive: bool,
     /// The space that the volumes took when they were copied.
     pub original_bytes: u64,
     /// Makes the names of the temporary volumes unique.
@@ -224,6 +228,7 @@ impl<'a> Plan<'a> {
             application: application.unwrap_or(DEFAULT_APPLICATION),
             subjects,
             is_off: !users.is_empty() && wanted().next().is_none(),
+            has_archive: users.iter().any(|job| job.archives_wal()),
             original_bytes: keys.iter().filter_map(|key| saved.volume_bytes(key)).sum(),
             id,
         }

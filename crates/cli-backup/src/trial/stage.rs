@@ -7,7 +7,8 @@ use crate::{CliResult, progress_printer};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 use synod_backup::BackupError;
-use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
+use synod_cli::job::exec;
+use synod_jobs::exec::{Builtin, FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobSnapshot, JobWrite, RunEnd, Script, TrialSite, now_ms, volume_label,
 };
@@ -21,7 +22,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3_600);
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// The number of exits after which a service is given up.
 const EXITS_MAX: usize = 3;
-const OUTPUT_BYTES_MAX: usize = 64 << 10;
+pub(super) const OUTPUT_BYTES_MAX: usize = 1 << 20;
 const GAVE_WAY: &str = "the trial was stopped, or gave way because production needed its room";
 
 /// Why a trial cannot go on.
@@ -147,7 +148,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Reads the jobs. Fails if the trial is being removed.
-    fn view(&self) -> CliResult<JobSnapshot> {
+    pub fn view(&self) -> CliResult<JobSnapshot> {
         let view = self.loader.view()?;
         let is_stopped =
             view.jobs.values().any(|one| one.record.stopped && view.is_trial(&one.record.job));
@@ -232,16 +233,14 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// Runs a script in a job's container, and tells its own failure from that of its surroundings.
+    /// Runs a command in a job's container, and tells its own failure from that of its surroundings.
     fn execute(
         &self,
         job: &Job,
-        script: &Script,
-        converse: impl FnOnce(RemoteCommand) -> CliResult<String>,
+        converse: impl FnOnce(&JobSnapshot) -> CliResult<String>,
     ) -> Result<Exit, Halt> {
         let before = self.view()?;
-        let started = RemoteCommand::start(self.loader.connect, &before, (&job.name, 0), script);
-        let error = match started.and_then(converse) {
+        let error = match converse(&before) {
             Ok(output) => return Ok(Ok(output)),
             Err(error) => error,
         };
@@ -263,7 +262,8 @@ impl<'a> Stage<'a> {
 
     /// Runs a script with the dump as its input.
     pub fn load(&self, job: &Job, script: &Script) -> Result<Exit, Halt> {
-        self.execute(job, script, |remote| {
+        self.execute(job, |view| {
+            let remote = RemoteCommand::start(self.loader.connect, view, (&job.name, 0), script)?;
             let loaded =
                 remote.load(self.loader.repository, self.plan.copy.dump, &progress_printer());
             loaded.map(|()| String::new())
@@ -271,17 +271,29 @@ impl<'a> Stage<'a> {
     }
 
     pub fn check(&self, job: &Job, script: &Script) -> Result<Exit, Halt> {
-        self.execute(job, script, |mut remote| {
-            let (started, mut output) = (Instant::now(), Vec::new());
-            remote.end_input();
-            while let Some(piece) = remote.next_output()? {
-                output.extend(piece);
-                output.truncate(OUTPUT_BYTES_MAX);
-                if started.elapsed() > CHECK_TIMEOUT {
-                    return Err("a check took more than an hour".into());
-                }
-            }
-            remote.finish().map(|()| String::from_utf8_lossy(&output).into_owned())
+        self.execute(job, |view| {
+            read_output(RemoteCommand::start(self.loader.connect, view, (&job.name, 0), script)?)
         })
     }
+
+    pub fn run_builtin(&self, job: &Job, builtin: &Builtin) -> Result<Exit, Halt> {
+        self.execute(job, |view| {
+            read_output(RemoteCommand::open(true, |frames| {
+                exec::start(self.loader.connect, view, &job.name, 0, builtin.to_command(), frames)
+            })?)
+        })
+    }
+}
+
+fn read_output(mut remote: RemoteCommand) -> CliResult<String> {
+    let (started, mut output) = (Instant::now(), Vec::new());
+    remote.end_input();
+    while let Some(piece) = remote.next_output()? {
+        output.extend(piece);
+        output.truncate(OUTPUT_BYTES_MAX);
+        if started.elapsed() > CHECK_TIMEOUT {
+            return Err("a check took more than an hour".into());
+        }
+    }
+    remote.finish().map(|()| String::from_utf8_lossy(&output).into_owned())
 }

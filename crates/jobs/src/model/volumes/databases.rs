@@ -124,6 +124,11 @@ impl Database {
         self.script(job, "check")
     }
 
+    /// Returns the script that waits for the image's init scripts, and prints each table with its number of rows.
+    pub fn census_script(self, job: &Job) -> Script {
+        self.script(job, "census")
+    }
+
     fn script(self, job: &Job, function: &str) -> Script {
         let words = job.shell_words();
         let option = |name: &str| option(&words, name);

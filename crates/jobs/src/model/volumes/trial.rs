@@ -151,8 +151,13 @@ impl JobSnapshot {
     pub fn plan_trial(&self, needs: &TrialNeeds<'_>, now_ms: u64) -> Result<TrialSite, String> {
         self.check_volume_quota(needs.application, needs.disk_bytes)?;
         needs.jobs.iter().try_for_each(|job| self.check_planned_quotas(job))?;
-        // An older release says only what was free at its start.
-        let disks = self.offers.iter().map(|(node, offer)| {
+        // An older release says only what was free at its start, so its nodes serve only if all have it.
+        let has_newer = self.offers.values().any(|offer| offer.record.disk_space.is_some());
+        let (older, usable): (Vec<_>, Vec<_>) = self
+            .offers
+            .iter()
+            .partition(|(_, offer)| has_newer && offer.record.disk_space.is_none());
+        let disks = usable.into_iter().map(|(node, offer)| {
             (offer.record.disk_space.unwrap_or((offer.record.disk, offer.record.disk)), node)
         });
         let mut reasons = Vec::new();
@@ -169,6 +174,7 @@ impl JobSnapshot {
             }
         }
         reasons.truncate(REASONS_MAX);
+        reasons.extend(older.first().map(|(node, _)| format!("{node} runs an older release")));
         Err(if reasons.is_empty() { "no node runs jobs".into() } else { reasons.join("; ") })
     }
 
@@ -302,6 +308,19 @@ mod tests {
         view.applications
             .insert("shop".into(), stored(Application { quota, ..Default::default() }));
         assert!(site(&view).unwrap_err().contains("quota"));
+    }
+
+    #[test]
+    fn trial_avoids_a_node_of_an_older_release() {
+        let mixed = |free| {
+            let mut view = cluster(free);
+            let old =
+                NodeOffer { disk: 9_000, disk_space: None, ..view.offers["a"].record.clone() };
+            view.offers.insert("old".into(), stored(old));
+            site(&view)
+        };
+        assert_eq!(mixed(150).unwrap().node, "a");
+        assert!(mixed(149).unwrap_err().ends_with("old runs an older release"));
     }
 
     #[test]

@@ -243,6 +243,11 @@ fn trials_raise_no_false_alarm_give_way_and_leave_nothing() {
 }
 
 #[test]
+fn trials_find_corrupt_sqlite_and_an_empty_dump_behind_init_scripts() {
+    run("data.trials", &["deb/busybox-static"], &["hidden".into()]);
+}
+
+#[test]
 fn trials_find_damage_in_mariadb_and_redis() {
     run("data.trials", &["deb/busybox-static"], &["databases".into()]);
 }

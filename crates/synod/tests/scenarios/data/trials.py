@@ -1,7 +1,9 @@
 """scenarios.data.trials SYNOD PEERS CASE: trials find the copies that do not work, raise no false alarm, and leave nothing."""
 
 import json
+import sqlite3
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +68,7 @@ def neighbours() -> None:
 
     def begin_slowly() -> Any:
         command = start("trial", SYNOD, *TRIAL, "shop_slow")
-        wait_for("the temporary service", lambda: shell("slow-verify", "ls /slow/checking"))
+        wait_for("the temporary service", lambda: shell("slow-verify", "ls /slow/checking"), 90)
         return command
 
     command = begin_slowly()
@@ -86,6 +88,46 @@ def neighbours() -> None:
     assert not messages and "verify" not in incidents, (messages, incidents)
 
 
+def hidden() -> None:
+    """Healthy services hide a corrupt SQLite database, and a dump without rows."""
+    [machine] = cluster(1)
+    push_as(f"{machine.address}:9000", "postgres", "postgres")
+    dumped = {"SYNOD_BACKUP_DUMP": "pg_dump -U postgres --clean $$(cat /tmp/options)", "SYNOD_BACKUP_RESTORE": "psql -U postgres"}
+    db = {
+        "image": "postgres:1",
+        "volumes": ["db:/var/lib/postgresql/data"],
+        "environment": {"POSTGRES_PASSWORD": "x"} | dumped,
+        # This stands in for an init script, which the reference image does not run.
+        "healthcheck": check("test -e /tmp/seeded || { psql -U postgres -c 'CREATE TABLE IF NOT EXISTS orders (id int)' && touch /tmp/seeded; }"),
+    }
+    # Like Home Assistant with a damaged database, the program discards it at its start.
+    deploy({"app": box(f"rm -f /data/store; {IDLE}", "data:/data"), "db": db}, data={}, db={})
+    with closing(sqlite3.connect("store")) as store:
+        store.executescript("PRAGMA journal_mode = WAL; CREATE TABLE notes AS SELECT 1 AS id")
+
+    def put_store(then: str) -> None:
+        with Path("store").open("rb") as file:
+            synod("job", "exec", "shop-app", "--", "sh", "-c", f"cd /data; cat >store; chmod 600 store; {then}", stdin=file)
+
+    def result(*arguments: str) -> tuple[str, list[str]]:
+        back_up()
+        return attempt(*arguments), list(outcomes().values())
+
+    sql("INSERT INTO orders VALUES (1)")
+    shell("db", "echo --schema-only >/tmp/options")
+    put_store("echo garbage | dd of=store bs=4096 seek=1 conv=notrunc")
+    damaged, first = result()
+    shell("db", ": >/tmp/options")
+    shell("app", "rm /data/store; echo garbage >/data/store.sqlite")
+    unchecked, second = result("--problems")
+    put_store("rm store.sqlite")
+    repaired, third = result("--problems")
+    assert [first, second, third] == [["failed", "failed"], ["failed", "passed"], ["passed", "passed"]], (first, second, third)
+    assert "SQLite database is damaged: /data/store" in damaged and "adds nothing" in damaged
+    assert "its repetition was partial" in unchecked
+    assert "intact SQLite databases: 1" in repaired and "trying the dump" not in repaired
+
+
 def databases() -> None:
     [machine] = cluster(1)
     for name in ("mariadb", "redis"):
@@ -98,8 +140,8 @@ def databases() -> None:
     wait_for("MariaDB", lambda: maria("SELECT 1"), 60)
     maria("CREATE DATABASE app; USE app; CREATE TABLE notes AS SELECT seq FROM seq_1_to_9000; FLUSH TABLES notes FOR EXPORT")
     back_up()
-    print(synod("backup", "verify", "--from", *BACKUP, "--load"))
-    assert list(outcomes().values()) == ["passed"] * 4
+    attempt()
+    assert list(outcomes().values()) == ["passed"] * 4, outcomes()
     shell("redis", "echo garbage >/data/dump.rdb")
     maria("CREATE TABLE app.old ENGINE=MyISAM AS SELECT * FROM app.notes; FLUSH TABLES")
     shell("maria", "echo garbage >/var/lib/mysql/app/old.MYI")
@@ -153,9 +195,10 @@ def replicated() -> None:
     back_up()
     attempt()
     [one] = recorded()["volumes"]
-    [note] = one["last"]["notes"]
+    [archive, note] = one["last"]["notes"]
     assert (one["volume"], one["last"]["outcome"]) == (replicas.VOLUME, "partial") and "failover manager" in note
+    assert "WAL archive was not tested" in archive
     assert (replicas.primary(), replicas.insert(1)) == (primary, 2)
 
 
-main({case.__name__: case for case in (neighbours, databases, alerts, replicated)}[sys.argv[3]])
+main({case.__name__: case for case in (neighbours, hidden, databases, alerts, replicated)}[sys.argv[3]])

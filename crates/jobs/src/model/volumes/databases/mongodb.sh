@@ -45,3 +45,14 @@ check() {
         }
         print(count);'
 }
+census() {
+    needs mongosh
+    await is_ready
+    LOGIN=$user PASSWORD=$(setting MONGO_INITDB_ROOT_PASSWORD) mongosh --quiet --host 127.0.0.1 --port "$port" admin --eval '
+        if (process.env.LOGIN) db.auth(process.env.LOGIN, process.env.PASSWORD);
+        const lines = [];
+        for (const one of db.getMongo().getDBNames().filter(name => !["admin", "config", "local"].includes(name)))
+        for (const { name } of db.getSiblingDB(one).getCollectionInfos({ type: "collection" }))
+        if (!name.startsWith("system.")) lines.push(`${one}.${name} ${db.getSiblingDB(one).getCollection(name).countDocuments()}`);
+        print(lines.join("\n"));'
+}

@@ -28,14 +28,24 @@ load() {
     done | sql
 }
 answers() { sql -e 'SELECT 1' 2>&1 | grep -Eq '^1$|Access denied'; }
+tables="FROM information_schema.tables WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')
+    AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
+quoted="CONCAT('\`', REPLACE(table_schema, '\`', '\`\`'), '\`.\`', REPLACE(table_name, '\`', '\`\`'), '\`')"
+# Runs the statement with these parts for each table.
+for_tables() {
+    statements=$(sql -r --default-character-set=utf8mb4 -e "SELECT CONCAT($1, ';') $tables") || return
+    printf '%s\n' "$statements" | sql --default-character-set=utf8mb4
+}
 check() {
     needs "$client"
     await answers
     sql -e 'DO 1' || skip "$user cannot log in"
-    tables="FROM information_schema.tables WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED')
-        AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
-    checks=$(sql -r --default-character-set=utf8mb4 -e "SELECT CONCAT('CHECK TABLE \`', REPLACE(table_schema, '\`', '\`\`'), '\`.\`', REPLACE(table_name, '\`', '\`\`'), '\`;') $tables")
-    report=$(printf '%s\n' "$checks" | sql --default-character-set=utf8mb4)
+    report=$(for_tables "'CHECK TABLE ', $quoted")
     ! printf '%s\n' "$report" | grep -i '[[:space:]]check[[:space:]]error[[:space:]]' >&2 || exit 1
     sql -e "SELECT COUNT(*) $tables"
+}
+census() {
+    needs "$client"
+    await is_ready
+    for_tables "'SELECT ', QUOTE($quoted), ', COUNT(*) FROM ', $quoted"
 }

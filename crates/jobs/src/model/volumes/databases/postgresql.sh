@@ -60,3 +60,20 @@ WHERE extname = 'amcheck' AND c.oid = indexrelid AND a.oid = relam AND amname = 
 END
     done
 }
+census() {
+    needs psql
+    [ -n "$PGDATA" ] || skip "PGDATA is not set"
+    await is_ready
+    connect
+    export PGOPTIONS='-c statement_timeout=0'
+    names=$(sql -At -c 'SELECT datname FROM pg_database WHERE datallowconn' template1)
+    printf '%s\n' "$names" | while IFS= read -r PGDATABASE; do
+        export PGDATABASE
+        # The tables of extensions are not the application's.
+        sql -At <<'END'
+SELECT format('SELECT current_database(), %L, count(*) FROM %s', c.oid::regclass, c.oid::regclass) FROM pg_class c
+WHERE c.oid >= 16384 AND relkind = 'r' AND relpersistence <> 't'
+AND NOT EXISTS (SELECT 1 FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') \gexec
+END
+    done
+}

@@ -64,3 +64,7 @@ check() {
     has persistence loading: || skip "the server refuses the login"
     await has persistence loading:0
 }
+census() {
+    check
+    cli INFO keyspace | sed -n 's/,.*//p'
+}
