@@ -40,6 +40,8 @@ services:
     configs:
       - { source: patroni-start, target: /etc/patroni/start.sh }
       - { source: patroni-settings, target: /etc/patroni/settings.yaml }
+      - { source: patroni-configure, target: /etc/patroni/configure.py }
+      - { source: patroni-run, target: /etc/patroni/run.py }
       - { source: patroni-standby, target: /etc/patroni/standby.py }
       # Synod recognises a database with an archive by this path.
       - { source: patroni-archive, target: /etc/patroni/pgbackrest.py }
@@ -111,6 +113,43 @@ configs:
         listen: 0.0.0.0:8008
       log:
         deduplicate_heartbeat_logs: true
+  patroni-configure:
+    content: |
+      """Prints the settings with what differs between clusters, for Patroni and `patronictl`."""
+      import os, yaml
+
+      env, config = os.environ, yaml.safe_load(open("/etc/patroni/settings.yaml"))
+      name, password = env["SYNOD_INSTANCE"], env["POSTGRES_PASSWORD"]
+      config.update(scope="db", name=name, namespace=env["SYNOD_ETCD_PREFIX"])
+      config["etcd3"] = {"hosts": env["SYNOD_ETCD_ENDPOINTS"], "use_proxies": True}
+      config["restapi"]["connect_address"] = f"{name}:8008"
+      config["restapi"]["authentication"] = {"username": "patroni", "password": password}
+      config["postgresql"].update(connect_address=f"{name}:5432", data_dir=env["PGDATA"])
+      config["postgresql"]["authentication"] = {
+          "superuser": {"username": env["POSTGRES_USER"], "password": password},
+          "replication": {"username": "replicator", "password": password},
+      }
+      print(yaml.safe_dump(config))
+  patroni-run:
+    content: |
+      """Runs Patroni, and keeps its strict mode strict while there is no standby."""
+      from collections.abc import Collection
+      from patroni import global_config
+      from patroni.__main__ import main
+      from patroni.postgresql.sync import SyncHandler
+
+      set_standbys = SyncHandler.set_synchronous_standby_names
+
+      def require_standby(handler: SyncHandler, sync: Collection[str], num: int | None = None) -> None:
+          # Patroni 4.1.5 asks for `None` standbys in a new database, and for 0 when a lone primary restarts.
+          # In both cases, PostgreSQL would acknowledge commits that only one machine has.
+          if global_config.is_quorum_commit_mode and (num == 0 or "*" in sync):
+              num = num or global_config.min_synchronous_nodes
+          set_standbys(handler, sync, num)
+
+      SyncHandler.set_synchronous_standby_names = require_standby
+      if __name__ == "__main__":
+          main()
   patroni-standby:
     content: |
       """Says why a standby is unhealthy, and has it copied anew if the WAL that it needs is gone."""
@@ -120,16 +159,16 @@ configs:
       env = os.environ
       sys.excepthook = lambda kind, error, trace: print(f"the replica is not ready: {error}")
 
-      def patroni(method, path, body=None):
+      def patroni(method: str, path: str, body: str | None = None) -> str:
           login = base64.b64encode(f"patroni:{env['POSTGRES_PASSWORD']}".encode()).decode()
           connection = http.client.HTTPConnection("127.0.0.1", 8008, timeout=3)
           connection.request(method, path, body, {"Authorization": f"Basic {login}"})
           return connection.getresponse().read().decode()
 
-      def first_position(segment):
+      def first_position(segment: str) -> int:
           # The name of a recycled segment is ahead of its contents.
           with open(segment, "rb") as file:
-              return struct.unpack("8xQ", file.read(16))[0]
+              return int(struct.unpack("8xQ", file.read(16))[0])
 
       members = json.loads(patroni("GET", "/cluster"))["members"]
       primary = next((one for one in members if one["role"] == "leader"), None)
@@ -162,35 +201,26 @@ configs:
       mkdir -p /run/postgresql
       chown postgres:postgres /var/lib/postgresql/data /run/postgresql
       [ ! -d /var/lib/postgresql/data/replay ] || chown -R postgres:postgres /var/lib/postgresql/data/replay
-      $$as_postgres python3 /etc/patroni/pgbackrest.py replay
+      if ! $$as_postgres python3 /etc/patroni/pgbackrest.py replay; then
+          # This code tells Synod that the restored data has never served a client.
+          [ ! -e /var/lib/postgresql/data/replay/request.json ] || exit 65
+          exit 1
+      fi
       if [ "$${1:-}" = copy ]; then
           exec $$as_postgres postgres --archive_mode=off --synchronous_standby_names= --max_logical_replication_workers=0
       fi
-      # `patronictl` reads the same file, so what differs between clusters is added here.
-      (umask 077 && python3 - >"$$PATRONICTL_CONFIG_FILE") <<'END'
-      import os, yaml
-      env, config = os.environ, yaml.safe_load(open("/etc/patroni/settings.yaml"))
-      name, password = env["SYNOD_INSTANCE"], env["POSTGRES_PASSWORD"]
-      config.update(scope="db", name=name, namespace=env["SYNOD_ETCD_PREFIX"])
-      config["etcd3"] = {"hosts": env["SYNOD_ETCD_ENDPOINTS"], "use_proxies": True}
-      config["restapi"]["connect_address"] = f"{name}:8008"
-      config["restapi"]["authentication"] = {"username": "patroni", "password": password}
-      config["postgresql"].update(connect_address=f"{name}:5432", data_dir=env["PGDATA"])
-      config["postgresql"]["authentication"] = {
-          "superuser": {"username": env["POSTGRES_USER"], "password": password},
-          "replication": {"username": "replicator", "password": password},
-      }
-      print(yaml.safe_dump(config))
-      END
+      (umask 077 && python3 /etc/patroni/configure.py >"$$PATRONICTL_CONFIG_FILE")
       chown postgres:postgres "$$PATRONICTL_CONFIG_FILE"
       while :; do $$as_postgres python3 /etc/patroni/pgbackrest.py report && break; sleep 5; done &
-      exec $$as_postgres python3 -m patroni "$$PATRONICTL_CONFIG_FILE"
+      exec $$as_postgres python3 /etc/patroni/run.py "$$PATRONICTL_CONFIG_FILE"
   patroni-archive:
     content: |
       """Runs pgBackRest, which archives the WAL in the target of Synod's backups, and replays it after a restore."""
       import base64, collections, json, os, shutil, subprocess, sys, time
+      from collections.abc import Callable
       from datetime import datetime, timedelta, timezone
       from pathlib import Path
+      from typing import Any
 
       env = os.environ
       DATA, RUN = Path(env["PGDATA"]), Path("/run/postgresql")
@@ -226,10 +256,10 @@ configs:
       pg1-socket-path=/run/postgresql
       """
 
-      def log(text):
+      def log(text: object) -> None:
           print(f"archive: {text}", file=sys.stderr, flush=True)
 
-      def sql(query, *values):
+      def sql(query: str, *values: str) -> Any:
           import contextlib, psycopg2
           with contextlib.closing(psycopg2.connect(host=RUN, dbname="postgres", connect_timeout=10)) as connection:
               connection.autocommit = True
@@ -237,7 +267,7 @@ configs:
               cursor.execute(query, values or None)
               return cursor.description and cursor.fetchone()
 
-      def is_running():
+      def is_running() -> bool:
           # The file outlasts a crash.
           try:
               text = (DATA / "postmaster.pid").read_text()
@@ -245,15 +275,15 @@ configs:
           except (OSError, IndexError):
               return False
 
-      def is_standby():
+      def is_standby() -> bool:
           return (DATA / "standby.signal").exists()
 
-      def is_full():
+      def is_full() -> bool:
           waiting = (DATA / "pg_wal" / one.stem for one in DATA.glob("pg_wal/archive_status/*.ready"))
           size = sum(one.stat().st_size for one in waiting if one.exists())
           return size > min(int(env["ARCHIVE_QUEUE_MB"]) << 20, shutil.disk_usage(DATA).free / 4)
 
-      def push(file):
+      def push(file: str) -> None:
           """Archives a file. A full queue and a shutdown cannot wait for a request that hangs."""
           child, deadline, failed = None, time.monotonic() + 600, RUN / "archive.failed"
           # Before a crash recovery, Patroni tries each waiting file in turn.
@@ -266,8 +296,10 @@ configs:
                   # Standbys archive what a lost primary has not. Usually they find that it is done.
                   if not child and CONFIG.exists() and not (is_standby() and abs(time.time() - os.path.getmtime(file)) < 3):
                       child = subprocess.Popen(["pgbackrest", "archive-push", "--log-level-console=error", file])
+                  if not child:
+                      time.sleep(1)
                   try:
-                      status = child.wait(1) if child else time.sleep(1)
+                      status = child.wait(1) if child else None
                   except subprocess.TimeoutExpired:
                       status = None
                   if status == CONFLICT and is_running() and not is_standby():
@@ -286,27 +318,27 @@ configs:
               if child:
                   child.kill()
 
-      def request(method, path, body):
+      def request(method: str, path: str, body: str | bytes) -> tuple[Any, bytes]:
           import contextlib, http.client
           with contextlib.closing(http.client.HTTPConnection(NODES[0], timeout=120 if method == "PUT" else 30)) as node:
               node.request(method, path, body)
               response = node.getresponse()
               return response, response.read()
 
-      def post(path, message):
+      def post(path: str, message: object) -> Any:
           response, body = request("POST", path, json.dumps(message))
           if response.status != 200:
               raise OSError(response.status, body.decode())
           return json.loads(body)
 
-      def serve_https():
+      def serve_https() -> int:
           """Passes requests on to Synod, because pgBackRest before 2.58 insists on HTTPS. Returns the port."""
           import http.server, ssl, threading
 
           class Handler(http.server.BaseHTTPRequestHandler):
               protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
-              def forward(self):
+              def forward(self) -> None:
                   response, body = request(self.command, self.path, self.rfile.read(int(self.headers["Content-Length"] or 0)))
                   self.send_response_only(response.status)
                   for name in {"content-length", "etag", "last-modified"} & set(response.headers):
@@ -316,16 +348,19 @@ configs:
 
               do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = forward
 
+          class Server(http.server.ThreadingHTTPServer):
+              def handle_error(self, request: object, client_address: object) -> None:
+                  """pgBackRest reports a request that has failed."""
+
           create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -keyout tls.key -out tls.crt"
           subprocess.run(create.split(), cwd=RUN, check=True, capture_output=True)
-          context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+          context, server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), Server(("127.0.0.1", 0), Handler)
           context.load_cert_chain(RUN / "tls.crt", RUN / "tls.key")
-          # pgBackRest reports a request that has failed.
-          server.socket, server.handle_error = context.wrap_socket(server.socket, server_side=True), lambda *_: None
+          server.socket = context.wrap_socket(server.socket, server_side=True)
           threading.Thread(target=server.serve_forever, daemon=True).start()
           return server.server_port
 
-      def enroll(path):
+      def enroll(path: str) -> bool:
           """Finds a node with the backup settings. Returns false if each says that it archives nothing."""
           failure = None
           for _ in range(len(NODES)):
@@ -339,7 +374,7 @@ configs:
               raise failure
           return False
 
-      def back_up(kind):
+      def back_up(kind: str) -> None:
           status = subprocess.call(["pgbackrest", "stanza-create"])
           if status in INCOMPLETE:
               BROKEN.touch()
@@ -349,11 +384,15 @@ configs:
       class Reporter:
           """On the primary: ends the WAL segment, tells Synod once it is archived, and starts the base backups that Synod asks for."""
 
-          def __init__(self):
-              self.path = self.reported = self.port = self.backup = self.snapshot = self.position = None
-              self.marks, self.retry_at, self.failures = collections.deque(maxlen=10_000), 0, 0
+          def __init__(self) -> None:
+              self.path = self.reported = ""
+              self.port, self.retry_at, self.failures = 0, 0.0, 0
+              self.backup: subprocess.Popen[bytes] | None = None
+              self.snapshot: str | None = None
+              self.position = ("", 0, 0)
+              self.marks: collections.deque[tuple[Path, dict[str, int]]] = collections.deque(maxlen=10_000)
 
-          def configure(self):
+          def configure(self) -> None:
               # Every restore rewrites this key, so that other data never continues an archive.
               key = base64.b64encode(f"{env['SYNOD_ETCD_PREFIX']}db/initialize".encode()).decode()
               if BROKEN.exists():
@@ -374,7 +413,7 @@ configs:
                   OFF.unlink(missing_ok=True)
                   self.path = path
 
-          def mark(self):
+          def mark(self) -> dict[str, int] | None:
               """Returns the latest mark whose segment has left the queue."""
               now, snapshot = sql("SELECT now(), pg_current_snapshot()::text")
               # While no transaction ends, the last position holds for later times too.
@@ -391,7 +430,7 @@ configs:
                   latest = self.marks.popleft()[1]
               return latest
 
-          def step(self):
+          def step(self) -> int:
               """Returns the time until the next step."""
               if self.backup and self.backup.poll() is not None:
                   self.failures = self.failures + 1 if self.backup.returncode else 0
@@ -410,7 +449,7 @@ configs:
                   self.backup = subprocess.Popen([sys.executable, __file__, "back-up", due])
               return INTERVAL
 
-      def report():
+      def report() -> None:
           if "SYNOD_BACKUP_TRIAL" in env:
               return OFF.touch()
           reporter = Reporter()
@@ -425,13 +464,13 @@ configs:
               while time.monotonic() < began + delay and (not reporter.backup or reporter.backup.poll() is None):
                   time.sleep(1)
 
-      def recover(*settings):
+      def recover(*settings: str) -> subprocess.Popen[str] | None:
           """Returns a server that has replayed the WAL, or None if no commit follows the target time."""
           fixed = ("listen_addresses=", "archive_mode=off", "hot_standby=off", "synchronous_standby_names=", "lc_messages=C",
                    "logging_collector=off", "log_destination=stderr", "recovery_target_action=promote",
                    "max_logical_replication_workers=0", "restore_command=pgbackrest archive-get %f %p")
           server = subprocess.Popen(["postgres", *(f"--{one}" for one in fixed + settings)], stderr=subprocess.PIPE, errors="replace")
-          for line in server.stderr:
+          for line in server.stderr or ():
               log(line.rstrip())
               if "ready to accept connections" in line:
                   return server
@@ -440,11 +479,13 @@ configs:
                   return None
           sys.exit("archive: cannot replay the WAL")
 
-      def replay():
+      def at(ms: int) -> datetime:
+          return datetime.fromtimestamp(0, timezone.utc) + timedelta(milliseconds=ms)
+
+      def replay() -> None:
           """Builds the database from the files that a restore has put into a new volume."""
           if (REPLAY / "request.json").exists():
               wanted = json.loads((REPLAY / "request.json").read_text())
-              at = lambda ms: datetime.fromtimestamp(0, timezone.utc) + timedelta(milliseconds=ms)
               CONFIG.write_text(f"[global]\nrepo1-path={REPLAY}\nlog-level-file=off\n[db]\npg1-path={DATA}\n")
               # Only an interrupted replay can have written here.
               shutil.rmtree(DATA, ignore_errors=True)
@@ -459,7 +500,7 @@ configs:
               if not server:
                   server, marked = recover(timeline), at(wanted["mark"]["time_ms"])
                   lsn, last_commit = sql("SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_xact_replay_timestamp()")
-                  if lsn < wanted["mark"]["lsn"]:
+                  if not server or lsn < wanted["mark"]["lsn"]:
                       sys.exit("archive: the WAL ends too early")
                   moment = moment or max(marked, last_commit or marked)
               # The password may have changed since that moment.
@@ -476,6 +517,7 @@ configs:
           for file in (CONFIG, OFF, BROKEN):
               file.unlink(missing_ok=True)
 
+      commands: dict[str, Callable[..., None]]
       commands = {"push": push, "back-up": back_up, "report": report, "replay": replay, "reached": lambda: print(REACHED.read_text())}
       commands[sys.argv[1]](*sys.argv[2:])
 

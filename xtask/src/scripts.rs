@@ -36,6 +36,9 @@ const PROGRAMS: [&str; 25] = [
     "xtask/trial",
 ];
 
+/// A Compose file with Python programs among its configs.
+const TEMPLATE: &str = "deploy/postgres.yaml";
+
 /// Python arguments that generate the package's messages and blocking client. With `--check`, they
 /// verify that both are current.
 const GENERATE: [&str; 3] = ["-B", "-m", "generate"];
@@ -43,6 +46,34 @@ const GENERATE: [&str; 3] = ["-B", "-m", "generate"];
 /// `cargo xtask python`.
 pub fn generate(root: &Path) -> Result<(), String> {
     run(&root.join("python"), "python3", &GENERATE)
+}
+
+/// Returns the name and the program of each config that is mounted as a Python file. Its lines keep
+/// their numbers.
+fn embedded_programs(compose: &str) -> Result<Vec<(&str, String)>, String> {
+    const INDENT: &str = "      ";
+    let mounts = compose.lines().filter(|line| line.ends_with(".py }"));
+    let names = mounts.filter_map(|line| line.split_once("source: ")?.1.split(',').next());
+    let mut programs = Vec::new();
+    for name in names {
+        let head = format!("  {name}:\n    content: |\n");
+        let (before, rest) =
+            compose.split_once(&head).ok_or_else(|| format!("config {name} has no content"))?;
+        let mut lines = vec![""; before.lines().count() + head.lines().count()];
+        let block = rest.lines().take_while(|line| line.is_empty() || line.starts_with(INDENT));
+        lines.extend(block.map(|line| line.strip_prefix(INDENT).unwrap_or_default()));
+        programs.push((name, lines.join("\n").replace("$$", "$")));
+    }
+    if programs.is_empty() { Err(format!("found no Python in {TEMPLATE}")) } else { Ok(programs) }
+}
+
+/// Writes the programs of [`TEMPLATE`] to a temporary directory.
+fn extract_programs(root: &Path) -> std::io::Result<tempfile::TempDir> {
+    let (compose, dir) = (std::fs::read_to_string(root.join(TEMPLATE))?, tempfile::tempdir()?);
+    for (name, program) in embedded_programs(&compose).map_err(std::io::Error::other)? {
+        std::fs::write(dir.path().join(format!("{name}.py")), program)?;
+    }
+    Ok(dir)
 }
 
 /// Runs all linters and type checkers.
@@ -77,6 +108,12 @@ pub fn check(root: &Path) -> Result<(), String> {
     for program in PROGRAMS {
         run(root, &of_python("mypy"), &["--strict", "--ignore-missing-imports", program])?;
     }
+    let extracted = extract_programs(root).map_err(|e| format!("{TEMPLATE}: {e}"))?;
+    let dir = extracted.path().display().to_string();
+    // Users read the template, so its imports may share a line.
+    run(root, &of_python("ruff"), &["check", "--quiet", "--no-cache", "--ignore=E401", &dir])?;
+    let untyped = "--disable-error-code=import-untyped";
+    run(root, &of_python("mypy"), &["--strict", "--ignore-missing-imports", untyped, &dir])?;
     // The Python package has stricter rules, in `python/pyproject.toml`.
     let package = root.join("python");
     run(&package, "python3", &[&GENERATE[..], &["--check"]].concat())?;
