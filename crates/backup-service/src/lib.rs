@@ -31,4 +31,5 @@ pub struct Config {
     pub verify_schedule: Option<Schedule>,
     pub trial_schedule: Option<Schedule>,
     pub max_age_s: u64,
+    pub archive_bytes: u64,
 }

@@ -8,9 +8,10 @@
 //! - A rehearsal writes and deletes nothing.
 
 mod lag;
+mod quota;
 mod s3;
 
-pub use lag::METRICS;
+pub use lag::{METRICS, stalled};
 
 use crate::status::read_key;
 use crate::{Config, identity};
@@ -57,6 +58,7 @@ struct Gateway {
     keyspace: Keyspace,
     /// Opened on first use, and again after an error.
     repository: Mutex<Option<Repository>>,
+    quota: quota::Quota,
     turns: Arc<Semaphore>,
     application_turns: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
@@ -69,6 +71,7 @@ pub fn route(router: &mut Router, config: Config, keyspace: &Keyspace) {
     let handle = keyspace.handle().clone();
     router.register_metrics(move |page| lag::write_metrics(&handle, page));
     let gateway = Arc::new(Gateway {
+        quota: quota::Quota::new(config.archive_bytes),
         config,
         keyspace: keyspace.clone(),
         repository: Mutex::default(),
@@ -177,7 +180,7 @@ impl Gateway {
         }
         self.check_series(&application, &call)?;
         let turn = self.take_turn(&application).await?;
-        let content = match file {
+        let content: Vec<u8> = match file {
             Some(body) => read_body(body, PART_BYTES_MAX).await.map_err(invalid)?.into(),
             None => Vec::new(),
         };
@@ -186,6 +189,10 @@ impl Gateway {
             let done = gateway.open().and_then(|repository| {
                 let archive = WalArchive::new(&repository, &cluster, &application, &call.service)?;
                 let series = archive.series(&call.series)?;
+                if call.operation.stores_file() {
+                    let (bytes, measure) = (content.len() as u64, || archive.application_bytes());
+                    gateway.quota.admit(&application, bytes, now_ms(), measure)?;
+                }
                 match call.operation {
                     Operation::Report(mark) => report(series, mark, turn),
                     _ => Ok((call.run(&series, content, turn)?, None)),

@@ -7,10 +7,12 @@
 
 mod catalog;
 mod chain;
+mod check;
 mod store;
 #[cfg(test)]
 mod tests;
 
 pub use catalog::{BaseKind, Progress, Window};
 pub use chain::Mark;
+pub use check::check;
 pub use store::{PART_BYTES_MAX, Series, WalArchive};

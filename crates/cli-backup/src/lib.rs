@@ -4,6 +4,7 @@
 //! **Must not know**: the server, except in `restore` and `verify`, which build a node's files. The
 //! client has neither.
 
+mod archives;
 mod cluster;
 mod copies;
 mod create;
@@ -408,6 +409,8 @@ fn list(source: &SourceArgs) -> CliResult {
     if !rows.is_empty() {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
         trials.print();
+        let latest = ids.last().and_then(|id| repository.manifest(id).ok());
+        latest.iter().for_each(archives::note_unarchived);
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
@@ -429,16 +432,27 @@ fn describe(manifest: &Manifest) -> String {
 
 fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     let repository = source.location.open()?;
-    let (backup, damage) = match repository.select(selection) {
+    let (with_archives, mut in_archives) = (!matches!(selection, Selection::Backup(_)), Vec::new());
+    let (backup, mut damage) = match repository.select(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));
             report_left_out(&manifest);
+            if with_archives {
+                let found = synod_backup::wal_archive::check(
+                    &repository,
+                    manifest.cluster_id(),
+                    &progress_printer(),
+                );
+                in_archives = found.map_err(|e| printable(&e.to_string()))?;
+            }
             let found = synod_backup::check(&repository, &manifest, &progress_printer());
             (Some(to_json(&manifest)), found.map_err(|e| e.to_string())?)
         }
         Err(BackupError::Damaged { name, reason }) => (None, vec![Damage { name, reason }]),
         Err(e) => return Err(e.to_string()),
     };
+    let is_backup_intact = damage.is_empty();
+    damage.extend(in_archives);
     let intact = damage.is_empty();
     match source.output {
         OutputFormat::Json => println!(
@@ -454,6 +468,9 @@ fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     }
     if intact {
         return Ok(());
+    }
+    if is_backup_intact {
+        return Err(archives::DAMAGED.into());
     }
     Err("the check found damaged files: if the cluster still has its data, delete the listed files from the target, \
          create a new backup, and check it"

@@ -69,6 +69,8 @@ pub struct CollectorConfig {
     pub lost_replicas: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// See [`synod_diagnose::Signals::sealing`].
     pub sealing: Arc<dyn Fn() -> Option<synod_diagnose::SealingProblem> + Send + Sync>,
+    /// See [`synod_diagnose::Signals::stalled_archives`].
+    pub stalled_archives: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// See [`synod_diagnose::Signals::backups`].
     pub backups: Arc<dyn Fn() -> Vec<synod_diagnose::BackupProblem> + Send + Sync>,
     /// Returns the warnings of the last good backup.

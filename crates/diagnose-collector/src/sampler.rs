@@ -435,6 +435,7 @@ impl SignalSampler {
             zookeeper: (self.config.zookeeper)(),
             lost_copies: (self.config.lost_replicas)(),
             sealing: (self.config.sealing)(),
+            stalled_archives: (self.config.stalled_archives)(),
             backups: (self.config.backups)(),
             backup_warnings: (self.config.backup_warnings)(),
             failing_receivers: (self.config.failing_receivers)(),

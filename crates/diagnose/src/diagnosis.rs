@@ -354,6 +354,7 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
         }
     }
     warnings.extend(crate::sealing::warnings(nodes));
+    warnings.extend(crate::archives::warnings(nodes));
     warnings.extend(crate::backups::warnings(nodes));
     warnings
 }

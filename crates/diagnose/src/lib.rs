@@ -8,6 +8,7 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
+mod archives;
 mod audience;
 mod backups;
 mod cause;

@@ -89,6 +89,9 @@ pub struct Signals {
     /// The problems with the cluster's backups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<crate::BackupProblem>,
+    /// The databases whose WAL archives have stalled.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub stalled_archives: Vec<String>,
     /// The reasons to doubt that the last good backup protects the cluster's data.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backup_warnings: Vec<String>,

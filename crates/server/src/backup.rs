@@ -37,6 +37,7 @@ pub(crate) fn config(settings: &Settings) -> Config {
             None => Schedule::new(WEEKLY).with_zone_rules().ok(),
         },
         max_age_s: settings.backup_max_age_s,
+        archive_bytes: settings.backup_archive_bytes,
     }
 }
 

@@ -424,6 +424,12 @@ fn collector_config(
             Arc::new(move || objects.lost_replicas())
         },
         sealing: crate::security::sealing::watch(keyspace.clone()),
+        stalled_archives: {
+            let handle = (!settings.backup_to.is_empty()).then(|| handle.clone());
+            Arc::new(move || {
+                handle.iter().flat_map(synod_backup_service::wal_archive::stalled).collect()
+            })
+        },
         backups: {
             let status = BackupStatus::new(&crate::backup::config(settings), handle);
             Arc::new(move || status.problems())

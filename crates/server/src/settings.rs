@@ -282,6 +282,8 @@ settings! {
     backup_trial_schedule: Parsed<Option<crate::backup::TrialSchedule>> = Parsed::default(), "SYNOD_BACKUP_TRIAL_SCHEDULE", "CRON";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds. 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
+    /// Maximum size of each application's WAL archives in the backup target, in bytes. At this size, they stall. 0 disables the limit [default: 274877906944]
+    backup_archive_bytes: u64 = 256 << 30, "SYNOD_BACKUP_ARCHIVE_BYTES", "BYTES";
     /// Maximum total size of archived job logs, in compressed bytes. Above it, the oldest logs of the application that uses the most space are deleted first. 0 disables the archive [default: 1073741824]
     job_log_bytes: u64 = 1 << 30, "SYNOD_JOB_LOG_BYTES", "BYTES";
     /// Retention of archived job logs, in days. 0 disables the archive [default: 7]

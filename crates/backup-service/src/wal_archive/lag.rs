@@ -11,6 +11,8 @@ use synod_kv_state::{Command, KeyValue};
 use synod_metrics::{Family, MetricsPage, gauge};
 
 const DATABASES_MAX: usize = 10_000;
+/// The threshold of the alert `SynodWalArchiveStalled`.
+const STALLED_S: u64 = 180;
 const LAG: &str = "synod_backup_archive_lag_seconds";
 
 /// The metrics of WAL archives.
@@ -44,16 +46,29 @@ pub(super) async fn record(keyspace: &Keyspace, service: &str, until_ms: Option<
     }
 }
 
-pub(super) fn write_metrics(handle: &MemberHandle, page: &mut MetricsPage) {
+/// Returns the lag of each running database, in seconds.
+fn lags(handle: &MemberHandle) -> Vec<(String, u64)> {
     let pairs =
         handle.published().page(&prefix_range(PREFIX.as_bytes()), DATABASES_MAX, usize::MAX);
-    let lags = Vec::from_iter(pairs.iter().flatten().filter_map(|pair| {
+    Vec::from_iter(pairs.iter().flatten().filter_map(|pair| {
         let service = String::from_utf8_lossy(&pair.key[PREFIX.len()..]);
         let record = database(handle, &service).ok()?.filter(|record| !record.stopped)?;
         let until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(0);
-        let labels = format!("service=\"{}\"", record.job.name);
-        Some((labels, now_ms().saturating_sub(until_ms) / 1_000))
-    }));
+        Some((record.job.name, now_ms().saturating_sub(until_ms) / 1_000))
+    }))
+}
+
+/// Returns the databases whose archives have stalled.
+pub fn stalled(handle: &MemberHandle) -> Vec<String> {
+    if crate::status::is_rehearsal(handle) == Ok(true) {
+        return Vec::new();
+    }
+    lags(handle).into_iter().filter(|(_, lag)| *lag > STALLED_S).map(|(name, _)| name).collect()
+}
+
+pub(super) fn write_metrics(handle: &MemberHandle, page: &mut MetricsPage) {
+    let labelled = |(name, lag): (String, u64)| (format!("service=\"{name}\""), lag);
+    let lags = Vec::from_iter(lags(handle).into_iter().map(labelled));
     page.describe(METRICS);
     if !lags.is_empty() {
         page.samples(LAG, lags);

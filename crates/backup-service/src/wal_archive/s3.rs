@@ -43,6 +43,10 @@ pub(super) enum Operation {
 }
 
 impl Operation {
+    pub fn stores_file(&self) -> bool {
+        matches!(self, Operation::Put | Operation::PutPart { .. } | Operation::Complete { .. })
+    }
+
     pub fn is_read(&self) -> bool {
         matches!(self, Operation::Read { .. } | Operation::List { .. })
     }

@@ -11,7 +11,7 @@ use synod_s3_client::time::DAY_MS;
 pub(super) const BACKUP_INFO: &str = "backup/db/backup.info";
 const ARCHIVE_INFO: &str = "archive/db/archive.info";
 /// The last [`Mark`] of each base backup, by its label.
-const MARKS: &str = "marks.json";
+pub(super) const MARKS: &str = "marks.json";
 const BASE_INTERVAL_MS: u64 = DAY_MS;
 const FULL_INTERVAL_MS: u64 = 7 * DAY_MS;
 /// How long a series is kept after its successor's first base backup.
@@ -182,7 +182,7 @@ impl Series {
         Ok(())
     }
 
-    fn windows(&self) -> Result<Vec<Window>> {
+    pub(super) fn windows(&self) -> Result<Vec<Window>> {
         let (bases, marks) = self.catalog()?;
         let window = |base: Base| {
             Some(Window { series: self.clone(), mark: *marks.get(&base.label)?, base })

@@ -57,6 +57,28 @@ fn part_name(name: &str, upload: &str, number: usize) -> String {
     format!("{name}{PART_SEPARATOR}{upload}-{number}")
 }
 
+/// Returns the files below a directory, and their lengths.
+fn walk(
+    dir: &str,
+    list: impl Fn(&str) -> Result<Vec<(String, Option<u64>)>>,
+) -> Result<Vec<(String, u64)>> {
+    let (mut dirs, mut files, mut visited) = (vec![dir.to_owned()], Vec::new(), 0);
+    while let Some(dir) = dirs.pop() {
+        for (name, length) in list(&dir)? {
+            let name = if dir.is_empty() { name } else { format!("{dir}/{name}") };
+            match length {
+                Some(length) => files.push((name, length)),
+                None => dirs.push(name),
+            }
+            visited += 1;
+        }
+        if visited > ENTRIES_MAX {
+            return Err(BackupError::local(format!("more than {ENTRIES_MAX} files")));
+        }
+    }
+    Ok(files)
+}
+
 impl WalArchive {
     pub fn new(
         repository: &Repository,
@@ -67,6 +89,29 @@ impl WalArchive {
         [cluster, application, service].into_iter().try_for_each(|name| check_name(name, 1))?;
         let root = format!("archives/{cluster}/{application}/{service}");
         Ok(WalArchive { repository: repository.clone(), root })
+    }
+
+    /// Lists the archives of a cluster.
+    pub(super) fn all(repository: &Repository, cluster: &str) -> Result<Vec<WalArchive>> {
+        let dirs = |path: String| -> Result<Vec<String>> {
+            let entries = repository.parts().0.entries(&path).map_err(BackupError::Target)?;
+            let dirs = entries.into_iter().filter(|(_, length)| length.is_none());
+            Ok(dirs.map(|(name, _)| format!("{path}/{name}")).collect())
+        };
+        let mut all = Vec::new();
+        for application in dirs(format!("archives/{cluster}"))? {
+            let roots = dirs(application)?.into_iter();
+            all.extend(roots.map(|root| WalArchive { repository: repository.clone(), root }));
+        }
+        Ok(all)
+    }
+
+    /// Returns the stored size of all archives of this one's application, also of removed databases.
+    pub fn application_bytes(&self) -> Result<u64> {
+        let (application, _) = self.root.rsplit_once('/').ok_or_else(|| invalid(&self.root))?;
+        let target = self.repository.parts().0;
+        let files = walk(application, |dir| target.entries(dir).map_err(BackupError::Target))?;
+        Ok(files.iter().map(|(_, bytes)| bytes).sum())
     }
 
     /// Returns the series with this name, which need not exist.
@@ -96,7 +141,7 @@ impl Series {
         self.archive.repository.parts().0
     }
 
-    fn root(&self) -> String {
+    pub(super) fn root(&self) -> String {
         format!("{}/{}-{}", self.archive.root, self.revision, self.system_id)
     }
 
@@ -193,21 +238,7 @@ impl Series {
 
     /// Returns the full names and stored lengths of all files and parts below a directory.
     pub fn walk(&self, dir: &str) -> Result<Vec<(String, u64)>> {
-        let (mut dirs, mut files, mut visited) = (vec![dir.to_owned()], Vec::new(), 0);
-        while let Some(dir) = dirs.pop() {
-            for (name, length) in self.list(&dir)? {
-                let name = if dir.is_empty() { name } else { format!("{dir}/{name}") };
-                match length {
-                    Some(length) => files.push((name, length)),
-                    None => dirs.push(name),
-                }
-                visited += 1;
-            }
-            if visited > ENTRIES_MAX {
-                return Err(BackupError::local(format!("more than {ENTRIES_MAX} files")));
-            }
-        }
-        Ok(files)
+        walk(dir, |dir| self.list(dir))
     }
 
     /// Deletes files and parts. Missing ones are not an error.

@@ -115,3 +115,48 @@ fn files_stay_in_their_series_and_parts_must_add_up() {
     assert_eq!(read(&[3, 3]).unwrap(), b"onetwo");
     assert_eq!([read(&[3, 2]), read(&[3, 4]), read(&[3, 3, 3])], [None, None, None]);
 }
+
+#[test]
+fn check_finds_missing_and_altered_files() {
+    const ROOT: &str = "archives/c/shop/shop-db/9-7/";
+    let (dir, _archive, series) = open();
+    let key = BackupKey::derive(&[1; 32]).unwrap();
+    let repository = Repository::open(Target::Directory(dir.path().into()), key).unwrap();
+    let damaged = || {
+        let found = check(&repository, "c", &|_, _, _| {}).unwrap();
+        Vec::from_iter(found.iter().map(|one| one.name.replace(ROOT, "")))
+    };
+    let manifest = r#"option-compress-type="zst"
+
+[target:file]
+pg_data/empty={"size":0}
+pg_data/large={"reference":"0F","size":9}
+pg_data/small={"bni":1,"size":3}
+"#;
+    let (large, bundle) = ("backup/db/0F/pg_data/large.zst", "backup/db/1F/bundle/1");
+    for name in ["backup/db/1F/backup.manifest", "archive/db/archive.info", large, bundle] {
+        series.put(name, manifest.into()).unwrap();
+    }
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    push(&series, 1, 2);
+    assert_eq!(damaged(), [""; 0]);
+    series.delete(&[large.into(), bundle.into()]).unwrap();
+    std::fs::write(dir.path().join(ROOT).join(segment(1, 2)), "other").unwrap();
+    assert_eq!(damaged(), [segment(1, 2).as_str(), large, bundle]);
+    series.delete(&[segment(1, 1)]).unwrap();
+    assert_eq!(damaged(), ["archive/db/17-1", large, bundle]);
+    series.delete(&[BACKUP_INFO.into()]).unwrap();
+    assert_eq!(damaged(), [BACKUP_INFO]);
+}
+
+#[test]
+fn application_counts_all_its_databases_and_no_others() {
+    let (dir, archive, _series) = open();
+    for database in ["shop/shop-db", "shop/removed", "shop2/db"] {
+        let series = dir.path().join(format!("archives/c/{database}/1-1"));
+        std::fs::create_dir_all(&series).unwrap();
+        std::fs::write(series.join("file"), "12345").unwrap();
+    }
+    assert_eq!(archive.application_bytes().unwrap(), 10);
+}

@@ -1,5 +1,7 @@
 //! `synod volume restore --time`: returns a database to a moment, beside the original or in its place.
 
+mod fallback;
+
 use super::Recovery;
 use super::replay::{self, Replay};
 use crate::CliResult;
@@ -9,7 +11,9 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_backup::wal_archive::Window;
 use synod_cli::job::volume_transfer::{self, Reseeder};
-use synod_jobs::{DEFAULT_APPLICATION, Job, SeedSource, VolumeRecord, now_ms};
+use synod_jobs::{
+    ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeId, VolumeRecord, now_ms,
+};
 use synod_s3_client::time::iso;
 use synod_supervisor::{line, note};
 
@@ -53,6 +57,14 @@ fn find_window(
     }
 }
 
+fn saved_keys(recovery: &Recovery<'_>, job: &Job) -> CliResult<ApplicationKeys> {
+    let mut saved =
+        application_keys(recovery.repository, recovery.manifest, job.application_name())?;
+    // Patroni keeps its current settings.
+    saved.retain(|key, _| !key.ends_with("/config"));
+    Ok(saved)
+}
+
 struct Restore<'a> {
     recovery: &'a Recovery<'a>,
     loader: Loader<'a>,
@@ -70,17 +82,17 @@ impl Restore<'_> {
         let record = VolumeRecord { origin_ms, ..record.clone() };
         let source =
             SeedSource::Copies(job.volume_keys(0).map(|key| (key, record.clone())).collect());
-        let mut saved =
-            application_keys(recovery.repository, recovery.manifest, job.application_name())?;
-        // Patroni keeps its current settings.
-        saved.retain(|key, _| !key.ends_with("/config"));
+        let saved = saved_keys(recovery, job)?;
         let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed: 0 };
-        let switch = recovery.runtime.block_on(reseeder.plan(&view, source, saved))?;
+        let mut switch = recovery.runtime.block_on(reseeder.plan(&view, source, saved))?;
         if recovery.dry_run {
             return Ok(());
         }
         replay.send(recovery.connect, loader, &switch)?;
-        recovery.runtime.block_on(reseeder.run(&switch))
+        // The primary may have changed during the transfer.
+        loader.view()?.set_fallback(job, &mut switch);
+        let done = recovery.runtime.block_on(reseeder.run(&switch));
+        done.map_err(|reason| fallback::handle_failure(recovery, loader, reseeder, reason))
     }
 
     fn start_beside(&self, copy: &Job) -> CliResult {
@@ -126,6 +138,29 @@ impl Restore<'_> {
     }
 }
 
+/// Finishes a replacement that was interrupted after its switch. It replaces nothing again, because
+/// clients may have written since.
+pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> CliResult {
+    let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.connect)?;
+    let (view, name) = (loader.view()?, &job.name);
+    let records = Vec::from_iter(view.volumes.iter().filter(|(key, _)| job.owns(&key.0)));
+    let unconfirmed = records.iter().filter(|(_, stored)| stored.record.is_unconfirmed);
+    let directories =
+        Vec::from_iter(unconfirmed.map(|(key, stored)| VolumeId::new(key, &stored.record)));
+    if let Some(seed) = directories.first().map(|id| id.instance).filter(|_| !recovery.dry_run) {
+        note(&format!("database {name}: finish the interrupted restore"));
+        let reseeder = Reseeder { connect: recovery.connect, jobs: &loader.jobs, job, seed };
+        let done = recovery.runtime.block_on(reseeder.finish(&directories));
+        done.map_err(|reason| fallback::handle_failure(recovery, &loader, reseeder, reason))?;
+    }
+    if !records.iter().any(|(_, stored)| stored.record.loaded_from == iso(time_ms)) {
+        return Err(format!(
+            "database {name} has returned to its earlier data, or was moved or restored meanwhile: check its data before you restore it again"
+        ));
+    }
+    report(recovery, &loader, name, job, None)
+}
+
 pub(super) fn restore(
     recovery: &Recovery<'_>,
     job: &Job,
@@ -133,6 +168,14 @@ pub(super) fn restore(
     first_revision: i64,
 ) -> CliResult {
     let Recovery { connect, replace, dry_run, .. } = *recovery;
+    let loader = Loader::connect(recovery.repository, &recovery.runtime, connect)?;
+    let is_interrupted = loader.view()?.volumes.iter().any(|(key, stored)| {
+        let VolumeRecord { fallback, loaded_from, .. } = &stored.record;
+        job.owns(&key.0) && fallback.is_some() && *loaded_from == iso(time_ms)
+    });
+    if replace && is_interrupted && !dry_run {
+        return resume(recovery, job, time_ms);
+    }
     let replay = find_window(recovery, job, time_ms, first_revision)
         .and_then(|w| Replay::new(w, Some(time_ms)));
     let replay = replay.map_err(|reason| format!("nothing was changed: {reason}"))?;
@@ -143,7 +186,6 @@ pub(super) fn restore(
         loaded_from: time.clone(),
         ..VolumeRecord::default()
     };
-    let loader = Loader::connect(recovery.repository, &recovery.runtime, connect)?;
     let restore = Restore { recovery, loader, replay, record };
     let plan = format!("database {name}: restore {time}, from the base backup of {base}");
     let restored = if replace {
@@ -155,10 +197,21 @@ pub(super) fn restore(
         note(&format!("{plan}, as the new service {}", copy.name));
         restore.start_beside(&copy).map(|()| copy)?
     };
+    report(recovery, &restore.loader, name, &restored, Some(&base))
+}
+
+/// Prints the moment that `restored` has reached, which is the database `name` or its copy.
+fn report(
+    recovery: &Recovery<'_>,
+    loader: &Loader<'_>,
+    name: &str,
+    restored: &Job,
+    base: Option<&str>,
+) -> CliResult {
+    let Recovery { connect, dry_run, .. } = *recovery;
     let (service, volumes) =
         (&restored.name, Vec::from_iter(restored.own_volumes().map(|v| &v.name)));
-    let reached =
-        (!dry_run).then(|| replay::reached(connect, &restore.loader, (service, 0))).transpose()?;
+    let reached = (!dry_run).then(|| replay::reached(connect, loader, (service, 0))).transpose()?;
     if connect.is_json() {
         let volume = json!({
             "service": service, "instance": 0, "kind": "files", "names": volumes, "created": base,
@@ -167,7 +220,7 @@ pub(super) fn restore(
         println!("{}", json!({ "volumes": [volume], "emptied": [], "dry_run": dry_run }));
     } else if let Some(reached) = reached {
         line!("restored database {service} as of {reached}");
-        for volume in volumes.into_iter().filter(|_| !replace) {
+        for volume in volumes.into_iter().filter(|_| service != name) {
             let (stop, remove) =
                 (synod_advice::job_stop(service), synod_advice::volume_remove(volume));
             note(&format!(

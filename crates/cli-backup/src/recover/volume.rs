@@ -49,6 +49,10 @@ pub(crate) struct RestoreArgs {
     #[arg(skip)]
     #[serde(skip)]
     is_confined: bool,
+    /// Whether an earlier attempt may have switched the database to the moment.
+    #[arg(skip)]
+    #[serde(skip)]
+    is_resumed: bool,
     /// The revision before which the user may read no backup or archive.
     #[arg(skip)]
     #[serde(skip)]
@@ -198,6 +202,9 @@ impl RestoreArgs {
             flags,
         )?;
         if let Some(time_ms) = self.time {
+            if self.is_resumed {
+                return moment::resume(&recovery, job, time_ms);
+            }
             return moment::restore(&recovery, job, time_ms, self.first_revision);
         }
         recovery.replica = self.replica;
@@ -214,9 +221,9 @@ impl RestoreArgs {
         let key = parse_key(&view, &self.volume)?;
         if self.time.is_some() && !view.database_with(&key.0).is_some_and(Job::archives_wal) {
             return Err(format!(
-                "--time: volume {} has no WAL archive, which needs the current deploy/postgres.yaml. \
-                 --backup chooses among its copies",
-                key.0
+                "--time: volume {} has no WAL archive, so it can return only to a backup, which --backup chooses. {}",
+                key.0,
+                crate::archives::HOW_TO_ARCHIVE
             ));
         }
         if let Some(job) = view.database_with(&key.0) {

@@ -88,12 +88,15 @@ impl RestoreArgs {
         // Clients may have written since an earlier attempt switched, so nothing is replaced twice.
         let is_beside = self.time.is_some() && !self.replace;
         if !is_beside && newest_ms(&view, &key) != self.seen_ms {
-            if !is_repeated || self.time.is_some() {
+            if !is_repeated {
                 return Err(changed(&key));
             }
             self.replace = false;
+            self.is_resumed = self.time.is_some();
             let records = records(&view, &key);
-            if !view.pending_loads.contains_key(&key) && !records.iter().any(|it| it.is_unconfirmed)
+            if !self.is_resumed
+                && !view.pending_loads.contains_key(&key)
+                && !records.iter().any(|it| it.is_unconfirmed)
             {
                 let history = self.open()?.1;
                 let has_copy = |backup: &&Manifest| backup.dumps().any(|(v, _)| v.has(&key.0));

@@ -124,6 +124,9 @@ impl Reseeder<'_> {
                             "{name}/{other} is the primary instead of {name}/{seed}, which got the data"
                         ));
                     }
+                    _ if exits.len() > 1 && view.due_fallback(job, seed).is_some() => {
+                        return Err(format!("{name}/{seed} cannot replay the WAL"));
+                    }
                     _ if exits.len() > EXITS_MAX => {
                         return Err(format!("{name}/{seed} keeps exiting"));
                     }

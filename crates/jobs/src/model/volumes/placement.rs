@@ -71,6 +71,10 @@ pub struct VolumeRecord {
     /// Whether it is the seed of a replicated database that has not been seen to run with its data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unconfirmed: bool,
+    /// For a seed that must replay WAL: the instance and the creation time of the replaced primary's
+    /// directory, to which the database returns if the replay fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<(u32, u64)>,
 }
 
 impl VolumeRecord {
@@ -108,7 +112,8 @@ impl Job {
         self.volumes.iter().any(|mount| mount.name == volume)
     }
 
-    pub(crate) fn owns(&self, volume: &str) -> bool {
+    /// Returns whether each instance has its own volume with this name.
+    pub fn owns(&self, volume: &str) -> bool {
         self.own_volumes().any(|mount| mount.name == volume)
     }
 }

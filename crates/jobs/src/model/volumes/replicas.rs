@@ -144,6 +144,7 @@ impl JobSnapshot {
                 origin_ms: seeded.data_id(),
                 initialized: false,
                 is_unconfirmed: false,
+                fallback: None,
                 loaded_from: seeded.loaded_from.clone(),
                 ..record.clone()
             });
@@ -199,7 +200,8 @@ impl JobSnapshot {
         let mut write = JobWrite::default();
         for (key, stored) in self.volumes.iter().filter(|(key, _)| job.owns(&key.0)) {
             if stored.record.is_unconfirmed {
-                let record = VolumeRecord { is_unconfirmed: false, ..stored.record.clone() };
+                let record =
+                    VolumeRecord { is_unconfirmed: false, fallback: None, ..stored.record.clone() };
                 write.require(keys::volume(&key.0, key.1), Some(stored));
                 write.changes.push(Change::Put(keys::volume(&key.0, key.1), encode(&record), 0));
             }

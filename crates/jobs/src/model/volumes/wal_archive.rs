@@ -1,10 +1,22 @@
 //! The databases that archive their WAL, and the copies that a restore starts beside them.
 
-use crate::{CommandCheck, ExtraResources, Isolation, Job, JobSnapshot, VolumeRecord};
+use crate::{
+    CommandCheck, ExtraResources, Isolation, Job, JobSnapshot, RunEnd, VolumeRecord, VolumeSwitch,
+};
 use synod_jobs_placement::validate_name;
 
 /// The script of `deploy/postgres.yaml` that archives and replays.
 pub const WAL_ARCHIVE_SCRIPT: &str = "/etc/patroni/pgbackrest.py";
+/// The exit code of that file's containers while their data is not replayed, and so has had no client.
+const REPLAY_FAILED: i32 = 65;
+
+impl VolumeRecord {
+    /// Returns the fallback, if a run that ended in this way and at this time calls for it.
+    fn fallback_after(&self, end: &RunEnd, at_ms: u64) -> Option<(u32, u64)> {
+        let has_failed = matches!(end, RunEnd::Exited { code: REPLAY_FAILED });
+        self.fallback.filter(|_| has_failed && self.is_unconfirmed && at_ms > self.created_ms)
+    }
+}
 
 impl Job {
     /// Returns whether this is a database that can be restored from a WAL archive.
@@ -56,6 +68,27 @@ impl Job {
 }
 
 impl JobSnapshot {
+    /// Makes the directory of a database's primary the [`VolumeRecord::fallback`] of a switch.
+    pub fn set_fallback(&self, job: &Job, switch: &mut VolumeSwitch) {
+        let fallback = self.sole_primary(job).and_then(|(primary, _)| {
+            Some((primary, self.own_volumes_of(job, primary).next()?.created_ms))
+        });
+        switch.records.values_mut().for_each(|record| record.fallback = fallback);
+    }
+
+    /// Returns a seed's [`VolumeRecord::fallback`], if the database is down because its replay has failed.
+    pub fn due_fallback(&self, job: &Job, seed: u32) -> Option<(u32, u64)> {
+        let is_healthy = |number| {
+            let running = self.running_instance(&job.name, number);
+            running.is_some_and(|(task, _)| task.healthy_ms.is_some())
+        };
+        if self.jobs.get(&job.name)?.record.stopped || (0..job.count).any(is_healthy) {
+            return None;
+        }
+        let run = self.task(&job.name, seed)?.attempts.last()?;
+        self.own_volumes_of(job, seed).next()?.fallback_after(&run.end, run.at_ms)
+    }
+
     /// Returns whether an earlier run has created the volume of a [copy](Job::copy_at), with the owner
     /// and the source of `record`. Fails if anything else has one of the copy's names.
     pub fn has_begun_copy(&self, copy: &Job, record: &VolumeRecord) -> Result<bool, String> {
@@ -89,6 +122,24 @@ impl JobSnapshot {
 mod tests {
     use super::*;
     use crate::{Stored, VolumeMount};
+
+    #[test]
+    fn only_a_failed_replay_of_this_directory_calls_for_the_fallback() {
+        let fallback = Some((2, 5));
+        let after = |code, at_ms, is_unconfirmed| {
+            let seed = VolumeRecord {
+                created_ms: 10,
+                is_unconfirmed,
+                fallback,
+                ..VolumeRecord::default()
+            };
+            seed.fallback_after(&RunEnd::Exited { code }, at_ms)
+        };
+        assert_eq!(after(REPLAY_FAILED, 11, true), fallback);
+        assert_eq!(after(1, 11, true), None);
+        assert_eq!(after(REPLAY_FAILED, 9, true), None);
+        assert_eq!(after(REPLAY_FAILED, 11, false), None);
+    }
 
     #[test]
     fn copy_stays_in_its_application_and_takes_over_no_volume() {

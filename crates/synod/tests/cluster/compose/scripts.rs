@@ -314,12 +314,12 @@ fn moments(cases: &str) {
 
 #[test]
 fn database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover() {
-    moments("failover");
+    moments("alert,replay,failover");
 }
 
 #[test]
 fn gap_in_a_wal_archive_is_healed_and_a_lost_database_rolls_forward() {
-    moments("gap,rights,loss");
+    moments("loss,gap,check,rights");
 }
 
 fn drill(name: &str) {

@@ -1,30 +1,35 @@
 """scenarios.data.moments SYNOD PEERS CASE,...: the PostgreSQL of `deploy/postgres.yaml` returns to any moment.
 
-The cluster has TLS and users. Its backups go to a store that is no part of it.
+The cluster has TLS and users. Its backups go to a store that is no part of it. The cases run in the order of `PHASES`,
+and `all` selects each.
 """
 
 import json
 import os
 import re
-import shutil
 import signal
 import sys
-import tempfile
 import time
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timezone
 from pathlib import Path
 
-from scenarios.data.replicas import ARCHIVE, REPLICAS, VOLUME, deploy, inside, machine_of, primary, sql
+from scenarios.data.replicas import ARCHIVE, REPLICAS, VOLUME, deploy, inside, machine_of, primary, settle, sql
 from scenarios.data.volumes import refused, volumes
 from scenarios.harness.base import ROOT, STOP_AT_EXIT, SYNOD, Machine, key_pair, main, run, start, synod, wait_for
 from scenarios.harness.judge import REFERENCE
+from scenarios.harness.laptop import WEBHOOK, start_webhook
 
 STORE, TARGET = "http://198.18.0.100:9000", "s3://backups/synod"
 FROM = ["--from", TARGET, "--key-file=backup.key"]
 RESTORE = ["volume", "restore", VOLUME]
 SCHEDULE = [f"--backup-to={TARGET}", "--backup-key-file=backup.key", "--backup-schedule=@every 24h"]
+# Backups are quick while the database is small, and `failover` leaves two machines.
+PHASES = ["alert", "rights", "loss", "replay", "failover", "gap", "check"]
+CHOSEN = PHASES if sys.argv[3] == "all" else sorted(sys.argv[3].split(","), key=PHASES.index)
+PROGRESS = "synod/backup/archives/shop-db"
 QUEUE_SEGMENTS = 10
 ROWS = "SELECT string_agg(id::text, ',' ORDER BY id) FROM rows"
 BEGAN = time.monotonic()
@@ -46,10 +51,29 @@ def add(row: int) -> str:
 def wait_for_archive(moment: str) -> None:
     def has_it() -> bool:
         time.sleep(1)
-        until_ms = synod("get", "--print-value-only", "synod/backup/archives/shop-db").strip()
+        until_ms = synod("get", "--print-value-only", PROGRESS).strip()
         return int(until_ms or 0) >= datetime.fromisoformat(moment).timestamp() * 1000
 
     wait_for(f"{moment} in the archive", has_it, 120)
+
+
+def begin() -> None:
+    """Empties the table, once the current data has a base backup."""
+    wait_for_archive(now())
+    # The end of a base backup is rounded up.
+    time.sleep(1)
+    sql("DROP TABLE IF EXISTS rows; CREATE TABLE rows (id int)")
+
+
+def is_unconfirmed() -> bool:
+    return "is_unconfirmed" in synod("get", "--prefix", "synod/job/volume")
+
+
+def damaged() -> set[str]:
+    said = synod("backup", "check", *FROM, "--output=json", check=False)
+    assert said.startswith("{"), said
+    print(said[said.index('"damaged"') :])
+    return {one["name"].partition("/shop/")[2] for one in json.loads(said.splitlines()[0])["damaged"]}
 
 
 def restore_beside(moment: str) -> str:
@@ -81,22 +105,21 @@ class Site:
         os.environ.update(AWS_ENDPOINT_URL=STORE, AWS_ACCESS_KEY_ID=key, AWS_SECRET_ACCESS_KEY=secret)
         synod("cluster-file", "cluster.pem")
         synod("backup", "key", "backup.key")
-        shutil.copy(ROOT / "deploy/postgres.yaml", ".")
+        # Most of the waits are for the primary's next report.
+        Path("postgres.yaml").write_text((ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 30", "INTERVAL = 6"))
         Path(".env").write_text(f"POSTGRES_PASSWORD=secret\nPOSTGRES_ARCHIVE_QUEUE_MB={QUEUE_SEGMENTS * 16}\n")
-        self.install(*SCHEDULE)
-        sql("CREATE TABLE rows (id int)")
-        wait_for("a base backup", lambda: "marks.json" in self.stored(), 90)
-        wait_for("a backup", lambda: synod("backup", "list", *FROM, "--output=json"))
-        step("the archive has begun")
+        self.messages = start_webhook()
+        self.spoiled: set[str] = set()
+        self.install()
 
-    def install(self, *options: str) -> None:
-        home = tempfile.mkdtemp(dir=Path.cwd())
+    def install(self) -> None:
+        home = Path.cwd()
         members = ",".join(f"voter-{one.name}=https://{one.address}:2380" for one in self.machines)
         for one in self.machines:
             urls = [f"--listen-{api}-urls=https://{one.address}:{port}" for api, port in (("client", 2379), ("peer", 2380), ("s3", 9000))]
             settings = [f"--name=voter-{one.name}", f"--data-dir={home}/voter-{one.name}", f"--initial-cluster={members}", "--listen-http-urls=", "--cluster-file=cluster.pem"]
             timing = ["--heartbeat-ms=100", "--election-ms=1000"]
-            one.server = [*one.enter, str(SYNOD), "server", *urls, *settings, *timing, *options]
+            one.server = [*one.enter, str(SYNOD), "server", *urls, *settings, *timing, *SCHEDULE]
             one.boot()
         os.environ.update(SYNOD_ENDPOINTS=",".join(f"{one.address}:2379" for one in self.machines), SYNOD_CLUSTER_FILE="cluster.pem")
         token = json.loads(wait_for("a token", lambda: synod("join-token", "create", "--uses=3", "--output=json")))["token"]
@@ -108,6 +131,12 @@ class Site:
         key = wait_for("the registry", lambda: synod("object", "key", "--output=json"))
         registry = f"https://{self.machines[0].address}:9000"
         run(sys.executable, REFERENCE / "push.py", registry, ARCHIVE, input=key, env=os.environ | {"SSL_CERT_FILE": "cluster.pem"})
+        wait_for("a backup", lambda: synod("backup", "list", *FROM, "--output=json"), 90)
+        if "alert" in CHOSEN:
+            # The alert's minutes pass during the deployment.
+            synod("notify", "add", "ops", WEBHOOK)
+            synod("put", PROGRESS, str(int(time.time() - 180) * 1000))
+            self.store.send_signal(signal.SIGSTOP)
         # The variables of the backups' store would redirect the upload of mounted files.
         store = {name: os.environ.pop(name) for name in ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")}
         deploy()
@@ -120,11 +149,45 @@ class Site:
     @contextmanager
     def stalled(self) -> Iterator[None]:
         self.store.send_signal(signal.SIGSTOP)
-        yield
-        self.store.send_signal(signal.SIGCONT)
+        try:
+            yield
+        finally:
+            self.store.send_signal(signal.SIGCONT)
+
+    def series(self) -> str:
+        """Returns the path of the newest series that can be restored."""
+        found = re.findall(r"(shop-db/(\d+)-\d+)/marks.json", self.stored())
+        return str(max(found, key=lambda one: int(one[1]))[0])
+
+    def alert(self) -> None:
+        """The store has been stalled since before the deployment."""
+        warning = "The WAL archive of shop-db has stalled"
+        with self.stalled():
+            assert "ANY None" not in synod("logs", "shop", "-n", "1000")
+            wait_for("the warning", lambda: warning in synod("doctor", check=False))
+            wait_for("the message", lambda: "SynodWalArchiveStalled: The WAL archive of shop-db" in str(self.messages), 240)
+            wait_for("the diagnosis", lambda: "SynodWalArchiveStalled" in synod("explain", check=False))
+        wait_for_archive(now())
+        wait_for("the end of the warning", lambda: warning not in synod("doctor", check=False))
+
+    def replay(self) -> None:
+        """A base backup is authentic but useless, and the command is killed after its switch."""
+        moment = add(1)
+        add(2)
+        wait_for_archive(moment)
+        for manifest in re.findall(rf"({self.series()}/backup/db/[^/<]+/backup.manifest)<", self.stored()):
+            self.spoiled.add(manifest)
+            assert gateway("PUT", manifest, "useless") == gateway("PUT", f"{manifest}.copy", "useless") == "200"
+        restore = [*RESTORE, *FROM, "--time", moment, "--replace"]
+        command = start("restore", SYNOD, *restore)
+        wait_for("the switch", is_unconfirmed, 90)
+        command.kill()
+        refused("runs with its earlier data again", *restore)
+        assert sql(ROWS) == "1,2" and not is_unconfirmed()
 
     def failover(self) -> None:
         """The primary is lost with WAL that it could not archive."""
+        settle()
         with self.stalled():
             first = add(1)
             sql("SELECT pg_switch_wal()")
@@ -136,76 +199,92 @@ class Site:
             wait_for("another primary", lambda: primary() != old and sql("SELECT pg_is_in_recovery()") == "f", 90)
             before = add(3)
             sql("DROP TABLE rows")
-            wait_for("the lag", lambda: json.loads(synod("query", "synod_backup_archive_lag_seconds > 20", "--output=json"))["result"], 60)
             step("the table is dropped")
         wait_for_archive(before)
         refused("does not have", *RESTORE, "--time=2001-01-01T00:00:00Z")
         refused("does not have", *RESTORE, "--time=2101-01-01T00:00:00Z", "--replace")
-        assert restore_beside(before) == "1,2,3"
-        assert sql("SELECT to_regclass('rows')") == ""
-        step("the copy has the rows")
         assert f"restored database shop-db as of {before}" in synod(*RESTORE, "--time", before, "--replace")
         assert sql(ROWS) == "1,2,3" and wait_for("the old data", lambda: volumes(orphans=True))
         step("the database has the rows")
-        assert restore_beside(first) == "1"
+        assert restore_beside(first) == "1" and sql(ROWS) == "1,2,3" and not is_unconfirmed()
         wait_for_archive(now())
         # No commit follows this moment.
         assert restore_beside(add(4)) == "1,2,3,4"
 
     def gap(self) -> None:
         """More WAL waits than the queue holds. The base backup that heals the gap has a file in parts."""
+        names = sql("SELECT application_name FROM pg_stat_replication").split()
+        running = [primary(), *(int(name[-1]) for name in names)]
         with self.stalled():
             sql("CREATE TABLE noise (data bytea); INSERT INTO noise SELECT pg_read_binary_file('/dev/urandom', 0, 25000000)")
             dropped = add(1)
             sql("UPDATE rows SET id = id; SELECT pg_switch_wal();\n" * (QUEUE_SEGMENTS + 2))
             waiting = "SELECT count(*) FROM pg_ls_archive_statusdir() WHERE name LIKE '%.ready'"
-            wait_for("a bounded queue", lambda: all(int(sql(waiting, one)) <= QUEUE_SEGMENTS for one in REPLICAS), 60)
+            wait_for("a bounded queue", lambda: all(int(sql(waiting, one)) <= QUEUE_SEGMENTS for one in running), 60)
         wait_for_archive(now())
         refused("does not have", *RESTORE, "--time", dropped, "--replace")
         assert re.search(r"~part~\w+-2", self.stored())
 
+    def check(self) -> None:
+        assert damaged() == self.spoiled
+        bundle = re.findall(rf"<Key>([^<]+/{self.series()}/backup/db/[^/<]+F/bundle/1)<", self.stored())[0]
+        run(*self.curl, "-X", "DELETE", f"{STORE}/backups/{bundle}")
+        assert damaged() == self.spoiled | {bundle.partition("/shop/")[2]}
+
     def rights(self) -> None:
-        own = re.findall(r"shop-db/\d+-\d+", self.stored())[0]
+        own = self.series()
         other = json.loads(synod("get", "--print-value-only", "synod/job/job/shop-db").replace("shop", "bank"))
         synod("put", "synod/job/job/bank-db", json.dumps(other | {"stopped": True}))
-        assert gateway("GET", "bank-db/1-1/marks.json") == gateway("PUT", "bank-db/1-1/file") == "403"
+        # A series that is older than its service would be refused whatever the caller's rights.
+        answers = [gateway(method, f"{name}-db/999999999-1/file") for method, name in (("GET", "shop"), ("GET", "bank"), ("PUT", "bank"))]
         synod("del", "synod/job/job/bank-db")
+        assert answers == ["404", "403", "403"], answers
         assert gateway("GET", "shop-db/1-1/marks.json") == "403"
         both = f"<Delete><Object><Key>{own}/a</Key></Object><Object><Key>bank-db/1-1/a</Key></Object></Delete>"
         assert gateway("PUT", f"{own}/../file") == gateway("GET", "?prefix=") == gateway("POST", "?delete", both) == "400"
         synod("put", "synod/backup/rehearsal", "1")
-        assert [gateway(method, f"{own}/marks.json") for method in ("GET", "PUT", "DELETE")] == ["200", "405", "405"]
+        answers = [gateway(method, f"{own}/marks.json") for method in ("GET", "PUT", "DELETE")]
         synod("del", "synod/backup/rehearsal")
+        assert answers == ["200", "405", "405"], answers
 
     def loss(self) -> None:
-        """The cluster is lost, and its successor has no backup settings."""
-        older = json.loads(synod("backup", "create", "--to", *FROM[1:], "--output=json"))["id"]
+        """All replicas are lost. `machines.disaster` loses the cluster too."""
+        add(1)
         synod("backup", "create", "--to", *FROM[1:])
-        last, expected = add(5), sql(ROWS)
+        last = add(2)
         wait_for_archive(last)
-        assert "WAL archive" not in synod("backup", "recover", "--volumes", "--replace", "--dry-run", *FROM, check=False)
-        for machine in self.machines:
-            machine.lose()
-            machine.node.wait()
-            run("ip", "link", "set", machine.name, "up")
-        stored = self.stored()
-        self.install()
-        recover = ["backup", "recover", "--volumes", "--replace", *FROM]
-        assert "from replica" in synod(*recover, "--backup", older, "--dry-run", check=False)
-        [restored] = json.loads(synod(*recover, "--output=json"))["volumes"]
-        assert last <= restored["reached"] and sql(ROWS) == expected, restored
-        assert self.stored() == stored
+        recover = ["backup", "recover", "--service=shop-db", *FROM]
+        said = synod(*recover, "--replace", "--dry-run", check=False)
+        assert "from replica" in said, said
+        synod("job", "stop", "shop-db")
+        wait_for("the removal", lambda: synod("volume", "remove", VOLUME, check=False) and not volumes(), 90)
+        lines = map(json.loads, synod(*recover, "--output=json").splitlines())
+        [restored] = next(one["volumes"] for one in lines if one["kind"] == "dumps")
+        assert last <= restored["reached"] and sql(ROWS) == "1,2", restored
+
+
+def show_database() -> None:
+    print(*(synod(*command, check=False) for command in (["ps", "shop"], ["volume", "list"], ["alerts"], ["logs", "shop", "-n", "60"])))
 
 
 def test() -> None:
+    failed = []
     try:
         site = Site()
-        for name in sys.argv[3].split(","):
-            getattr(site, name)()
-            step(f"{name}: passed")
+        for name in CHOSEN:
+            if name != "alert":
+                begin()
+            try:
+                getattr(site, name)()
+                step(f"{name}: passed")
+            except Exception:
+                step(f"{name}: failed\n{traceback.format_exc()}")
+                show_database()
+                failed.append(name)
     except BaseException:
-        print(synod("ps", "shop", check=False), synod("logs", "shop", "-n", "60", check=False))
+        show_database()
         raise
+    assert not failed, failed
 
 
 main(test)

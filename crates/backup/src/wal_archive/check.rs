@@ -1,0 +1,122 @@
+//! Reads and authenticates every file that the moments of a cluster's archives need.
+
+use super::catalog::{BACKUP_INFO, MARKS};
+use super::{Series, WalArchive, Window};
+use crate::{BackupError, Damage, ProgressFn, Repository, Result};
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The largest list of a base backup's files that is read into memory.
+const MANIFEST_BYTES_MAX: u64 = 256 << 20;
+
+/// Returns the files in which pgBackRest has stored the entries of a base backup's manifest.
+fn parse_manifest(label: &str, manifest: &str) -> Option<BTreeSet<String>> {
+    #[derive(Deserialize)]
+    struct Entry {
+        size: u64,
+        #[serde(rename = "bni")]
+        bundle: Option<u64>,
+        reference: Option<String>,
+    }
+    let compression = manifest.lines().find_map(|line| line.strip_prefix("option-compress-type="));
+    let extension = match compression?.trim_matches('"') {
+        "none" => String::new(),
+        name => format!(".{name}"),
+    };
+    let (_, section) = manifest.split_once("[target:file]\n")?;
+    let mut files = BTreeSet::new();
+    for line in section.lines().take_while(|line| !line.is_empty()) {
+        let (name, json) = line.rsplit_once('=')?;
+        let Entry { size, bundle, reference } = serde_json::from_str(json).ok()?;
+        let file = bundle.map_or_else(|| format!("{name}{extension}"), |id| format!("bundle/{id}"));
+        if size > 0 {
+            files.insert(format!("backup/db/{}/{file}", reference.as_deref().unwrap_or(label)));
+        }
+    }
+    Some(files)
+}
+
+/// A listing would not show which of a base backup's files are gone.
+fn base_files(window: &Window, manifest: &str) -> Result<BTreeSet<String>> {
+    let (length, pieces) = window.series.read(manifest)?;
+    if length > MANIFEST_BYTES_MAX {
+        return Err(BackupError::damaged(manifest, "the file is too large"));
+    }
+    let text = pieces.collect::<Result<Vec<_>>>()?.concat();
+    parse_manifest(window.label(), &String::from_utf8_lossy(&text))
+        .ok_or_else(|| BackupError::damaged(manifest, "unknown format"))
+}
+
+/// The reason for each damaged file of a series.
+#[derive(Default)]
+struct Findings(BTreeMap<String, String>);
+
+impl Findings {
+    /// Records the damage that the reading of `file` has met. Only other errors end the check.
+    fn collect<T: Default>(&mut self, file: &str, result: Result<T>) -> Result<T> {
+        let (name, reason) = match result {
+            Err(BackupError::Damaged { name, reason }) => (name, reason),
+            Err(BackupError::NotFound(_)) => {
+                (file.into(), "the file, or a part of it, is missing".into())
+            }
+            Err(BackupError::Unsupported(reason)) => (file.into(), reason),
+            other => return other,
+        };
+        self.0.insert(name, reason);
+        Ok(T::default())
+    }
+}
+
+/// Skips the files in `intact`, and adds to them.
+fn check_series(
+    series: &Series,
+    intact: &mut BTreeSet<String>,
+    count: &mut impl FnMut(usize),
+) -> Result<Findings> {
+    let (mut findings, mut files) = (Findings::default(), BTreeSet::new());
+    if findings.collect(MARKS, series.read_text(MARKS))?.is_some() {
+        files.insert(BACKUP_INFO.to_owned());
+    }
+    for window in findings.collect(BACKUP_INFO, series.windows())? {
+        let manifest = format!("backup/db/{}/backup.manifest", window.label());
+        files.extend(findings.collect(&manifest, base_files(&window, &manifest))?);
+        files.extend(findings.collect(BACKUP_INFO, window.files(false))?);
+    }
+    files.retain(|file| !intact.contains(file));
+    for file in files {
+        let read = series.read(&file).and_then(|(_, mut pieces)| {
+            pieces.try_for_each(|piece| piece.map(|bytes| count(bytes.len())))
+        });
+        if findings.collect(&file, read.map(|()| true))? {
+            intact.insert(file);
+        }
+    }
+    Ok(findings)
+}
+
+/// Returns the damage in the archives of a cluster.
+pub fn check(
+    repository: &Repository,
+    cluster: &str,
+    progress: ProgressFn<'_>,
+) -> Result<Vec<Damage>> {
+    let (mut damage, mut done) = (Vec::new(), 0_u64);
+    let mut count = |bytes: usize| {
+        done += bytes as u64;
+        progress("checking WAL archives", done, None);
+    };
+    for archive in WalArchive::all(repository, cluster)? {
+        for series in archive.all_series()? {
+            let (root, mut intact) = (series.root(), BTreeSet::new());
+            if check_series(&series, &mut intact, &mut count)?.0.is_empty() {
+                continue;
+            }
+            // A base backup may have expired during the first pass.
+            for (name, reason) in check_series(&series, &mut intact, &mut count)?.0 {
+                let name = if name.starts_with(&root) { name } else { format!("{root}/{name}") };
+                damage.push(Damage { name, reason });
+            }
+        }
+    }
+    Ok(damage)
+}

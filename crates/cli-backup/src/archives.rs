@@ -1,0 +1,27 @@
+//! What `synod backup list` and `synod backup check` say about WAL archives.
+
+use std::collections::BTreeSet;
+use synod_backup::Manifest;
+use synod_jobs::Database;
+use synod_supervisor::{note, printable};
+
+pub(super) const HOW_TO_ARCHIVE: &str = "To restore any moment, run PostgreSQL from the current \
+    deploy/postgres.yaml instead of a plain image: see \"Move existing data in\" in docs/use/databases.md";
+
+pub(super) const DAMAGED: &str = "the backup is intact, but a WAL archive is damaged, so some of its \
+    moments cannot be restored: see \"Check an archive\" in docs/use/point-in-time.md";
+
+/// Names the PostgreSQL servers in a backup that are no replicas, and so have no archive.
+pub(super) fn note_unarchived(backup: &Manifest) {
+    let dumps = backup.volumes.iter();
+    let dumps = dumps.filter(|one| one.database.as_deref() == Some(Database::Postgresql.name()));
+    let mut services = BTreeSet::from_iter(dumps.map(|one| one.service.as_str()));
+    services
+        .retain(|name| !backup.volumes.iter().any(|one| one.is_primary && one.service == *name));
+    if !services.is_empty() {
+        let names = printable(&Vec::from_iter(services).join(", "));
+        note(&format!(
+            "without a WAL archive, {names} can return only to these backups. {HOW_TO_ARCHIVE}"
+        ));
+    }
+}
