@@ -18,7 +18,7 @@ use crate::CliResult;
 use clap::{ArgGroup, Args};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use synod_backup::{History, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
 use synod_jobs::VolumeKey;
@@ -172,13 +172,9 @@ impl Recovery<'_> {
 }
 
 fn ask_to_continue() -> CliResult {
-    let _ = write!(
-        std::io::stderr(),
-        "Data that is newer than the backup will be lost. Continue? [y/N] "
-    );
-    let answer =
-        synod_supervisor::input::read_line().map_err(|e| format!("cannot read the answer: {e}"))?;
-    let is_approved = ["y", "yes"].contains(&answer.trim().to_lowercase().as_str());
+    let question = "Data that is newer than the backup will be lost. Continue?";
+    let is_approved = synod_supervisor::input::confirm(question)
+        .map_err(|e| format!("cannot read the answer: {e}"))?;
     if is_approved { Ok(()) } else { Err("nothing was changed".into()) }
 }
 

@@ -225,8 +225,7 @@ pub(crate) fn read_line() -> Result<String> {
 }
 
 pub(crate) fn ask_yes_or_no(question: &str) -> Result<bool> {
-    eprint!("{question} [y/N] ");
-    Ok(matches!(&*read_line()?.trim().to_ascii_lowercase(), "y" | "yes"))
+    synod_supervisor::input::confirm(question).map_err(system::io_error("read", "standard input"))
 }
 
 impl Consent {

@@ -1,7 +1,7 @@
 //! Reads standard input and the user's files, up to a limit.
 
 use std::fs::File;
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
 
 /// The limit for a line with a credential, a token, a URL or an answer, bytes.
@@ -36,6 +36,13 @@ pub fn read_line() -> io::Result<String> {
     io::stdin().lock().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
     String::from_utf8(within(bytes, LINE_BYTES_MAX)?)
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the input is not valid UTF-8"))
+}
+
+/// Asks a question on standard error, and returns whether the answer is yes. The end of the input
+/// counts as no.
+pub fn confirm(question: &str) -> io::Result<bool> {
+    write!(io::stderr(), "{} [y/N] ", crate::printable(question))?;
+    Ok(matches!(read_line()?.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
 use synod_jobs_placement::format_bytes;
 use synod_oci::ContainerOptions;
-use synod_supervisor::{note, printable};
+use synod_supervisor::note;
 
 /// Arguments of `synod application`.
 #[derive(Args)]
@@ -268,10 +268,9 @@ async fn remove(
         if !std::io::stdin().is_terminal() {
             return Err("nothing was deleted: pass --yes to confirm without a terminal".into());
         }
-        eprint!("Remove {}? [y/N] ", printable(name));
-        let answer = synod_supervisor::input::read_line()
+        let is_approved = synod_supervisor::input::confirm(&format!("Remove {name}?"))
             .map_err(|e| format!("cannot read the answer: {e}"))?;
-        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        if !is_approved {
             return Err("nothing was deleted".into());
         }
     }

@@ -391,16 +391,13 @@ async fn remove_orphan(
 }
 
 fn confirm_removal(labels: &[String]) -> CliResult {
-    eprint!(
-        "This deletes the current data of {}, and keeps no copy. Continue? [y/N] ",
+    let question = format!(
+        "This deletes the current data of {}, and keeps no copy. Continue?",
         labels.join(", ")
     );
-    let answer =
-        synod_supervisor::input::read_line().map_err(|e| format!("cannot read the answer: {e}"))?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err("nothing was deleted".into()),
-    }
+    let is_approved = synod_supervisor::input::confirm(&question)
+        .map_err(|e| format!("cannot read the answer: {e}"))?;
+    if is_approved { Ok(()) } else { Err("nothing was deleted".into()) }
 }
 
 async fn remove(
