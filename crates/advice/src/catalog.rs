@@ -45,11 +45,9 @@ commands! {
     file_set(file) = "file set {file} VALUE --parents";
     job_drain_moving_volumes(node) = "job drain {node} --move-volumes";
     job_drain_off(node) = "job drain {node} --off";
-    job_exec(job) = "job exec {job}";
     job_forget_node(name) = "job forget-node {name}";
     job_logs(job) = "job logs {job}";
     job_logs_follow(job) = "job logs {job} --follow";
-    job_restart(job) = "job restart {job}";
     job_revoke_node(node) = "job revoke-node {node}";
     job_status(job) = "job status {job}";
     job_stop(job) = "job stop {job}";

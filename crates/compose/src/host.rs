@@ -202,7 +202,7 @@ impl Project {
             .or_else(|| host_node(deployed.filter(|job| job.application_name() == self.name)))
             .or_else(|| only(known_nodes.map(String::as_str)));
         let advice = "put `x-synod: { node: NAME }` at the top level of the file, or of \
-                      compose.override.yaml; `synod job nodes` lists the names";
+                      compose.override.yaml; `synod machine list` lists the names";
         let has_host_network = self.services.iter().any(|service| service.job.has_host_network());
         for service in self.services.iter_mut().filter(|service| service.may_be_pinned()) {
             let is_single = service.job.count == 1 && service.job.scaling.is_none();

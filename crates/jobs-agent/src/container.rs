@@ -332,7 +332,7 @@ impl Container {
         {
             let stderr = format!(
                 "{stderr}the files that the task wrote to {path} are discarded, because only the \
-                 service has that volume: run the command with `synod job exec`\n"
+                 service has that volume: run the command with `synod run`\n"
             );
             return RunOutcome::Ended { end: RunEnd::Exited { code: 1 }, stderr };
         }

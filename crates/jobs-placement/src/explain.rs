@@ -441,7 +441,7 @@ impl fmt::Display for RejectReason {
                 write!(f, "that cannot run images")
             }
             RejectReason::Violates(constraint) if *constraint == crate::disk_not_full() => {
-                write!(f, "with a full disk (see `synod job nodes`)")
+                write!(f, "with a full disk (see `synod machine list`)")
             }
             RejectReason::Violates(constraint)
                 if (&*constraint.attribute, &*constraint.value) == ISOLATION_ATTRIBUTE =>

@@ -1,5 +1,5 @@
-//! The top-level help: one screen of everyday commands, or all commands grouped by task. clap can
-//! only print one flat list.
+//! Decides which commands the help lists: one screen of everyday commands, the main commands grouped
+//! by task, or the advanced ones. clap can only print one flat list.
 
 use clap::Command;
 use clap::builder::styling::Style;
@@ -28,8 +28,11 @@ const FIRST_SCREEN: &[&str] = &[
     "init",
 ];
 
-/// The groups, most common first. A test checks that every command is in exactly one.
-const GROUPS: [(&str, &[&str]); 10] = [
+/// A heading and its commands.
+type Group = (&'static str, &'static [&'static str]);
+
+/// The groups of `help --all`, most common first. Every command is either here or in [`ADVANCED`].
+const GROUPS: &[Group] = &[
     (
         "Run applications",
         &[
@@ -42,7 +45,6 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "scale",
             "rollback",
             "release",
-            "releases",
             "env",
             "stop",
             "start",
@@ -70,55 +72,70 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "notify",
             "silence",
             "query",
-            "targets",
-        ],
-    ),
-    ("Store data", &["get", "list", "put", "del", "txn", "watch", "file", "object"]),
-    ("Coordinate processes", &["lock", "elect", "lease", "session"]),
-    (
-        "Operate a cluster",
-        &[
-            "upgrade", "machine", "server", "worker", "proxy", "member", "backup", "snapshot",
-            "cell", "endpoint", "alarm", "compact",
         ],
     ),
     (
-        "Control access",
-        &[
-            "cluster-file",
-            "user",
-            "role",
-            "auth",
-            "credential",
-            "certificate",
-            "join-token",
-            "secrets",
-        ],
+        "Store and process data",
+        &["get", "list", "put", "del", "watch", "file", "object", "mapreduce"],
     ),
-    (
-        "Replace etcd, Prometheus or Hadoop",
-        &["etcd", "takeover", "config", "rules", "mapreduce", "hadoop"],
-    ),
-    ("Tools", &["bench", "sim", "journal", "series", "completion", "manual", "version"]),
+    ("Coordinate processes", &["lock", "elect"]),
+    ("Operate a cluster", &["upgrade", "machine", "backup"]),
+    ("Control access", &["user", "role", "credential", "join-token"]),
+    ("Tools", &["completion"]),
 ];
 
-/// Returns a function that sets a command's help for this command line, and rewrites `help --all`,
-/// which clap's own `help` would refuse. Output that goes to a pipe lists all commands, for `grep`
-/// and for the programs that parse it.
+/// The groups of `help --advanced`: the parts that the main commands are made of, and rare tasks.
+const ADVANCED: &[Group] = &[
+    (
+        "Set up a cluster by hand, without `synod init`",
+        &["server", "worker", "proxy", "member", "cluster-file", "certificate", "auth"],
+    ),
+    (
+        "Use and maintain the keyspace",
+        &["txn", "lease", "session", "cell", "snapshot", "alarm", "compact", "secrets"],
+    ),
+    ("Inspect one part", &["releases", "endpoint", "targets", "journal", "series"]),
+    ("Replace etcd, Prometheus or Hadoop", &["etcd", "takeover", "config", "rules", "hadoop"]),
+    ("Tools", &["bench", "sim", "manual", "version"]),
+];
+
+/// The subcommands of `job` that a main command covers.
+const JOB_TWINS: [&str; 5] = ["exec", "restart", "scale", "revert", "nodes"];
+
+/// Returns a function that sets a command's help for this command line, and rewrites `help --all`
+/// and `help --advanced`, which clap's own `help` would refuse. Output that goes to a pipe is that
+/// of `--all`, for `grep` and for the programs that parse it.
 pub fn select(args: &mut Vec<OsString>) -> impl Fn(Command) -> Command + use<> {
-    let is_any = |arg: &OsString, words: [&str; 2]| words.iter().any(|word| arg == word);
-    let wants_all = matches!(
-        &args[..],
-        [_, help, all] if is_any(help, ["help", "--help"]) && is_any(all, ["--all", "-a"])
-    );
-    if wants_all {
+    let requested = match &args[..] {
+        [_, help, flag] if help == "help" || help == "--help" => match flag.to_str() {
+            Some("--all" | "-a") => Some(GROUPS),
+            Some("--advanced") => Some(ADVANCED),
+            _ => None,
+        },
+        _ => None,
+    };
+    if requested.is_some() {
         args.splice(1.., ["--help".into()]);
     }
-    let is_short = !wants_all && std::io::stdout().is_terminal();
+    let groups = requested.or_else(|| (!std::io::stdout().is_terminal()).then_some(GROUPS));
+    // A twin that may be about to run stays visible, because hidden commands get no stored login.
+    let mut hidden = JOB_TWINS.to_vec();
+    hidden.retain(|twin| !args.contains(&OsString::from(*twin)));
     move |command| {
-        let template = if is_short { short_template(&command) } else { full_template(&command) };
-        command.help_template(template)
+        let template = match groups {
+            Some(groups) => grouped_template(&command, groups),
+            None => short_template(&command),
+        };
+        command.help_template(template).mut_subcommand("job", |job| hide_twins(job, &hidden))
     }
+}
+
+fn hide_twins(job: Command, twins: &[&str]) -> Command {
+    job.mut_subcommands(|inner| {
+        let is_twin = twins.contains(&inner.get_name());
+        if is_twin { inner.hide(true) } else { inner }
+    })
+    .after_help("See also `synod exec`, `restart`, `scale`, `rollback` and `machine list`.")
 }
 
 const HEADING: Style = Style::new().bold().underline();
@@ -141,17 +158,20 @@ fn write_commands(template: &mut String, command: &Command, names: &[&str]) {
 fn short_template(command: &Command) -> String {
     let mut template = header();
     write_commands(&mut template, command, FIRST_SCREEN);
-    template + "`synod help --all` lists all commands, and `synod help COMMAND` describes one.\n"
+    template + "`synod help --all` lists more commands, and `synod help COMMAND` describes one.\n"
 }
 
-fn full_template(command: &Command) -> String {
+fn grouped_template(command: &Command, groups: &[Group]) -> String {
     let mut template = header();
-    for (title, names) in GROUPS {
+    for &(title, names) in groups {
         let _ = writeln!(template, " {title}");
         write_commands(&mut template, command, names);
     }
     format!(
-        "{template}{HEADING}Options:{HEADING:#}\n{{options}}\n\n`synod help COMMAND` describes a command.\n"
+        "{template}{HEADING}Options:{HEADING:#}\n{{options}}\n\n\
+         `synod help --all` lists the main commands, and `synod help --advanced` those for clusters\n\
+         that you set up by hand, for migrations and for maintenance.\n\
+         `synod help COMMAND` describes a command.\n"
     )
 }
 
@@ -168,12 +188,38 @@ mod tests {
         assert!(help.lines().count() <= 24 && help.lines().all(|line| line.len() <= 80), "{help}");
     }
 
+    fn command_for(line: &str) -> clap::Command {
+        let mut args = Vec::from_iter(line.split(' ').map(std::ffi::OsString::from));
+        super::select(&mut args)(crate::Cli::command())
+    }
+
+    #[test]
+    fn main_list_has_at_most_60_commands_and_leads_to_the_others() {
+        assert!(super::GROUPS.iter().map(|(_, names)| names.len()).sum::<usize>() <= 60);
+        let main = command_for("synod help --all").render_help().to_string();
+        assert!(main.contains("--advanced") && !main.contains("  compact "), "{main}");
+        let advanced = command_for("synod help --advanced").render_help().to_string();
+        assert!(advanced.contains("  compact "), "{advanced}");
+    }
+
+    #[test]
+    fn twins_are_hidden_unless_they_run() {
+        for twin in super::JOB_TWINS {
+            let is_hidden = |line: &str| {
+                let command = command_for(line);
+                command.find_subcommand("job").unwrap().find_subcommand(twin).unwrap().is_hide_set()
+            };
+            assert!(is_hidden("synod help job") && !is_hidden(&format!("synod job {twin}")));
+        }
+    }
+
     #[test]
     fn every_command_is_in_one_group() {
         let command = crate::Cli::command();
         let visible = command.get_subcommands().filter(|command| !command.is_hide_set());
         let mut commands: Vec<_> = visible.map(clap::Command::get_name).collect();
-        let mut grouped = super::GROUPS.map(|(_, names)| names).concat();
+        let groups = super::GROUPS.iter().chain(super::ADVANCED);
+        let mut grouped: Vec<&str> = groups.flat_map(|(_, names)| names.iter().copied()).collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);

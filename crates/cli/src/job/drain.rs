@@ -19,7 +19,7 @@ const TASKS_SHOWN: usize = 5;
 /// Arguments of `synod job drain`.
 #[derive(Args)]
 pub(super) struct DrainArgs {
-    /// Node name (see `synod job nodes`)
+    /// Node name (see `synod machine list`)
     node: String,
     /// Restart job tasks on other nodes instead of letting them finish
     #[arg(long, conflicts_with = "off")]

@@ -212,7 +212,11 @@ impl Reporter<'_> {
             }
             _ if before == step.state || !step.state.is_ready() => return,
             (StepState::Finished | StepState::Skipped, _) => {
-                return print_finished(connect, name, step.state == StepState::Finished);
+                return print_finished(
+                    connect,
+                    &stored.record.job,
+                    step.state == StepState::Finished,
+                );
             }
             (_, Action::Stop | Action::Replace) => "stopped",
             _ if !stored.record.job.is_service => "scheduled",
@@ -225,8 +229,9 @@ impl Reporter<'_> {
     }
 }
 
-fn print_finished(connect: &ConnectArgs, name: &str, has_run: bool) {
-    let restart = scoped(&synod_advice::job_restart(name).to_string());
+fn print_finished(connect: &ConnectArgs, job: &synod_jobs::Job, has_run: bool) {
+    let (name, target) = (&job.name, super::compose::scope::target_of(job));
+    let restart = scoped(&synod_advice::restart(target).to_string());
     let text = match has_run {
         true => format!("{name}: finished"),
         false => format!("{name}: not run again; its last run succeeded, and {restart} repeats it"),

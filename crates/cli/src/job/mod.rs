@@ -92,7 +92,7 @@ enum JobCommand {
     Logs(logs::LogsArgs),
     /// Run a command, or a shell, inside a running task, with its user and environment
     Exec(exec::ExecArgs),
-    /// List the commands and shells that `job exec` is running, or end one
+    /// List the commands and shells that `synod exec` is running, or end one
     Shells {
         /// End the shell with this ID
         #[arg(long, value_name = "ID")]
@@ -143,7 +143,7 @@ enum JobCommand {
     },
     /// List nodes with their state and their offered and free resources
     Nodes(node_list::NodesArgs),
-    /// Remove a lost or stopped node from `synod job nodes` and from the diagnosis
+    /// Remove a lost or stopped node from `synod machine list` and from the diagnosis
     ForgetNode {
         /// Node name
         node: String,

@@ -1,4 +1,4 @@
-//! `synod job nodes`: selects, orders and summarizes the nodes, so that hundreds stay readable.
+//! `synod machine list`: selects, orders and summarizes the nodes, so that hundreds stay readable.
 
 use super::nodes::{format_attributes, format_free, format_state, last_offer, node_json};
 use super::{ready, with_timeout};
@@ -29,7 +29,7 @@ const STATES_BY_URGENCY: [NodeState; 6] = [
 /// The name for nodes without the attribute `zone`.
 const NO_ZONE: &str = "-";
 
-/// Arguments of `synod job nodes`.
+/// Arguments of `synod machine list`.
 #[derive(Args)]
 pub struct NodesArgs {
     /// List only nodes whose name contains this text

@@ -75,7 +75,7 @@ pub(super) fn run_now(view: &JobSnapshot, name: &str) -> CliResult<Job> {
     if stored.record.job.schedule.is_none() {
         return Err(format!(
             "job {name:?} has no schedule; {} reruns it",
-            synod_advice::job_restart(name)
+            synod_advice::restart(super::compose::scope::target_of(&stored.record.job))
         ));
     }
     Ok(stored.record.job.run_at(now_ms()))

@@ -274,7 +274,8 @@ impl JobSpecArgs {
         if !volumes.is_empty() {
             note(&format!(
                 "warning: the job does not get the volumes of {name}; {} does",
-                synod_advice::job_exec(name)
+                synod_advice::run(super::compose::scope::target_of(&service.record.job))
+                    .arg("COMMAND")
             ));
         }
         Ok(())
@@ -374,9 +375,8 @@ pub(super) fn check_no_input(service: &str) -> CliResult {
         return Ok(());
     }
     Err(format!(
-        "a job cannot read stdin: use {} or {}, or add `</dev/null` if it needs no input",
-        synod_advice::run(service).arg("COMMAND"),
-        synod_advice::job_exec(service).flag("--").arg("COMMAND")
+        "a job cannot read stdin: use {}, or add `</dev/null` if it needs no input",
+        synod_advice::run(service).arg("COMMAND")
     ))
 }
 

@@ -316,7 +316,7 @@ job "shop" {{
     assert!(redeployed.starts_with("shop: 4 instances"), "{redeployed}");
     assert_success(&run(&endpoints, &["job", "drain", "n1", "--off"]));
     let unknown = run(&endpoints, &["job", "drain", "n7"]);
-    assert!(text(&unknown.stderr).contains("job nodes"), "{unknown:?}");
+    assert!(text(&unknown.stderr).contains("machine list"), "{unknown:?}");
 }
 
 /// Health checks detect neither errors nor latency; the load balancer measures both.

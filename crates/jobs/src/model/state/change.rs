@@ -364,7 +364,7 @@ impl JobSnapshot {
     fn check_drain(&self, node: &str, drain: Option<&Drain>) -> Result<(), String> {
         if !(self.offers.contains_key(node) || drain.is_none() && self.drains.contains_key(node)) {
             return Err(format!(
-                "node {node:?} does not exist or does not run jobs; see `synod job nodes`"
+                "node {node:?} does not exist or does not run jobs; see `synod machine list`"
             ));
         }
         let volumes = self.volumes_on(node);
@@ -385,7 +385,7 @@ impl JobSnapshot {
             ));
         }
         if !self.nodes.contains_key(node) {
-            return Err(format!("there is no node {node:?}; `synod job nodes` lists all"));
+            return Err(format!("there is no node {node:?}; `synod machine list` lists all"));
         }
         let conditions = vec![Condition::Modified(keys::offer(node), 0)];
         let changes = vec![Change::Delete(keys::node(node)), Change::Delete(keys::drain(node))];

@@ -141,7 +141,7 @@ impl JobSnapshot {
     ) -> Result<VolumeSwitch, String> {
         let Some(Stored { record: offer, .. }) = self.offers.get(node) else {
             return Err(format!(
-                "node {node:?} is down or does not run jobs; see `synod job nodes`"
+                "node {node:?} is down or does not run jobs; see `synod machine list`"
             ));
         };
         self.require_sharing_support("copies of volumes")?;

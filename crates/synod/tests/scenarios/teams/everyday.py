@@ -128,7 +128,8 @@ def on_terminal(*args: str) -> bytes:
 def check_help() -> None:
     screen = on_terminal("--help")
     assert screen.count(b"\n") <= 24 and b"rollback" in screen and b"takeover" not in screen, screen
-    assert "takeover" in synod("help", "--all") == synod("--help")
+    assert "incidents" in synod("help", "--all") == synod("--help")
+    assert "takeover" in synod("help", "--advanced")
 
 
 def look_around() -> None:
