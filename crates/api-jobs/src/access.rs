@@ -19,6 +19,7 @@ use synod_kv_coordination::{
 };
 use synod_kv_services::{Keyspace, audit};
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
+use synod_proxy::routes::covering_grants;
 
 /// Returns the state that [`Permissions::check_change`] needs.
 pub(super) fn scope_to_check(change: &JobChange) -> Scope {
@@ -41,6 +42,11 @@ fn placeholders(users: &AuthStore) -> impl Iterator<Item = (&str, &str)> {
 /// Returns the applications that roles were granted by name, with repetitions.
 pub(crate) fn granted_applications(users: &AuthStore) -> impl Iterator<Item = &str> {
     placeholders(users).map(|(name, _)| name).filter(|name| pattern_prefix(name).is_none())
+}
+
+/// Returns each grant of a host, as its application or pattern and the host.
+pub(crate) fn granted_hosts(users: &AuthStore) -> impl Iterator<Item = (&str, &str)> {
+    placeholders(users).filter_map(|(owner, key)| Some((owner, key.strip_prefix("host/")?)))
 }
 
 fn deny(reason: String) -> Result<(), JobError> {
@@ -70,22 +76,20 @@ impl Permissions<'_> {
     }
 
     /// Returns whether the caller may route a host's requests to an application. A grant of
-    /// `*.DOMAIN` leaves out the hosts that other applications were granted by name.
+    /// `*.DOMAIN` leaves out the hosts and the narrower domains that other applications were granted.
     pub fn has_host(&self, application: &str, host: &str) -> bool {
         let is_granted = |host: &str| {
             self.has_permission(&single_key(host_key(application, host)), KeyPermission::Write)
         };
-        let is_reserved = || {
-            placeholders(self.users).any(|(owner, key)| {
-                let granted = key.strip_prefix("host/").filter(|_| owner != application);
-                granted.is_some_and(|granted| granted.eq_ignore_ascii_case(host))
-            })
+        let is_reserved = |host: &str| {
+            granted_hosts(self.users)
+                .any(|(owner, granted)| owner != application && granted.eq_ignore_ascii_case(host))
         };
-        let is_name = host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
-        let mut wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
+        let name = host.strip_prefix("*.").unwrap_or(host);
+        let is_name = name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+        let narrowest = || covering_grants(host).find(|one| is_granted(one) || is_reserved(one));
         self.has_application(application, KeyPermission::Write)
-            && (is_granted(host)
-                || is_name && wildcards.any(|wildcard| is_granted(&wildcard)) && !is_reserved())
+            && (is_granted(host) || is_name && narrowest().is_some_and(|one| is_granted(&one)))
     }
 
     /// Calls `work` with the applications that the caller may see. Fails if there are none.
@@ -396,6 +400,7 @@ mod tests {
         let mut users = AuthStore { enabled: true, ..AuthStore::default() };
         for (role, application, host) in [
             ("ci", "shop-pr-*", "*.preview.example.com"),
+            ("docs", "shop", "*.docs.preview.example.com"),
             ("team", "shop", "demo.preview.example.com"),
         ] {
             let grant = |key| RangeGrant { range: single_key(key), read: true, write: true };
@@ -417,6 +422,9 @@ mod tests {
             assert!(!ci.has_host("shop-pr-1", &format!("{host}.example.com")), "{host}");
         }
         assert!(!ci.has_host("shop-pr-1", "*"));
+        for (labels, is_own) in [("*", true), ("*.1", true), ("*.docs", false), ("a.docs", false)] {
+            assert_eq!(ci.has_host("shop-pr-1", &format!("{labels}.preview.example.com")), is_own);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod access;
 mod applications;
 mod digests;
 mod exec;
+mod host_grants;
 pub mod list;
 mod log_archive;
 mod log_search;
@@ -75,6 +76,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Keys)?.1)
     });
     keyspace.jobs().add(releases::Releaser(keyspace.clone()));
+    keyspace.jobs().add(host_grants::Publisher(keyspace.clone()));
     logs::route(router, keyspace, &config);
     relay_secret::route(router, keyspace);
     let access = logs::output_access(&config);

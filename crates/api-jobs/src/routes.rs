@@ -5,7 +5,7 @@ use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
 use synod_jobs::model::releases::{Cluster, Submission};
@@ -13,10 +13,42 @@ use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
-use synod_proxy::{ROUTES, RouteTarget, check_restrictions, route_key};
+use synod_proxy::routes::{check_changes, host_of};
+use synod_proxy::{ROUTES, RouteTarget, route_key};
+
+/// Maximum routes that one request changes, which is within the limit of a transaction.
+const CHANGES_MAX: usize = 100;
+/// Maximum size of the pages of all routes that a release changes. Its records hold them too.
+const PAGES_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
+}
+
+/// Returns the readable routes whose names begin with `prefix`.
+pub(crate) fn stored_routes(
+    replica: &Replica,
+    prefix: &str,
+) -> Result<BTreeMap<String, RouteTarget>, JobError> {
+    let (range, mut routes) =
+        (prefix_range(format!("{ROUTES}{prefix}").as_bytes()), BTreeMap::new());
+    for (key, entry) in replica.reader()(range.key, range.end, 0)? {
+        if let Ok(target) = serde_json::from_slice(&entry.value) {
+            routes.insert(String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned(), target);
+        }
+    }
+    Ok(routes)
+}
+
+/// Returns the application that has a service, or for which its name is reserved.
+pub(crate) fn owner_of(
+    replica: &Replica,
+    permissions: Permissions<'_>,
+    service: &str,
+) -> Result<Option<String>, JobError> {
+    let view = replica.view(&Scope::Job(service.into()), Visibility::All)?;
+    let owner = view.jobs.get(service).map(|one| one.record.job.application_name().to_owned());
+    Ok(owner.or_else(|| permissions.owner_of_name(service)))
 }
 
 /// Checks that the caller may add or remove a route from a host to a service. `owner` is the
@@ -43,16 +75,12 @@ pub(crate) fn check_release(
     submission: &mut Submission,
 ) -> Result<(), JobError> {
     let read = |value: &[u8]| serde_json::from_slice::<RouteTarget>(value).ok();
-    let (mut routes, mut services) =
-        (BTreeMap::<String, RouteTarget>::new(), BTreeSet::<String>::new());
-    for (key, entry) in replica.reader()(ROUTES.into(), prefix_range(ROUTES.as_bytes()).end, 0)? {
-        let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        routes.extend(read(&entry.value).map(|target| (name, target)));
-    }
+    let routes = stored_routes(replica, "")?;
+    let mut changes = BTreeMap::<String, Option<RouteTarget>>::new();
     for (name, value) in &submission.routes {
         let target = value.as_deref().and_then(read);
         let [old, new] =
-            [routes.remove(name), target.clone()].map(|one| one.unwrap_or_default().options);
+            [routes.get(name).cloned(), target.clone()].map(|one| one.unwrap_or_default().options);
         for (option, had, has) in
             [("allow", old.allow, new.allow), ("basic_auth", old.basic_auth, new.basic_auth)]
         {
@@ -60,15 +88,16 @@ pub(crate) fn check_release(
                 submission.plan.notices.push(format!("route {name}: its `{option}` is removed"));
             }
         }
-        if let Some(target) = target {
-            services.insert(target.service.clone());
-            routes.insert(name.clone(), target);
-        }
+        changes.insert(name.clone(), target);
     }
-    services
-        .iter()
-        .try_for_each(|service| check_restrictions(&routes, service))
-        .map_err(JobError::Invalid)
+    let pages = changes.values().flatten().flat_map(|target| target.options.pages());
+    if pages.map(String::len).sum::<usize>() > PAGES_BYTES_MAX {
+        return Err(JobError::Invalid(format!(
+            "the maintenance and error pages exceed {} KiB, counted once for each route",
+            PAGES_BYTES_MAX >> 10
+        )));
+    }
+    check_changes(routes, &changes).map_err(JobError::Invalid)
 }
 
 impl JobApi {
@@ -140,40 +169,72 @@ impl JobApi {
         RouteRequest { route, target }: RouteRequest<RouteTarget>,
         caller: &Caller,
     ) -> Result<Value, JobError> {
-        let key = route_key(&route).map_err(JobError::Invalid)?;
-        let host = key[ROUTES.len()..].split('/').next().unwrap_or_default();
-        let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
-        // Only a release creates a team's TLS route, because it checks who has the host's requests.
-        let host = host.strip_prefix("tls:").filter(|_| current.is_some()).unwrap_or(host);
-        let mut services =
-            Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
-        let change = match &target {
-            Some(target) => {
-                check_service_name("service", &target.service).map_err(JobError::Invalid)?;
-                target.validate(&key[ROUTES.len()..]).map_err(JobError::Invalid)?;
-                if !target.options.is_empty() {
-                    let route = route.clone();
-                    self.with_balancers(caller, move |cluster| cluster.check_balancers(&route))
-                        .await?;
+        self.change_routes([(route, target)].into(), caller).await
+    }
+
+    /// Sets or removes routes, all or none.
+    pub(super) async fn change_routes(
+        &self,
+        request: BTreeMap<String, Option<RouteTarget>>,
+        caller: &Caller,
+    ) -> Result<Value, JobError> {
+        if !(1..=CHANGES_MAX).contains(&request.len()) {
+            return Err(JobError::Invalid(format!("expected 1 to {CHANGES_MAX} routes")));
+        }
+        let mut changes = BTreeMap::<String, Option<RouteTarget>>::new();
+        for (route, target) in request {
+            changes.insert(
+                route_key(&route).map_err(JobError::Invalid)?.split_off(ROUTES.len()),
+                target,
+            );
+        }
+        let (mut conditions, mut writes) = (Vec::new(), Vec::new());
+        let mut claims = Vec::<(String, String, Option<String>)>::new();
+        for (route, target) in &changes {
+            let key = format!("{ROUTES}{route}");
+            let host = route.split('/').next().unwrap_or_default();
+            let current = self.read_routes(txn::single_key(key.clone())).await?.into_iter().next();
+            // Only a release creates a team's TLS route, because it checks who has the host's requests.
+            let host = host.strip_prefix("tls:").filter(|_| current.is_some()).unwrap_or(host);
+            let mut services =
+                Vec::from_iter(current.as_ref().map(|r| service_of(r).unwrap_or_default()));
+            let write = match target {
+                Some(target) => {
+                    check_service_name("service", &target.service).map_err(JobError::Invalid)?;
+                    target.validate(route).map_err(JobError::Invalid)?;
+                    if !target.options.is_empty() || host_of(route).starts_with("*.") {
+                        let route = route.clone();
+                        self.with_balancers(caller, move |cluster| cluster.check_balancers(&route))
+                            .await?;
+                    }
+                    services.push(target.service.clone());
+                    txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
                 }
-                services.push(target.service.clone());
-                txn::put(key.clone(), Bytes::from(json!(target).to_string()), 0)
+                None if current.is_some() => txn::delete(txn::single_key(key.clone())),
+                None => return Err(JobError::Invalid(format!("route {route} not found"))),
+            };
+            writes.push(write);
+            conditions.push(txn::mod_revision_eq(key, current.map_or(0, |one| one.mod_revision)));
+            for (service, owner) in self.owners(services, caller).await? {
+                claims.push((host.to_owned(), service, owner));
             }
-            None if current.is_some() => txn::delete(txn::single_key(key.clone())),
-            None => return Err(JobError::Invalid(format!("route {route} not found"))),
-        };
-        let owners = self.owners(services, caller).await?;
+        }
         let check = |permissions: Permissions<'_>| {
-            owners
-                .iter()
-                .try_for_each(|(name, owner)| check_target(permissions, host, name, owner.as_ref()))
+            claims.iter().try_for_each(|(host, name, owner)| {
+                check_target(permissions, host, name, owner.as_ref())
+            })
         };
-        let unchanged =
-            txn::mod_revision_eq(key.clone(), current.map_or(0, |route| route.mod_revision));
-        let write = txn::change_if(vec![unchanged], vec![change]);
-        if self.commit_for(caller, write, ("RouteWrite", route.as_str()), check).await? {
+        // The rights come first, because the next check's errors name a service's routes.
+        check(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
+        let names = Vec::from_iter(changes.keys().cloned()).join(", ");
+        let fits = self.with_state(caller, move |replica, _| {
+            check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)
+        });
+        fits.await?;
+        let write = txn::change_if(conditions, writes);
+        if self.commit_for(caller, write, ("RouteWrite", names.as_str()), check).await? {
             return Ok(json!({}));
         }
-        Err(JobError::Invalid(format!("the route for {route} was changed concurrently; try again")))
+        Err(JobError::Invalid(format!("the route for {names} was changed concurrently; try again")))
     }
 }

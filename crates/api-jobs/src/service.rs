@@ -170,6 +170,8 @@ impl JobApi {
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
             "web-ports" => self.web_ports(caller).await?,
             "routes" => self.routes(caller).await?,
+            "set-routes" => self.change_routes(parse(request)?, caller).await?,
+            "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),
         };

@@ -1,8 +1,10 @@
 //! The keys and records of routes, and of their certificates.
 
+mod hosts;
 mod options;
 
-pub use options::{RouteOptions, check_restrictions};
+pub use hosts::{HOST_GRANTS, HostGrants, covering_grants, host_of, wildcard_of};
+pub use options::{PAGE_BYTES_MAX, RouteOptions, check_changes, check_restrictions};
 use serde::{Deserialize, Serialize};
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;
@@ -10,6 +12,9 @@ pub use synod_kv_coordination::ROUTES;
 /// Maximum length of host and path in bytes.
 const PATTERN_MAX: usize = 1_024;
 const HOST_MAX: usize = 253;
+
+/// The key prefix under which a balancer claims the order of a host's certificate.
+pub const CERTIFICATE_ORDERS: &str = "synod/acme/order/";
 
 /// Wildcard host.
 pub const ANY_HOST: &str = "*";
@@ -53,6 +58,17 @@ pub struct RouteTarget {
     pub options: RouteOptions,
 }
 
+/// The job API's request to serve a route's host with the user's own certificate.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CertificateRequest {
+    pub route: String,
+    pub service: String,
+    /// The chain and the private key.
+    pub pem: String,
+    pub dry_run: bool,
+}
+
 /// The value of [`RouteTarget::probe`] that turns a route's probes off.
 pub const NO_PROBE: &str = "off";
 
@@ -72,7 +88,8 @@ impl RouteTarget {
         let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
         let path = self.probe.as_deref().unwrap_or(path);
         let is_tls = matches!(RouteKind::of(route), RouteKind::Tls(_));
-        (host != ANY_HOST && !is_tls && path.starts_with('/')).then_some(path)
+        let is_open = self.options.maintenance_s.is_none();
+        (is_open && host != ANY_HOST && !is_tls && path.starts_with('/')).then_some(path)
     }
 }
 
@@ -106,9 +123,11 @@ fn http_route_key(pattern: &str) -> Result<String, String> {
     }
     let host = without_port(host);
     let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
-    if host != ANY_HOST && (host.is_empty() || !host.chars().all(is_host_char)) {
+    let is_domain = |name: &&str| name.contains('.') && !name.split('.').any(str::is_empty);
+    let name = host.strip_prefix("*.").filter(is_domain).unwrap_or(host);
+    if host != ANY_HOST && (name.is_empty() || !name.chars().all(is_host_char)) {
         return Err(format!(
-            "{pattern:?} does not begin with a host name or * (any host); expected HOST/PATH"
+            "{pattern:?} does not begin with a host name, a wildcard such as *.example.com, or * (any host); expected HOST/PATH"
         ));
     }
     let path = path.trim_end_matches('/');
@@ -140,7 +159,8 @@ pub fn certificate_key(route: &str) -> Result<String, String> {
         !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     };
     let is_address = host.parse::<std::net::IpAddr>().is_ok();
-    if host.len() > HOST_MAX || !host.contains('.') || !host.split('.').all(is_label) || is_address
+    let name = host.strip_prefix("*.").unwrap_or(&host);
+    if host.len() > HOST_MAX || !name.contains('.') || !name.split('.').all(is_label) || is_address
     {
         return Err(format!(
             "cannot get a certificate for {host:?}: expected a domain name such as shop.example.com"

@@ -99,6 +99,13 @@ impl Origin<'_> {
                     self.rewrite_variables(args);
                 }
             }
+            "x-synod" => {
+                crate::route_files::PAGES.iter().for_each(|page| self.resolve_key(value, page));
+                if let Some(certificate) = value.get_mut("certificate") {
+                    self.resolve_key(certificate, "file");
+                    self.resolve_key(certificate, "key");
+                }
+            }
             "extends" => {
                 string_to_mapping(value, "service");
                 self.resolve_key(value, "file");

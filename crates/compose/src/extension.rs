@@ -2,28 +2,28 @@
 
 use crate::findings::Section;
 use crate::syntax::{count, duration_ms, port_range, scalar};
-use crate::{Findings, Service};
+use crate::{Findings, Input, Service};
 use serde_json::Value;
 use synod_jobs::model::releases::RouteOptions;
 use synod_jobs::{DEFAULT_TARGET_REQUESTS, Port, PrimaryCheck, ScalingPolicy, Schedule};
 
 /// The name of the port that the balancer serves, if the file does not publish it.
 const HTTP_PORT: &str = synod_jobs::BALANCER_PORT;
+/// The `Retry-After` of `maintenance: true`, in seconds.
+const MAINTENANCE_S: u64 = 300;
 
-pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut Findings) {
+pub(crate) fn apply(
+    service: &mut Service,
+    mut section: Section,
+    input: &Input<'_>,
+    findings: &mut Findings,
+) {
     service.routes = section.strings("hosts", findings);
-    let certificate = section.parse("certificate", findings, |value| match value.as_str() {
-        Some("auto") if service.routes.is_empty() => {
-            Err("an automatic certificate requires `hosts`".into())
-        }
-        Some("auto") => Ok(true),
-        _ => Err("expected `auto`".into()),
-    });
-    service.wants_certificates = certificate.is_some();
     service.job.check_path = section.parse("check_path", findings, scalar);
     if service.job.check_path.is_some() {
         let mut hosts = service.routes.iter().filter_map(|route| route.split('/').next());
-        service.job.check.host = hosts.find(|host| *host != "*").map(str::to_owned);
+        service.job.check.host =
+            hosts.find(|host| *host != "*").map(|host| host.replace('*', "synod-probe"));
     }
     service.job.restart_unhealthy_ms = section.parse("restart_unhealthy", findings, duration_ms);
     if let Some(priority) = section.parse("priority", findings, count) {
@@ -40,6 +40,7 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     let port = section.parse("port", findings, port_number);
     service.routing.served_port = port;
     service.routing.options = route_options(&mut section, findings);
+    crate::route_files::apply(service, &mut section, input, findings);
     for value in section.list("every_machine") {
         let range = scalar(&value).and_then(|text| port_range(&text));
         service
@@ -75,6 +76,11 @@ fn route_options(section: &mut Section, findings: &mut Findings) -> RouteOptions
         ("timeout_ms", section.parse("timeout", findings, duration_ms).map(Value::from)),
         ("redirect_to", section.parse("redirect_to", findings, scalar).map(Value::from)),
         ("rate_limit", section.parse("rate_limit", findings, scalar).map(Value::from)),
+        ("compress", section.flag("compress", findings).then(|| Value::from(true))),
+        (
+            "maintenance_s",
+            section.flag("maintenance", findings).then(|| Value::from(MAINTENANCE_S)),
+        ),
         ("allow", section.parse("allow", findings, list).map(Value::from)),
         ("basic_auth", section.parse("basic_auth", findings, list).map(Value::from)),
     ];

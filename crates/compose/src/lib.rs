@@ -29,6 +29,7 @@ mod plan;
 mod project;
 mod release;
 mod restart;
+mod route_files;
 mod routing;
 mod service;
 mod sharing;

@@ -84,6 +84,8 @@ impl Project {
             deployment
                 .routes
                 .extend(service.routes.iter().map(|name| (name.clone(), service.route(name))));
+            let certificate = service.routing.certificate.clone().filter(|_| !service.is_skipped);
+            deployment.certificates.extend(certificate.map(|pem| (job.clone(), pem)));
             let depends_on = service.dependencies.iter().filter_map(dependency).collect();
             deployment.services.push(Service { job, spec, depends_on });
         }

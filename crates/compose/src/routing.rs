@@ -19,6 +19,8 @@ pub(crate) struct Routing {
     pub served_port: Option<u16>,
     pub every_machine: Vec<RangeInclusive<u16>>,
     pub options: RouteOptions,
+    /// The user's own certificate, with its private key.
+    pub certificate: Option<String>,
     /// Whether it has the route `*` because it publishes port 80 and names no host.
     is_default: bool,
 }
@@ -31,6 +33,11 @@ impl Service {
     /// Returns the routes that take HTTP requests.
     fn http_routes(&self) -> impl Iterator<Item = &String> {
         self.routes.iter().filter(|route| is_http(route))
+    }
+
+    /// Returns whether the file brings the certificate of its hosts.
+    pub fn has_own_certificate(&self) -> bool {
+        self.routing.certificate.is_some()
     }
 
     /// Returns the target of one of its routes.
@@ -153,7 +160,10 @@ impl Service {
         self.hand_to_balancers(HTTPS);
         let takes_http = self.job.has_routed_port(HTTP) || self.routing.served_port.is_some();
         if self.wants_certificates && takes_http {
-            return findings.ignore(&path, "443: with `certificate: auto` the balancers end TLS, so this port gets no connections");
+            return findings.ignore(
+                &path,
+                "443: with `certificate` the balancers end TLS, so this port gets no connections",
+            );
         }
         if self.wants_certificates || self.http_routes().any(|route| route.contains('/')) {
             return findings.refuse(&path, "443: the service ends TLS itself, so the balancers can neither present a certificate nor see a path. Remove this port, and name the container's HTTP port in `x-synod.port`");

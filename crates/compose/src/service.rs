@@ -203,7 +203,7 @@ pub(crate) fn translate(
     let mut deploy = section.section("deploy", findings);
     service.restart = restart::read(&mut section, &mut deploy, findings);
     service.reservations = apply_deploy(&mut section, deploy, &mut service.job, findings);
-    extension::apply(&mut service, section.section("x-synod", findings), findings);
+    extension::apply(&mut service, section.section("x-synod", findings), context.input, findings);
     add_dependencies(&mut service, &mut section, findings);
     if section.flag("privileged", findings) {
         let message = format!(

@@ -219,6 +219,7 @@ impl Audience {
         let id = String::from("leader");
         let mut sites = sites::leader_sites(nodes).cloned();
         if let Some(sites) = &mut sites {
+            sites.in_maintenance.retain(|service| self.own_jobs.contains(service));
             sites.failures.retain(|one| self.own_jobs.contains(&one.service));
         }
         let signals = Signals { leader: id.clone(), jobs, sites, ..Signals::default() };

@@ -13,6 +13,11 @@ const RETRY_S_MAX: i64 = 6 * 3_600;
 /// Grace period after which a due order counts as overdue, s.
 const OVERDUE_S: i64 = 300;
 const DAY_S: i64 = 86_400;
+/// The `retry_at` of a user's own certificate, which keeps the balancers of every release from ordering.
+const NEVER: i64 = i64::MAX;
+/// Such a certificate is reported for this long before it expires, or for the last third of its life.
+const OWN_NOTICE_S: i64 = 21 * DAY_S;
+const OWN_PROBLEM: &str = "it is your own, which Synod cannot renew";
 
 /// A host that should have a certificate. Times are in Unix seconds. It holds no secret.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -45,6 +50,28 @@ pub struct CertificateRecord {
 }
 
 impl CertificateRecord {
+    /// Returns the record of a certificate that a user has brought.
+    pub fn own(generation: i64, not_before: i64, not_after: i64) -> CertificateRecord {
+        let authority = "own".into();
+        CertificateRecord {
+            generation,
+            not_before,
+            not_after,
+            authority,
+            retry_at: NEVER,
+            ..CertificateRecord::default()
+        }
+    }
+
+    pub fn is_own(&self) -> bool {
+        self.retry_at == NEVER
+    }
+
+    /// Returns the record that has the balancers replace a user's certificate, and serve it until then.
+    pub fn automatic(self, now: i64) -> CertificateRecord {
+        CertificateRecord { retry_at: now, renew_at: Some(now), ..self }
+    }
+
     /// Returns when the next order is due: when the CA suggests, or else after two thirds of the
     /// certificate's lifetime.
     pub fn due_at(&self) -> i64 {
@@ -127,6 +154,10 @@ impl CertificateRecord {
     /// Returns why the certificate is not being obtained or renewed, or `None` if there is no
     /// problem.
     pub fn problem(&self, now: i64) -> Option<String> {
+        if self.is_own() {
+            let notice = OWN_NOTICE_S.min(self.not_after.saturating_sub(self.not_before) / 3);
+            return (self.not_after.saturating_sub(now) <= notice).then(|| OWN_PROBLEM.into());
+        }
         if !self.error.is_empty() {
             let wait = self.describe_wait(now).map(|wait| format!("; {wait}")).unwrap_or_default();
             Some(format!("the last ACME order failed: {}{wait}", self.error))
@@ -154,10 +185,18 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
          443, as those of `synod init` do. `synod deploy` of your Compose file, or `synod route set \
          HOST SERVICE --certificate auto`, then retries at once";
+    let replace = "get a new one from its issuer, and deploy your Compose file with it, or set the route \
+         again with --certificate-file and --certificate-key";
     reports
         .into_iter()
         .map(|summary| {
-            let remedy = if throttled.contains(summary) { wait } else { check };
+            let remedy = if throttled.contains(summary) {
+                wait
+            } else if summary.ends_with(OWN_PROBLEM) {
+                replace
+            } else {
+                check
+            };
             Warning { summary: summary.clone(), remedy: remedy.into() }
         })
         .collect()
@@ -185,6 +224,14 @@ mod tests {
             |record: CertificateRecord, _: u32| record.after_failure("ca", "refused".into(), due);
         let delay = |times: u32| (0..times).fold(issued.clone(), fail).due_at() - due;
         assert_eq!([1, 2, 3, 100].map(delay), [60, 120, 240, RETRY_S_MAX]);
+    }
+
+    #[test]
+    fn own_certificate_is_never_ordered_and_its_expiry_is_reported() {
+        let own = CertificateRecord::own(1, 0, 90 * DAY_S);
+        assert_eq!([68, 69, 91].map(|day| own.problem(day * DAY_S).is_some()), [false, true, true]);
+        assert_eq!(CertificateRecord::requested(Some(own.clone()), 5), None);
+        assert_eq!((own.due_at(), own.automatic(5).due_at()), (NEVER, 5));
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub struct PublicRoute {
     pub route: String,
     pub service: String,
     pub is_probed: bool,
+    pub is_in_maintenance: bool,
 }
 
 /// The first failing route of a service.
@@ -71,6 +72,9 @@ pub struct SiteSignals {
     /// Whether balancers run, and none of them has a public listener.
     pub is_internal: bool,
     pub failures: Vec<FailingRoute>,
+    /// The services with a route that is in maintenance.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub in_maintenance: BTreeSet<String>,
 }
 
 /// The balancers of a cluster.
@@ -124,6 +128,11 @@ impl SiteSignals {
             is_internal: is_absent && !reports.is_empty(),
             missing,
             failures,
+            in_maintenance: routes
+                .iter()
+                .filter(|one| one.is_in_maintenance)
+                .map(|one| one.service.clone())
+                .collect(),
         }
     }
 
@@ -218,6 +227,10 @@ pub(crate) fn route_incidents(nodes: &[Node], known: &[Incident]) -> Vec<Inciden
 
 /// Returns why the public hosts cannot be called healthy, although no probe fails.
 pub(crate) fn caveat(nodes: &[Node]) -> Option<String> {
+    let closed = Vec::from_iter(leader_sites(nodes)?.in_maintenance.iter().map(String::as_str));
+    if !closed.is_empty() {
+        return Some(format!("the visitors of {} get a maintenance page", join_names(&closed)));
+    }
     let sites = leader_sites(nodes).filter(|sites| !sites.is_internal)?;
     sites.is_unchecked().then(|| "no load balancer has probed the public hosts".into())
 }
@@ -278,6 +291,7 @@ mod tests {
             route: route.into(),
             service: "shop-web".into(),
             is_probed,
+            is_in_maintenance: false,
         };
         let sites = SiteSignals::new(&[route("shop.example", true), route("*", false)], balancers);
         let mut nodes = cluster();

@@ -19,6 +19,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use synod_api_records::routes::HostGrants;
 use synod_client::{Client, Error, Instance};
 use synod_kv_coordination::{SERVICES, ServiceMode};
 use synod_process::Callers;
@@ -157,14 +158,30 @@ impl Catalog {
     }
 
     async fn watch_routes(&self, client: &Client) {
+        let (sender, grants) = watch::channel(self.rules().grants.clone());
+        tokio::join!(
+            crate::host_grants::follow(client, &sender),
+            self.apply_routes(client, grants)
+        );
+    }
+
+    async fn apply_routes(&self, client: &Client, mut grants: watch::Receiver<HostGrants>) {
+        // No wildcard is served before its limits are known.
+        let _ = grants.changed().await;
         let (mut routes, mut warned) = (client.mirror(ROUTES), false);
         loop {
-            match routes.changed().await {
+            let has_routes = !routes.entries().is_empty();
+            let changed = tokio::select! {
+                changed = routes.changed() => changed,
+                _ = grants.changed(), if has_routes => Ok(()),
+            };
+            match changed {
                 Ok(()) => {
                     warned = false;
                     let entries = routes.entries().iter();
                     self.set_route_entries(
                         entries.map(|(key, one)| (&key[..], &one.value[..], one.modified)),
+                        grants.borrow().clone(),
                     );
                 }
                 Err(e) => {
@@ -184,12 +201,18 @@ impl Catalog {
 
     /// Replaces all routes with the key-value pairs under [`ROUTES`].
     pub fn set_routes<'a>(&self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
-        self.set_route_entries(pairs.map(|(key, value)| (key, value, 0)));
+        self.set_route_entries(pairs.map(|(key, value)| (key, value, 0)), HostGrants::default());
     }
 
-    fn set_route_entries<'a>(&self, entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>) {
+    fn set_route_entries<'a>(
+        &self,
+        entries: impl Iterator<Item = (&'a [u8], &'a [u8], i64)>,
+        grants: HostGrants,
+    ) {
         let (mut rules, bad) = RouteTable::parse(entries);
         rules.keep_gates(&self.rules());
+        rules.grants = grants;
+        self.certificates.set_foreign_hosts(rules.foreign_hosts());
         for route in bad {
             tracing::warn!(
                 target: "synod::proxy",
@@ -460,6 +483,9 @@ impl Catalog {
         Matched { pattern, rule, prefix }: Matched<'_>,
     ) -> Result<Resolved, ProxyError> {
         let name = &rule.target.service;
+        if let Some(gate) = &rule.gate {
+            gate.check_maintenance()?;
+        }
         match self.services().get(name).cloned() {
             Some(service) => {
                 Ok(Resolved { service, prefix, route: pattern, gate: rule.gate.clone() })
@@ -468,7 +494,8 @@ impl Catalog {
             None => Err(match self.state() {
                 RegistryState::Unknown(reason) => ProxyError::no_table(&reason),
                 _ => ProxyError::dangling_route(&pattern, name),
-            }),
+            }
+            .with_page(rule.target.options.error_page.as_deref())),
         }
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct ProxyError {
     header: Option<(Name, String)>,
     /// The requested service's name, if the request failed because the service is not registered.
     pub unregistered: Option<Box<str>>,
+    /// The HTML that replaces the message.
+    page: Option<Box<str>>,
 }
 
 /// A failed attempt to get a response from an instance.
@@ -45,7 +47,15 @@ pub(crate) enum FailureKind {
 
 impl ProxyError {
     fn new(status: StatusCode, kind: &'static str, message: String) -> ProxyError {
-        ProxyError { status, kind, message, close: false, header: None, unregistered: None }
+        ProxyError {
+            status,
+            kind,
+            message,
+            close: false,
+            header: None,
+            unregistered: None,
+            page: None,
+        }
     }
 
     /// The request is invalid or ambiguous.
@@ -106,6 +116,19 @@ impl ProxyError {
             ProxyError::new(StatusCode::TOO_MANY_REQUESTS, "http_request_denied", reason.into());
         let seconds = wait.as_secs_f64().ceil().to_string();
         ProxyError { header: Some((Name::RetryAfter, seconds)), ..error }
+    }
+
+    pub fn maintenance(retry_after_s: u64) -> ProxyError {
+        let message = "the route is in maintenance".into();
+        let error =
+            ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, "proxy_internal_response", message);
+        ProxyError { header: Some((Name::RetryAfter, retry_after_s.to_string())), ..error }
+    }
+
+    /// Shows a page instead of the message, if the error says that the service is unavailable.
+    pub fn with_page(self, page: Option<&str>) -> ProxyError {
+        let page = page.filter(|_| matches!(self.status.as_u16(), 502..=504)).map(Box::from);
+        ProxyError { page, ..self }
     }
 
     pub fn connect_not_allowed() -> ProxyError {
@@ -254,6 +277,11 @@ impl ProxyError {
         }
         if self.close {
             fields.add(Name::Connection, "close");
+        }
+        if let Some(page) = &self.page {
+            fields.set(Name::ContentType, "text/html; charset=utf-8");
+            fields.push(b"cache-control", b"no-store");
+            return (response, Bytes::copy_from_slice(page.as_bytes()));
         }
         (response, format!("synod proxy: {}\n", self.message).into())
     }

@@ -73,6 +73,10 @@ pub(crate) async fn exchange(
                 Ok((response, _)) => response.status,
                 Err(error) => error.status,
             });
+            let result = match &gate {
+                Some(gate) => gate.finish(&request, result),
+                None => result,
+            };
             (Some(service), result)
         }
         Err(error) => {

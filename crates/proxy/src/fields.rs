@@ -154,7 +154,8 @@ impl Fields {
         &self.text[line.value.clone()]
     }
 
-    fn push(&mut self, name: &[u8], value: &[u8]) {
+    /// Appends an arbitrary header.
+    pub fn push(&mut self, name: &[u8], value: &[u8]) {
         let from = self.text.len();
         self.text.extend(name.iter().map(u8::to_ascii_lowercase));
         let name = Name::from_bytes(&self.text[from..]).map(NameSet::from).unwrap_or_default();
@@ -221,6 +222,20 @@ impl Fields {
     pub fn get_by_name(&self, name: &HeaderName) -> Option<&[u8]> {
         let line = self.lines.iter().find(|line| self.name_of(line) == name.as_str().as_bytes());
         line.map(|line| self.value_of(line))
+    }
+
+    /// Returns the items of an arbitrary header's comma-separated list, in lower case.
+    pub fn list_by_name(&self, name: &str) -> Vec<String> {
+        let lines = self.lines.iter().filter(|line| self.name_of(line) == name.as_bytes());
+        let items = lines.flat_map(|line| self.value_of(line).split(|b| *b == b','));
+        items.map(|item| String::from_utf8_lossy(item.trim_ascii()).to_ascii_lowercase()).collect()
+    }
+
+    /// Removes a header that has no [`Name`].
+    pub fn remove_by_name(&mut self, name: &str) {
+        let mut lines = std::mem::take(&mut self.lines);
+        lines.retain(|line| self.name_of(line) != name.as_bytes());
+        self.lines = lines;
     }
 
     /// Iterates over a comma-separated list, which may span several lines.

@@ -26,12 +26,14 @@ mod fields;
 mod forwarding;
 mod gate;
 mod headers;
+mod host_grants;
 mod http1;
 mod http2;
 mod listen;
 mod listing;
 mod message;
 mod metrics;
+mod own_certificate;
 mod passthrough;
 mod path_series;
 mod probe;
@@ -53,10 +55,12 @@ pub use dns::server::DnsServer;
 pub use forwarding::TrustedProxies;
 pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
+pub use own_certificate::OwnCertificate;
 pub use passthrough::serve_ports;
 pub use probe::Prober;
 pub use route_table::{
     NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
 };
 pub use settings::{HashBy, Settings, Timeouts};
+pub use synod_api_records::routes;
 pub use traffic::Traffic;

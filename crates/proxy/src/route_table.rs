@@ -10,7 +10,13 @@ pub use synod_api_records::routes::{
     ANY_HOST, NO_PROBE, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
 };
 
+use synod_api_records::routes::{HostGrants, host_of, wildcard_of};
 pub use synod_kv_coordination::ROUTES;
+
+/// The label that probes put in the place of a wildcard's `*`.
+const PROBE_LABEL: &str = "synod-probe";
+/// Maximum bytes of a host that a wildcard matches, as in DNS. It bounds the search for a grant.
+const HOST_MAX: usize = 253;
 
 /// A route, ready for requests.
 pub(crate) struct Rule {
@@ -34,6 +40,8 @@ pub(crate) struct RouteTable {
     rules: BTreeMap<String, Rule>,
     /// The hosts that HTTP routes name.
     hosts: BTreeSet<String>,
+    has_wildcards: bool,
+    pub grants: HostGrants,
     pub has_tls_routes: bool,
     /// The ports of the TCP routes.
     pub ports: BTreeSet<u16>,
@@ -51,6 +59,7 @@ impl RouteTable {
             let parsed = serde_json::from_slice::<RouteTarget>(value).ok();
             let parsed = parsed.filter(|target| target.validate(pattern).is_ok());
             bad.extend(parsed.is_none().then(|| key.to_string()));
+            table.has_wildcards |= host_of(pattern).starts_with("*.");
             match RouteKind::of(pattern) {
                 RouteKind::Http => table.hosts.extend(pattern.split('/').next().map(str::to_owned)),
                 RouteKind::Tls(_) => table.has_tls_routes = true,
@@ -80,36 +89,96 @@ impl RouteTable {
         self.rules.iter().filter(|(_, rule)| !rule.target.service.is_empty())
     }
 
-    /// Returns the route of a TLS connection that asks for `name`, in lower case. The default never gets
-    /// a host that an HTTP route names.
+    /// Returns whether an HTTP or TLS route has exactly this host.
+    fn names(&self, host: &str) -> bool {
+        self.hosts.contains(host)
+            || self.has_tls_routes && self.rules.contains_key(&format!("tls:{host}"))
+    }
+
+    /// Returns the wildcard that matches a host, if a route has it.
+    fn wildcard_for(&self, host: &str) -> Option<String> {
+        self.has_wildcards.then(|| wildcard_of(host)).flatten().filter(|one| self.names(one))
+    }
+
+    /// Returns whether a rule for `wildcard` may get a host: it has no route, and is no other team's.
+    fn is_free(&self, host: &str, wildcard: &str, rule: &Rule) -> bool {
+        host.len() <= HOST_MAX
+            && !self.names(host)
+            && self.grants.admits(wildcard, &rule.target.service, host)
+    }
+
+    /// Returns the routed or granted hosts that do not belong to the services of the wildcard above them.
+    pub fn foreign_hosts(&self) -> BTreeSet<String> {
+        let mut services = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for (route, rule) in &self.rules {
+            services.entry(host_of(route)).or_default().insert(&rule.target.service);
+        }
+        let is_own = |host: &str| -> Option<bool> {
+            let wildcard = wildcard_of(host)?;
+            let owners = services.get(wildcard.as_str())?;
+            Some(match services.get(host) {
+                Some(routed) => routed.is_subset(owners) && self.find_tls(host).is_none(),
+                None => owners.iter().any(|one| self.grants.admits(&wildcard, one, host)),
+            })
+        };
+        let hosts = services.keys().copied().chain(self.grants.hosts.keys().map(String::as_str));
+        hosts.filter(|&host| is_own(host) != Some(true)).map(str::to_owned).collect()
+    }
+
+    /// Returns the host that a route's probes ask for.
+    pub fn probe_host(&self, route: &str) -> String {
+        let host = route.split('/').next().unwrap_or_default();
+        let Some(domain) = host.strip_prefix("*.") else { return host.to_owned() };
+        // Any other host would get only the redirect.
+        let main = self.rules.get(route).and_then(|rule| rule.target.options.redirect_to.clone());
+        main.filter(|main| wildcard_of(main).as_deref() == Some(host) && !self.names(main))
+            .unwrap_or_else(|| format!("{PROBE_LABEL}.{domain}"))
+    }
+
+    /// Returns the route of a TLS connection that asks for `name`, in lower case.
     pub fn find_tls(&self, name: &str) -> Option<&Rule> {
-        let default = || self.rules.get("tls:*").filter(|_| !self.hosts.contains(name));
-        self.rules.get(&format!("tls:{name}")).or_else(default)
+        self.rules.get(&format!("tls:{name}")).or_else(|| {
+            let wildcard = self.wildcard_for(name).unwrap_or_else(|| ANY_HOST.to_owned());
+            self.rules
+                .get(&format!("tls:{wildcard}"))
+                .filter(|rule| self.is_free(name, &wildcard, rule))
+        })
     }
 
     pub fn find_tcp(&self, port: u16) -> Option<&Rule> {
         self.rules.get(&format!("tcp:{port}"))
     }
 
-    /// Returns a request's route. An exact host beats the wildcard; then the longest path wins.
+    /// Returns a request's route. An exact host beats `*.DOMAIN`, which beats `*`; then the longest path wins.
     pub fn find(&self, host: &str, path: &str, audience: Audience) -> Option<Matched<'_>> {
         if self.rules.is_empty() {
             return None;
         }
         let host = host.to_ascii_lowercase();
-        let is_named = || {
-            let host = host.trim_end_matches('.');
-            self.hosts.contains(host)
-                || self.has_tls_routes && self.rules.contains_key(&format!("tls:{host}"))
+        self.longest_match(&host, path)
+            .or_else(|| self.find_wildcard(host.trim_end_matches('.'), path, audience))
+    }
+
+    fn find_wildcard(&self, host: &str, path: &str, audience: Audience) -> Option<Matched<'_>> {
+        let wildcard = self.wildcard_for(host);
+        if let Some(wildcard) = &wildcard
+            && let Some(found) = self.longest_match(wildcard, path)
+            && self.is_free(host, wildcard, found.rule)
+        {
+            return Some(found);
+        }
+        let found = self.longest_match(ANY_HOST, path)?;
+        let RouteTarget { service, options, .. } = &found.rule.target;
+        let applies = if options.is_default {
+            audience == Audience::Public
+                && wildcard.is_none()
+                && self.is_free(host, ANY_HOST, found.rule)
+        } else {
+            // An administrator's route such as `*/status` is meant for everybody's hosts.
+            !self.grants.is_default_of_team(service)
+                || host.len() <= HOST_MAX && self.grants.admits(ANY_HOST, service, host)
         };
-        // The default application gets nothing of a host that has other routes.
-        let any = || {
-            let found = self.longest_match(ANY_HOST, path)?;
-            let yields = found.rule.target.options.is_default
-                && (audience == Audience::Internal || is_named());
-            (!yields).then_some(found)
-        };
-        self.longest_match(&host, path).or_else(any)
+        applies.then_some(found)
     }
 
     fn longest_match(&self, host: &str, path: &str) -> Option<Matched<'_>> {
@@ -138,6 +207,7 @@ mod tests {
             ("Shop.example.com", "synod/route/shop.example.com"),
             ("shop.example.com/", "synod/route/shop.example.com"),
             ("shop.example.com/Api/v1/", "synod/route/shop.example.com/Api/v1"),
+            ("*.Example.com/a", "synod/route/*.example.com/a"),
             ("*/api", "synod/route/*/api"),
             ("shop.example.com:8080/x", "synod/route/shop.example.com/x"),
             ("tls:Shop.example.com", "synod/route/tls:shop.example.com"),
@@ -151,7 +221,10 @@ mod tests {
             "/api",
             "a b",
             "x/y?z",
-            "*.example.com",
+            "*.com",
+            "a.*.com",
+            "*.*.example.com",
+            "*a.example.com",
             "http://x/",
             "tls:a/b",
             "tcp:2379",
@@ -160,6 +233,44 @@ mod tests {
         ] {
             assert!(route_key(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn wildcards_leave_out_the_hosts_of_others() {
+        let set = [
+            ("*", r#"{"service":"default","options":{"is_default":true}}"#),
+            ("tls:*", r#"{"service":"default","options":{"passthrough":true}}"#),
+            ("*.a.test", r#"{"service":"shop"}"#),
+            ("routed.a.test/x", r#"{"service":"blog"}"#),
+        ];
+        let set = set.map(|(pattern, value)| (format!("{ROUTES}{pattern}"), value));
+        let (mut rules, _) =
+            RouteTable::parse(set.iter().map(|(key, value)| (key.as_bytes(), value.as_bytes(), 1)));
+        let grants = r#"{"hosts":{"own.a.test":["shop"],"granted.a.test":[],"*.b.test":[]}}"#;
+        rules.grants = serde_json::from_str(grants).unwrap();
+        for (host, service) in [
+            ("x.a.test", Some("shop")),
+            ("own.a.test", Some("shop")),
+            ("a.test", Some("default")),
+            ("x.y.a.test", Some("default")),
+            ("routed.a.test", None),
+            ("granted.a.test", None),
+            ("x.y.b.test", None),
+        ] {
+            for spelling in [host.to_owned(), format!("{}.", host.to_uppercase())] {
+                let found = rules.find(&spelling, "/", Audience::Public);
+                assert_eq!(
+                    found.map(|one| one.rule.target.service.as_str()),
+                    service,
+                    "{spelling}"
+                );
+            }
+            assert_eq!(rules.find_tls(host).is_some(), service == Some("default"), "{host}");
+        }
+        let foreign = ["x", "own", "routed", "granted"]
+            .map(|label| rules.foreign_hosts().contains(&format!("{label}.a.test")));
+        assert_eq!(foreign, [false, false, true, true]);
+        assert_eq!(rules.probe_host("*.a.test"), "synod-probe.a.test");
     }
 
     #[test]

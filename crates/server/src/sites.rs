@@ -47,9 +47,15 @@ fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
         let route = String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned();
         let has_probe = target.probe_path(&route).is_some();
         probes += usize::from(has_probe);
-        if !is_stopped(handle, &target.service) {
+        let is_in_maintenance = target.options.maintenance_s.is_some();
+        if is_in_maintenance || !is_stopped(handle, &target.service) {
             let is_probed = has_probe && probes <= PROBES_MAX;
-            routes.push(PublicRoute { route, service: target.service, is_probed });
+            routes.push(PublicRoute {
+                route,
+                service: target.service,
+                is_probed,
+                is_in_maintenance,
+            });
         }
     }
     Some(routes)

@@ -36,7 +36,7 @@ fn list(replica: &Replica, directory: &str) -> Result<Vec<String>, JobError> {
     Ok(keys.map(|key| String::from_utf8_lossy(&key[level.len()..]).into_owned()).collect())
 }
 
-fn can_seal(keyspace: &Keyspace) -> bool {
+pub(super) fn can_seal(keyspace: &Keyspace) -> bool {
     !matches!(keyspace.sealer().state(), SealState::NoKey | SealState::Unsealed)
 }
 

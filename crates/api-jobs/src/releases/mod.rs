@@ -2,6 +2,7 @@
 //! in [`synod_jobs::model::releases`].
 
 mod authority;
+mod certificates;
 mod files;
 mod leader;
 
@@ -94,11 +95,16 @@ impl JobApi {
             |permissions: Permissions<'_>| Submitter::new(permissions, &application).map(drop);
         admit(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
         self.check_members().await?;
-        let (mut source, mut notice) = (None, None);
+        let (mut source, mut notices) = (None, Vec::<String>::new());
+        let mut own_certificates = Vec::<certificates::CertificateChange>::new();
         if let Intent::Deploy(deployment) = &mut request.intent {
             source = self.complete(deployment, request.dry_run, caller).await?;
+            let wanted = certificates::take(deployment)?;
+            own_certificates =
+                self.plan_own_certificates(application.clone(), wanted, caller).await?;
+            notices.extend(own_certificates.iter().map(|change| change.notice.clone()));
             if source.is_none() && !std::mem::take(&mut deployment.source).is_empty() {
-                notice = Some(format!(
+                notices.push(format!(
                     "the Compose files are not kept, because they exceed {} KiB",
                     SOURCE_BYTES_MAX >> 10
                 ));
@@ -107,8 +113,14 @@ impl JobApi {
         let deadline = Instant::now() + SUBMIT_TIMEOUT;
         for attempt in 0.. {
             match self.plan_release(request.clone(), attempt, caller).await {
+                // The release is acceptable. Its next plan finds the certificates, and so orders none.
+                Ok(_) if !request.dry_run && !own_certificates.is_empty() => {
+                    for change in std::mem::take(&mut own_certificates) {
+                        self.store_certificate(change, caller).await?;
+                    }
+                }
                 Ok(mut submission) => {
-                    submission.plan.notices.extend(notice.clone());
+                    submission.plan.notices.extend(notices.clone());
                     submission
                         .plan
                         .notices

@@ -2,9 +2,9 @@
 //!
 //! **Invariant**: a balancer that does not know one of them cannot read the route, and so does not serve it.
 
-use super::{ANY_HOST, RouteKind, RouteTarget};
+use super::{ANY_HOST, RouteKind, RouteTarget, host_of, wildcard_of};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::{Not, RangeInclusive};
 use std::time::Duration;
@@ -17,6 +17,8 @@ const NAME_MAX: usize = 253;
 /// The costs of bcrypt that a balancer spends on a password. The highest takes about a second.
 const COSTS: RangeInclusive<u8> = 4..=14;
 const RATE_MAX: u32 = 1_000_000;
+/// Maximum size of a page. Each route and each release has its own copy.
+pub const PAGE_BYTES_MAX: usize = 32 << 10;
 
 /// How a route differs from a plain one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -44,6 +46,18 @@ pub struct RouteOptions {
     /// The requests that each client may make, such as `100/m`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<String>,
+    /// Whether responses are compressed for the clients that accept it.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub compress: bool,
+    /// Set during maintenance, to the seconds after which clients should try again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintenance_s: Option<u64>,
+    /// The HTML that visitors get during maintenance.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintenance_page: Option<String>,
+    /// The HTML of the balancer's own responses with the status 502, 503 or 504.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error_page: Option<String>,
 }
 
 /// Returns the address and the prefix length of an address or a CIDR block.
@@ -83,7 +97,7 @@ pub fn check_restrictions(
     let overlaps = |open: &str, restricted: &str| {
         // A TLS connection can carry requests for any host.
         matches!(RouteKind::of(open), RouteKind::Tls(_))
-            || open.starts_with(ANY_HOST)
+            || host_of(open) == ANY_HOST
             || open.split('/').next() == restricted.split('/').next()
     };
     for (restricted, RouteTarget { options, .. }) in
@@ -97,14 +111,57 @@ pub fn check_restrictions(
             own.iter().find(|(open, to)| is_laxer(&to.options) && overlaps(open, restricted))
         {
             return Err(format!(
-                "the route {open} would reach {service} without the users or addresses that {restricted} requires: give both the same, or remove one of them"
+                "the route {open} would reach {service} without the users or addresses that {restricted} requires: give both the same (by hand, with --all-paths), or remove one of them"
             ));
         }
     }
     Ok(())
 }
 
+/// Checks that a route's redirect leads to a host that is served, and not back. Browsers remember a
+/// permanent redirect, so a mistake would outlast its correction.
+fn check_redirect(routes: &BTreeMap<String, RouteTarget>, route: &str) -> Result<(), String> {
+    let redirect_of =
+        |route: &str| Some(routes.get(route)?.options.redirect_to.as_ref()?.to_ascii_lowercase());
+    let Some(main) = redirect_of(route) else { return Ok(()) };
+    let (own, wildcard) = (host_of(route), wildcard_of(&main));
+    let serves = |host: &str| host == main || Some(host) == wildcard.as_deref();
+    if own != ANY_HOST && !routes.keys().any(|other| serves(host_of(other))) {
+        return Err(format!(
+            "route {route} redirects to {main}, which has no route: correct the name, or route that host too"
+        ));
+    }
+    if main != own && redirect_of(&main).is_some_and(|back| back == own) {
+        return Err(format!("route {route} redirects to {main}, which redirects back"));
+    }
+    Ok(())
+}
+
+/// Applies changes to the routes, where `None` removes one, and checks that the result fits together.
+pub fn check_changes(
+    mut routes: BTreeMap<String, RouteTarget>,
+    changes: &BTreeMap<String, Option<RouteTarget>>,
+) -> Result<(), String> {
+    let mut redirected = Vec::new();
+    for (route, target) in changes {
+        let old = routes.remove(route).unwrap_or_default();
+        if let Some(target) = target {
+            redirected
+                .extend((old.options.redirect_to != target.options.redirect_to).then_some(route));
+            routes.insert(route.clone(), target.clone());
+        }
+    }
+    redirected.into_iter().try_for_each(|route| check_redirect(&routes, route))?;
+    let services = BTreeSet::from_iter(changes.values().flatten().map(|target| &target.service));
+    services.into_iter().try_for_each(|service| check_restrictions(&routes, service))
+}
+
 impl RouteOptions {
+    /// Returns the pages that are set.
+    pub fn pages(&self) -> impl Iterator<Item = &String> {
+        self.maintenance_page.iter().chain(&self.error_page)
+    }
+
     pub fn is_empty(&self) -> bool {
         *self == RouteOptions::default()
     }
@@ -116,8 +173,12 @@ impl RouteOptions {
                 "route {route}: expected HOST/PATH for requests, and tls:HOST or tcp:PORT for connections"
             ));
         }
-        let needs_http =
-            self.redirect_to.is_some() || self.rate_limit.is_some() || !self.basic_auth.is_empty();
+        let needs_http = self.redirect_to.is_some()
+            || self.rate_limit.is_some()
+            || !self.basic_auth.is_empty()
+            || self.compress
+            || self.maintenance_s.is_some()
+            || self.pages().next().is_some();
         let problem: String = if self.passthrough && needs_http {
             "it passes connections through, so only a timeout and allowed addresses apply".into()
         } else if self.timeout_ms.is_some_and(|ms| !(1..=TIMEOUT_MS_MAX).contains(&ms)) {
@@ -132,6 +193,8 @@ impl RouteOptions {
                 "expected each user as `htpasswd -nB NAME` prints it, with a cost of at most {}. In a Compose file, write each $ as $$",
                 COSTS.end()
             )
+        } else if self.pages().any(|page| !(1..=PAGE_BYTES_MAX).contains(&page.len())) {
+            format!("a page cannot be empty, or larger than {} KiB", PAGE_BYTES_MAX >> 10)
         } else if self.rate_limit.is_some() && self.rate().is_none() {
             "expected a rate limit such as 10/s, 100/m or 1000/h".into()
         } else if self.redirect_to.as_deref().is_some_and(|host| !is_host(host)) {
@@ -165,6 +228,7 @@ impl RouteOptions {
     pub fn describe(&self) -> Vec<String> {
         let users = Vec::from_iter(self.users().map(|(name, _)| name));
         let notes = [
+            self.maintenance_s.map(|_| "in maintenance".to_owned()),
             self.passthrough.then(|| "connections are passed through".to_owned()),
             self.is_default.then(|| "the default application".to_owned()),
             self.timeout_ms.map(|ms| format!("timeout: {:?}", Duration::from_millis(ms))),
@@ -172,6 +236,9 @@ impl RouteOptions {
             (!self.allow.is_empty()).then(|| format!("only from {}", self.allow.join(" "))),
             (!users.is_empty()).then(|| format!("only for {}", users.join(" "))),
             self.rate_limit.as_ref().map(|rate| format!("rate limit: {rate}")),
+            self.compress.then(|| "compressed".to_owned()),
+            self.maintenance_page.as_ref().map(|_| "own maintenance page".to_owned()),
+            self.error_page.as_ref().map(|_| "own error page".to_owned()),
         ];
         notes.into_iter().flatten().collect()
     }

@@ -101,7 +101,9 @@ fn host_name(host: &str) -> CliResult<String> {
     }
     match domain {
         None => Ok(name.to_owned()),
-        Some(_) if name.trim_matches('.').contains('.') => Ok(format!("*.{name}")),
+        Some(_) if !name.contains('*') && name.trim_matches('.').contains('.') => {
+            Ok(format!("*.{name}"))
+        }
         Some(_) => Err(format!("--host {host}: expected a domain after `*.`, such as example.com")),
     }
 }

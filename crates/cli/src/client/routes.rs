@@ -1,6 +1,7 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
 pub(crate) mod certificates;
+mod maintenance;
 mod options;
 
 use super::ConnectArgs;
@@ -10,10 +11,11 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::routes::{
-    NO_PROBE, ROUTES, RouteTarget, certificate_key, check_restrictions, route_key,
+    NO_PROBE, ROUTES, RouteTarget, certificate_key, check_changes, host_of, route_key,
 };
-use synod_client::{Client, Error};
+use synod_client::{Change, Client, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
+use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 use synod_supervisor::note;
 
@@ -33,7 +35,7 @@ enum RouteCommand {
     /// Route requests for a host, or a path prefix on it, to a service
     #[command(alias = "add")]
     Set {
-        /// Host and optional path prefix; * matches any host. tls:HOST and tcp:PORT pass connections through
+        /// Host and optional path prefix; *.example.com matches one label, and * any host. tls:HOST and tcp:PORT pass connections through
         #[arg(value_name = "HOST[/PATH]")]
         place: String,
         /// Service name
@@ -49,8 +51,12 @@ enum RouteCommand {
         #[arg(long, value_parser = ["auto", "none"], value_name = "MODE")]
         certificate: Option<String>,
         #[command(flatten)]
+        own: Box<certificates::OwnCertificateArgs>,
+        #[command(flatten)]
         options: Box<options::OptionArgs>,
     },
+    /// Answer a site's requests with a maintenance page, or end that
+    Maintenance(maintenance::MaintenanceArgs),
     /// List the hosts that have or await a certificate
     Certificates,
     /// Remove a route
@@ -108,14 +114,26 @@ impl RouteCommand {
         match self {
             RouteCommand::List => print(connect, &list(client).await?),
             RouteCommand::Certificates => certificates::list(client, connect).await?,
-            RouteCommand::Set { place: route, service, strip, probe, certificate, options } => {
+            RouteCommand::Maintenance(args) => args.run(client, connect).await?,
+            RouteCommand::Set {
+                place: route,
+                service,
+                strip,
+                probe,
+                certificate,
+                own,
+                options,
+            } => {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
                 let stored = current(client, route).await?;
-                let options = options.apply(route, stored.unwrap_or_default().options);
-                if probe.is_some() || !options.is_empty() {
-                    check_balancers(client, options.is_empty()).await?;
+                let (own, all_paths) =
+                    (own.check(client, route, service).await?, options.all_paths);
+                let options = options.apply(route, stored.unwrap_or_default().options)?;
+                let is_plain = options.is_empty() && !route.starts_with("*.");
+                if probe.is_some() || !is_plain {
+                    check_balancers(client, is_plain).await?;
                 }
                 let target = RouteTarget {
                     service: service.clone(),
@@ -123,7 +141,12 @@ impl RouteCommand {
                     probe: probe.clone(),
                     options,
                 };
-                set(client, route, target).await?;
+                set(client, route, target, all_paths).await?;
+                if let Some(request) = own {
+                    for notice in certificates::upload(client, &request).await? {
+                        note(&notice);
+                    }
+                }
                 match certificate.as_deref() {
                     Some("auto") => certificates::request(client, route).await?,
                     Some(_) => certificates::remove(client, route).await?,
@@ -141,10 +164,7 @@ impl RouteCommand {
                 if get(client, &key).await?.is_none() {
                     return Err(format!("route {route} not found; see `synod route list`"));
                 }
-                let delete = vec![synod_client::Change::Delete(key)];
-                if let Err(error) = client.write_if(Vec::new(), delete, None).await {
-                    retry_through_job_api(client, route, None, error).await?;
-                }
+                store(client, &BTreeMap::from([(key[ROUTES.len()..].to_owned(), None)])).await?;
             }
         }
         Ok(())
@@ -162,45 +182,68 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => {
-            set(client, route, RouteTarget { service: service.into(), ..RouteTarget::default() })
-                .await
+            set(
+                client,
+                route,
+                RouteTarget { service: service.into(), ..RouteTarget::default() },
+                false,
+            )
+            .await
         }
     }
 }
 
-/// Routes a host, or a path prefix on it, to a service.
-async fn set(client: &Client, route: &str, target: RouteTarget) -> CliResult {
+/// Routes a host, or a path prefix on it, to a service. With `all_paths`, the host's other routes to that
+/// service get the same restrictions.
+async fn set(client: &Client, route: &str, target: RouteTarget, all_paths: bool) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
     target.validate(route)?;
-    let mut routes = visible_routes(client).await?;
-    routes.insert(route_key(route)?.split_off(ROUTES.len()), target.clone());
-    check_restrictions(&routes, &target.service)?;
-    let value = serde_json::to_vec(&target).map_err(|e| e.to_string())?;
-    match client.put(&route_key(route)?, value, 0).await {
-        Ok(()) => Ok(()),
-        Err(error) => retry_through_job_api(client, route, Some(&target), error).await,
+    let route = route_key(route)?.split_off(ROUTES.len());
+    let (routes, mut changes) = (visible_routes(client).await?, BTreeMap::new());
+    for (name, other) in &routes {
+        if all_paths && host_of(name) == host_of(&route) && other.service == target.service {
+            let mut other = other.clone();
+            other.options.allow.clone_from(&target.options.allow);
+            other.options.basic_auth.clone_from(&target.options.basic_auth);
+            other.validate(name)?;
+            changes.insert(name.clone(), Some(other));
+        }
     }
+    changes.insert(route, Some(target));
+    check_changes(routes, &changes)?;
+    store(client, &changes).await
+}
+
+/// Sets routes, or with `None` removes them, all or none. For a team, the job API does that.
+async fn store(client: &Client, changes: &BTreeMap<String, Option<RouteTarget>>) -> CliResult {
+    let mut writes = Vec::new();
+    for (route, target) in changes {
+        let key = format!("{ROUTES}{route}");
+        writes.push(match target {
+            Some(target) => {
+                Change::Put(key, serde_json::to_vec(target).map_err(|e| e.to_string())?.into(), 0)
+            }
+            None => Change::Delete(key),
+        });
+    }
+    let denial = match client.write_if(Vec::new(), writes, None).await {
+        Err(error) if is_denied(&error) => error,
+        written => return written.map(drop).map_err(|e| e.to_string()),
+    };
+    let (method, request) = match changes.first_key_value() {
+        // Release 0.3 has only this method.
+        Some((route, target)) if changes.len() == 1 => {
+            ("route", json!(RouteRequest { route: route.clone(), target: target.as_ref() }))
+        }
+        _ => ("set-routes", json!(changes)),
+    };
+    let result = JobClient::new(client.clone()).call_once::<Value>(method, &request).await;
+    result.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| denial.to_string())
 }
 
 /// Returns whether the user's roles deny a request.
 pub(crate) fn is_denied(error: &Error) -> bool {
     matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
-}
-
-/// Sets or removes a route through the job API if `error` is a permission denial. Otherwise returns
-/// `error`.
-async fn retry_through_job_api(
-    client: &Client,
-    route: &str,
-    target: Option<&RouteTarget>,
-    error: Error,
-) -> CliResult {
-    if !is_denied(&error) {
-        return Err(error.to_string());
-    }
-    let request = synod_jobs::api::RouteRequest { route: route.into(), target };
-    let result = JobClient::new(client.clone()).call_once::<Value>("route", &request).await;
-    result.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| error.to_string())
 }
 
 /// Returns the key and the value of each route that the user may see.

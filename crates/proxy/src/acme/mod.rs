@@ -15,6 +15,7 @@
 
 mod advice;
 mod agreement;
+mod choice;
 mod protocol;
 mod renewal;
 mod schedule;
@@ -47,10 +48,10 @@ const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 /// A certificate that is ready for handshakes.
 #[derive(Debug)]
-struct Loaded {
-    key: Arc<CertifiedKey>,
-    not_before: i64,
-    not_after: i64,
+pub(crate) struct Loaded {
+    pub key: Arc<CertifiedKey>,
+    pub not_before: i64,
+    pub not_after: i64,
     /// Its name in renewal information. A certificate without an authority key identifier has none.
     id: Option<CertificateIdentifier<'static>>,
     /// Whether Let's Encrypt's test service has signed it.
@@ -58,7 +59,7 @@ struct Loaded {
 }
 
 impl Loaded {
-    fn parse(pem: &[u8]) -> Result<Loaded, String> {
+    pub fn parse(pem: &[u8]) -> Result<Loaded, String> {
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let chain = chain.map_err(|e| format!("invalid certificate: {e}"))?;
         let leaf = chain.first().ok_or("no certificate found")?;
@@ -86,6 +87,8 @@ struct State {
     records: BTreeMap<String, CertificateRecord>,
     /// Each host's certificate, with the record's generation at the time it was loaded.
     loaded: BTreeMap<String, (i64, Loaded)>,
+    /// The hosts that do not belong to the services of the wildcard above them.
+    foreign_hosts: std::collections::BTreeSet<String>,
     /// The answers to challenges, by token.
     challenges: BTreeMap<String, Bytes>,
 }
@@ -113,7 +116,7 @@ impl Certificates {
     }
 
     pub fn has_certificate(&self, host: &str) -> bool {
-        self.read().loaded.contains_key(host)
+        self.read().choose(host).is_some()
     }
 
     /// Reads the certificate that a record describes, if it is loaded.
@@ -156,7 +159,7 @@ impl Certificates {
         }
         let authority = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
         let host = without_port(authority).to_ascii_lowercase();
-        if is_secure || !state.loaded.contains_key(&host) || !request.target.starts_with('/') {
+        if is_secure || !state.requires_https(&host) || !request.target.starts_with('/') {
             return None;
         }
         // A client that uses HTTP's default port can use HTTPS's default port too, even through
@@ -172,7 +175,7 @@ impl Certificates {
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name()?.to_ascii_lowercase();
-        self.read().loaded.get(&host).map(|(_, loaded)| loaded.key.clone())
+        self.read().choose(&host).map(|loaded| loaded.key.clone())
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const PREFIX: &str = "synod/acme/";
-const ORDERS: &str = "synod/acme/order/";
+const ORDERS: &str = synod_api_records::routes::CERTIFICATE_ORDERS;
 const CHALLENGES: &str = "synod/acme/challenge/";
 const ACCOUNT_FILE: &str = ".acme/account";
 

@@ -1,11 +1,16 @@
 //! Applies a route's options to its clients. A plain route has no gate, and pays nothing for one.
 
+mod compression;
+mod encoder;
 mod passwords;
 mod rate;
 
+pub(crate) use encoder::Compressed;
+
+use crate::body::ResponseBody;
 use crate::error::ProxyError;
 use crate::fields::Name;
-use crate::message::Request;
+use crate::message::{Request, Response};
 use crate::route::without_port;
 use crate::route_table::RouteOptions;
 use http::header::AUTHORIZATION;
@@ -16,6 +21,11 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+const MAINTENANCE_PAGE: &str = "<!doctype html>\n<title>Maintenance</title>\n\
+    <h1>This site is down for maintenance</h1>\n<p>Please try again later.</p>\n";
+
+type Outcome = Result<(Response, ResponseBody), ProxyError>;
+
 /// The options of one route, and what it remembers about its clients.
 pub(crate) struct Gate {
     pub timeout: Option<Duration>,
@@ -23,6 +33,10 @@ pub(crate) struct Gate {
     allowed: Option<Vec<IpNet>>,
     limiter: Option<Mutex<RateLimiter>>,
     passwords: Option<Passwords>,
+    compresses: bool,
+    /// The response to every request, during maintenance.
+    maintenance: Option<ProxyError>,
+    error_page: Option<String>,
 }
 
 impl Gate {
@@ -39,7 +53,27 @@ impl Gate {
                 .rate()
                 .map(|(count, period)| Mutex::new(RateLimiter::new(count, period))),
             passwords: (!options.basic_auth.is_empty()).then(|| Passwords::new(options.users())),
+            compresses: options.compress,
+            maintenance: options.maintenance_s.map(|seconds| {
+                let page = options.maintenance_page.as_deref().unwrap_or(MAINTENANCE_PAGE);
+                ProxyError::maintenance(seconds).with_page(Some(page))
+            }),
+            error_page: options.error_page.clone(),
         })
+    }
+
+    pub fn check_maintenance(&self) -> Result<(), ProxyError> {
+        self.maintenance.clone().map_or(Ok(()), Err)
+    }
+
+    /// Compresses an instance's response, or gives the balancer's own error the route's page.
+    pub fn finish(&self, request: &Request, outcome: Outcome) -> Outcome {
+        let (mut response, mut body) =
+            outcome.map_err(|error| error.with_page(self.error_page.as_deref()))?;
+        if self.compresses {
+            body = compression::apply(request, &mut response, body);
+        }
+        Ok((response, body))
     }
 
     pub fn allows(&self, client: IpAddr) -> bool {
@@ -77,7 +111,7 @@ impl Gate {
         }
         let header = request.fields.get_by_name(&AUTHORIZATION);
         match &self.passwords {
-            Some(passwords) => passwords.check(header.unwrap_or_default()).await,
+            Some(passwords) => passwords.check(header.unwrap_or_default(), client).await,
             None => Ok(()),
         }
     }

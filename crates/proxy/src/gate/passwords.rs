@@ -1,16 +1,20 @@
 //! Basic authentication (RFC 7617) against hashes of bcrypt.
 //!
 //! **Invariant**: guessing takes at most one thread of the balancer, for which the routes take turns.
-//! It does not delay a user whose password has been verified.
+//! So do a route's clients. It does not delay a user whose password has been verified.
 
+use super::rate::client_id;
 use crate::error::ProxyError;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::OnceLock;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
-/// Maximum requests of a route that wait for their password to be checked.
+/// Maximum clients of a route that wait for a password to be checked, and maximum requests of each.
+const CLIENTS_MAX: usize = 128;
 const WAITING_MAX: usize = 128;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -28,7 +32,8 @@ struct User {
 pub(super) struct Passwords {
     users: Vec<User>,
     key: RandomState,
-    waiting: Semaphore,
+    /// Each client's queue. Only its first request waits for the route's turn.
+    waiting: std::sync::Mutex<HashMap<IpAddr, Arc<Mutex<()>>>>,
     turn: Mutex<()>,
 }
 
@@ -51,12 +56,23 @@ impl Passwords {
         Passwords {
             users: users.map(user).collect(),
             key: RandomState::new(),
-            waiting: Semaphore::new(WAITING_MAX),
+            waiting: Default::default(),
             turn: Mutex::default(),
         }
     }
 
-    pub async fn check(&self, header: &[u8]) -> Result<(), ProxyError> {
+    /// Returns a place in a client's queue, if there is room.
+    fn enqueue(&self, client: IpAddr) -> Option<Arc<Mutex<()>>> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.retain(|_, queue| Arc::strong_count(queue) > 1);
+        if waiting.len() >= CLIENTS_MAX && !waiting.contains_key(&client) {
+            return None;
+        }
+        let queue = waiting.entry(client).or_default();
+        (Arc::strong_count(queue) <= WAITING_MAX).then(|| Arc::clone(queue))
+    }
+
+    pub async fn check(&self, header: &[u8], client: IpAddr) -> Result<(), ProxyError> {
         let (name, password) = credentials(header).ok_or_else(ProxyError::unauthorized)?;
         let user = self.users.iter().find(|user| user.name.as_bytes() == name);
         let digest = self.key.hash_one(&password);
@@ -64,8 +80,9 @@ impl Passwords {
         if is_verified() {
             return Ok(());
         }
-        let busy = |_| ProxyError::too_many("too many passwords wait to be checked", RETRY_AFTER);
-        let _place = self.waiting.try_acquire().map_err(busy)?;
+        let busy = || ProxyError::too_many("too many passwords wait to be checked", RETRY_AFTER);
+        let queue = self.enqueue(client_id(client)).ok_or_else(busy)?;
+        let _first = queue.lock().await;
         let _turn = self.turn.lock().await;
         // A browser sends its first requests at once.
         if is_verified() {
@@ -83,5 +100,20 @@ impl Passwords {
         let user = user.filter(|_| is_right).ok_or_else(ProxyError::unauthorized)?;
         user.verified.get_or_init(|| digest);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_fills_only_its_own_queue() {
+        let passwords = Passwords::new(std::iter::empty());
+        let enqueue = |last: u8| passwords.enqueue(IpAddr::from([192, 0, 2, last]));
+        let places = Vec::from_iter((0..2 * WAITING_MAX).filter_map(|_| enqueue(1)));
+        assert_eq!((places.len(), enqueue(2).is_some()), (WAITING_MAX, true));
+        drop(places);
+        assert!(enqueue(1).is_some());
     }
 }

@@ -10,6 +10,14 @@ const OTHERS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 /// The time between two searches for clients that can be forgotten.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Returns the address that stands for a client. A host can choose any address in its IPv6 /64.
+pub(super) fn client_id(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
+        address => address,
+    }
+}
+
 pub(super) struct RateLimiter {
     period: Duration,
     /// The part of the period that one request uses.
@@ -30,11 +38,7 @@ impl RateLimiter {
             self.swept = Some(now);
             self.clients.retain(|_, rested| *rested > now);
         }
-        let client = match client {
-            // A host can choose any address in its /64.
-            IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
-            address => address,
-        };
+        let client = client_id(client);
         let has_room = self.clients.len() < CLIENTS_MAX || self.clients.contains_key(&client);
         let rested = self.clients.entry(if has_room { client } else { OTHERS }).or_insert(now);
         let (next, limit) = (now.max(*rested) + self.cost, now + self.period);

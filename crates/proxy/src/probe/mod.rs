@@ -192,9 +192,9 @@ impl Prober {
                 schedule.due = None;
                 let (prober, route, path) = (prober.clone(), route.clone(), schedule.path.clone());
                 let revision = schedule.revision;
+                let host = routes.probe_host(&route);
                 probes.spawn(async move {
-                    let result =
-                        prober.probe(route.split('/').next().unwrap_or_default(), path).await;
+                    let result = prober.probe(&host, path).await;
                     let unanswered = |reason| Outcome { status: None, failure: Some(reason) };
                     (route, revision, result.unwrap_or_else(unanswered))
                 });

@@ -6,6 +6,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use synod_api_records::routes::check_changes;
 use synod_client::Instance;
 use synod_proxy::{Catalog, Prober, Proxy, RouteTarget, Settings, Timeouts, check_restrictions};
 use synod_testkit::scaled;
@@ -23,7 +24,7 @@ fn login(pair: &str) -> String {
 }
 
 fn every_option() -> Value {
-    json!({ "timeout_ms": 600_000, "redirect_to": "web", "allow": ["127.0.0.0/8"], "basic_auth": [user("pw")], "rate_limit": "9/s" })
+    json!({ "timeout_ms": 600_000, "redirect_to": "web", "allow": ["127.0.0.0/8"], "basic_auth": [user("pw")], "rate_limit": "9/s", "compress": true, "error_page": "sorry" })
 }
 
 async fn start(settings: Settings, instance: Instance, options: Value) -> (Proxy, Arc<Catalog>) {
@@ -135,6 +136,37 @@ async fn probe_reaches_a_restricted_service_which_learns_no_way_in() {
     timeout(scaled(LONG), reports.wait_for(|report| report.is_ready)).await.unwrap().unwrap();
     let copy = web.seen()[0].replace("HTTP/1.1", "HTTP/1.0");
     assert_eq!(split(&wire(proxy.address(), &copy).await).0, 401);
+}
+
+#[tokio::test]
+async fn pages_are_served_with_and_without_an_instance() {
+    let web = Web::start("a", |_| Reply::Silence).await;
+    let (proxy, catalog) = start(Settings::default(), web.instance("web"), json!({})).await;
+    let closed = json!({ "maintenance_s": 7, "maintenance_page": "soon" });
+    for (service, options, status, part) in [
+        ("web", json!({ "timeout_ms": 20, "error_page": "sorry" }), 504, "sorry"),
+        ("gone", json!({ "error_page": "sorry" }), 503, "sorry"),
+        ("web", json!({ "allow": ["10.0.0.1"], "error_page": "sorry" }), 403, "text/plain"),
+        ("web", closed.clone(), 503, "retry-after: 7"),
+        ("gone", closed, 503, "soon"),
+    ] {
+        set_routes(&catalog, &[("web", service, options)]);
+        let answer = ask(&proxy, "").await;
+        assert!(split(&answer).0 == status && answer.contains(part), "{answer}");
+    }
+}
+
+#[test]
+fn redirect_must_lead_to_a_routed_host_and_not_back() {
+    let to = |host: &str| target("web", json!({ "redirect_to": host }));
+    for (host, is_accepted) in
+        [("A.test", true), ("x.b.test", true), ("a.tset", false), ("www.a.test", false)]
+    {
+        let routes =
+            [("www.a.test".into(), to("a.test")), ("*.b.test".into(), target("web", json!({})))];
+        let changes = [("a.test".into(), Some(to(host)))].into();
+        assert_eq!(check_changes(routes.into(), &changes).is_ok(), is_accepted, "{host}");
+    }
 }
 
 fn target(service: &str, options: Value) -> RouteTarget {

@@ -1,12 +1,60 @@
 //! Asks the balancers for certificates, and shows their state.
 
+use super::options::read_text;
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use clap::Args;
 use serde_json::json;
-use synod_api_records::routes::{certificate_file, certificate_key};
+use std::path::PathBuf;
+use synod_api_records::routes::{CertificateRequest, certificate_file, certificate_key};
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_jobs::JobClient;
 use synod_supervisor::printable;
+
+/// Maximum size of a file with a chain or a key.
+const PEM_BYTES_MAX: usize = 64 << 10;
+
+#[derive(Args)]
+pub(super) struct OwnCertificateArgs {
+    /// Serve the host with your own certificate, followed by its chain (PEM)
+    #[arg(long, requires = "certificate_key", conflicts_with = "certificate", value_name = "FILE")]
+    certificate_file: Option<PathBuf>,
+    /// Private key for --certificate-file (PEM)
+    #[arg(long, requires = "certificate_file", value_name = "FILE")]
+    certificate_key: Option<PathBuf>,
+}
+
+impl OwnCertificateArgs {
+    /// Has the cluster check the files, if there are any, and returns the request that stores them.
+    pub async fn check(
+        &self,
+        client: &Client,
+        route: &str,
+        service: &str,
+    ) -> CliResult<Option<CertificateRequest>> {
+        let (Some(file), Some(key)) = (&self.certificate_file, &self.certificate_key) else {
+            return Ok(None);
+        };
+        let pem =
+            format!("{}\n{}", read_text(file, PEM_BYTES_MAX)?, read_text(key, PEM_BYTES_MAX)?);
+        let request =
+            CertificateRequest { route: route.into(), service: service.into(), pem, dry_run: true };
+        upload(client, &request).await?;
+        Ok(Some(CertificateRequest { dry_run: false, ..request }))
+    }
+}
+
+/// Sends the user's own certificate, and returns the cluster's notices.
+pub(super) async fn upload(
+    client: &Client,
+    request: &CertificateRequest,
+) -> CliResult<Vec<String>> {
+    let answer =
+        JobClient::new(client.clone()).call_once::<Vec<String>>("set-certificate", request).await;
+    let too_old = "the cluster runs an older release, which cannot store your certificate";
+    answer.map_err(|e| e.to_string())?.ok_or_else(|| too_old.to_owned())
+}
 
 fn now_secs() -> i64 {
     (synod_jobs::now_ms() / 1_000) as i64
@@ -19,12 +67,13 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     let request_error = |e: Error| format!("cannot request a certificate ({key}): {e}");
     let (_, entries) = client.read_all(&key).await.map_err(request_error)?;
     let stored = entries.get(key.as_bytes());
-    let Some(record) = CertificateRecord::requested(
-        stored.and_then(|entry| serde_json::from_slice(&entry.value).ok()),
-        now_secs(),
-    ) else {
-        return Ok(());
+    let record = match stored
+        .and_then(|entry| serde_json::from_slice::<CertificateRecord>(&entry.value).ok())
+    {
+        Some(own) if own.is_own() => Some(own.automatic(now_secs())),
+        other => CertificateRecord::requested(other, now_secs()),
     };
+    let Some(record) = record else { return Ok(()) };
     if let Some(problem) = record.problem(now_secs()).filter(|_| record.retry_at > now_secs()) {
         eprintln!("note: {}: {}", &key[CERTIFICATES.len()..], printable(&problem));
     }
@@ -74,11 +123,13 @@ pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
     });
     let json = |(host, record): (String, CertificateRecord)| {
         let not_after = (record.generation != 0).then_some(record.not_after);
-        let (next, problem) = (record.due_at(), record.problem(now_secs()));
-        json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem })
+        let (is_own, problem) = (record.is_own(), record.problem(now_secs()));
+        let next = (!is_own).then(|| record.due_at());
+        json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem, "own": is_own })
     };
     let row = |(host, record): (String, CertificateRecord)| {
-        [host, record.validity(now_secs()), record.problem(now_secs()).unwrap_or_default()]
+        let origin = if record.is_own() { " (your own)" } else { "" };
+        [host, record.validity(now_secs()) + origin, record.problem(now_secs()).unwrap_or_default()]
     };
     connect.print_list(records, json, ["HOST", "CERTIFICATE", "PROBLEM"], row);
     Ok(())

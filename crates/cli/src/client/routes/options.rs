@@ -1,10 +1,22 @@
 //! The options of `synod route set`.
 
+use crate::CliResult;
 use clap::Args;
+use std::io::Read;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
-use synod_api_records::routes::{RouteKind, RouteOptions};
+use synod_api_records::routes::{PAGE_BYTES_MAX, RouteKind, RouteOptions};
 
-const NAMES: [&str; 5] = ["response-timeout", "redirect-to", "allow", "basic-auth", "rate-limit"];
+const NAMES: [&str; 8] = [
+    "response-timeout",
+    "redirect-to",
+    "allow",
+    "basic-auth",
+    "rate-limit",
+    "compress",
+    "maintenance-page",
+    "error-page",
+];
 
 #[derive(Args)]
 pub(super) struct OptionArgs {
@@ -23,23 +35,50 @@ pub(super) struct OptionArgs {
     /// The requests that each client may send to a balancer, such as 10/s, 100/m or 1000/h
     #[arg(long, value_name = "RATE")]
     rate_limit: Option<String>,
+    /// Compress text with zstd or gzip for the clients that accept it
+    #[arg(long)]
+    compress: bool,
+    /// The HTML file that visitors get during maintenance
+    #[arg(long, value_name = "FILE")]
+    maintenance_page: Option<PathBuf>,
+    /// The HTML file that visitors get when no instance answers
+    #[arg(long, value_name = "FILE")]
+    error_page: Option<PathBuf>,
+    /// Give the host's other routes to this service the same allowed addresses and users
+    #[arg(long)]
+    pub all_paths: bool,
     /// Remove these options, which the route keeps otherwise
     #[arg(long, value_parser = NAMES, value_delimiter = ',', value_name = "OPTIONS")]
     unset: Vec<String>,
 }
 
+/// Reads a text file of at most `bytes_max` bytes.
+pub(super) fn read_text(path: &Path, bytes_max: usize) -> CliResult<String> {
+    let (mut bytes, name) = (Vec::new(), path.display());
+    std::fs::File::open(path)
+        .and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|e| format!("{name}: {e}"))?;
+    if bytes.len() > bytes_max {
+        return Err(format!("{name} is larger than {} KiB", bytes_max >> 10));
+    }
+    String::from_utf8(bytes).map_err(|_| format!("{name} is not text in UTF-8"))
+}
+
 impl OptionArgs {
     /// Returns a route's new options. Those that the command does not name stay, so that it never opens a
     /// route by accident.
-    pub fn apply(&self, route: &str, old: RouteOptions) -> RouteOptions {
-        let [timeout, redirect, allow, users, rate] =
+    pub fn apply(&self, route: &str, old: RouteOptions) -> CliResult<RouteOptions> {
+        let [timeout, redirect, allow, users, rate, compress, maintenance, error] =
             NAMES.map(|name| self.unset.iter().all(|one| one != name));
         let list = |new: &[String], old: Vec<String>, is_kept: bool| {
             if new.is_empty() && is_kept { old } else { new.to_vec() }
         };
         let timeout_ms =
             self.response_timeout.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX));
-        RouteOptions {
+        let page = |path: &Option<PathBuf>| {
+            path.as_deref().map(|path| read_text(path, PAGE_BYTES_MAX)).transpose()
+        };
+        Ok(RouteOptions {
             passthrough: RouteKind::of(route) != RouteKind::Http,
             is_default: old.is_default,
             timeout_ms: timeout_ms.or(old.timeout_ms.filter(|_| timeout)),
@@ -47,6 +86,11 @@ impl OptionArgs {
             allow: list(&self.allow, old.allow, allow),
             basic_auth: list(&self.basic_auth, old.basic_auth, users),
             rate_limit: self.rate_limit.clone().or(old.rate_limit.filter(|_| rate)),
-        }
+            compress: self.compress || old.compress && compress,
+            maintenance_s: old.maintenance_s,
+            maintenance_page: page(&self.maintenance_page)?
+                .or(old.maintenance_page.filter(|_| maintenance)),
+            error_page: page(&self.error_page)?.or(old.error_page.filter(|_| error)),
+        })
     }
 }

@@ -13,7 +13,8 @@ const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 
 /// Prints each route's URL. If there is none, tells a new application how to get one.
 pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Project, plan: &Plan) {
-    for Service { job, routes, wants_certificates, .. } in project.selected() {
+    for service in project.selected() {
+        let Service { job, routes, wants_certificates, .. } = service;
         for route in routes.iter().filter(|route| !route.starts_with("*/")) {
             let kind = RouteKind::of(route);
             let mut url = match kind {
@@ -23,7 +24,9 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
                 RouteKind::Tls(host) => format!("https://{host}"),
                 RouteKind::Tcp(port) => format!("port {port} of every machine"),
             };
-            if *wants_certificates && kind == RouteKind::Http {
+            if service.has_own_certificate() && kind == RouteKind::Http {
+                url = format!("https://{route}");
+            } else if *wants_certificates && kind == RouteKind::Http {
                 let obstacle = certificates::obstacle(client, route);
                 let obstacle = tokio::time::timeout(connect.time_limit(), obstacle);
                 url = match obstacle.await.ok().flatten() {
@@ -33,7 +36,7 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
                     None => format!("https://{route}"),
                 };
             }
-            line!("{}: {url}", job.name);
+            line!("{}: {}", job.name, url.replacen("://*.", "://ANY-NAME.", 1));
         }
     }
     let is_new_web_server = |service: &&Service| {

@@ -83,6 +83,7 @@ impl Round<'_> {
         for route in Vec::from_iter(dropped.cloned()) {
             self.cluster.retire(target, &route)?;
         }
+        target.retired_hosts.extend(routes::passed_through(&content.routes));
         target.routes = content.routes;
         let mut chores = Chores::default();
         if let RunKind::Removal { deletes_data, .. } = run.kind {

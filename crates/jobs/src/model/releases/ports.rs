@@ -140,7 +140,7 @@ impl Draft<'_> {
         else {
             return Ok(());
         };
-        if !options.is_empty() {
+        if !options.is_empty() || route.starts_with("*.") {
             self.cluster.check_balancers(route)?;
         }
         let port = port_of_route(route);

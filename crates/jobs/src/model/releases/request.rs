@@ -59,6 +59,9 @@ pub struct Deployment {
     pub routes: BTreeMap<String, Route>,
     /// The values of the secrets that those services mount, by file, in Base64. An external one has none.
     pub secrets: BTreeMap<String, Option<String>>,
+    /// The user's own certificate for a job's hosts, with its private key, as PEM. No release keeps it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub certificates: BTreeMap<String, String>,
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     pub commit: Option<String>,

@@ -59,6 +59,15 @@ pub(super) fn host_of(route: &str) -> &str {
     route.split('/').next().unwrap_or(route)
 }
 
+/// Returns the hosts whose service ends TLS itself. A certificate of the balancers would never be
+/// presented, and its redirect to HTTPS would keep the challenges of the service's authority away.
+pub(super) fn passed_through(routes: &BTreeMap<String, Route>) -> Vec<String> {
+    let is_certified =
+        |host: &str| routes.iter().any(|(name, route)| route.certificate && host_of(name) == host);
+    let hosts = routes.keys().filter_map(|route| route.strip_prefix(TLS_ROUTE));
+    hosts.filter(|&host| host != "*" && !is_certified(host)).map(str::to_owned).collect()
+}
+
 /// Advises no command, because a copy of an application would take the original's visitors.
 pub(super) fn conflict(route: &str, other: &str, service: &str) -> JobError {
     JobError::Invalid(match port_of_route(route) {

@@ -393,6 +393,16 @@ fn empty_ambiguous_and_huge_inputs_are_refused() {
 }
 
 #[test]
+fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
+    require_program("openssl", "apt-get install openssl");
+    require_program("curl", "apt-get install curl");
+    if !Path::new("/usr/lib/python3/dist-packages/websockets").exists() {
+        synod_testkit::skip("needs `apt-get install python3-websockets`");
+    }
+    run("teams.routes", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
     run("teams.limits", &["deb/busybox-static"], &[]);
 }
