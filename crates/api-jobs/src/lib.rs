@@ -6,6 +6,7 @@
 //! **Must not know**: the node's settings, or its other APIs.
 
 mod access;
+mod access_log;
 mod applications;
 mod digests;
 mod exec;

@@ -1,6 +1,6 @@
 //! The log archive: task output in a bucket, where it outlives its task and its machine.
 //!
-//! Agents post segments to a node, so they need no key for the object store. The leader keeps the
+//! Agents and balancers post segments to a node, so they need no key for the object store. The leader keeps the
 //! bucket within its budget.
 
 use crate::access::check_job_access;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::ARCHIVE_PATH;
-use synod_jobs::logs::{LogFilter, LogPage, Matches, parse_run};
+use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogPage, Matches, parse_run};
 use synod_jobs::{QuotaKind, now_ms};
 use synod_jobs_output::{
     ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment, search_segment,
@@ -59,10 +59,18 @@ pub(crate) struct Archive {
     searches: Arc<Semaphore>,
 }
 
+/// Returns the job whose output or access log has this name.
+fn job_of(log: &str) -> &str {
+    log.strip_suffix(ACCESS_SUFFIX).unwrap_or(log)
+}
+
 fn permission(request: &Request) -> RequiredAccess {
     match (request.uri().path(), request.method()) {
         // The handler checks the job.
         (ARCHIVE_PATH, &Method::GET) => RequiredAccess::User,
+        (ARCHIVE_PATH, &Method::POST) if query_param(request, "job").ends_with(ACCESS_SUFFIX) => {
+            RequiredAccess::REPORT_REQUESTS
+        }
         (ARCHIVE_PATH, &Method::POST) => RequiredAccess::Worker,
         _ => RequiredAccess::Root,
     }
@@ -98,7 +106,8 @@ pub(crate) fn start(router: &mut Router, keyspace: &Keyspace, config: Config) ->
     router.route(ARCHIVE_PATH, permission, move |request: Request, caller: Caller| {
         let (archive, is_upload) = (shared.clone(), request.method() == Method::POST);
         let job = query_param(&request, "job");
-        let authorized = if is_upload { Ok(0) } else { authorize(&keyspace, &caller, &job) };
+        let authorized =
+            if is_upload { Ok(0) } else { authorize(&keyspace, &caller, job_of(&job)) };
         async move {
             let handled = match authorized {
                 Ok(placed_after) => archive.handle(request, placed_after).await,
@@ -141,12 +150,21 @@ impl Archive {
         let job = query_param(&request, "job");
         let is_upload = request.method() == Method::POST;
         let filter = LogFilter::from_query(request.uri().query().unwrap_or_default());
-        let segment = match read_body(request.into_body(), SEGMENT_BYTES_MAX).await {
+        let mut segment = match read_body(request.into_body(), SEGMENT_BYTES_MAX).await {
             Ok(segment) => segment,
             Err(reason) => return Ok(reason.into()),
         };
-        validate_name("job", &job).map_err(bad_request)?;
         let bucket = self.bucket()?;
+        if is_upload && job.ends_with(ACCESS_SUFFIX) {
+            let (keyspace, name) = (self.keyspace.clone(), job_of(&job).to_owned());
+            let pack = move || crate::access_log::pack(&keyspace, &name, &segment);
+            let packed = tokio::task::spawn_blocking(pack).await.map_err(unavailable)?;
+            segment = packed.map_err(unavailable)?.into();
+            if segment.is_empty() {
+                return Ok(respond(StatusCode::NO_CONTENT, "text/plain", Body::empty()));
+            }
+        }
+        validate_name("job", job_of(&job)).map_err(bad_request)?;
         if !is_upload {
             let filter = filter.map_err(bad_request)?;
             let mut matches = Matches::new(&filter);
@@ -175,8 +193,12 @@ impl Archive {
         let quota_of = |name: &str| {
             crate::find_quota(self.keyspace.handle(), name, QuotaKind::Logs).map(|(bytes, _)| bytes)
         };
-        let evicted =
-            self.budget.evict(&mut objects, now_ms(), |job| owners.of(job).into(), quota_of);
+        let evicted = self.budget.evict_access_first(
+            &mut objects,
+            now_ms(),
+            |job| owners.of(job_of(job)).into(),
+            quota_of,
+        );
         for segment in &evicted {
             bucket.delete(segment.key()).await?;
         }
@@ -234,7 +256,8 @@ fn inspect_segment(job: String, segment: &Bytes) -> Result<SegmentInfo, String> 
 pub(crate) async fn usage(open: &OpenBucket, owners: &JobOwners) -> Option<BTreeMap<String, u64>> {
     let mut usage = BTreeMap::<String, u64>::new();
     for segment in list(&open(BUCKET)?, "").await.ok()? {
-        *usage.entry(owners.of(&segment.job).into()).or_default() += segment.charged_bytes();
+        *usage.entry(owners.of(job_of(&segment.job)).into()).or_default() +=
+            segment.charged_bytes();
     }
     Some(usage)
 }

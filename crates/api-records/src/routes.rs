@@ -66,13 +66,12 @@ impl RouteTarget {
         self.options.validate(route)
     }
 
-    /// Returns the path that the probes of `route` request, if it has any. That of a TCP route only
-    /// checks for a listener and an instance.
+    /// Returns the path that the probes of `route` request, if it has any. That of a TLS or TCP route
+    /// sends no request.
     pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
-        let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
+        let path = route.find('/').map_or("/", |slash| &route[slash..]);
         let path = self.probe.as_deref().unwrap_or(path);
-        let is_tls = matches!(RouteKind::of(route), RouteKind::Tls(_));
-        (host != ANY_HOST && !is_tls && path.starts_with('/')).then_some(path)
+        path.starts_with('/').then_some(path)
     }
 }
 

@@ -40,6 +40,9 @@ pub(crate) fn apply(service: &mut Service, mut section: Section, findings: &mut 
     let port = section.parse("port", findings, port_number);
     service.routing.served_port = port;
     service.routing.options = route_options(&mut section, findings);
+    if section.parse("access_log", findings, crate::syntax::boolean) == Some(false) {
+        service.routing.options.insert("no_access_log".into(), true.into());
+    }
     for value in section.list("every_machine") {
         let range = scalar(&value).and_then(|text| port_range(&text));
         service

@@ -5,6 +5,7 @@
 //!
 //! **Must not know**: how a task runs, or how the archive is reached.
 
+mod access;
 mod counter;
 pub mod files;
 mod lines;
@@ -12,6 +13,7 @@ mod scan;
 mod segment;
 mod shipper;
 
+pub use access::access_segment;
 pub use counter::{ErrorCount, LineCount, LogCounter, LogCounts};
 pub use lines::search_stream;
 pub use segment::{ArchiveBudget, SEGMENT_BYTES_MAX, SegmentInfo, read_segment, search_segment};

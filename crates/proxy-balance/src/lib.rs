@@ -18,6 +18,7 @@ mod event;
 mod ewma;
 mod maglev;
 mod policy;
+mod readiness;
 mod retry_budget;
 mod round_robin;
 
@@ -25,4 +26,5 @@ pub use balancer::{Balancer, BalancerOptions, Endpoint, PickError, PickRequest};
 pub use endpoint::{Availability, EndpointId, Member, Outcome, RegistryStatus};
 pub use event::BalancerEvent;
 pub use policy::Policy;
+pub use readiness::{Connectivity, Readiness};
 pub use retry_budget::RetryBudget;

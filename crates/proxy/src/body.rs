@@ -1,5 +1,6 @@
 //! Streaming request and response bodies.
 
+use crate::access_log::AccessEntry;
 use crate::catalog::Catalog;
 use crate::headers::GRPC_UNAVAILABLE;
 use crate::http1::server;
@@ -123,6 +124,7 @@ pub(crate) struct ResponseStream {
     pub _in_flight: InFlight,
     /// The trace's sequence number and the catalog that stores the trace.
     pub trace: (u64, Arc<Catalog>),
+    pub access: Option<AccessEntry>,
 }
 
 impl ResponseStream {
@@ -136,6 +138,9 @@ impl ResponseStream {
         };
         match &frame {
             Some(Ok(frame)) => {
+                if let (Some(entry), Some(data)) = (&mut self.access, frame.data_ref()) {
+                    entry.bytes += data.len() as u64;
+                }
                 let status = frame.trailers_ref().and_then(|trailers| trailers.get("grpc-status"));
                 if status.is_some_and(|status| status == GRPC_UNAVAILABLE) {
                     self.pick.record_truncation();

@@ -1,5 +1,6 @@
 //! The service table, as last read from the registry.
 
+use crate::access_log::AccessLog;
 use crate::acme::Certificates;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
@@ -54,6 +55,8 @@ pub(crate) struct Resolved {
     /// The pattern of the route that selected it, or an empty string.
     pub route: String,
     pub gate: Option<Arc<Gate>>,
+    /// The revision of that route, if it has an access log.
+    pub logged: Option<i64>,
 }
 
 /// The services that a proxy sends requests to.
@@ -62,6 +65,9 @@ pub struct Catalog {
     pub(crate) clock: Clock,
     pub(crate) frontend: Arc<FrontendCounters>,
     pub(crate) traces: TraceStore,
+    pub access_log: AccessLog,
+    /// Why the public listeners are closed, if they are.
+    pub(crate) refusal: watch::Sender<Option<&'static str>>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) requests: Arc<RequestSeries>,
     pub(crate) callers: Callers,
@@ -127,6 +133,8 @@ impl Catalog {
             clock: Clock::start(),
             frontend: Arc::default(),
             traces: TraceStore::default(),
+            access_log: AccessLog::default(),
+            refusal: watch::Sender::default(),
             certificates: Arc::default(),
             relays: Arc::default(),
             services: RwLock::default(),
@@ -461,9 +469,13 @@ impl Catalog {
     ) -> Result<Resolved, ProxyError> {
         let name = &rule.target.service;
         match self.services().get(name).cloned() {
-            Some(service) => {
-                Ok(Resolved { service, prefix, route: pattern, gate: rule.gate.clone() })
-            }
+            Some(service) => Ok(Resolved {
+                service,
+                prefix,
+                route: pattern,
+                gate: rule.gate.clone(),
+                logged: rule.logged_revision(),
+            }),
             None if name.is_empty() => Err(ProxyError::invalid_route(&pattern)),
             None => Err(match self.state() {
                 RegistryState::Unknown(reason) => ProxyError::no_table(&reason),
@@ -488,7 +500,13 @@ impl Catalog {
         let service_name = match found {
             Ok(RouteMatch { service, prefix }) => match services.get(&service).cloned() {
                 Some(service) => {
-                    return Ok(Resolved { service, prefix, route: String::new(), gate: None });
+                    return Ok(Resolved {
+                        service,
+                        prefix,
+                        route: String::new(),
+                        gate: None,
+                        logged: None,
+                    });
                 }
                 None => Some(service),
             },

@@ -1,5 +1,6 @@
 //! Forwards one request to a service and returns the response.
 
+use crate::access_log::AccessEntry;
 use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
 use crate::catalog::{Catalog, RegistryState, Resolved};
 use crate::downstream::ClientConnection;
@@ -37,10 +38,13 @@ pub(crate) async fn exchange(
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
     if client.audience == Audience::Public
-        && let Some((response, body)) =
+        && let Some((response, mut body)) =
             catalog.certificates.intercept(&request, is_secure(client, &request))
     {
         catalog.frontend.responses.add(response.status);
+        if let Some(entry) = AccessEntry::unresolved(catalog, client, &request) {
+            entry.answer(response.status, &[], &mut body);
+        }
         return (response, body);
     }
     let grpc = headers::is_grpc(&request);
@@ -48,8 +52,12 @@ pub(crate) async fn exchange(
     let trace = &mut active_trace.trace;
     // The series describe what visitors experience.
     let is_probe = trace.id == catalog.probe_id;
-    let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
-        Ok(Resolved { service, prefix, route, gate }) => {
+    let resolved = resolve_service(catalog, client.audience, &mut request).await;
+    let (service, entry, result) = match resolved {
+        Ok(Resolved { service, prefix, route, gate, logged }) => {
+            let mut entry = logged.and_then(|revision| {
+                AccessEntry::begin(catalog, client, &request, &service.name, revision)
+            });
             service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
@@ -68,21 +76,26 @@ pub(crate) async fn exchange(
                 record.disable();
             }
             record.set_path(request.method.as_str(), request.path());
-            let result = destination.forward(&mut request, body, trace, &mut record).await;
+            let mut result = destination.forward(&mut request, body, trace, &mut record).await;
+            if let Ok((response, body)) = &mut result
+                && let Some(entry) = entry.take()
+            {
+                entry.answer(response.status, &trace.attempts, body);
+            }
             record.finish(match &result {
                 Ok((response, _)) => response.status,
                 Err(error) => error.status,
             });
-            (Some(service), result)
+            (Some(service), entry, result)
         }
         Err(error) => {
             if let Some(service) = error.unregistered.as_ref().filter(|_| !is_probe) {
                 catalog.requests.record_unregistered(service, error.status);
             }
-            (None, Err(error))
+            (None, AccessEntry::unresolved(catalog, client, &request), Err(error))
         }
     };
-    let (mut response, body) = result.unwrap_or_else(|error| {
+    let (mut response, mut body) = result.unwrap_or_else(|error| {
         error.message().clone_into(&mut trace.rejection);
         let error = match client.audience {
             Audience::Internal => error,
@@ -90,6 +103,9 @@ pub(crate) async fn exchange(
         };
         error_response(catalog, &error, grpc)
     });
+    if let Some(entry) = entry {
+        entry.answer(response.status, &trace.attempts, &mut body);
+    }
     if !response.fields.has(Name::RequestId) {
         response.fields.add(Name::RequestId, &trace.id);
     }
@@ -230,7 +246,7 @@ impl Destination<'_> {
             }
             body => {
                 let trace = (trace.number, catalog.clone());
-                ResponseBody::Stream(ResponseStream { body, pick, _in_flight, trace })
+                ResponseBody::Stream(ResponseStream { body, pick, _in_flight, trace, access: None })
             }
         };
         Ok((response, response_body))

@@ -14,6 +14,7 @@
 //!
 //! **Must not know**: consensus, the keyspace.
 
+mod access_log;
 mod acme;
 mod admin;
 mod body;
@@ -36,6 +37,7 @@ mod passthrough;
 mod path_series;
 mod probe;
 mod proxy_protocol;
+mod readiness;
 mod request_series;
 mod route;
 mod route_table;
@@ -45,6 +47,7 @@ mod traffic;
 mod tunnel;
 mod upstream;
 
+pub use access_log::AccessLog;
 pub use acme::{
     AcmeSettings, LETS_ENCRYPT, certificate_file, certificate_key, maintain_certificates,
 };
@@ -55,6 +58,7 @@ pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use passthrough::serve_ports;
 pub use probe::Prober;
+pub use readiness::refuse_unless_ready;
 pub use route_table::{
     NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
 };

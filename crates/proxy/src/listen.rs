@@ -35,6 +35,8 @@ const ADMIN_CONNECTIONS_MAX: u32 = 1_024;
 const PEEK_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Delay after a failed accept, such as when out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay before trying again to reopen a port that another program has taken meanwhile.
+const REOPEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval between sweeps of idle upstream connections.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -117,6 +119,53 @@ pub(crate) async fn accept(
     }
 }
 
+/// The task that accepts a listener's connections.
+struct Acceptor {
+    audience: Audience,
+    frontend: Frontend,
+    catalog: Arc<Catalog>,
+    permits: Arc<Semaphore>,
+}
+
+impl Acceptor {
+    /// Accepts connections, but closes a public port while the balancer cannot serve. Closing each
+    /// connection would not do: a client that has connected tries no other address.
+    async fn run(self, mut listener: TcpListener, address: SocketAddr) {
+        let (mut refusal, is_public) =
+            (self.catalog.refusal.subscribe(), self.audience == Audience::Public);
+        loop {
+            tokio::select! {
+                biased;
+                _ = refusal.wait_for(Option::is_some), if is_public => {}
+                () = self.accept_all(listener) => return,
+            }
+            listener = loop {
+                drop(refusal.wait_for(Option::is_none).await);
+                match bind(&address.to_string()).await {
+                    Ok((listener, _)) => break listener,
+                    Err(e) => {
+                        tracing::warn!(target: "synod::proxy", error = %e, "cannot reopen a port; retrying")
+                    }
+                }
+                tokio::time::sleep(REOPEN_RETRY_DELAY).await;
+            };
+        }
+    }
+
+    /// Dropping the future closes the port, and each connection once its requests are answered.
+    async fn accept_all(&self, listener: TcpListener) {
+        let open = watch::Sender::new(());
+        while let Some((stream, from, permit)) = accept(&listener, &self.permits).await {
+            let (frontend, catalog) = (self.frontend.clone(), self.catalog.clone());
+            let serving = serve(stream, from, self.audience, frontend, catalog, open.subscribe());
+            tokio::spawn(async move {
+                serving.await;
+                drop(permit);
+            });
+        }
+    }
+}
+
 impl Proxy {
     /// Listens on `HOST:PORT`.
     pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
@@ -162,20 +211,12 @@ impl Proxy {
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);
         let mut stop = stopping.subscribe();
-        let (room, services) = (permits.clone(), catalog.clone());
+        let acceptor =
+            Acceptor { audience, frontend, catalog: catalog.clone(), permits: permits.clone() };
         let listening = tokio::spawn(async move {
-            loop {
-                let accepted = tokio::select! {
-                    accepted = accept(&listener, &room) => accepted,
-                    _ = stop.changed() => None,
-                };
-                let Some((stream, from, permit)) = accepted else { return };
-                let serving =
-                    serve(stream, from, audience, frontend.clone(), services.clone(), stop.clone());
-                tokio::spawn(async move {
-                    serving.await;
-                    drop(permit);
-                });
+            tokio::select! {
+                () = acceptor.run(listener, address) => {}
+                _ = stop.changed() => {}
             }
         });
         let sweep_catalog = catalog.clone();
@@ -208,14 +249,14 @@ impl Drop for Proxy {
     }
 }
 
-/// Serves a client connection until it closes.
+/// Serves a client connection until it closes. The sender of `stop` is dropped to ask for that.
 async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     audience: Audience,
     frontend: Frontend,
     catalog: Arc<Catalog>,
-    mut stop: watch::Receiver<bool>,
+    mut stop: watch::Receiver<()>,
 ) {
     let _ = stream.set_nodelay(true);
     let has_header = catalog.settings.expects_proxy_header(from.ip());
@@ -256,7 +297,7 @@ async fn serve(
     };
     let established = tokio::select! {
         established = established => established,
-        _ = stop.wait_for(|stopping| *stopping) => return,
+        _ = stop.changed() => return,
         () = tokio::time::sleep(timeouts.idle) => return,
     };
     let Some((stream, http2)) = established else { return counters.malformed.inc() };
@@ -275,7 +316,7 @@ async fn serve(
         // These connections may never end, so a shutdown does not wait for them.
         return tokio::select! {
             () = carried => {}
-            _ = stop.wait_for(|stopping| *stopping) => {}
+            _ = stop.changed() => {}
         };
     }
     if catalog.settings.tcp {
@@ -333,13 +374,13 @@ async fn drive_connection<C: Future>(
     mut connection: Pin<&mut C>,
     client: &ClientConnection,
     timeouts: &Timeouts,
-    mut stop: watch::Receiver<bool>,
+    mut stop: watch::Receiver<()>,
 ) -> Option<C::Output> {
     while let Some(left) = client.time_left(timeouts) {
         tokio::select! {
             biased;
             done = connection.as_mut() => return Some(done),
-            _ = stop.wait_for(|stopping| *stopping), if !client.is_closing() => client.close(),
+            _ = stop.changed(), if !client.is_closing() => client.close(),
             // A head that starts during this sleep cannot time out any sooner.
             () = tokio::time::sleep(left.min(timeouts.head)) => {}
         }

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 /// The port by which a job knows its TLS connections, wherever the HTTPS listener is.
-const TLS_PORT: u16 = 443;
+pub(crate) const TLS_PORT: u16 = 443;
 /// Maximum size of a ClientHello that is passed on: one full record with its header.
 const HELLO_BYTES_MAX: usize = (16 << 10) + 5;
 /// The first delay before looking again at a partial ClientHello. Each further one is twice as long.

@@ -20,6 +20,14 @@ pub(crate) struct Rule {
     pub gate: Option<Arc<Gate>>,
 }
 
+impl Rule {
+    /// Returns its revision, if its requests belong in the access log.
+    pub fn logged_revision(&self) -> Option<i64> {
+        let RouteTarget { service, options, .. } = &self.target;
+        (!options.no_access_log && !service.is_empty()).then_some(self.revision)
+    }
+}
+
 /// The route that a request matches.
 pub(crate) struct Matched<'a> {
     pub pattern: String,

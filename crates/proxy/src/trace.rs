@@ -23,7 +23,7 @@ const TRACES_MAX: usize = 1_000;
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// nginx's status for a client that disconnected before the response.
-const CLIENT_CLOSED_REQUEST: u16 = 499;
+pub(crate) const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 /// One attempt to send a request to an instance.
 pub(crate) struct Attempt {

@@ -18,6 +18,7 @@ mod node;
 mod notify;
 mod object_store;
 mod proxy;
+mod proxy_access_log;
 mod proxy_load;
 mod proxy_ports;
 pub mod sd_notify;

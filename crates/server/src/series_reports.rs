@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(4);
 /// Timeout for one node to accept a report.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a report was denied, because each denial is an entry in a node's audit log.
-const DENIED_PAUSE: Duration = Duration::from_secs(60);
+pub(crate) const DENIED_PAUSE: Duration = Duration::from_secs(60);
 /// Consecutive failed reports before a warning is logged.
 const FAILURES_BEFORE_WARNING: u64 = 3;
 /// Maximum characters logged of a node's response.
@@ -153,9 +153,9 @@ pub(crate) fn route(router: &mut Router, monitor: &Monitor) {
 }
 
 /// The reason no node accepted a report.
-struct Failure {
-    reason: String,
-    is_denied: bool,
+pub(crate) struct Failure {
+    pub reason: String,
+    pub is_denied: bool,
 }
 
 /// Sends reports to one of a cluster's nodes, which relays them to the others.
@@ -279,7 +279,12 @@ impl Reporter {
         }
     }
 
-    async fn send(&mut self, path: &str, body: &[u8], timeout: Duration) -> Result<(), Failure> {
+    pub(crate) async fn send(
+        &mut self,
+        path: &str,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         let mut failure = Failure { reason: "no endpoint is given".into(), is_denied: true };
         for _ in 0..self.endpoints.len() {
             let endpoint = &self.endpoints[self.preferred];

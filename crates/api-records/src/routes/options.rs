@@ -29,6 +29,9 @@ pub struct RouteOptions {
     /// internal listener ignores it.
     #[serde(skip_serializing_if = "Not::not")]
     pub is_default: bool,
+    /// Keeps its requests out of the access log.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub no_access_log: bool,
     /// How long an instance may take to begin its response, or pause within it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
@@ -167,6 +170,7 @@ impl RouteOptions {
         let notes = [
             self.passthrough.then(|| "connections are passed through".to_owned()),
             self.is_default.then(|| "the default application".to_owned()),
+            self.no_access_log.then(|| "no access log".to_owned()),
             self.timeout_ms.map(|ms| format!("timeout: {:?}", Duration::from_millis(ms))),
             self.redirect_to.as_ref().map(|host| format!("redirects to {host}")),
             (!self.allow.is_empty()).then(|| format!("only from {}", self.allow.join(" "))),

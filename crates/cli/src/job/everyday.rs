@@ -4,6 +4,7 @@
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
+mod access_log;
 mod changes;
 mod copy;
 mod errors;

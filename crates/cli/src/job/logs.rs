@@ -8,10 +8,10 @@ use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::{Duration, Instant};
-use synod_client::address_of;
+use synod_client::{Error, address_of};
 use synod_jobs::api::OFFSET_HEADER;
 use synod_jobs::logs::{LogFilter, OutputStream, parse_run};
-use synod_jobs::{Job, JobClient, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
+use synod_jobs::{Job, JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_supervisor::note;
 use synod_supervisor::terminal::EXIT_INTERRUPTED;
 use tokio::sync::watch;
@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for a node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between checks that the cluster still accepts a follower.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Exit code for a job that failed without one.
 const EXIT_FAILED: i32 = 1;
 
@@ -51,6 +53,11 @@ impl LogsArgs {
     /// Prints a job's logs. By default, prints all instances of a service, or one stream of one task
     /// of a batch job.
     pub(super) async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
+        let login = jobs.for_job(&self.job);
+        while_accepted(&login, self.print(connect, jobs)).await
+    }
+
+    async fn print(self, connect: &ConnectArgs, jobs: &JobClient) -> CliResult {
         if self.search.is_given() {
             return self.search.run(connect, jobs, &self).await;
         }
@@ -287,6 +294,29 @@ pub(super) async fn watch_views(
     let views = tokio::time::timeout(connect.time_limit(), jobs.watch()).await;
     let views = views.map_err(|_| format!("no endpoint answers within {} s", connect.timeout))?;
     views.map_err(|e| e.to_string())
+}
+
+/// Runs `work`, but fails once the user's login is revoked, after which a watch would retry for ever.
+pub(super) async fn while_accepted(
+    jobs: &JobClient,
+    work: impl Future<Output = CliResult>,
+) -> CliResult {
+    let refusal = async {
+        let mut was_refused = false;
+        loop {
+            tokio::time::sleep(LOGIN_CHECK_INTERVAL).await;
+            was_refused = match jobs.view().await {
+                Ok(_) | Err(JobError::Cluster(Error::Unavailable(_))) => false,
+                Err(e) if was_refused => return e.to_string(),
+                // A busy node may refuse a single request.
+                Err(_) => true,
+            };
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        reason = refusal => Err(reason),
+    }
 }
 
 /// A job whose output is being streamed.

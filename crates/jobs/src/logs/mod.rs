@@ -18,6 +18,10 @@ pub use templates::Templates;
 
 use serde::{Deserialize, Serialize};
 
+/// Follows a job's name to name its access log in the archive. No job's own name has an `@`, so a
+/// search of programs' output never finds these lines.
+pub const ACCESS_SUFFIX: &str = "@access";
+
 /// One of a task's two streams.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(rename_all = "lowercase")]

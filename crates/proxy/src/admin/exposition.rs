@@ -20,6 +20,11 @@ const METRICS: &[Family] = &[
     counter("haproxy_frontend_bytes_in_total", "Bytes received from clients."),
     counter("haproxy_frontend_bytes_out_total", "Bytes sent to clients."),
     counter("synod_proxy_dns_queries_total", "DNS queries answered."),
+    counter("synod_proxy_access_log_dropped_total", "Lines of the access log that found no room."),
+    gauge(
+        "synod_proxy_refusing",
+        "Whether the public ports are closed, because the balancer cannot serve.",
+    ),
     gauge("synod_proxy_table_age_seconds", "Age of the service table."),
     gauge(
         "synod_proxy_certificate_expiry_timestamp_seconds",
@@ -113,6 +118,8 @@ fn write_frontend(page: &mut MetricsPage, catalog: &Catalog) {
     page.samples("haproxy_frontend_bytes_in_total", [(FRONTEND_LABEL, f.bytes_in.get())]);
     page.samples("haproxy_frontend_bytes_out_total", [(FRONTEND_LABEL, f.bytes_out.get())]);
     page.scalar("synod_proxy_dns_queries_total", f.dns_queries.get());
+    page.scalar("synod_proxy_access_log_dropped_total", catalog.access_log.dropped.get());
+    page.scalar("synod_proxy_refusing", u64::from(catalog.refusal.borrow().is_some()));
     let expiries = catalog.certificates.records().into_iter().map(|(host, record)| {
         (format!("host=\"{}\"", escape_label(&host)), record.not_after.unsigned_abs())
     });

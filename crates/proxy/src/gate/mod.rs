@@ -27,9 +27,9 @@ pub(crate) struct Gate {
 
 impl Gate {
     pub fn new(options: &RouteOptions) -> Option<Gate> {
-        let RouteOptions { passthrough, is_default, .. } = *options;
-        let is_plain =
-            *options == RouteOptions { passthrough, is_default, ..RouteOptions::default() };
+        let RouteOptions { passthrough, is_default, no_access_log, .. } = *options;
+        let is_plain = *options
+            == RouteOptions { passthrough, is_default, no_access_log, ..RouteOptions::default() };
         let networks = options.networks().flat_map(|(address, length)| IpNet::new(address, length));
         (!is_plain).then(|| Gate {
             timeout: options.timeout_ms.map(Duration::from_millis),

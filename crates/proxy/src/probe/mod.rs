@@ -7,7 +7,7 @@
 mod redirects;
 
 use crate::catalog::Catalog;
-use crate::route_table::RouteKind;
+use crate::route_table::{ANY_HOST, RouteKind, Rule};
 use bytes::Bytes;
 use http::response::Parts;
 use http::{Request, header};
@@ -48,6 +48,8 @@ const TICK: Duration = Duration::from_secs(1);
 const SHORT_TICK: Duration = Duration::from_millis(100);
 /// Maximum bytes of a reported reason.
 const REASON_BYTES_MAX: usize = 200;
+/// The host that the probes of routes for `*` ask for. Nobody can own it (RFC 6761).
+const UNROUTED_HOST: &str = "synod-probe.invalid";
 const NOT_IN_TARGETS: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// Sends the probes of one balancer.
@@ -163,6 +165,10 @@ impl Prober {
             let (Some(routes), now) = (prober.catalog.loaded_rules(), Instant::now()) else {
                 continue;
             };
+            // A closed port says nothing about the routes.
+            if prober.catalog.refusal.borrow().is_some() {
+                continue;
+            }
             let paths = routes.iter().filter_map(|(route, rule)| {
                 Some((route, (rule.target.probe_path(route)?, rule.revision)))
             });
@@ -219,18 +225,32 @@ impl Prober {
         }
     }
 
+    /// Checks a route whose protocol is unknown: its service must have a healthy instance.
+    fn check_instances(&self, name: &str, rule: Option<&Rule>) -> Option<String> {
+        let services = self.catalog.services();
+        let service = rule.and_then(|rule| services.get(&rule.target.service));
+        let serves = service.is_some_and(|one| one.instances().iter().any(|(_, is_used)| *is_used));
+        (!serves).then(|| format!("{name} leads to no healthy instance"))
+    }
+
     async fn probe(&self, host: &str, target: String) -> Result<Outcome, String> {
         if let RouteKind::Tcp(port) = RouteKind::of(host) {
             let failure = self.catalog.port_failures.borrow().get(&port).cloned();
-            let (rules, services) = (self.catalog.rules(), self.catalog.services());
-            let service = rules.find_tcp(port).and_then(|rule| services.get(&rule.target.service));
-            let serves =
-                service.is_some_and(|one| one.instances().iter().any(|(_, is_used)| *is_used));
-            let failure =
-                failure.or((!serves).then(|| format!("port {port} leads to no healthy instance")));
+            let unserved =
+                self.check_instances(&format!("port {port}"), self.catalog.rules().find_tcp(port));
+            return Ok(Outcome { status: None, failure: failure.or(unserved) });
+        }
+        if let RouteKind::Tls(_) = RouteKind::of(host) {
+            let rules = self.catalog.rules();
+            let rule = rules.iter().find(|(route, _)| *route == host).map(|(_, rule)| rule);
+            let failure = self.check_instances(host, rule);
             return Ok(Outcome { status: None, failure });
         }
+        let host = if host == ANY_HOST { UNROUTED_HOST } else { host };
         let mut ports = self.listeners.map(|listener| listener.map(|address| address.port()));
+        if ports[0].is_some() && host == UNROUTED_HOST {
+            ports[1] = None;
+        }
         // A load balancer in front serves HTTPS for the hosts that have no certificate here.
         if ports[0].is_some()
             && !self.catalog.settings.trusted_proxies.is_empty()
@@ -271,7 +291,9 @@ impl Prober {
                     continue;
                 }
             };
-            return Ok(Outcome { status: Some(status.as_u16()), failure });
+            // A release that begins to refuse unknown hosts has lost no page.
+            let status = (host != UNROUTED_HOST).then_some(status.as_u16());
+            return Ok(Outcome { status, failure });
         }
         Err(describe(&first, "is redirected in a loop"))
     }
@@ -310,7 +332,9 @@ impl Prober {
         let stream = self.tls.connect(name.clone(), stream).await;
         let stream = stream.map_err(|e| format!("gets no certificate: {e}"))?;
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        check_certificate(leaf.ok_or("gets no certificate")?, &name)?;
+        if host != UNROUTED_HOST {
+            check_certificate(leaf.ok_or("gets no certificate")?, &name)?;
+        }
         exchange(stream, request).await
     }
 }

@@ -1,5 +1,6 @@
 //! The proxy with real sockets, in one process.
 
+mod access_log;
 mod backends;
 mod connection_loss;
 mod discovery;

@@ -11,6 +11,9 @@ pub(super) struct OptionArgs {
     /// How long an instance may take to begin its response, or pause within it, such as 5m
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     response_timeout: Option<Duration>,
+    /// Whether `synod logs --access` gets the route's requests, as it does for a new route
+    #[arg(long, value_parser = ["on", "off"], value_name = "on|off")]
+    access_log: Option<String>,
     /// Redirect the requests to this host, unless they name it
     #[arg(long, value_name = "HOST")]
     redirect_to: Option<String>,
@@ -41,6 +44,7 @@ impl OptionArgs {
             self.response_timeout.map(|time| time.as_millis().try_into().unwrap_or(u64::MAX));
         RouteOptions {
             passthrough: RouteKind::of(route) != RouteKind::Http,
+            no_access_log: self.access_log.as_ref().map_or(old.no_access_log, |word| word == "off"),
             is_default: old.is_default,
             timeout_ms: timeout_ms.or(old.timeout_ms.filter(|_| timeout)),
             redirect_to: self.redirect_to.clone().or(old.redirect_to.filter(|_| redirect)),

@@ -1,11 +1,12 @@
 //! `synod logs`: the searches of `synod job logs` for several jobs, merged by time and labelled.
 
+use super::access_log::{self, AccessSearch};
 use super::target::{Finder, Intent, ProjectArgs, Selection, label, short_name};
 use crate::CliResult;
 use crate::job::log_search::{
     POLL_INTERVAL, Search, format_time, grep_filter, line_json, parse_time, task_of,
 };
-use crate::job::logs::{watch_views, write_stream};
+use crate::job::logs::{watch_views, while_accepted, write_stream};
 use crate::job::output::OutputClient;
 use clap::Args;
 use std::collections::BTreeMap;
@@ -21,6 +22,9 @@ pub struct LogsArgs {
     /// of the Compose file in the current directory, or else all]
     #[arg(value_name = "NAME")]
     targets: Vec<String>,
+    /// Print the requests that the balancers have answered, instead of the programs' output
+    #[arg(long, conflicts_with = "index")]
+    access: bool,
     /// Keep printing new lines until the services have stopped
     #[arg(long, short)]
     follow: bool,
@@ -65,6 +69,7 @@ fn parse_tail(text: &str) -> CliResult<Tail> {
 struct Source {
     spec: Job,
     search: Search,
+    requests: AccessSearch,
     /// Whether the job had ended before the last search, so that it has no more lines.
     is_exhausted: bool,
 }
@@ -77,6 +82,8 @@ pub(super) struct Feed {
     sources: BTreeMap<String, Source>,
     /// Whether any of the jobs may write more lines.
     is_active: bool,
+    /// Whether it reads the access logs instead of the programs' output.
+    is_access: bool,
 }
 
 impl Feed {
@@ -93,7 +100,14 @@ impl Feed {
         };
         let views = watch_views(&finder.connect, &finder.jobs.scoped(scope)).await?;
         let filter = LogFilter { task: selection.instance, ..filter.clone() };
-        Ok(Feed { views, application, filter, sources: BTreeMap::new(), is_active: true })
+        Ok(Feed {
+            views,
+            application,
+            filter,
+            sources: BTreeMap::new(),
+            is_active: true,
+            is_access: false,
+        })
     }
 
     /// Returns the spec of a job whose lines were read.
@@ -119,25 +133,41 @@ impl Feed {
             true => view.jobs.values().collect(),
             false => view.jobs.get(named).into_iter().chain(view.runs_of(named)).collect(),
         };
+        if follow && records.is_empty() && !self.sources.is_empty() {
+            synod_supervisor::note(&format!("{named} was removed, or you may no longer read it"));
+        }
         self.sources.retain(|name, _| view.jobs.contains_key(name));
         self.is_active = false;
         let mut found = Vec::new();
         for record in records.into_iter().map(|stored| &stored.record) {
-            if record.job.application_name() != self.application {
+            if record.job.application_name() != self.application
+                || self.is_access && !record.job.is_service
+            {
                 continue;
             }
             let (name, has_ended) = (&record.job.name, view.has_ended(record));
             self.is_active |= !has_ended;
             let lines = match self.sources.get_mut(name) {
+                Some(source) if self.is_access => {
+                    source.requests.read(outputs, name, &self.filter).await?
+                }
                 Some(source) => match std::mem::replace(&mut source.is_exhausted, has_ended) {
                     true if has_ended => continue,
                     _ => source.search.search_new(&view, &self.filter).await,
                 },
                 None => {
                     let mut search = Search::new(outputs.clone(), name, follow && !has_ended);
-                    let lines = search.search_all(&view, &self.filter).await?;
-                    let source =
-                        Source { spec: record.job.clone(), search, is_exhausted: has_ended };
+                    let mut requests = AccessSearch::default();
+                    let lines = match self.is_access {
+                        true => requests.read(outputs, name, &self.filter).await?,
+                        false => search.search_all(&view, &self.filter).await?,
+                    };
+                    let source = Source {
+                        spec: record.job.clone(),
+                        search,
+                        requests,
+                        is_exhausted: has_ended,
+                    };
                     self.sources.insert(name.clone(), source);
                     lines
                 }
@@ -160,15 +190,24 @@ impl LogsArgs {
         let mut feeds = Vec::new();
         for selection in finder.find_all(&self.targets).await? {
             let selection = selection.with_index(self.index)?;
-            feeds.push((Feed::open(&finder, &selection, &filter).await?, selection));
+            if self.access && selection.instance.is_some() {
+                return Err("an access log belongs to a whole service; select an instance with --grep instance=0@".into());
+            }
+            let feed = Feed::open(&finder, &selection, &filter).await?;
+            feeds.push((Feed { is_access: self.access, ..feed }, selection));
         }
         if feeds.is_empty() {
             return Err(
                 "there are no services or jobs: `synod deploy` starts an application".into()
             );
         }
+        let login = finder.jobs.for_job(&feeds[0].1.jobs[0].name);
+        while_accepted(&login, self.print(&finder, feeds)).await
+    }
+
+    async fn print(&self, finder: &Finder, mut feeds: Vec<(Feed, Selection)>) -> CliResult {
         let mut printer = Printer {
-            args: &self,
+            args: self,
             is_json: finder.connect.is_json(),
             shows_application: feeds.windows(2).any(|w| w[0].0.application != w[1].0.application),
             width: 0,
@@ -195,7 +234,8 @@ impl LogsArgs {
             if !self.follow || feeds.iter().all(|(feed, _)| !feed.is_active) {
                 return Ok(());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(if self.access { access_log::POLL_INTERVAL } else { POLL_INTERVAL })
+                .await;
         }
     }
 }
@@ -211,7 +251,7 @@ struct Printer<'a> {
 impl Printer<'_> {
     fn prefix(&self, job: &Job, line: &LogLine) -> String {
         let name = if self.shows_application { label(job) } else { short_name(job).to_owned() };
-        format!("{name}/{}", task_of(line))
+        if self.args.access { name } else { format!("{name}/{}", task_of(line)) }
     }
 
     fn print(&mut self, mut lines: Vec<(&Job, LogLine)>) {
@@ -224,7 +264,8 @@ impl Printer<'_> {
         let mut out = String::new();
         for (job, line) in &lines {
             if self.is_json {
-                let mut object = line_json(line);
+                let mut object =
+                    if self.args.access { access_log::line_json(line) } else { line_json(line) };
                 object["application"] = job.application_name().into();
                 object["service"] = short_name(job).into();
                 let _ = writeln!(out, "{object}");

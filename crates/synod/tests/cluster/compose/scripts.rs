@@ -440,6 +440,12 @@ fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
 }
 
 #[test]
+fn balancer_logs_requests_and_refuses_when_it_cannot_serve() {
+    require_program("curl", "apt-get install curl");
+    run("incidents.balancer", &[], &[]);
+}
+
+#[test]
 fn site_that_fails_without_visitors_reaches_the_chat() {
     require_program("openssl", "apt-get install openssl");
     run("incidents.probes", &[], &[]);

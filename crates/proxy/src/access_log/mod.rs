@@ -1,0 +1,119 @@
+//! The access log: a line for each request that matches a route, kept in memory until a node has it.
+//!
+//! **Invariants**
+//! - A request never waits for I/O. A line that finds no room is dropped, and the log says so.
+//! - A line leaves its buffer only after a node has accepted it.
+//!
+//! A record is `TIME REVISION TEXT`, with the Unix time in µs and the revision of the request's route.
+
+mod entry;
+
+pub(crate) use entry::AccessEntry;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{SystemTime, UNIX_EPOCH};
+use synod_metrics::Counter;
+
+/// The sizes at which one service's buffer, and all buffers together, take no more lines.
+const SERVICE_BYTES_MAX: usize = 2 << 20;
+const TOTAL_BYTES_MAX: usize = 32 << 20;
+/// The size at which a buffer is sent before its turn.
+const URGENT_BYTES: usize = 256 << 10;
+
+#[derive(Default)]
+struct Buffer {
+    records: Vec<u8>,
+    /// The dropped lines that no record mentions yet.
+    dropped: u64,
+}
+
+#[derive(Default)]
+struct Buffers {
+    services: BTreeMap<String, Buffer>,
+    bytes: usize,
+}
+
+/// The lines that a balancer has yet to send.
+#[derive(Default)]
+pub struct AccessLog {
+    buffers: Mutex<Buffers>,
+    pub(crate) dropped: Counter,
+}
+
+fn now_us() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
+}
+
+impl AccessLog {
+    fn lock(&self) -> MutexGuard<'_, Buffers> {
+        self.buffers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds one record, which is given in parts.
+    fn append(&self, service: &str, parts: &[&[u8]]) {
+        let Buffers { services, bytes } = &mut *self.lock();
+        let buffer = match services.get_mut(service) {
+            Some(buffer) => buffer,
+            None => services.entry(service.to_owned()).or_default(),
+        };
+        if buffer.records.len() >= SERVICE_BYTES_MAX || *bytes >= TOTAL_BYTES_MAX {
+            buffer.dropped += 1;
+            return self.dropped.inc();
+        }
+        for part in parts {
+            buffer.records.extend_from_slice(part);
+            *bytes += part.len();
+        }
+    }
+
+    /// Returns the services that have anything to send, or only those whose buffer is filling up.
+    pub fn services(&self, only_urgent: bool) -> Vec<String> {
+        let (buffers, least) = (self.lock(), if only_urgent { URGENT_BYTES } else { 0 });
+        let due = buffers.services.iter().filter(|(_, buffer)| buffer.records.len() >= least);
+        due.map(|(service, _)| service.clone()).collect()
+    }
+
+    /// Returns a copy of a service's records.
+    pub fn records(&self, service: &str) -> Vec<u8> {
+        self.lock().services.get(service).map(|one| one.records.clone()).unwrap_or_default()
+    }
+
+    /// Forgets the first `length` bytes of a service's records, which a node has accepted.
+    pub fn acknowledge(&self, service: &str, length: usize) {
+        let Buffers { services, bytes } = &mut *self.lock();
+        let Some(Buffer { records, dropped }) = services.remove(service) else { return };
+        let mut rest = records.get(length..).unwrap_or_default().to_vec();
+        if dropped > 0 {
+            let notice = format!("dropped={dropped} reason=a balancer's buffer was full");
+            rest.extend(format!("{} {} {notice}\n", now_us(), i64::MAX).bytes());
+        }
+        *bytes = *bytes - records.len() + rest.len();
+        if !rest.is_empty() {
+            services.insert(service.to_owned(), Buffer { records: rest, dropped: 0 });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_buffer_drops_only_its_own_lines_and_says_how_many() {
+        let log = AccessLog::default();
+        log.append("busy", &[&vec![b'\n'; SERVICE_BYTES_MAX]]);
+        for service in ["busy", "quiet", "busy", "quiet"] {
+            log.append(service, &[b"a\n"]);
+        }
+        assert_eq!(log.services(true), ["busy"]);
+        log.acknowledge("quiet", 2);
+        assert_eq!(log.records("quiet"), b"a\n");
+        log.acknowledge("busy", SERVICE_BYTES_MAX);
+        assert!(String::from_utf8(log.records("busy")).unwrap().contains(" dropped=2 "));
+        for service in log.services(false) {
+            log.acknowledge(&service, log.records(&service).len());
+        }
+        assert!(log.services(false).is_empty());
+        assert_eq!((log.lock().bytes, log.dropped.get()), (0, 2));
+    }
+}

@@ -1,0 +1,38 @@
+//! The lines of the access log.
+
+use crate::backends::{Web, get, proxy, set_routes, wire};
+use serde_json::json;
+use synod_proxy::Settings;
+
+#[tokio::test]
+async fn line_has_no_secret_and_a_visitor_forges_no_field() {
+    let web = Web::start_ok("a").await;
+    let (proxy, catalog) = proxy(Settings::default(), vec![web.instance("web")]).await;
+    set_routes(&catalog, &[("shop", "web", json!({}))]);
+    let request = "GET /cart;sid=secret?token=secret HTTP/1.1\r\nHost: shop\r\nCookie: a=secret\r\n\
+                   X-Request-Id: r1\r\nUser-Agent: é\tb status=500\r\nConnection: close\r\n\r\n";
+    wire(proxy.address(), request).await;
+    let line = String::from_utf8(catalog.access_log.records("web")).unwrap();
+    let start =
+        " 0 client=127.0.0.1 method=GET host=shop path=/cart status=200 instance=a bytes=1 ms=";
+    assert!(line.contains(start) && !line.contains("secret"), "{line}");
+    assert!(line.ends_with(" id=r1 agent=%C3%A9%09b status%3D500\n"), "{line}");
+}
+
+#[tokio::test]
+async fn balancers_own_answers_are_logged_unless_the_log_is_off() {
+    let web = Web::start_ok("a").await;
+    let (proxy, catalog) = proxy(Settings::default(), vec![web.instance("web")]).await;
+    let (closed, quiet) = (json!({"allow": ["192.0.2.1"]}), json!({"no_access_log": true}));
+    set_routes(&catalog, &[("a", "web", closed), ("b", "gone", json!({})), ("c", "web", quiet)]);
+    for host in ["a", "b", "c", "unrouted"] {
+        get(proxy.address(), host, "/").await;
+    }
+    assert_eq!(catalog.access_log.services(false), ["gone", "web"]);
+    for (service, outcome) in
+        [("web", " status=403 instance=- "), ("gone", " status=503 instance=- ")]
+    {
+        let log = String::from_utf8(catalog.access_log.records(service)).unwrap();
+        assert!(log.lines().count() == 1 && log.contains(outcome), "{log}");
+    }
+}
