@@ -20,6 +20,18 @@ const RATE: u64 = 6_400;
 /// Download size for the TCP throughput test, in MiB.
 const FILE_MIB: usize = 512;
 
+/// Names a build of the proxy crate's example `balancer`, which is measured in place of the whole binary.
+/// It builds much faster. Its results are printed, and not published.
+const EXAMPLE_ENV: &str = "SYNOD_BALANCER_EXAMPLE";
+/// The row with the access log off, as it is in the other proxies, and the row with it on.
+const PLAIN: &str = "Synod";
+const LOGGED: &str = "Synod with its access log";
+
+/// Returns the URL to request. Its path selects Synod's route with the log on or off.
+fn url_of(name: &str, port: u16) -> String {
+    format!("http://127.0.0.1:{port}/{}", if name == LOGGED { "on" } else { "off" })
+}
+
 /// The proxies under test.
 struct Sides<'a> {
     tools: &'a Balancers,
@@ -71,8 +83,41 @@ pub(super) fn write(path: &Path, text: impl AsRef<[u8]>) -> Result<String, Strin
     Ok(path.display().to_string())
 }
 
+/// Starts a balancer for HTTP and one for TCP, and returns the first one's process ID.
+fn start_synod(
+    synod: &Path,
+    is_example: bool,
+    addresses: &[String; 3],
+    run: &mut impl FnMut(&str, &Path, &[&str], &str) -> Result<u32, String>,
+) -> Result<u32, String> {
+    let [backend, http, tcp] = addresses.each_ref().map(String::as_str);
+    if is_example {
+        run("0", synod, &[tcp, backend, "tcp"], "tcp.log")?;
+        return run("0", synod, &[http, backend, "http"], "http.log");
+    }
+    let mut start = |core: &str, line: String, log: &str| {
+        let line = format!("{line} --endpoints 127.0.0.1:{}", PORTS[0]);
+        run(core, synod, &Vec::from_iter(line.split(' ')), log)
+    };
+    let register = "service register web --instance a --mode active/active";
+    start("1", format!("{register} --address {backend}"), "agent.log")?;
+    for log in ["on", "off"] {
+        start("1", format!("route set 127.0.0.1/{log} web --access-log {log}"), "route.log")?;
+    }
+    // Let the routes be stored first.
+    std::thread::sleep(Duration::from_secs(2));
+    let proxy = "proxy --pages 127.0.0.1:0 --dns 127.0.0.1:0";
+    start("0", format!("{proxy} --service web --tcp --listen {tcp}"), "tcp.log")?;
+    start("0", format!("{proxy} --listen 127.0.0.1:0 --public-listen {http}"), "http.log")
+}
+
 impl<'a> Sides<'a> {
-    fn start(tools: &'a Balancers, synod: &Path, dir: &Path) -> Result<Sides<'a>, String> {
+    fn start(
+        tools: &'a Balancers,
+        synod: &Path,
+        is_example: bool,
+        dir: &Path,
+    ) -> Result<Sides<'a>, String> {
         let mut running = ChildGuard(Vec::new());
         let mut run = |core: &str, program: &Path, args: &[&str], name: &str| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
@@ -119,19 +164,10 @@ impl<'a> Sides<'a> {
         let pid = run("0", &tools.nginx, &["-c", &config], "nginx.log")?;
         proxies.insert("nginx 1.22", (http, None, pid));
 
-        let node = format!("127.0.0.1:{}", PORTS[0]);
-        let address = format!("127.0.0.1:{backend_port}");
-        let register = ["service", "register", "web", "--instance", "a", "--mode", "active/active"];
-        let register = [&register[..], &["--address", &address, "--endpoints", &node]].concat();
-        run("1", synod, &register, "agent.log")?;
         let (http, bytes) = (free_port()?, free_port()?);
-        let proxy = |listen: u16| format!("127.0.0.1:{listen}");
-        let common = ["proxy", "--service", "web", "--endpoints", &node];
-        let common = [&common[..], &["--pages", "127.0.0.1:0", "--dns", "127.0.0.1:0"]].concat();
-        let pid =
-            run("0", synod, &[&common[..], &["--listen", &proxy(http)]].concat(), "http.log")?;
-        run("0", synod, &[&common[..], &["--tcp", "--listen", &proxy(bytes)]].concat(), "tcp.log")?;
-        proxies.insert("Synod", (http, Some(bytes), pid));
+        let addresses = [backend_port, http, bytes].map(|port| format!("127.0.0.1:{port}"));
+        let pid = start_synod(synod, is_example, &addresses, &mut run)?;
+        proxies.extend([(PLAIN, (http, Some(bytes), pid)), (LOGGED, (http, None, pid))]);
         for (port, bytes, _) in proxies.values() {
             wait_for_port(*port)?;
             bytes.map_or(Ok(()), wait_for_port)?;
@@ -157,7 +193,7 @@ impl<'a> Sides<'a> {
     /// Measures requests per second, and per CPU second of the proxy.
     fn request_rate(&self, name: &str) -> Result<(f64, f64), String> {
         let (port, _, pid) = self.proxies[name];
-        let (url, before) = (format!("http://127.0.0.1:{port}/"), cpu_of(pid));
+        let (url, before) = (url_of(name, port), cpu_of(pid));
         let clients = format!("-c{CLIENTS}");
         let text = self.tool(&self.tools.wrk, &["-t1", &clients, "-d", SECONDS, &url])?;
         if text.contains("Non-2xx") {
@@ -177,8 +213,7 @@ impl<'a> Sides<'a> {
         let (port, ..) = self.proxies[name];
         let _ = std::fs::remove_file(log);
         let (clients, rate) = (CLIENTS.to_string(), (RATE / CLIENTS).to_string());
-        let (url, log_file) =
-            (format!("http://127.0.0.1:{port}/"), format!("--log-file={}", log.display()));
+        let (url, log_file) = (url_of(name, port), format!("--log-file={}", log.display()));
         let args = ["--h1", "-t1", "-c", &clients, "--rps", &rate, "-D", SECONDS, &log_file, &url];
         self.tool(&self.tools.h2load, &args)?;
         let text = std::fs::read_to_string(log).map_err(|e| e.to_string())?;
@@ -205,10 +240,14 @@ fn median(mut all: Vec<f64>) -> f64 {
 
 /// `cargo xtask compare proxies`.
 pub fn proxies(root: &Path) -> Result<(), String> {
-    let (synod, tools) = (build(root)?, peers::balancers(root)?);
-    let _node = Side::Synod(synod.clone(), "raft").start(root, 1)?;
+    let example = std::env::var_os(EXAMPLE_ENV);
+    let is_example = example.is_some();
+    let synod = example.map_or_else(|| build(root), |path| Ok(path.into()))?;
+    let tools = peers::balancers(root)?;
+    let _node =
+        (!is_example).then(|| Side::Synod(synod.clone(), "raft").start(root, 1)).transpose()?;
     let dir = fresh_dir(root, "proxies")?;
-    let sides = Sides::start(&tools, &synod, &dir)?;
+    let sides = Sides::start(&tools, &synod, is_example, &dir)?;
     let names: Vec<&'static str> = sides.proxies.keys().copied().collect();
     let mut seen: BTreeMap<&str, [Vec<f64>; 4]> = BTreeMap::new();
     for round in 0..ROUNDS {
@@ -237,6 +276,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
          and the backend (nginx) share the other core.\n\
          - There are {CLIENTS} clients on keep-alive connections. The table shows the medians of {ROUNDS} \
          interleaved runs per proxy, each {SECONDS} s long.\n\
+         - Synod serves a route on its public listener. Only one row has an access log. There, each line is \
+         built and offered to the buffer, but none is sent to a node or stored.\n\
          - The p99 latency is measured at a fixed rate of {RATE} requests per second.\n\
          - Throughput (MiB/s) is measured in TCP mode, without HTTP parsing, on a single response of \
          {FILE_MIB} MiB.\n\n\
@@ -248,7 +289,7 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         let bytes = if bytes.is_nan() { "–".to_owned() } else { format!("{bytes:.0}") };
         let _ = writeln!(text, "| {name} | {rate:.0} | {per_cpu:.0} | {late:.2} | {bytes} |");
     }
-    let (own, peer) = (medians["Synod"], medians["HAProxy 2.6"]);
+    let (own, peer) = (medians[PLAIN], medians["HAProxy 2.6"]);
     let _ = writeln!(
         text,
         "\nThe ratio of Synod to HAProxy is {:.2} for requests per CPU second, {:.2} for p99 \
@@ -257,5 +298,9 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         own[2] / peer[2],
         own[3] / peer[3]
     );
+    if is_example {
+        println!("{text}");
+        return Ok(());
+    }
     publish(root, "proxies", &text)
 }
