@@ -82,14 +82,13 @@ impl RouteTarget {
         self.options.validate(route)
     }
 
-    /// Returns the path that the probes of `route` request, if it has any. That of a TCP route only
-    /// checks for a listener and an instance.
+    /// Returns the path that the probes of `route` request, if it has any. That of a TLS or TCP route
+    /// sends no request.
     pub fn probe_path<'a>(&'a self, route: &'a str) -> Option<&'a str> {
-        let (host, path) = route.find('/').map_or((route, "/"), |slash| route.split_at(slash));
+        let path = route.find('/').map_or("/", |slash| &route[slash..]);
         let path = self.probe.as_deref().unwrap_or(path);
-        let is_tls = matches!(RouteKind::of(route), RouteKind::Tls(_));
         let is_open = self.options.maintenance_s.is_none();
-        (is_open && host != ANY_HOST && !is_tls && path.starts_with('/')).then_some(path)
+        (is_open && path.starts_with('/')).then_some(path)
     }
 }
 
