@@ -490,6 +490,18 @@ groups:
         annotations:
           summary: 'Clients are affected by a fault that most likely began at service {{ $labels.service }}'
           description: 'synod explain service {{ $labels.service }} shows the impact and the evidence.'
+  - name: synod-dns
+    interval: 1m
+    rules:
+      - alert: SynodDnsUpdatesFail
+        expr: synod_dns_failing_zones > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The public DNS records do not follow the machines'
+          description: >-
+            A machine that fails would keep getting visitors, and wildcard certificates may not be
+            renewed. synod dns status shows the error.
   - name: synod-certificates
     interval: 1m
     rules:

@@ -364,6 +364,19 @@ tests:
           - {labels: '{alertname="SynodRulesMissed"}', value: 1}
           - {labels: '{alertname="SynodAlertsNotSent"}', value: 1}
 
+  - name: dns
+    interval: 1m
+    input_series:
+      - series: 'synod_dns_failing_zones{job="synod-etcd",node="a"}'
+        values: '1x10'
+      - series: 'synod_dns_failing_zones{job="synod-etcd",node="b"}'
+        values: '0x4 1 0x4'
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="SynodDnsUpdatesFail"}', value: 1}
+
   - name: certificates
     interval: 1m
     input_series:

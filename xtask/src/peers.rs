@@ -88,6 +88,19 @@ const DOCKER: [(&str, &str); 7] = [
 /// The SSH server of the machines that `synod init` sets up, its library, and sudo.
 const SSH: [(&str, &str); 3] =
     [("openssh-server", "1%3a9.2"), ("libwrap0", "7.6."), ("sudo", "1.9.")];
+/// The name server Knot and the resolver Unbound, with their libraries.
+const DNS: [(&str, &str); 10] = [
+    ("knot", "3.2."),
+    ("libdnssec9", "3.2."),
+    ("libknot13", "3.2."),
+    ("libzscanner4", "3.2."),
+    ("liblmdb0", "0.9."),
+    ("liburcu8", "0.13."),
+    ("libxdp1", "1.3."),
+    ("unbound", "1.17."),
+    ("libevent-2.1-7", "2.1."),
+    ("libprotobuf-c1", "1.4."),
+];
 /// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
 const CONTAINERS: [(&str, &str); 6] = [
     ("runc", "1.1."),
@@ -302,6 +315,7 @@ pub fn docker(root: &Path) -> Result<(), String> {
         .iter()
         .chain(&CONTAINERS)
         .chain(&SSH)
+        .chain(&DNS)
         .try_for_each(|(name, version)| debian(&dir, name, version))?;
     // Without micromamba or Go, the tests that need these are skipped.
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();

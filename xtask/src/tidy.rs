@@ -91,6 +91,8 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-notify", 1, &[]),
     ("synod-notify-service", 4, &["synod-jobs", "synod-monitor"]),
     ("synod-proxy-balance", 1, &[]),
+    ("synod-public-dns", 1, &[]),
+    ("synod-public-dns-service", 4, &["synod-client", "synod-s3-client"]),
     ("synod-call-parser", 1, &[]),
     ("synod-proxy", 4, &["synod-api-records", "synod-client"]),
     ("synod-kv-twophase", 1, &["synod-kv-state"]),
@@ -147,6 +149,7 @@ pub const PURE: &[&str] = &[
     "diagnose-ranker",
     "notify",
     "proxy-balance",
+    "public-dns",
     "call-parser",
     "mapreduce",
 ];

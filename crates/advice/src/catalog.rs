@@ -37,6 +37,10 @@ commands! {
     deploy(file) = "deploy {file}";
     deploy_profile(service) = "deploy --profile PROFILE --service {service}";
     deploy_service(service) = "deploy --service {service}";
+    dns_address(name) = "dns address {name} 192.0.2.1";
+    dns_set(name) = "dns set {name} --provider cloudflare";
+    dns_status() = "dns status";
+    dns_take_over(name) = "dns take-over {name}";
     errors(service, id) = "errors {service} --id {id}";
     errors_ignore(service, id) = "errors {service} --ignore {id}";
     explain_job(job) = "explain job {job}";

@@ -13,6 +13,7 @@ use synod_kv_coordination::{
     keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
+use synod_public_dns::keys as dns;
 use synod_s3::backup::{BlobRestorer, node_prefixes, placement_prefixes, without_url};
 
 /// The number of blob records per transaction.
@@ -79,9 +80,9 @@ fn restore_objects(
 /// Cuts a restored cluster's ties to the original, which may still be running. The copy forgets the
 /// original's backups, so it gets an identity of its own and cannot prune them. It also ends the
 /// sessions of the original's workers and instances, and forgets the addresses of its storage nodes and
-/// of its WireGuard, so it sends them no command and no request.
+/// of its WireGuard, so it sends them no command and no request. It owns none of the original's DNS records.
 pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
-    for prefix in [ROOT, JOBS_CONFINED, ACME_PAUSED] {
+    for prefix in [ROOT, JOBS_CONFINED, ACME_PAUSED, dns::STATE, dns::BALANCER_ROOT] {
         editor.delete_prefix(prefix.as_bytes())?;
     }
     editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
@@ -128,9 +129,10 @@ fn clear_addresses(record: &mut Value) {
 
 /// Marks a cluster as a rehearsal. Members, workers and balancers may read different keys, so each kind
 /// has its own. It also forgets the instances that have registered themselves, which balancers would call,
-/// and the machines that have the output of earlier runs.
+/// the machines that have the output of earlier runs, and the DNS zones.
 fn mark_rehearsal(editor: &mut StateEditor<'_>, backup: &str) -> Result<(), StartError> {
     editor.delete_prefix(SERVICES.as_bytes())?;
+    editor.delete_prefix(dns::ZONES.as_bytes())?;
     let tasks = editor.pairs(prefix_range(format!("{JOBS}task/").as_bytes()))?.into_iter();
     let cleared = tasks.filter_map(|task| {
         let mut record = serde_json::from_slice(&task.value).ok()?;

@@ -154,9 +154,12 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
          443, as those of `synod init` do. `synod deploy` of your Compose file, or `synod route set \
          HOST SERVICE --certificate auto`, then retries at once";
+    let wildcard =
+        "a wildcard is validated through its zone's DNS provider: see `synod dns status`";
     reports
         .into_iter()
         .map(|summary| {
+            let check = if summary.contains(" *.") { wildcard } else { check };
             let remedy = if throttled.contains(summary) { wait } else { check };
             Warning { summary: summary.clone(), remedy: remedy.into() }
         })

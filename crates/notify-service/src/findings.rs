@@ -39,8 +39,8 @@ const VOLUME_FULL_PERCENT: u64 = 85;
 const ORDER_FAILURES_MIN: u32 = 3;
 const CERTIFICATE_LEFT_S: i64 = 7 * 86_400;
 /// The name prefixes of the built-in alerts that no incident stands for, or that come before one.
-const FORWARDED_ALERTS: [&str; 4] =
-    ["SynodBackup", "SynodCertificate", "SynodDiskNearlyFull", "SynodDiskFillsUp"];
+const FORWARDED_ALERTS: [&str; 5] =
+    ["SynodBackup", "SynodCertificate", "SynodDiskNearlyFull", "SynodDiskFillsUp", "SynodDns"];
 
 /// The state of the cluster at one time.
 #[derive(Clone, Default)]

@@ -34,6 +34,7 @@ mod message;
 mod metrics;
 mod passthrough;
 mod path_series;
+mod presence;
 mod probe;
 mod proxy_protocol;
 mod request_series;
@@ -54,6 +55,7 @@ pub use forwarding::TrustedProxies;
 pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use passthrough::serve_ports;
+pub use presence::announce_presence;
 pub use probe::Prober;
 pub use route_table::{
     NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,

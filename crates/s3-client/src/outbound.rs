@@ -158,7 +158,7 @@ impl HttpClient {
     }
 
     /// Creates a client that keeps at most `pool_size` idle connections to each host.
-    pub(crate) fn new(
+    pub fn new(
         network: &Network,
         trust: Trust<'_>,
         pool_size: usize,

@@ -20,6 +20,7 @@ mod object_store;
 mod proxy;
 mod proxy_load;
 mod proxy_ports;
+mod public_dns;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;
@@ -60,7 +61,7 @@ pub fn is_removal(error: &str) -> bool {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 16] = [
+pub const METRICS: [&[Family]; 17] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -75,6 +76,7 @@ pub const METRICS: [&[Family]; 16] = [
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,
+    synod_public_dns_service::METRICS,
     synod_notify_service::METRICS,
     synod_notify_service::INCIDENT_METRICS,
 ];

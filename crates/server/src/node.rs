@@ -172,6 +172,7 @@ async fn serve(settings: &Settings) -> CliResult {
     let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
+    crate::public_dns::start(settings, &keyspace, serving.in_process());
     crate::backup::start_schedule(settings, &keyspace, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs_agent::AgentStop::Shutdown);
     let member_exit = loop {
@@ -299,6 +300,7 @@ async fn start_apis(
     let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
     router.register_metrics(synod_backup_service::operations::write_metrics);
+    router.register_metrics(synod_public_dns_service::write_metrics);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
@@ -347,11 +349,10 @@ async fn start_apis(
     let limits = connection_limits(settings);
     let consul = consul::start(settings, etcd, &mut router, !consul_listeners.is_empty());
     let page_options = (settings.cors.value().clone(), settings.open_metrics);
-    let listen_args = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(
-        listen_args.0,
-        listen_args.1,
-        listen_args.2,
+        handle.clone(),
+        etcd.clone(),
+        listening.to_vec(),
         page_options,
         limits,
     ));

@@ -20,6 +20,7 @@ use synod_proxy::{
     Timeouts, TrustedProxies, maintain_certificates,
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
+use synod_public_dns::Presence;
 use synod_supervisor::access::{MembersArgs, access, connect};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
@@ -241,6 +242,7 @@ fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
 struct ClusterWork<'a> {
     catalog: &'a Arc<Catalog>,
     acme: Option<AcmeSettings>,
+    presence: Option<Presence>,
     /// The address that `--listen` resolved to.
     address: SocketAddr,
     balancer: Balancer<'a>,
@@ -266,6 +268,7 @@ impl ClusterWork<'_> {
                 () = proxy_load::report_load(&client, catalog, self.balancer) => return Ok(()),
                 () = reporter.report_requests(catalog.clone(), address) => return Ok(()),
                 () = run_acme(self.acme.as_ref(), catalog, &client) => return Ok(()),
+                () = synod_proxy::announce_presence(catalog, &client, self.presence.as_ref()) => return Ok(()),
                 current = maintain => current?,
             };
             tracing::info!("the cluster has a new member; reconnecting");
@@ -315,7 +318,9 @@ async fn serve(mut args: ProxyArgs) -> CliResult {
     sd_notify::ready();
     let ports = own_ports(identity.as_ref(), [&public, &https]);
     let balancer = Balancer { name: &args.listen, exposed, probes: &probes, ports: &ports };
-    let work = ClusterWork { catalog: &catalog, acme, address: proxy.address(), balancer };
+    let presence = public.as_ref().map(|public| presence(identity.as_ref(), public));
+    let work =
+        ClusterWork { catalog: &catalog, acme, presence, address: proxy.address(), balancer };
     let result = tokio::select! {
         () = run_probes(prober, &probes) => Ok(()),
         result = work.run(args.members.endpoints, identity) => result,
@@ -382,6 +387,12 @@ async fn serve_ports(public: Option<&Proxy>, catalog: &Arc<Catalog>) {
 
 fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+fn presence(identity: Option<&Identity>, public: &Proxy) -> Presence {
+    let bound = Some(public.address().ip()).filter(|ip| !ip.is_unspecified());
+    let machine = identity.map_or_else(host_name, |own| own.name.clone());
+    Presence { machine, address: bound.or_else(|| identity?.host.parse().ok()) }
 }
 
 fn own_ports(identity: Option<&Identity>, listeners: [&Option<Proxy>; 2]) -> PortReport {

@@ -204,7 +204,7 @@ impl RemoteInit<'_> {
         }
         if self.restore.is_some() {
             line!(
-                "The services are healthy. Point your DNS records at these machines, and keep the recovery file."
+                "The services are healthy. Point your DNS records at these machines (if Synod keeps them, `synod dns status` says how), and keep the recovery file."
             );
             return Ok(());
         }

@@ -54,7 +54,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Get started", &["demo", "up", "init", "join", "login", "logout", "context", "status"]),
     (
         "Manage jobs and their resources",
-        &["job", "application", "volume", "network", "route", "service"],
+        &["job", "application", "volume", "network", "route", "dns", "service"],
     ),
     (
         "Find out what is wrong",

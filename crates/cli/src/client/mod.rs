@@ -11,6 +11,7 @@ mod console;
 mod credentials;
 mod dashboards;
 mod diagnosis;
+pub mod dns;
 mod elect;
 mod endpoint;
 mod etcd_locks;
@@ -107,6 +108,8 @@ pub enum ClientCommand {
     Service(service::ServiceArgs),
     /// Manage load balancer routes, which map hosts and paths to services
     Route(routes::RouteArgs),
+    /// Keep the public DNS records of the routed hosts pointing at healthy machines
+    Dns(dns::DnsArgs),
     /// Terminate a command whose lock holder has died
     #[command(hide = true)]
     Watchdog(WatchdogArgs),
@@ -190,6 +193,7 @@ impl ClientCommand {
                 ClientCommand::File(a) => a.run().await,
                 ClientCommand::Service(a) => a.run().await,
                 ClientCommand::Route(a) => a.run().await,
+                ClientCommand::Dns(a) => a.run().await,
                 ClientCommand::Watchdog(a) => a.run().await,
                 ClientCommand::Member(a) => a.run().await,
                 ClientCommand::User(a) => a.run().await,

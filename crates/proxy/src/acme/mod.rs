@@ -15,6 +15,7 @@
 
 mod advice;
 mod agreement;
+mod dns_challenge;
 mod protocol;
 mod renewal;
 mod schedule;

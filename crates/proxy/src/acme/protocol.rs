@@ -1,5 +1,7 @@
-//! Obtains a certificate for one name by an HTTP challenge. `instant-acme` speaks the protocol.
+//! Obtains a certificate for one name by an HTTP challenge, or for a wildcard by a DNS challenge.
+//! `instant-acme` speaks the protocol.
 
+use super::dns_challenge;
 use super::schedule::RenewalAdvice;
 use bytes::Bytes;
 use http::header::RETRY_AFTER;
@@ -267,10 +269,15 @@ pub(super) async fn obtain(
         if matches!(authorization.status, AuthorizationStatus::Valid) {
             continue;
         }
-        let challenge = authorization.challenge(ChallengeType::Http01);
-        let mut challenge = challenge.ok_or_else(|| other("the CA offers no HTTP challenge"))?;
-        let answer = challenge.key_authorization();
-        serve(&challenge.token, answer.as_str()).await.map_err(other)?;
+        let by_dns = dns_challenge::is_needed(host);
+        let (kind, name) =
+            if by_dns { (ChallengeType::Dns01, "DNS") } else { (ChallengeType::Http01, "HTTP") };
+        let challenge = authorization.challenge(kind);
+        let mut challenge =
+            challenge.ok_or_else(|| other(format!("the CA offers no {name} challenge")))?;
+        let proof = challenge.key_authorization();
+        let answer = if by_dns { proof.dns_value() } else { proof.as_str().to_owned() };
+        serve(&challenge.token, &answer).await.map_err(other)?;
         // A balancer that has since died may already have requested validation.
         if matches!(challenge.status, ChallengeStatus::Pending) {
             challenge.set_ready().await?;

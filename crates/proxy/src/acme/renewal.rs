@@ -2,6 +2,7 @@
 
 use super::advice::poll_forever;
 use super::agreement::{announce_forever, compare_forever};
+use super::dns_challenge;
 use super::protocol::{Http, as_throttle, describe, generate_account_key, obtain, open_account};
 use super::schedule::Authority;
 use super::{Certificates, Loaded, certificate_file};
@@ -339,6 +340,9 @@ async fn order(
     let key = account_key(session).await?;
     let account = open_account(http.clone(), directory, key, email.as_deref()).await?;
     let serve = async |token: &str, answer: &str| -> Result<(), String> {
+        if dns_challenge::is_needed(host) {
+            return dns_challenge::publish(client, session.id(), host, answer).await;
+        }
         let key = format!("{CHALLENGES}{token}");
         client.put(&key, answer.to_owned(), session.id()).await.map_err(|e| e.to_string())?;
         sleep(PROPAGATION_DELAY).await;

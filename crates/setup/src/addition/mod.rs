@@ -87,7 +87,11 @@ impl Addition<'_> {
         mode.print(&outcome);
         let instead =
             old.map(|old| format!(", in place of that of {}", old.name)).unwrap_or_default();
-        note(&format!("your DNS records need the public address of {}{instead}", outcome.name));
+        note(&format!(
+            "your DNS records need the public address of {}{instead}. If Synod keeps them, check {}",
+            outcome.name,
+            synod_advice::dns_status()
+        ));
         Ok(())
     }
 

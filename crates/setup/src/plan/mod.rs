@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use synod_join::identity::ADD_AGAIN;
+pub use synod_public_dns::is_public;
 
 /// The state of the installed binary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -289,15 +290,4 @@ pub fn qualified_name(host_name: &str, all: &[String]) -> Option<String> {
     };
     let count = (1..=host_name.split('.').count()).find(is_unique)?;
     (count > 1).then(|| start(host_name, count))
-}
-
-/// Returns whether an address is one that the Internet routes.
-pub fn is_public(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(ip) => {
-            let is_shared = matches!(ip.octets(), [100, 64..=127, ..] | [198, 18..=19, ..]);
-            !(ip.is_private() || ip.is_link_local() || is_shared)
-        }
-        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_unicast_link_local()),
-    }
 }

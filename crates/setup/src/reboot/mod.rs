@@ -13,7 +13,7 @@ use plan::{Machine, Plan, Strength};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use synod_cli::client::ConnectArgs;
+use synod_cli::client::{ConnectArgs, dns};
 use synod_client::Wait;
 use synod_jobs::{JobClient, JobSnapshot};
 use synod_supervisor::access::access;
@@ -38,6 +38,9 @@ pub struct RebootArgs {
     /// Time that a machine and its instances have to return
     #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Duration,
+    /// Do not take a machine out of the zones of `synod dns` first, as when their provider is down
+    #[arg(long)]
+    skip_dns: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -84,7 +87,7 @@ impl Cluster<'_> {
     }
 
     /// Reboots a machine, and returns when the cluster is as strong as it was before.
-    fn reboot(&self, destination: &str, timeout: Duration) -> Result {
+    fn reboot(&self, destination: &str, timeout: Duration, skip_dns: bool) -> Result {
         let (host, before) = inspect(destination)?;
         let name = &before.name;
         before.check()?;
@@ -92,6 +95,12 @@ impl Cluster<'_> {
             let copies = replicas::await_copies(&self.link.client, Some(name));
             self.link.runtime.block_on(copies).map_err(Error::Cluster)?;
         }
+        let withdrawal = match skip_dns {
+            true => Ok(None),
+            false => self.link.runtime.block_on(dns::withdraw(&self.link.client, name)),
+        };
+        let withdrawal = withdrawal
+            .map_err(|e| Error::Cluster(format!("{e}. To go on anyway, add --skip-dns")))?;
         let strength = self.wait(timeout, Strength::of)?;
         if !self.link.has_lock() {
             return Err(Error::Cluster("the cluster's lock was lost".into()));
@@ -108,6 +117,10 @@ impl Cluster<'_> {
         let (_, after) = inspect(destination)?;
         if after.boot == before.boot {
             return Err(host.error("its worker has restarted, but the machine has not".into()));
+        }
+        if let Some(session) = withdrawal {
+            // If this fails, the session expires.
+            let _ = self.link.runtime.block_on(session.close());
         }
         after.check()
     }
@@ -159,7 +172,8 @@ impl RebootArgs {
         mode.confirm()?;
         for (index, name) in plan.reboot.iter().enumerate() {
             let unknown = || Error::Cluster(format!("this context knows {name} by another name"));
-            let rebooted = cluster.reboot(hosts.get(name).ok_or_else(unknown)?, self.wait);
+            let rebooted =
+                cluster.reboot(hosts.get(name).ok_or_else(unknown)?, self.wait, self.skip_dns);
             rebooted.map_err(|e| plan.stopped(index, &e))?;
         }
         let jobs = JobClient::new(cluster.link.client.clone());

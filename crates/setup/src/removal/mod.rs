@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveRequest};
-use synod_cli::client::ConnectArgs;
+use synod_cli::client::{ConnectArgs, dns};
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
@@ -181,7 +181,15 @@ impl Removal {
             Step::MoveVolumes => self.move_volumes().await.map_err(Error::Cluster),
             Step::Drain => self.drain().await.map_err(Error::Cluster),
             Step::RemoveMember(id) => wait_for(async || Ok(self.remove_member(id).await)).await,
-            Step::Revoke => wait_for(async || Ok(revoke(connect, name).await)).await,
+            Step::Revoke => {
+                let client = access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;
+                // The session is left to expire, because the balancer takes a while to stop.
+                let _withdrawal = dns::withdraw(&client, name)
+                    .await
+                    .inspect_err(|e| note(&format!("warning: {e}")));
+                wait_for(async || Ok(dns::forget_address(&client, name).await)).await?;
+                wait_for(async || Ok(revoke(connect, name).await)).await
+            }
             Step::Forget => wait_for(async || Ok(forget(connect, name).await)).await,
         }
     }

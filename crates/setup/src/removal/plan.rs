@@ -180,7 +180,7 @@ pub fn warnings(facts: &Facts, is_replaced: bool) -> Vec<String> {
         (facts.heir.is_some() && !facts.volumes.is_empty()).then(|| {
             format!("the instances that use {} stop while their last changes are copied", facts.volumes.join(", "))
         }),
-        facts.host.as_ref().map(|_| format!("{} will serve no requests: take it out of your DNS records", facts.name)),
+        facts.host.as_ref().map(|_| format!("{} will serve no requests: take it out of your DNS records, unless Synod keeps them", facts.name)),
         facts.member.as_ref().filter(|_| facts.sole_copies == 0).map(|_| {
             "its disk keeps data, the cluster file and any keys of backups: erase it (\"Uninstall\" in docs/operate/init.md), or replace those (docs/operate/security.md)".into()
         }),

@@ -31,6 +31,13 @@ fn published_ports_become_routes_and_planned_restarts_fail_no_request() {
 }
 
 #[test]
+fn public_dns_follows_the_machines() {
+    require_program("chromium", "apt-get install chromium");
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/pebble", "deb/knot", "deb/unbound"];
+    run_on_machines("machines.public_dns", &needs);
+}
+
+#[test]
 fn reboots_under_traffic_lose_nothing() {
     run_on_machines("machines.reboot", &[]);
 }

@@ -34,6 +34,10 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
                 };
             }
             line!("{}: {url}", job.name);
+            let dns = crate::client::dns::obstacle(client, route);
+            if let Ok(Some(obstacle)) = tokio::time::timeout(connect.time_limit(), dns).await {
+                note(&obstacle);
+            }
         }
     }
     let is_new_web_server = |service: &&Service| {

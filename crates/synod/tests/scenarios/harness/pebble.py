@@ -19,7 +19,7 @@ def point(host: str, address: str) -> bool:
     return True
 
 
-def start_pebble(lifetime_s: int, address: str = "127.0.0.1") -> ssl.SSLContext:
+def start_pebble(lifetime_s: int, address: str = "127.0.0.1", name_server: str = "") -> ssl.SSLContext:
     """Starts the CA and its DNS server. Returns a context that trusts what it issues."""
     key = [
         "-newkey",
@@ -48,7 +48,7 @@ def start_pebble(lifetime_s: int, address: str = "127.0.0.1") -> ssl.SSLContext:
     start("dns", f"{program}-challtestsrv", *unused, f"-dns01={dns}", "-management=127.0.0.1:8055")
     # Every order needs a challenge.
     behaviour = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0"}
-    start("pebble", program, "-config=pebble.json", f"-dnsserver={dns}", env=os.environ | behaviour)
+    start("pebble", program, "-config=pebble.json", f"-dnsserver={name_server or dns}", env=os.environ | behaviour)
     fetch = [
         "curl",
         "--silent",

@@ -19,9 +19,9 @@ Environment=SYNOD_ACME_DIRECTORY=https://{}:14000/dir SYNOD_ACME_CACERT=/mnt/peb
 """
 
 
-def use_pebble(*machines: Booted, address: str = GATEWAY) -> ssl.SSLContext:
+def use_pebble(*machines: Booted, address: str = GATEWAY, name_server: str = "") -> ssl.SSLContext:
     """Makes pebble the machines' authority. Returns a context that trusts what it issues."""
-    context = start_pebble(3_600, address)
+    context = start_pebble(3_600, address, name_server)
     Path("share/pebble.pem").write_text(Path("pebble.pem").read_text())
     for machine in machines:
         machine.write("/etc/systemd/system/synod-proxy.service.d/acme.conf", ACME_SETTINGS.format(url_host(address)))

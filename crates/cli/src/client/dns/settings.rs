@@ -1,0 +1,129 @@
+//! `synod dns set`: stores a zone's settings and its token.
+
+use super::{parse_zone, status, write};
+use crate::CliResult;
+use crate::client::routes::certificates;
+use crate::client::{ConnectArgs, ask_hidden, secrets};
+use clap::{Args, ValueEnum};
+use serde_json::json;
+use std::io::IsTerminal;
+use std::net::{IpAddr, SocketAddr};
+use synod_client::{Change, Client, SessionOptions};
+use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_kv_coordination::ACME_PAUSED;
+use synod_public_dns::{Provider, Zone, keys};
+
+const CLOUDFLARE_URL: &str = "https://api.cloudflare.com/client/v4";
+const TOKEN_BYTES_MAX: usize = 1_024;
+
+#[derive(Clone, Copy, ValueEnum)]
+enum ProviderKind {
+    /// An API token that may edit the zone's DNS
+    Cloudflare,
+    /// Dynamic updates, as in Knot and BIND. The token is the secret of an hmac-sha256 key, in base64
+    Rfc2136,
+}
+
+#[derive(Args)]
+pub(super) struct SetArgs {
+    /// Zone name, such as example.com
+    #[arg(value_parser = parse_zone)]
+    zone: String,
+    /// The zone's provider
+    #[arg(long, value_enum)]
+    provider: ProviderKind,
+    /// For rfc2136, the primary name server as HOST or HOST:PORT. For cloudflare, another URL of its API
+    #[arg(long, value_name = "ADDRESS")]
+    server: Option<String>,
+    /// For rfc2136, the name of the TSIG key
+    #[arg(long, value_name = "NAME")]
+    key_name: Option<String>,
+    /// Time for which resolvers may cache the records [default: 10, or 60 for cloudflare]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(2..=3_600))]
+    ttl: Option<u32>,
+    /// Time that a change takes to reach all of the zone's name servers
+    #[arg(long, default_value_t = 20, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(0..=90))]
+    propagation: u32,
+}
+
+fn read_token() -> CliResult<String> {
+    let line = match std::io::stdin().is_terminal() {
+        true => ask_hidden("the provider's token")?,
+        false => synod_supervisor::input::read_line()
+            .map_err(|e| format!("cannot read the token: {e}"))?,
+    };
+    let token = line.trim();
+    if !(1..=TOKEN_BYTES_MAX).contains(&token.len()) || !token.bytes().all(|b| b.is_ascii_graphic())
+    {
+        return Err(
+            "expected the provider's token on standard input, alone on its first line".into()
+        );
+    }
+    Ok(token.into())
+}
+
+/// Repeats the failed orders of wildcards at once, since they may have lacked this provider.
+async fn retry_wildcards(client: &Client) -> CliResult {
+    for (key, value) in
+        client.list(&format!("{CERTIFICATES}*.")).await.map_err(|e| e.to_string())?
+    {
+        if serde_json::from_slice::<CertificateRecord>(&value).is_ok_and(|one| one.failures > 0) {
+            certificates::request(client, &String::from_utf8_lossy(&key[CERTIFICATES.len()..]))
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+impl SetArgs {
+    fn settings(&self) -> CliResult<Zone> {
+        let (provider, ttl_s) = match (self.provider, self.server.clone(), self.key_name.clone()) {
+            (ProviderKind::Rfc2136, Some(server), Some(key_name)) => {
+                let server = match server.parse::<IpAddr>() {
+                    Ok(address) => SocketAddr::new(address, 53).to_string(),
+                    Err(_) if server.contains(':') => server,
+                    Err(_) => format!("{server}:53"),
+                };
+                (Provider::Rfc2136 { server, key_name }, 10)
+            }
+            (ProviderKind::Rfc2136, ..) => {
+                return Err("--provider rfc2136 needs --server and --key-name".into());
+            }
+            (ProviderKind::Cloudflare, _, Some(_)) => {
+                return Err("--key-name is only for --provider rfc2136".into());
+            }
+            (ProviderKind::Cloudflare, url, None) => {
+                let url = url.unwrap_or_else(|| CLOUDFLARE_URL.into());
+                if !url.starts_with("https://") {
+                    return Err(
+                        "--server must begin with https://, because it gets the token".into()
+                    );
+                }
+                (Provider::Cloudflare { url }, 60)
+            }
+        };
+        Ok(Zone { provider, ttl_s: self.ttl.unwrap_or(ttl_s), propagation_s: self.propagation })
+    }
+
+    pub(super) async fn run(self, connect: &ConnectArgs, client: &Client) -> CliResult {
+        let (zone, settings) = (&self.zone, self.settings()?);
+        if connect.in_time(client.get(ACME_PAUSED)).await?.is_some() {
+            return Err("this cluster is a rehearsal, and never changes DNS".into());
+        }
+        secrets::require_sealed(connect).await?;
+        let token = read_token()?;
+        let session =
+            connect.in_time(client.open_session(SessionOptions::named("synod dns"))).await?;
+        connect.in_time(session.files().set_secret(&keys::token_file(zone), token)).await?;
+        let _ = connect.in_time(session.close()).await;
+        let put =
+            Change::Put(format!("{}{zone}", keys::ZONES), json!(settings).to_string().into(), 0);
+        let revision = connect.in_time(write(client, vec![put])).await?;
+        connect.in_time(retry_wildcards(client)).await?;
+        let reported = status::after(client, revision).await.and_then(|mut zones| {
+            zones.retain(|name, _| name == zone);
+            status::report(connect, &zones)
+        });
+        reported.map_err(|e| format!("{e}. The settings are stored, and the cluster keeps trying"))
+    }
+}

@@ -1,0 +1,114 @@
+//! Version 4 of Cloudflare's API, with a token.
+
+use crate::describe;
+use crate::provider::{CALL_TIMEOUT, RECORDS_MAX, too_large};
+use bytes::Bytes;
+use http::{Method, Request, header};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::net::IpAddr;
+use synod_public_dns::{Data, Record, Update};
+use synod_s3_client::outbound::{HttpClient, Network, Trust, read_body};
+
+const PAGE_SIZE: usize = 5_000;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+pub(crate) struct Cloudflare {
+    http: HttpClient,
+    token: String,
+    /// The start of each request's URL.
+    url: String,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    id: String,
+    name: String,
+    r#type: String,
+    #[serde(default)]
+    content: String,
+    ttl: u32,
+}
+
+fn decode(Listed { id, name, r#type, content, ttl }: Listed) -> Result<Option<Record>, String> {
+    let data = match r#type.as_str() {
+        "A" | "AAAA" => Data::Address(content.parse::<IpAddr>().map_err(describe)?),
+        "CNAME" => Data::Alias(content),
+        "TXT" => Data::Text(content.trim_matches('"').into()),
+        "NS" => Data::Delegation,
+        _ => return Ok(None),
+    };
+    Ok(Some(Record { name: name.to_ascii_lowercase(), data, ttl_s: ttl, id }))
+}
+
+fn encode(record: &Record) -> Result<Value, String> {
+    let (kind, content) = match &record.data {
+        Data::Address(IpAddr::V4(address)) => ("A", address.to_string()),
+        Data::Address(IpAddr::V6(address)) => ("AAAA", address.to_string()),
+        Data::Text(text) => ("TXT", format!("\"{text}\"")),
+        Data::Alias(_) | Data::Delegation => {
+            return Err("only addresses and texts are created".into());
+        }
+    };
+    Ok(json!({ "name": record.name, "type": kind, "content": content, "ttl": record.ttl_s }))
+}
+
+/// Creates a client, which reads the system's certificates from disk.
+fn http_client() -> Result<HttpClient, String> {
+    let network = Network::from_env(|name| std::env::var(name).ok(), CALL_TIMEOUT)?;
+    HttpClient::new(&network, Trust::default(), 1, "SSL_CERT_FILE")
+}
+
+impl Cloudflare {
+    pub async fn open(url: &str, zone: &str, token: &str) -> Result<Cloudflare, String> {
+        let http = tokio::task::spawn_blocking(http_client).await.map_err(describe)??;
+        let url = format!("{}/zones", url.trim_end_matches('/'));
+        let api = Cloudflare { http, token: token.into(), url };
+        let found = api.call(Method::GET, &format!("?name={zone}"), Bytes::new()).await?;
+        let id = found["result"][0]["id"].as_str();
+        let id = id.ok_or_else(|| format!("the token gives access to no zone {zone}"))?;
+        Ok(Cloudflare { url: format!("{}/{id}/dns_records", api.url), ..api })
+    }
+
+    async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, String> {
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.url))
+            .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
+            .header(header::CONTENT_TYPE, "application/json")
+            .header(header::USER_AGENT, "synod")
+            .body(body)
+            .map_err(describe)?;
+        let (head, body) = self.http.send(request).await?.into_parts();
+        let body = read_body(body, RESPONSE_BYTES_MAX).await?.ok_or("the response is too large")?;
+        let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+        if head.status.is_success() && body["success"].as_bool() == Some(true) {
+            return Ok(body);
+        }
+        let reason = body["errors"][0]["message"].as_str().unwrap_or("no reason given");
+        Err(format!("Cloudflare answers with status {}: {reason}", head.status.as_u16()))
+    }
+
+    pub async fn list(&self) -> Result<Vec<Record>, String> {
+        let mut records = Vec::new();
+        for page in 1..=RECORDS_MAX / PAGE_SIZE {
+            let path = format!("?per_page={PAGE_SIZE}&page={page}");
+            let body = self.call(Method::GET, &path, Bytes::new()).await?;
+            for listed in Vec::<Listed>::deserialize(&body["result"]).map_err(describe)? {
+                records.extend(decode(listed)?);
+            }
+            let pages = body["result_info"]["total_pages"].as_u64();
+            if pages.ok_or("the response does not count its pages")? <= page as u64 {
+                return Ok(records);
+            }
+        }
+        Err(too_large())
+    }
+
+    pub async fn apply(&self, update: &Update) -> Result<(), String> {
+        let deletes = Vec::from_iter(update.remove.iter().map(|one| json!({ "id": one.id })));
+        let posts = update.add.iter().map(encode).collect::<Result<Vec<_>, _>>()?;
+        let body = json!({ "deletes": deletes, "posts": posts }).to_string();
+        self.call(Method::POST, "/batch", body.into()).await.map(drop)
+    }
+}

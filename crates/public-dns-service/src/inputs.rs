@@ -1,0 +1,113 @@
+//! Reads all that the writer needs from the keyspace.
+
+use crate::describe;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_client::{Change, Client, Condition, Entry};
+use synod_kv_coordination::ROUTES;
+use synod_public_dns::{
+    Addresses, ChallengeAnswer, Presence, Zone, ZoneStatus, host_of_route, keys,
+};
+
+/// Maximum challenges that are published at once. Each balancer has at most one.
+const CHALLENGES_MAX: usize = 64;
+
+type Entries = BTreeMap<Bytes, Entry>;
+
+pub(crate) struct Inputs {
+    pub revision: i64,
+    /// The revision of an operator's last request, whose command waits for a newer status.
+    pub requested: i64,
+    pub owner: Option<String>,
+    pub zones: BTreeMap<String, Zone>,
+    pub statuses: BTreeMap<String, ZoneStatus>,
+    pub addresses: BTreeMap<String, Addresses>,
+    /// The revision of each host's request.
+    pub takeovers: BTreeMap<String, i64>,
+    pub withdrawals: BTreeSet<String>,
+    pub present: Vec<Presence>,
+    pub hosts: BTreeSet<String>,
+    pub challenges: Vec<Challenge>,
+}
+
+pub(crate) struct Challenge {
+    pub host: String,
+    pub value: String,
+    session: i64,
+    created: i64,
+    is_answered: bool,
+}
+
+fn under<'a>(entries: &'a Entries, prefix: &str) -> BTreeMap<String, &'a Entry> {
+    let named = entries.iter().filter_map(|(key, entry)| {
+        Some((std::str::from_utf8(key).ok()?.strip_prefix(prefix)?.to_owned(), entry))
+    });
+    named.collect()
+}
+
+fn decode<T: DeserializeOwned>(
+    entries: &Entries,
+    prefix: &str,
+) -> Result<BTreeMap<String, T>, String> {
+    let mut decoded = BTreeMap::new();
+    for (name, entry) in under(entries, prefix) {
+        let value: T = serde_json::from_slice(&entry.value)
+            .map_err(|e| format!("cannot read {prefix}{name}: {e}"))?;
+        decoded.insert(name, value);
+    }
+    Ok(decoded)
+}
+
+impl Inputs {
+    pub async fn read(client: &Client) -> Result<Inputs, String> {
+        let (revision, own) = client.read_all(keys::ROOT).await.map_err(describe)?;
+        let (_, balancers) = client.read_all(keys::BALANCER_ROOT).await.map_err(describe)?;
+        let (_, routes) = client.read_all(ROUTES).await.map_err(describe)?;
+        let (answers, mut challenges) = (under(&balancers, keys::ANSWERS), Vec::new());
+        for (value, entry) in under(&balancers, keys::CHALLENGES).into_iter().take(CHALLENGES_MAX) {
+            challenges.push(Challenge {
+                host: serde_json::from_slice(&entry.value).unwrap_or_default(),
+                is_answered: answers.contains_key(&value),
+                value,
+                session: entry.session,
+                created: entry.created,
+            });
+        }
+        let requests = own.iter().filter(|(key, _)| !key.starts_with(keys::STATUSES.as_bytes()));
+        Ok(Inputs {
+            revision,
+            requested: requests.map(|(_, entry)| entry.modified).max().unwrap_or(0),
+            owner: decode::<String>(&own, keys::OWNER)?.remove(""),
+            zones: decode(&own, keys::ZONES)?,
+            // Without an earlier status, the removal of unrouted hosts only comes later.
+            statuses: decode(&own, keys::STATUSES).unwrap_or_default(),
+            addresses: decode(&own, keys::ADDRESSES)?,
+            takeovers: under(&own, keys::TAKEOVERS)
+                .into_iter()
+                .map(|(host, entry)| (host, entry.modified))
+                .collect(),
+            withdrawals: under(&own, keys::WITHDRAWALS).into_keys().collect(),
+            present: decode::<Presence>(&balancers, keys::PRESENCES)?.into_values().collect(),
+            hosts: under(&routes, ROUTES)
+                .keys()
+                .filter_map(|route| host_of_route(route).map(String::from))
+                .collect(),
+            challenges,
+        })
+    }
+}
+
+impl Challenge {
+    /// Answers the balancer once, if it still waits.
+    pub async fn answer(&self, client: &Client, answer: ChallengeAnswer) -> Result<(), String> {
+        if self.is_answered {
+            return Ok(());
+        }
+        let waits = Condition::Created(format!("{}{}", keys::CHALLENGES, self.value), self.created);
+        let json = serde_json::to_vec(&answer).map_err(describe)?;
+        let put =
+            Change::Put(format!("{}{}", keys::ANSWERS, self.value), json.into(), self.session);
+        client.write_if(vec![waits], vec![put], None).await.map(drop).map_err(describe)
+    }
+}

@@ -1,0 +1,21 @@
+//! Decides which records the public DNS has for the routed hosts.
+//!
+//! **Why a crate**: the leader, the balancers and the commands share its records.
+//!
+//! **Must not know**: a provider's protocol, how the cluster is reached.
+
+pub mod keys;
+mod names;
+mod plan;
+mod records;
+mod roster;
+mod schedule;
+
+pub use names::{host_of_route, is_name, is_public, zone_of};
+pub use plan::{Data, Plan, Record, Update, Wanted, plan};
+pub use records::{
+    Addresses, ChallengeAnswer, HostState, HostStatus, MachineState, MachineStatus, Presence,
+    Provider, Zone, ZoneStatus,
+};
+pub use roster::Roster;
+pub use schedule::Schedule;

@@ -1,0 +1,234 @@
+//! Compares a zone's records with those that it should have.
+//!
+//! A *marker* is a TXT record that names the cluster that owns a host's addresses, or one value of a
+//! challenge.
+//!
+//! **Invariants**
+//! - A record is removed only if this cluster's marker covers it, or if the operator has asked to take
+//!   its host over.
+//! - A routed host never loses its last address.
+//! - Records are created and removed in one update with their marker.
+
+use crate::names::is_within;
+use crate::roster::best_addresses;
+use crate::{HostState, HostStatus, MachineStatus, host_of_route};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+const MARKER: &str = "_synod.";
+const WILDCARD_MARKER: &str = "_synod-wildcard.";
+const CHALLENGE: &str = "_acme-challenge.";
+const OWNED_BY: &str = "synod-owner=";
+/// The time for which a host keeps its records without a route. Resolvers cache a name's absence, which
+/// would harm an application that is removed and deployed again.
+const UNROUTED_S: u64 = 600;
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Data {
+    /// A or AAAA.
+    Address(IpAddr),
+    /// CNAME.
+    Alias(String),
+    /// TXT.
+    Text(String),
+    /// NS.
+    Delegation,
+}
+
+/// A DNS record of a type that matters here.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Record {
+    pub name: String,
+    pub data: Data,
+    pub ttl_s: u32,
+    /// The provider's ID, if it has one.
+    pub id: String,
+}
+
+/// An atomic change, in which the removals come first.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Update {
+    pub host: String,
+    pub remove: Vec<Record>,
+    pub add: Vec<Record>,
+}
+
+/// The state that a zone should reflect.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Wanted {
+    pub zone: String,
+    pub owner: String,
+    pub ttl_s: u32,
+    pub machines: BTreeMap<String, MachineStatus>,
+    pub hosts: BTreeSet<String>,
+    pub takeovers: BTreeSet<String>,
+    /// The wildcard host of each challenge, by its value.
+    pub challenges: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub updates: Vec<Update>,
+    /// The hosts as they are before these updates.
+    pub hosts: BTreeMap<String, HostStatus>,
+    /// The values of the wanted challenges that the zone has.
+    pub challenges: BTreeSet<String>,
+}
+
+struct Planner<'a> {
+    wanted: &'a Wanted,
+    by_name: BTreeMap<&'a str, Vec<&'a Record>>,
+    /// The text of this cluster's markers.
+    mark: String,
+}
+
+fn marker_of(host: &str) -> String {
+    match host.strip_prefix("*.") {
+        Some(base) => format!("{WILDCARD_MARKER}{base}"),
+        None => format!("{MARKER}{host}"),
+    }
+}
+
+fn host_of_marker(name: &str) -> Option<String> {
+    match name.strip_prefix(WILDCARD_MARKER) {
+        Some(base) => Some(format!("*.{base}")),
+        None => name.strip_prefix(MARKER).and_then(host_of_route).map(String::from),
+    }
+}
+
+impl Data {
+    fn text(&self) -> &str {
+        if let Data::Text(text) = self { text } else { "" }
+    }
+
+    fn target(&self) -> Option<String> {
+        match self {
+            Data::Address(address) => Some(address.to_string()),
+            Data::Alias(name) => Some(name.clone()),
+            Data::Text(_) | Data::Delegation => None,
+        }
+    }
+}
+
+impl Planner<'_> {
+    fn find(&self, name: &str, keep: impl Fn(&Data) -> bool) -> Vec<Record> {
+        let found = self.by_name.get(name).into_iter().flatten().copied();
+        found.filter(|record| keep(&record.data)).cloned().collect()
+    }
+
+    fn record(&self, name: &str, data: Data) -> Record {
+        Record { name: name.into(), data, ttl_s: self.wanted.ttl_s, id: String::new() }
+    }
+
+    fn is_delegated(&self, host: &str) -> bool {
+        std::iter::successors(Some(host), |name| Some(name.split_once('.')?.1))
+            .take_while(|name| *name != self.wanted.zone)
+            .any(|name| !self.find(name, |data| *data == Data::Delegation).is_empty())
+    }
+
+    fn host(&self, host: &str, is_expired: bool) -> (HostState, Update) {
+        let mut update = Update { host: host.into(), ..Update::default() };
+        let existing = self.find(host, |data| data.target().is_some());
+        let markers = self.find(&marker_of(host), |data| data.text().starts_with(OWNED_BY));
+        let is_owned = matches!(&markers[..], [only] if only.data.text() == self.mark)
+            && existing.iter().all(|record| matches!(record.data, Data::Address(_)));
+        let is_free = existing.is_empty() && markers.is_empty();
+        if self.is_delegated(host) {
+            return (HostState::Delegated, update);
+        }
+        if is_owned && is_expired {
+            update.remove = [existing, markers].concat();
+            return (HostState::Pending, update);
+        }
+        let state = if is_owned || is_free { HostState::Pending } else { HostState::Foreign };
+        let may_write = state == HostState::Pending || self.wanted.takeovers.contains(host);
+        let mut missing = best_addresses(&self.wanted.machines);
+        if missing.is_empty() || !may_write {
+            return (state, update);
+        }
+        for record in existing {
+            let stays = match record.data {
+                Data::Address(ip) => record.ttl_s == self.wanted.ttl_s && missing.remove(&ip),
+                _ => false,
+            };
+            update.remove.extend((!stays).then_some(record));
+        }
+        update.add.extend(missing.into_iter().map(|ip| self.record(host, Data::Address(ip))));
+        if !is_owned {
+            update.remove.extend(markers);
+            update.add.push(self.record(&marker_of(host), Data::Text(self.mark.clone())));
+        }
+        (if update.is_empty() { HostState::Published } else { state }, update)
+    }
+
+    /// Returns the update that publishes a challenge beside any others.
+    fn challenge(&self, host: &str, value: &str) -> Update {
+        let name = format!("{CHALLENGE}{}", host.trim_start_matches("*."));
+        let mut update = Update { host: name.clone(), ..Update::default() };
+        // A value that someone else has published gets no marker.
+        if self.find(&name, |data| data.text() == value).is_empty() {
+            let (marker, mark) = (marker_of(&name), format!("{} {value}", self.mark));
+            update.remove = self.find(&marker, |data| data.text() == mark);
+            update.add = vec![
+                self.record(&name, Data::Text(value.into())),
+                self.record(&marker, Data::Text(mark)),
+            ];
+        }
+        update
+    }
+
+    /// Returns the update that removes a challenge, if this is the marker of one that has ended.
+    fn ended_challenge(&self, marker: &Record) -> Option<Update> {
+        let name = marker.name.strip_prefix(MARKER).filter(|name| name.starts_with(CHALLENGE))?;
+        let value = marker.data.text().strip_prefix(self.mark.as_str())?.strip_prefix(' ')?;
+        let mut remove = self.find(name, |data| matches!(data, Data::Text(text) if text == value));
+        remove.push(marker.clone());
+        let update = Update { host: name.into(), remove, add: Vec::new() };
+        (!self.wanted.challenges.contains_key(value)).then_some(update)
+    }
+}
+
+impl Update {
+    fn is_empty(&self) -> bool {
+        self.remove.is_empty() && self.add.is_empty()
+    }
+}
+
+/// Plans the updates of a zone, given all its `records` and the hosts of the `earlier` plan.
+pub fn plan(
+    wanted: &Wanted,
+    records: &[Record],
+    earlier: &BTreeMap<String, HostStatus>,
+    now: u64,
+) -> Plan {
+    let mark = format!("{OWNED_BY}{}", wanted.owner);
+    let mut planner = Planner { wanted, by_name: BTreeMap::new(), mark };
+    let (mut hosts, mut plan) = (wanted.hosts.clone(), Plan::default());
+    for record in records.iter().filter(|record| is_within(&record.name, &wanted.zone)) {
+        planner.by_name.entry(record.name.as_str()).or_default().push(record);
+        if record.data.text() == planner.mark {
+            hosts.extend(host_of_marker(&record.name));
+        }
+    }
+    for host in hosts {
+        let since = earlier.get(&host).and_then(|status| status.unrouted_at).unwrap_or(now);
+        let unrouted_at = (!wanted.hosts.contains(&host)).then_some(since);
+        let is_expired = unrouted_at.is_some() && now.saturating_sub(since) >= UNROUTED_S;
+        let (state, update) = planner.host(&host, is_expired);
+        let found = planner.find(&host, |_| true);
+        let records = found.iter().filter_map(|record| record.data.target()).collect();
+        plan.updates.push(update);
+        plan.hosts.insert(host, HostStatus { state, records, unrouted_at });
+    }
+    for (value, host) in &wanted.challenges {
+        let update = planner.challenge(host, value);
+        plan.challenges.extend(update.is_empty().then(|| value.clone()));
+        plan.updates.push(update);
+    }
+    plan.updates.extend(records.iter().filter_map(|record| planner.ended_challenge(record)));
+    plan.updates.retain(|update| !update.is_empty());
+    plan
+}
+
+#[cfg(test)]
+mod tests;

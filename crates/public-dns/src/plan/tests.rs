@@ -1,0 +1,102 @@
+use super::*;
+use crate::MachineState;
+
+fn wanted(host: &str, addresses: &[&str]) -> Wanted {
+    let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
+    Wanted {
+        zone: "a.test".into(),
+        owner: "1".into(),
+        ttl_s: 10,
+        machines: [("m".into(), MachineStatus { state: MachineState::Serving, addresses })].into(),
+        hosts: [host.into()].into(),
+        ..Wanted::default()
+    }
+}
+
+fn record(name: &str, data: Data) -> Record {
+    Record { name: name.into(), data, ttl_s: 300, id: String::new() }
+}
+
+#[derive(Default)]
+struct Server {
+    records: Vec<Record>,
+    hosts: BTreeMap<String, HostStatus>,
+}
+
+impl Server {
+    /// Applies a plan, after which nothing may be left to do.
+    fn settle(&mut self, wanted: &Wanted, now: u64) -> Plan {
+        for update in plan(wanted, &self.records, &self.hosts, now).updates {
+            self.records.retain(|record| !update.remove.contains(record));
+            self.records.extend(update.add);
+        }
+        let after = plan(wanted, &self.records, &self.hosts, now);
+        assert!(after.updates.is_empty(), "{after:?}");
+        self.hosts = after.hosts.clone();
+        after
+    }
+
+    fn shows(&mut self, wanted: &Wanted) -> String {
+        let status = self.settle(wanted, 0).hosts.into_values().next().unwrap();
+        format!("{:?} {}", status.state, Vec::from_iter(status.records).join(" "))
+    }
+}
+
+#[test]
+fn addresses_follow_the_machines_but_never_run_out() {
+    let mut server =
+        Server { records: vec![record("a.test", Data::Delegation)], ..Server::default() };
+    let both = wanted("a.test", &["192.0.2.1", "2001:db8::2"]);
+    assert_eq!(server.shows(&both), "Published 192.0.2.1 2001:db8::2");
+    assert_eq!(server.shows(&wanted("a.test", &["192.0.2.1"])), "Published 192.0.2.1");
+    assert_eq!(server.shows(&wanted("a.test", &[])), "Pending 192.0.2.1");
+}
+
+#[test]
+fn foreign_records_stay_until_they_are_taken_over() {
+    for data in [Data::Address([192, 0, 2, 9].into()), Data::Alias("b.test".into())] {
+        let foreign = format!("Foreign {}", data.target().unwrap());
+        let mut server = Server { records: vec![record("w.a.test", data)], ..Server::default() };
+        let mut wanted = wanted("w.a.test", &["192.0.2.1"]);
+        assert_eq!(server.shows(&wanted), foreign);
+        wanted.takeovers = wanted.hosts.clone();
+        assert_eq!(server.shows(&Wanted { machines: BTreeMap::new(), ..wanted.clone() }), foreign);
+        assert_eq!(server.shows(&wanted), "Published 192.0.2.1");
+    }
+}
+
+#[test]
+fn restored_cluster_and_its_original_do_not_fight() {
+    let (mut server, original) = (Server::default(), wanted("a.test", &["192.0.2.1"]));
+    let mut copy = Wanted { owner: "2".into(), ..wanted("a.test", &["192.0.2.2"]) };
+    server.settle(&original, 0);
+    assert_eq!(server.shows(&copy), "Foreign 192.0.2.1");
+    copy.takeovers = copy.hosts.clone();
+    assert_eq!(server.shows(&copy), "Published 192.0.2.2");
+    assert_eq!(server.shows(&original), "Foreign 192.0.2.2");
+}
+
+#[test]
+fn delegated_host_gets_no_records() {
+    let mut server =
+        Server { records: vec![record("eu.a.test", Data::Delegation)], ..Server::default() };
+    assert_eq!(server.shows(&wanted("w.eu.a.test", &["192.0.2.1"])), "Delegated ");
+}
+
+#[test]
+fn ended_challenges_and_routes_leave_only_the_records_of_others() {
+    let others =
+        ["_acme-challenge.a.test", "*.a.test"].map(|name| record(name, Data::Text("x".into())));
+    let mut server = Server { records: others.to_vec(), ..Server::default() };
+    let mut wanted = wanted("*.a.test", &["192.0.2.1"]);
+    wanted.challenges =
+        ["x", "y", "z"].map(|value| (value.to_owned(), "*.a.test".to_owned())).into();
+    assert_eq!(server.settle(&wanted, 0).challenges.len(), 3);
+    wanted.challenges.clear();
+    wanted.hosts.clear();
+    for now in [1, UNROUTED_S] {
+        assert_eq!(server.settle(&wanted, now).hosts["*.a.test"].records.len(), 1);
+    }
+    server.settle(&wanted, UNROUTED_S + 1);
+    assert_eq!(server.records, others);
+}

@@ -1,0 +1,140 @@
+"""A zone in Knot behind a caching resolver, and a stand-in for Cloudflare's API."""
+
+import json
+import socket
+import ssl
+import threading
+import uuid
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
+
+from scenarios.harness.base import packaged, run, start, wait_for
+from scenarios.harness.booted import GATEWAY
+
+ZONE = "site.test"
+KNOT = f"{GATEWAY}:53"
+SECRET = "b25seSBmb3IgdGhlIHRlc3RzIG9mIHB1YmxpYyBETlM="
+RECORDS = f"""$TTL 5
+@ SOA ns admin 1 3600 600 86400 2
+@ NS ns
+@ TXT "v=spf1 -all"
+ns A {GATEWAY}
+old A 198.18.0.99
+_acme-challenge TXT "of another client"
+"""
+#: These make a transfer span several messages.
+FILLERS = "".join(f"filler-{number} TXT {'x' * 200}\n" for number in range(400))
+
+
+def write_settings() -> None:
+    here = Path.cwd()
+    Path(f"{ZONE}.zone").write_text(RECORDS + FILLERS)
+    Path("knot.conf").write_text(f"""
+server:
+  rundir: {here}
+  listen: {GATEWAY}@53
+log:
+  - target: stderr
+    any: info
+database:
+  storage: {here}
+key:
+  - id: synod
+    algorithm: hmac-sha256
+    secret: {SECRET}
+acl:
+  - id: synod
+    key: synod
+    action: [update, transfer]
+zone:
+  - domain: {ZONE}
+    storage: {here}
+    acl: synod
+""")
+    # The stub for the root replaces the built-in root hints.
+    Path("unbound.conf").write_text(f"""
+server:
+  interface: 127.0.0.1
+  directory: "{here}"
+  username: ""
+  chroot: ""
+  pidfile: ""
+  use-syslog: no
+  do-ip6: no
+  module-config: iterator
+  local-zone: "." refuse
+  local-zone: "{ZONE}." transparent
+stub-zone:
+  name: "."
+  stub-addr: {GATEWAY}
+stub-zone:
+  name: "{ZONE}"
+  stub-addr: {GATEWAY}
+""")
+    run(packaged("knot", "usr/sbin/knotc"), "-c", "knot.conf", "conf-check")
+    run(packaged("unbound", "usr/sbin/unbound-checkconf"), "unbound.conf")
+
+
+def start_name_servers() -> None:
+    """Makes the resolver that of the script and its programs."""
+    write_settings()
+    start("knot", packaged("knot", "usr/sbin/knotd"), "-c", "knot.conf")
+    wait_for("Knot", stored_records)
+    start("unbound", packaged("unbound", "usr/sbin/unbound"), "-d", "-c", "unbound.conf")
+    Path("resolv.conf").write_text("nameserver 127.0.0.1\n")
+    # With systemd-resolved, it is a link into /run, which is the script's own and empty.
+    target = Path("/etc/resolv.conf").resolve()
+    if target.is_relative_to("/run"):
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.touch()
+    run("mount", "--bind", "resolv.conf", target)
+    wait_for("the resolver", lambda: resolve(f"ns.{ZONE}"))
+
+
+def stored_records() -> str:
+    lines = run(packaged("knot", "usr/sbin/knotc"), "-s", Path("knot.sock").resolve(), "zone-read", ZONE).splitlines()
+    return "\n".join(line for line in lines if "filler" not in line)
+
+
+def resolve(host: str) -> set[str]:
+    return {str(found[4][0]) for found in socket.getaddrinfo(f"{host}.", None)}
+
+
+def start_cloudflare(token: str, records: list[dict[str, Any]]) -> str:
+    """Serves one zone in pages of three records, with the certificate of pebble's server. Returns the URL."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def answer(self, status: int, **fields: object) -> None:
+            body = json.dumps({"success": status == 200, **fields}).encode()
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        def do_GET(self) -> None:
+            url, login = urlsplit(self.path), self.headers["Authorization"]
+            if login != f"Bearer {token}":
+                self.answer(403, errors=[{"message": f"invalid: {login}"}])
+            elif url.path == "/zones":
+                self.answer(200, result=[{"id": "z"}])
+            else:
+                end = 3 * int(parse_qs(url.query)["page"][0])
+                self.answer(200, result=records[end - 3 : end], result_info={"total_pages": (len(records) + 2) // 3})
+
+        def do_POST(self) -> None:
+            assert (self.path, self.headers["Authorization"]) == ("/zones/z/dns_records/batch", f"Bearer {token}")
+            batch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            records[:] = [one for one in records if {"id": one["id"]} not in batch["deletes"]]
+            records.extend({"id": uuid.uuid4().hex, **one} for one in batch["posts"])
+            self.answer(200)
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    server, context = HTTPServer((GATEWAY, 8443), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain("pebble.pem", "pebble.key")
+    server.socket = context.wrap_socket(server.socket, server_side=True)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return f"https://{GATEWAY}:8443"
