@@ -185,6 +185,8 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let check = "point the host name's DNS records only at machines that are up and serve ports 80 and \
          443, as those of `synod init` do. `synod deploy` of your Compose file, or `synod route set \
          HOST SERVICE --certificate auto`, then retries at once";
+    let wildcard =
+        "a wildcard is validated through its zone's DNS provider: see `synod dns status`";
     let replace = "get a new one from its issuer, and deploy your Compose file with it, or set the route \
          again with --certificate-file and --certificate-key";
     reports
@@ -194,6 +196,8 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
                 wait
             } else if summary.ends_with(OWN_PROBLEM) {
                 replace
+            } else if summary.contains(" *.") {
+                wildcard
             } else {
                 check
             };

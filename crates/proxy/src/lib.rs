@@ -37,6 +37,7 @@ mod metrics;
 mod own_certificate;
 mod passthrough;
 mod path_series;
+mod presence;
 mod probe;
 mod proxy_protocol;
 mod readiness;
@@ -60,6 +61,7 @@ pub use http1::reserialize;
 pub use listen::{AdminServer, ConsulHandler, Proxy};
 pub use own_certificate::OwnCertificate;
 pub use passthrough::serve_ports;
+pub use presence::announce_presence;
 pub use probe::Prober;
 pub use readiness::refuse_unless_ready;
 pub use route_table::{

@@ -21,6 +21,7 @@ mod proxy;
 mod proxy_access_log;
 mod proxy_load;
 mod proxy_ports;
+mod public_dns;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;
@@ -61,7 +62,7 @@ pub fn is_removal(error: &str) -> bool {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 16] = [
+pub const METRICS: [&[Family]; 17] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -76,6 +77,7 @@ pub const METRICS: [&[Family]; 16] = [
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,
+    synod_public_dns_service::METRICS,
     synod_notify_service::METRICS,
     synod_notify_service::INCIDENT_METRICS,
 ];

@@ -56,7 +56,7 @@ const GROUPS: &[Group] = &[
     ("Get started", &["demo", "up", "init", "join", "login", "logout", "context", "status"]),
     (
         "Manage jobs and their resources",
-        &["job", "application", "volume", "network", "route", "service"],
+        &["job", "application", "volume", "network", "route", "dns", "service"],
     ),
     (
         "Find out what is wrong",

@@ -16,6 +16,7 @@
 mod advice;
 mod agreement;
 mod choice;
+mod dns_challenge;
 mod protocol;
 mod renewal;
 mod schedule;

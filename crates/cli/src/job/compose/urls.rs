@@ -37,6 +37,10 @@ pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Proj
                 };
             }
             line!("{}: {}", job.name, url.replacen("://*.", "://ANY-NAME.", 1));
+            let dns = crate::client::dns::obstacle(client, route);
+            if let Ok(Some(obstacle)) = tokio::time::timeout(connect.time_limit(), dns).await {
+                note(&obstacle);
+            }
         }
     }
     let is_new_web_server = |service: &&Service| {
