@@ -18,6 +18,7 @@ mod mounts;
 mod network;
 mod rootfs;
 mod runtime;
+mod ulimits;
 mod unpack;
 mod volumes;
 

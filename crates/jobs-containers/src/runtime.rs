@@ -264,7 +264,7 @@ impl ContainerRuntime {
             cgroup_namespace: has_cgroup_v2(),
             mounts,
             devices: crate::host::devices(options)?,
-            options: options.clone(),
+            options: crate::ulimits::attainable(&task.name, options),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string()).map_err(failed)?;
         let args = self.args(&task.name, bundle, task.is_detached);
