@@ -129,9 +129,14 @@ impl JobApi {
         answer.await
     }
 
-    /// Returns the ports that a Compose file can publish only through routes.
-    pub(super) async fn web_ports(&self, caller: &Caller) -> Result<Value, JobError> {
-        self.with_balancers(caller, |cluster| Ok(json!(cluster.web_ports()?))).await
+    /// Returns the ports at which the public balancers listen.
+    pub(super) async fn balancer_ports(&self, caller: &Caller) -> Result<Value, JobError> {
+        let store = self.keyspace.users();
+        let ports = self.with_balancers(caller, move |cluster| {
+            cluster.balancer_ports(|user| store.users.contains_key(user))
+        });
+        let ports = ports.await?;
+        Ok(json!(ports))
     }
 
     /// Sets or removes a route.

@@ -168,7 +168,7 @@ impl JobApi {
             "operate" => json!(self.operate(parse(request)?, caller).await?),
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
-            "web-ports" => self.web_ports(caller).await?,
+            "balancer-ports" => self.balancer_ports(caller).await?,
             "routes" => self.routes(caller).await?,
             "route" => self.change_route(parse(request)?, caller).await?,
             _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),

@@ -1,12 +1,12 @@
 //! The machine's own resources: its directories, devices and network. A service that uses one runs on
-//! a node that the user has named.
+//! one node, which `machine.rs` chooses.
 
 use crate::canonical::{Origin, clean};
 use crate::findings::Section;
 use crate::syntax::scalar;
 use crate::{Findings, Project, Service};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use synod_jobs::{HOST_NETWORK, Job, JobSnapshot, NetworkMembership};
 use synod_oci::{Mount, MountSource};
@@ -141,6 +141,13 @@ pub(crate) fn read_network_mode(section: &mut Section, findings: &mut Findings) 
     match section.parse("network_mode", findings, scalar).as_deref() {
         None | Some("" | "default") => return false,
         Some("host") => {}
+        Some("bridge") => {
+            findings.ignore(
+                &path,
+                "the service joins its application's network instead of Docker's bridge",
+            );
+            return false;
+        }
         Some(_) => {
             let message = "only `host` is supported; remove it, and let the services reach each other \
                            by name. A network with `internal: true` keeps a service off the internet";
@@ -170,67 +177,9 @@ impl Service {
         isolation.internal = false;
         isolation.names.clear();
     }
-
-    /// Returns whether it publishes a port on one address, which only one machine has.
-    fn binds_an_address(&self) -> bool {
-        let mut addresses = self.job.isolation.iter().flat_map(|own| own.addresses.values());
-        addresses.any(|address| !address.is_unspecified())
-    }
-
-    fn may_be_pinned(&self) -> bool {
-        self.job.named_node().is_none() && !self.job.every_node
-    }
-}
-
-/// Returns the only name in a list, if it has no other.
-fn only<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
-    let names: BTreeSet<&str> = names.collect();
-    names.first().filter(|_| names.len() == 1).map(|name| (*name).to_owned())
-}
-
-fn host_node<'a>(jobs: impl Iterator<Item = &'a Job>) -> Option<String> {
-    only(jobs.filter(|job| job.uses_host()).filter_map(Job::named_node))
 }
 
 impl Project {
-    /// Gives a node to each service that needs a particular machine.
-    pub(crate) fn name_nodes(&mut self, view: &JobSnapshot) {
-        let deployed = view.jobs.values().map(|stored| &stored.record.job);
-        let known_nodes = view.nodes.keys().chain(view.offers.keys());
-        let node = (self.node.clone())
-            .or_else(|| host_node(self.services.iter().map(|service| &service.job)))
-            .or_else(|| host_node(deployed.filter(|job| job.application_name() == self.name)))
-            .or_else(|| only(known_nodes.map(String::as_str)));
-        let advice = "put `x-synod: { node: NAME }` at the top level of the file, or of \
-                      compose.override.yaml; `synod job nodes` lists the names";
-        let has_host_network = self.services.iter().any(|service| service.job.has_host_network());
-        for service in self.services.iter_mut().filter(|service| service.may_be_pinned()) {
-            let is_single = service.job.count == 1 && service.job.scaling.is_none();
-            // A service on the host network reaches the others only through their published ports.
-            let is_neighbour = has_host_network
-                && service.job.extras.ports.iter().any(|port| port.number.is_some());
-            let wants_node = is_neighbour || self.node.is_some() && service.binds_an_address();
-            match &node {
-                Some(node) if service.job.uses_host() || is_single && wants_node => {
-                    service.job.pin_to(node)
-                }
-                None if service.job.uses_host() => {
-                    let used = Vec::from_iter(service.job.host_resources()).join(", ");
-                    let message = format!("it uses {used}, so name its machine: {advice}");
-                    self.findings.refuse(&service.path(), message);
-                }
-                _ if service.binds_an_address() && view.offers.len() > 1 => {
-                    let message = format!(
-                        "a port on one address, such as 127.0.0.1, opens only on the machine that Synod \
-                         picks. To choose the machine, {advice}"
-                    );
-                    self.findings.ignore(&format!("{}.ports", service.path()), message);
-                }
-                _ => {}
-            }
-        }
-    }
-
     /// Refuses an external volume that does not exist, and reports data that goes out of sight.
     pub(crate) fn check_existing_volumes(&mut self, view: &JobSnapshot) {
         for service in &self.services {

@@ -22,6 +22,7 @@ mod files;
 mod findings;
 mod host;
 mod interpolate;
+mod machine;
 mod merge;
 mod nesting;
 mod networks;

@@ -58,6 +58,8 @@ pub struct Project {
     pub secrets: BTreeMap<String, Option<Source>>,
     /// Whether the deployment first stops the services that are no longer in the file.
     pub stops_orphans: bool,
+    /// The name of the machine on which the user works, which may be a node.
+    pub local_machine: String,
     /// The name and text of each Compose file.
     pub source: Vec<(String, String)>,
     /// Whether a release that fails is rolled back as a whole.

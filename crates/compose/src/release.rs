@@ -77,6 +77,7 @@ impl Project {
         self.drop_unsupported_restart_limits(view);
         self.keep_bind_volumes(view);
         self.keep_nesting(view);
+        self.gather_local_ports(view);
         self.check_existing_volumes(view);
         for service in &mut self.services {
             service.keep_seeds(view);

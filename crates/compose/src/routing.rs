@@ -174,8 +174,27 @@ impl Service {
 
 impl Project {
     /// Returns whether [`Project::route_web_ports`] has anything to decide.
-    pub fn publishes_web_ports(&self) -> bool {
-        self.services.iter().any(|one| one.public_port(HTTP).or(one.public_port(HTTPS)).is_some())
+    pub fn may_use_web_ports(&self) -> bool {
+        self.services.iter().any(|one| {
+            one.job.has_host_network() || one.public_port(HTTP).or(one.public_port(HTTPS)).is_some()
+        })
+    }
+
+    /// Refuses the ports 80 and 443 that have not become routes, if the balancers of the `silent` machines
+    /// may hold them, or want them back.
+    pub fn refuse_uncertain_web_ports(&mut self, silent: &BTreeSet<String>, view: &JobSnapshot) {
+        let machines = Vec::from_iter(silent.iter().map(String::as_str)).join(", ");
+        for service in self.services.iter().filter(|one| !one.is_skipped && !silent.is_empty()) {
+            for number in [HTTP, HTTPS] {
+                if service.public_port(number).is_some()
+                    && !view.holds_fixed_port(&service.job.name, number)
+                {
+                    self.findings.refuse(&format!("{}.ports", service.path()), format!(
+                        "{number}: this port belongs to the balancers, which are stopped or run an older release on {machines}. Start or upgrade them. If you have turned them off for good, pass --anyway"
+                    ));
+                }
+            }
+        }
     }
 
     /// Turns the ports 80 and 443 into routes if the balancers hold them. A deployed service keeps the
@@ -185,8 +204,11 @@ impl Project {
             let name = &service.job.name;
             let [http, https] = [HTTP, HTTPS].map(|number| {
                 view.jobs.get(name).is_some_and(|one| one.record.job.has_routed_port(number))
-                    || held.contains(&number) && !view.serves_fixed_port(name, number)
+                    || held.contains(&number) && !view.holds_fixed_port(name, number)
             });
+            if service.job.has_host_network() && !held.is_empty() {
+                self.findings.ignore(&format!("{}.network_mode", service.path()), "the balancers hold the ports 80 and 443. If the program listens there, replace this setting with `ports`");
+            }
             if http {
                 service.route_http(&mut self.findings);
             }

@@ -5,11 +5,12 @@ use crate::messages::{
     Admission, BACKUP_FILES, Enrollment, JoinRequest, MachineCredentials, MachineRequest, Members,
     NodeSeed, PEER_PORT, Returning, Roster, TokenScope, VOTERS,
 };
-use crate::records::{MachineRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms};
+use crate::records::{MachineRecord, WorkerRecord, hash_secret, revoked_ms};
 use crate::service::{JoinService, Refusal, choose_host, name_taken, parse_key};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use synod_jobs::model::releases::balancer_user;
 use synod_jobs::now_ms;
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{Principal, WORKER_ROLE, prefix_range, worker_user};

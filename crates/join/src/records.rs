@@ -52,11 +52,6 @@ pub(super) struct MachineRecord {
     pub balancer_key: String,
 }
 
-/// Returns the name of the user of a machine's balancer.
-pub(super) fn balancer_user(machine: &str) -> String {
-    format!("balancer:{machine}")
-}
-
 /// Returns when the last worker of this name was revoked, or 0.
 pub(super) fn revoked_ms(users: &AuthStore, name: &str) -> u64 {
     UserDeletion::last(users, &worker_user(name)).map_or(0, |deletion| deletion.at_ms)

@@ -7,7 +7,6 @@ use crate::messages::{
     MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_CREDENTIAL_PATH,
     REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
 };
-use crate::records::balancer_user;
 use crate::service::{JoinService, Refusal};
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Method, Response, StatusCode};
@@ -18,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use synod_http::{Body, Caller, Request, RevocationFuture, Router, read_body, respond};
 use synod_jobs::api::ETCD_ACCESS_PATH;
+use synod_jobs::model::releases::balancer_user;
 use synod_jobs::now_ms;
 use synod_kv_coordination::{
     ClientCertificate, Principal, RequiredAccess, worker_name, worker_user,

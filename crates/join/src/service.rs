@@ -3,9 +3,7 @@
 use crate::messages::{
     ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest, TokenScope, VOTERS,
 };
-use crate::records::{
-    TokenRecord, WorkerRecord, balancer_user, hash_secret, revoked_ms, token_key, worker_key,
-};
+use crate::records::{TokenRecord, WorkerRecord, hash_secret, revoked_ms, token_key, worker_key};
 pub(super) use crate::token::CERTIFICATE_LIFETIME;
 use crate::token::JoinToken;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,6 +14,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 use synod_client::address_of;
 use synod_jobs::NodeRecord;
+use synod_jobs::model::releases::balancer_user;
 use synod_jobs::model::state::{keys, records::encode};
 use synod_jobs::now_ms;
 use synod_jobs_placement::validate_name;

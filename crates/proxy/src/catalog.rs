@@ -76,6 +76,8 @@ pub struct Catalog {
     pub(crate) routes_changed: watch::Sender<()>,
     /// Why the ports of TCP routes cannot be opened.
     pub(crate) port_failures: watch::Sender<BTreeMap<u16, String>>,
+    /// The ports of TCP routes that are open.
+    pub open_ports: watch::Sender<BTreeSet<u16>>,
     /// Table version.
     changed: watch::Sender<u64>,
     registry: Mutex<RegistryState>,
@@ -135,6 +137,7 @@ impl Catalog {
             has_rules: AtomicBool::new(false),
             routes_changed: watch::Sender::default(),
             port_failures: watch::Sender::default(),
+            open_ports: watch::Sender::default(),
             changed: watch::Sender::new(first_index()),
             registry: Mutex::new(RegistryState::Unknown("no response from the cluster yet".into())),
         })

@@ -109,6 +109,7 @@ pub async fn serve_ports(catalog: &Arc<Catalog>, address: IpAddr) {
                 Err(e) => drop(failures.insert(port, e.to_string())),
             }
         }
+        catalog.open_ports.send_replace(listeners.keys().copied().collect());
         let known = catalog.port_failures.send_replace(failures.clone());
         for (_, error) in failures.iter().filter(|(port, _)| !known.contains_key(port)) {
             tracing::warn!(target: "synod::proxy", error, "cannot serve a TCP route; retrying");

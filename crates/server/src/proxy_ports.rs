@@ -47,13 +47,14 @@ pub(crate) async fn report(
     own: &PortReport,
     session: i64,
 ) -> Error {
-    let mut reported = None;
+    let (mut reported, mut open) = (None, catalog.open_ports.subscribe());
     loop {
         let mut found = tokio::task::spawn_blocking(listeners).await.unwrap_or_default();
         let routed = catalog.routed_ports();
         found.retain(|one| one.port() < DYNAMIC_PORTS_START && !routed.contains(&one.port()));
         let listening = found.into_iter().take(ADDRESSES_MAX).collect();
-        let report = PortReport { listening, ..own.clone() };
+        let routed = open.borrow_and_update().clone();
+        let report = PortReport { listening, routed, ..own.clone() };
         if reported.as_ref() != Some(&report) {
             let value = serde_json::json!(report).to_string();
             let put = Change::Put(PortReport::key(session), value.into(), session);
@@ -62,7 +63,7 @@ pub(crate) async fn report(
             }
             reported = Some(report);
         }
-        tokio::time::sleep(INTERVAL).await;
+        let _ = tokio::time::timeout(INTERVAL, open.changed()).await;
     }
 }
 

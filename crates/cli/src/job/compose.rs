@@ -1,5 +1,6 @@
 //! `synod deploy compose.yaml`: runs the services of a Compose file.
 
+mod balancers;
 mod build;
 pub(super) mod discover;
 mod images;
@@ -55,8 +56,9 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     for job in project.services.iter_mut().map(|service| &mut service.job) {
         job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
-    let held = held_ports(application, &project).await?;
-    project.route_web_ports(&held, &view);
+    balancers::route(application, &mut project, &view, deploy.anyway).await?;
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    project.local_machine = host.split('.').next().unwrap_or_default().into();
     let uploads = uploads::Uploads::read(&view, &mut project);
     project.findings.refused.extend(synod_compose::conflicts(&project, &view));
     if !deploy.take_over {
@@ -110,16 +112,6 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     release(application, &project, intent, deploy.detach).await
 }
 
-/// Returns the ports that the project can publish only through routes.
-async fn held_ports(application: Application<'_>, project: &Project) -> CliResult<BTreeSet<u16>> {
-    if !project.publishes_web_ports() {
-        return Ok(BTreeSet::new());
-    }
-    let request = json!({});
-    let ports = application.jobs.call::<BTreeSet<u16>>("web-ports", &request, None);
-    Ok(with_timeout(application.connect, ports).await?.unwrap_or_default())
-}
-
 async fn release(
     application: Application<'_>,
     project: &Project,
@@ -142,7 +134,7 @@ async fn release(
     application.follow(&plan, false).await?;
     print_ports(connect, project, &with_timeout(connect, jobs.view()).await?);
     if !connect.is_json() {
-        urls::print(connect, &jobs.client(), project, &plan).await;
+        urls::print(application, project, &plan).await;
     }
     Ok(())
 }

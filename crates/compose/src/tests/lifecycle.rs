@@ -170,11 +170,16 @@ volumes: { data: null }
 ";
 
 #[test]
-fn host_resources_need_a_named_node_and_stay_there() {
+fn host_resources_get_a_node_and_stay_there() {
     let three = with_nodes(JobSnapshot::default(), &["n1", "n2", "n3"]);
     let unnamed = on(&three, HOSTED);
-    assert!(only_refusal(&unnamed).contains("uses /dev/fuse, /srv/a, so name its machine"));
-    assert_eq!(paths(&unnamed.findings.ignored), ["services.c.ports"]);
+    assert_eq!(nodes(&unnamed), [Some("n1"), Some("n1"), None]);
+    assert_eq!(unnamed.services[2].job.preferred_node(), Some("n1"));
+    assert_eq!(paths(&unnamed.findings.ignored), ["x-synod.node", "services.c.ports"]);
+    assert!(unnamed.findings.ignored.iter().all(|one| one.message.contains("Synod picks n1")));
+    let while_down = on(&with_nodes(deployed(&unnamed), &["n0", "n2"]), HOSTED);
+    assert_eq!(nodes(&while_down), nodes(&unnamed));
+    assert_eq!(while_down.services[2].job, unnamed.services[2].job);
     assert_eq!(nodes(&on(&three, &format!("{HOSTED}x-synod: {{ node: n2 }}"))), [Some("n2"); 3]);
 
     let alone = on(&with_nodes(JobSnapshot::default(), &["n1"]), HOSTED);
@@ -186,6 +191,29 @@ fn host_resources_need_a_named_node_and_stay_there() {
     let proxied = "services: { a: { image: a, network_mode: host, ports: [80] }, \
                    b: { image: a, ports: ['81:80'] }, c: { image: a } }\nx-synod: { node: n3 }";
     assert_eq!(nodes(&on(&three, proxied)), [Some("n3"), Some("n3"), None]);
+}
+
+#[test]
+fn picked_machine_is_that_of_the_data_or_else_that_of_the_user() {
+    let mut view = with_nodes(JobSnapshot::default(), &["n1", "n2", "n3"]);
+    for expected in ["n2", "n3"] {
+        let mut project = Project { local_machine: "n2".into(), ..read(HOSTED) };
+        project.carry_over(&view);
+        assert_eq!(nodes(&project)[0], Some(expected));
+        let volume = VolumeRecord { node: "n3".into(), ..VolumeRecord::default() };
+        view.volumes.insert(("myshop_data".into(), 0), stored(volume));
+    }
+}
+
+#[test]
+fn machine_is_not_guessed_among_several_with_host_paths() {
+    let text =
+        "services: { a: { image: a, volumes: ['/a:/a'] }, b: { image: a, volumes: ['/b:/b'] } }";
+    let mut earlier = read(text);
+    earlier.services[0].job.pin_to("n1");
+    earlier.services[1].job.pin_to("n2");
+    let project = on(&with_nodes(deployed(&earlier), &["n1", "n2"]), text);
+    assert_eq!(paths(&project.findings.refused), ["services.a", "services.b"]);
 }
 
 #[test]

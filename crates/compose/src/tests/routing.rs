@@ -59,6 +59,17 @@ fn port_80_stays_without_a_balancer_unless_it_was_deployed_as_a_route() {
 }
 
 #[test]
+fn port_80_is_refused_while_no_balancer_reports() {
+    let silent = ["a".to_owned()].into();
+    let (mut fixed, mut routed) =
+        (read_service("ports: ['80:80']"), behind_balancers("ports: ['80:80']"));
+    fixed.refuse_uncertain_web_ports(&silent, &cluster([]));
+    routed.refuse_uncertain_web_ports(&silent, &cluster([]));
+    assert!(only_refusal(&fixed).contains("older release on a"));
+    assert_eq!(summary(&routed), "routed-80; *");
+}
+
+#[test]
 fn route_that_cannot_work_is_refused() {
     for (settings, reason) in [
         ("ports: ['2222:22'], x-synod: { every_machine: [22] }", "22: expected a TCP port"),

@@ -1,30 +1,34 @@
 //! Ends a deployment with the addresses at which the public reaches it.
 
-use crate::client::ConnectArgs;
+use super::balancers;
 use crate::client::routes::certificates;
+use crate::job::follow::Application;
 use synod_api_records::routes::{ANY_HOST, RouteKind};
-use synod_client::Client;
 use synod_compose::{Project, Service};
 use synod_jobs::model::releases::{Action, Plan};
+use synod_jobs::model::spec::routed::{HTTP, HTTPS};
 use synod_supervisor::{line, note};
 
 /// The ports at which a container probably serves HTTP.
 const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 
 /// Prints each route's URL. If there is none, tells a new application how to get one.
-pub(super) async fn print(connect: &ConnectArgs, client: &Client, project: &Project, plan: &Plan) {
+pub(super) async fn print(application: Application<'_>, project: &Project, plan: &Plan) {
+    let (connect, client) = (application.connect, application.jobs.client());
     for Service { job, routes, wants_certificates, .. } in project.selected() {
         for route in routes.iter().filter(|route| !route.starts_with("*/")) {
             let kind = RouteKind::of(route);
             let mut url = match kind {
-                RouteKind::Http if route == ANY_HOST => "port 80 of every machine".to_owned(),
+                RouteKind::Http if route == ANY_HOST => {
+                    balancers::describe(application, HTTP).await
+                }
                 RouteKind::Http => format!("http://{route}"),
-                RouteKind::Tls(ANY_HOST) => "port 443 of every machine".to_owned(),
+                RouteKind::Tls(ANY_HOST) => balancers::describe(application, HTTPS).await,
                 RouteKind::Tls(host) => format!("https://{host}"),
-                RouteKind::Tcp(port) => format!("port {port} of every machine"),
+                RouteKind::Tcp(port) => balancers::describe(application, port).await,
             };
             if *wants_certificates && kind == RouteKind::Http {
-                let obstacle = certificates::obstacle(client, route);
+                let obstacle = certificates::obstacle(&client, route);
                 let obstacle = tokio::time::timeout(connect.time_limit(), obstacle);
                 url = match obstacle.await.ok().flatten() {
                     Some(obstacle) => {

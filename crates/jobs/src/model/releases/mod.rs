@@ -33,7 +33,7 @@ mod submit;
 pub use advance::{Advance, abandon, advance};
 pub use archive::{Archive, source_key};
 pub use finish::Chores;
-pub use ports::PortReport;
+pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};
 pub use record::{
     Action, Content, Dependency, Outcome, Release, ReleaseKind, Route, RouteOptions, Run, RunKind,

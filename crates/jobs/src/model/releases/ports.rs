@@ -13,7 +13,7 @@ use crate::model::state::records::decode;
 use crate::{Isolation, Job, JobError, JobRecord, Port};
 use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_base::feature_level;
 use synod_kv_coordination::ROUTES;
 
@@ -27,6 +27,41 @@ pub struct PortReport {
     pub https: Option<u16>,
     /// The addresses at which any program listens, except for the ports of TCP routes.
     pub listening: BTreeSet<SocketAddr>,
+    /// The ports of TCP routes that the balancer has opened.
+    pub routed: BTreeSet<u16>,
+}
+
+/// Returns the name of the user of a machine's balancer.
+pub fn balancer_user(machine: &str) -> String {
+    format!("balancer:{machine}")
+}
+
+/// The ports of all public balancers.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct BalancerPorts {
+    /// Those of 80 and 443 that a balancer holds on a machine that runs jobs.
+    pub web: BTreeSet<u16>,
+    /// The ports at which each machine's balancers listen.
+    pub open: BTreeMap<String, BTreeSet<u16>>,
+    /// The machines that were set up with a balancer, from which there is no report.
+    pub silent: BTreeSet<String>,
+}
+
+impl BalancerPorts {
+    /// Says where a route's port was seen to be open.
+    pub fn describe(&self, port: u16) -> String {
+        let machines = self.open.keys().chain(&self.silent).map(String::as_str);
+        let (open, others): (Vec<&str>, Vec<&str>) =
+            machines.partition(|name| self.open.get(*name).is_some_and(|own| own.contains(&port)));
+        match (open.join(", "), others.join(", ")) {
+            (open, _) if open.is_empty() => {
+                format!("port {port}, which no balancer has reported as open")
+            }
+            (_, others) if others.is_empty() => format!("port {port} of every machine"),
+            (open, others) => format!("port {port} of {open}, but not yet of {others}"),
+        }
+    }
 }
 
 impl PortReport {
@@ -54,16 +89,29 @@ impl Cluster<'_> {
         Ok(entries.values().filter_map(|entry| decode(&entry.value)).collect())
     }
 
-    /// Returns which of the ports 80 and 443 a balancer holds on a machine that runs jobs.
-    pub fn web_ports(&self) -> Result<BTreeSet<u16>, JobError> {
-        let mut ports = BTreeSet::new();
-        for PortReport { machine, http, https, .. } in self.port_reports()? {
-            if self.jobs.offers.contains_key(&machine) || self.jobs.nodes.contains_key(&machine) {
-                ports.extend(http.filter(|port| *port == HTTP));
-                ports.extend(https.filter(|port| *port == HTTPS));
+    /// Sums up the balancers' reports. `has_user` says whether the cluster has a user of some name.
+    pub fn balancer_ports(
+        &self,
+        has_user: impl Fn(&str) -> bool,
+    ) -> Result<BalancerPorts, JobError> {
+        let mut ports = BalancerPorts::default();
+        let nodes =
+            BTreeSet::from_iter(self.jobs.offers.keys().chain(self.jobs.nodes.keys()).cloned());
+        for PortReport { machine, http, https, routed, .. } in self.port_reports()? {
+            if nodes.contains(&machine) {
+                ports.web.extend(http.filter(|port| *port == HTTP));
+                ports.web.extend(https.filter(|port| *port == HTTPS));
             }
+            ports
+                .open
+                .entry(machine)
+                .or_default()
+                .extend(routed.into_iter().chain(http).chain(https));
         }
-        Ok(ports)
+        let is_silent =
+            |node: &String| !ports.open.contains_key(node) && has_user(&balancer_user(node));
+        let silent = nodes.into_iter().filter(is_silent).collect();
+        Ok(BalancerPorts { silent, ..ports })
     }
 
     /// Fails if a balancer runs release 0.3, which reports no probes and ignores a route with options.
@@ -200,7 +248,7 @@ impl Draft<'_> {
         let mut specs =
             others.map(|one| &one.job).chain(content.services.iter().map(|one| &one.spec));
         let mut ranges = view.offers.values().map(|offer| offer.record.ports);
-        let serves = |job: &str| view.serves_fixed_port(job, number);
+        let serves = |job: &str| view.holds_fixed_port(job, number);
         let machines =
             Vec::from_iter(self.cluster.machines_using(number, None, serves)?).join(", ");
         let obstacle = if self.cluster.port_reports()?.is_empty() {
@@ -248,7 +296,7 @@ impl Draft<'_> {
         if let Some(other) = self.cluster.route_at(&route)?.filter(|_| !is_dropped) {
             return Err(conflict(&route, &other.service, name));
         }
-        if self.cluster.jobs.serves_fixed_port(name, number) {
+        if self.cluster.jobs.holds_fixed_port(name, number) {
             return Ok(());
         }
         let address = isolation.addresses.get(&port.name).copied();
@@ -262,15 +310,5 @@ impl Draft<'_> {
             "{name}: port {number} is in use on {}, where `ss -ltnp 'sport = :{number}'` names the program. Publish another port (\"PORT:{target}\"), or replace it with a host name: `x-synod: {{ hosts: [NAME], port: {target} }}`",
             Vec::from_iter(machines).join(", ")
         ))
-    }
-}
-
-impl crate::JobSnapshot {
-    /// Returns whether a service has a healthy instance at this port of its machine.
-    pub fn serves_fixed_port(&self, job: &str, number: u16) -> bool {
-        self.record(job).is_some_and(|one| {
-            let mut tasks = (0..one.job.count).filter_map(|task| self.task(job, task));
-            one.job.has_fixed_port(number) && tasks.any(|task| task.healthy_ms.is_some())
-        })
     }
 }

@@ -4,6 +4,7 @@ pub mod decide;
 pub(crate) mod drain;
 pub(crate) mod dry_run;
 pub(crate) mod every_node;
+mod home;
 pub mod incremental;
 pub(crate) mod mass_loss;
 pub mod oom;

@@ -4,6 +4,7 @@ use crate::model::spec::job::is_zero;
 use crate::model::state::records::encode;
 use crate::{Job, JobRecord, ReleaseStep, ScheduleState};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Limits on the history of healthy versions: count and total bytes.
 const HISTORY_MAX: usize = 10;
@@ -32,6 +33,9 @@ pub struct Rollout {
     /// Who deployed the spec. A restart does not change it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// The node of each instance with a fixed port before the service was stopped, by task number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub port_nodes: BTreeMap<String, String>,
 }
 
 /// Who deployed a version, and when. An older release does not keep it.

@@ -415,7 +415,7 @@ impl JobSnapshot {
         Ok(())
     }
 
-    fn prepare_submit(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
+    pub(crate) fn prepare_submit(&self, job: &Job, now_ms: u64) -> Result<JobWrite, JobError> {
         let previous = self.jobs.get(&job.name);
         let active = previous.filter(|stored| !self.has_ended(&stored.record));
         if let Some(stored) = active.filter(|stored| !stored.record.is_replaceable_by(job)) {
@@ -427,7 +427,9 @@ impl JobSnapshot {
             });
         }
         self.admit(job).map_err(JobError::Invalid)?;
-        let record = JobRecord::from_submission(job, previous.map(|stored| &stored.record), now_ms);
+        let mut record =
+            JobRecord::from_submission(job, previous.map(|stored| &stored.record), now_ms);
+        record.rollout.port_nodes = self.port_nodes(job);
         Ok(JobWrite::replacing(previous, record).with_fresh_tasks(&job.name))
     }
 

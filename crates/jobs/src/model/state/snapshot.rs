@@ -193,19 +193,6 @@ impl JobSnapshot {
         self.finished_count(job) == job.count as usize
     }
 
-    /// Returns the node on which an instance with a fixed port last ran. Its clients know that
-    /// address.
-    fn port_node(&self, job: &Job, number: u32) -> Option<&String> {
-        job.extras.ports.iter().find(|port| job.is_service && port.number.is_some())?;
-        let task = self.task(&job.name, number)?;
-        if let TaskState::Ended { node, .. } = &task.state {
-            return Some(node);
-        }
-        // A node on which it cannot start must not keep it.
-        let last = task.attempts.last().filter(|run| !matches!(run.end, RunEnd::NotStarted { .. }));
-        last.map(|run| &run.node)
-    }
-
     /// Returns whether a task is pending.
     pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
         let state = self.task(&job.job.name, number).map(|task| &task.state);
@@ -442,7 +429,7 @@ impl JobSnapshot {
             priority: job.priority,
             since,
             run_ms: job.run_s.map(|s| s.saturating_mul(1_000)),
-            preferences: job.preferences.clone(),
+            preferences: self.preferences_of(job, first),
             spread: job.is_service,
         }
     }

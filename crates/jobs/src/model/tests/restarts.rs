@@ -8,7 +8,8 @@ use crate::model::state::records::encode;
 use crate::model::tests::rollout::{World, job};
 use crate::model::tests::volume::{database, lose, run};
 use crate::{
-    DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored, TaskState,
+    Attempt, DumpAction, Isolation, Job, JobEvent, JobRecord, JobSnapshot, RunEnd, Stored,
+    TaskRecord, TaskState,
 };
 use synod_oci::{Mount, MountSource};
 
@@ -129,7 +130,7 @@ fn deployment_or_loss_of_one_of_two_instances_is_no_outage() {
 }
 
 #[test]
-fn fixed_port_stays_on_its_machine_through_updates() {
+fn fixed_port_stays_on_its_machine_through_updates_and_a_stop() {
     let mut world = World::new();
     for (index, command) in ["v1", "v2", "crashes", "v1"].into_iter().enumerate() {
         let mut web = Job { stop_first: true, ..job(command, 1) };
@@ -144,8 +145,18 @@ fn fixed_port_stays_on_its_machine_through_updates() {
             world.keys.put(keys::job("other"), encode(&record), 0);
         }
     }
+    let (record, before) =
+        (JobRecord { stopped: true, ..world.record() }, placements(&world).len());
+    world.keys.put(keys::job("web"), encode(&record), 0);
+    run(&mut world, 50);
+    let start = world.keys.snapshot().prepare_submit(&record.job, world.now).unwrap();
+    assert!(world.keys.write(&start.conditions, start.changes));
+    run(&mut world, 20);
     let nodes = placements(&world);
-    assert!(nodes.len() > 4 && nodes.iter().all(|node| *node == nodes[0]), "{nodes:?}");
+    assert!(
+        before > 4 && nodes.len() > before && nodes.iter().all(|node| *node == nodes[0]),
+        "{nodes:?}"
+    );
 }
 
 #[test]
@@ -189,5 +200,29 @@ fn host_path_needs_a_named_node_and_is_hidden_from_older_releases() {
     view.offers.get_mut("n2").unwrap().record.attributes.remove(HOST_ATTRIBUTE.0);
     for job in [db, limited("v1", 0)] {
         assert!(view.admit(&job).unwrap_err().contains("\"n2\" runs an older release"));
+    }
+}
+
+#[test]
+fn fixed_port_goes_to_the_machine_on_which_it_has_not_failed() {
+    let nodes = Vec::from_iter(World::new().keys.snapshot().offers.into_keys());
+    for free in &nodes {
+        let (mut world, mut web) = (World::new(), job("sick", 1));
+        web.extras.ports[0].number = Some(80);
+        web.prefer_node(&nodes[0]);
+        world.deploy(&web, false);
+        let mut task = TaskRecord::transition(None, TaskState::Waiting);
+        for node in nodes.iter().filter(|node| *node != free) {
+            task = task.with_attempt(Attempt::new(
+                node,
+                RunEnd::NotStarted { error: "in use".into() },
+                0,
+            ));
+        }
+        world.keys.put(keys::task("web", 0), encode(&task), 0);
+        assert!(!world.keys.snapshot().holds_fixed_port("web", 80));
+        run(&mut world, 5);
+        assert_eq!(placements(&world), [free.as_str()]);
+        assert!(world.keys.snapshot().holds_fixed_port("web", 80), "although it is unhealthy");
     }
 }

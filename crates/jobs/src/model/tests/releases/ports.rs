@@ -42,7 +42,10 @@ fn submit(world: &mut World, port: Port, route: &str, options: Value) -> Result<
 #[test]
 fn port_or_host_of_another_is_refused_in_the_plan() {
     let mut world = with_balancer();
-    assert_eq!(world.with_cluster(|cluster| cluster.web_ports()).unwrap(), [80].into());
+    assert_eq!(
+        world.with_cluster(|cluster| cluster.balancer_ports(|_| true)).unwrap().web,
+        [80].into()
+    );
     for route in ["*", "tcp:2222", "tls:mail.test", "blog.test/api"] {
         put(&mut world, format!("{ROUTES}{route}"), json!({ "service": "blog-web" }), 0);
     }
@@ -108,4 +111,19 @@ fn release_replaces_its_own_options_and_keeps_those_set_by_hand() {
         let stored = &world.keys.entries[key.as_bytes()].value;
         assert_eq!(serde_json::from_slice::<Value>(stored).unwrap(), route(all));
     }
+}
+
+#[test]
+fn port_is_called_open_only_where_a_balancer_has_reported_it() {
+    let mut world = World::new();
+    let describe = |world: &mut World| {
+        let ports =
+            world.with_cluster(|cluster| cluster.balancer_ports(|user| user == "balancer:n"));
+        ports.unwrap().describe(22)
+    };
+    assert_eq!(describe(&mut world), "port 22, which no balancer has reported as open");
+    put(&mut world, PortReport::key(1), json!({ "machine": "m", "routed": [22] }), 0);
+    assert_eq!(describe(&mut world), "port 22 of m, but not yet of n");
+    put(&mut world, PortReport::key(2), json!({ "machine": "n", "routed": [22] }), 0);
+    assert_eq!(describe(&mut world), "port 22 of every machine");
 }
