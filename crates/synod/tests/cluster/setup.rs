@@ -1,6 +1,6 @@
 //! Setting up and operating machines that run systemd, and logging in to them.
 
-use crate::compose::scripts::run;
+use crate::compose::scripts::{COMPOSE, run};
 use synod_testkit::require_program;
 
 fn run_on_machines(script: &str, needs: &[&str]) {
@@ -28,6 +28,19 @@ fn killed_init_and_join_end_in_a_cluster_that_serves_https_and_survives_a_machin
 #[test]
 fn published_ports_become_routes_and_planned_restarts_fail_no_request() {
     run_on_machines("machines.ports", &[]);
+}
+
+/// `COMPOSE_SAMPLES=DIR` deploys the projects in that directory instead of this repository's.
+#[test]
+fn compose_files_run_unchanged_with_stand_in_images() {
+    let samples = Vec::from_iter(std::env::var("COMPOSE_SAMPLES"));
+    run_case_on_machines("machines.samples", &[COMPOSE], &samples);
+}
+
+#[test]
+fn twenty_deployments_of_wordpress_fail_no_request() {
+    require_program("mmdebstrap", "apt-get install mmdebstrap zstd");
+    run_on_machines("machines.wordpress", &[]);
 }
 
 #[test]

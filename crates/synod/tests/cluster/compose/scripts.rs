@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use synod_testkit::{require_peer, require_program, require_root};
 
-const COMPOSE: &str = "compose-env/bin/docker-compose";
+pub(crate) const COMPOSE: &str = "compose-env/bin/docker-compose";
 
 /// Runs a module that needs these files in `target/peers`.
 pub fn run(script: &str, needs: &[&str], args: &[String]) {

@@ -3,7 +3,6 @@ a planned restart fails no request, and a route's options hold.
 """
 
 import os
-import re
 import socket
 import ssl
 import threading
@@ -13,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 from scenarios.harness.base import SCALE, main, run, wait_for
-from scenarios.harness.booted import DOWNLOAD, Booted, machines, phase
+from scenarios.harness.booted import Booted, machines, phase
+from scenarios.harness.founding import found
 
 #: Each port answers with the application's name and its own number. The program needs 2 s to start.
 PROGRAM = """/bin/busybox --install -s /bin; sleep 2
@@ -76,8 +76,7 @@ def expect(found: object, expected: object) -> None:
 
 
 def set_up(a: Booted, b: Booted) -> None:
-    token = re.findall(r"^ +synod join (\S+)$", a.run(f"{DOWNLOAD} init --yes"), re.MULTILINE)[0]
-    b.run(f"{DOWNLOAD} join --yes {token}")
+    found(a, b)
     expect([a.s3_port(), b.s3_port()], [2382, 2382])
     a.push_busybox("busybox", "1")
     a.run("synod role grant-application team shop --host shop.test --image busybox")
@@ -87,7 +86,8 @@ def set_up(a: Booted, b: Booted) -> None:
 
 def check_ports(a: Booted, b: Booted) -> None:
     a.refuses(AS_TEAM + deployment(a, "shop", "'80:80'"), "grant-application ROLE shop --host")
-    print(a.run(deployment(a, "git", GIT_PORTS, "every_machine: [2222]")))
+    said = a.run(deployment(a, "git", GIT_PORTS, "every_machine: [2222]"))
+    assert all(f"port {port} of every machine" in said for port in (80, 443, 2222)), said
     print(a.run(AS_TEAM + deployment(a, "shop", "'80:80', '443:443'", "hosts: [shop.test]")))
     for machine in (a, b):
         expect([request(machine, host) for host in (machine.address, "shop.test")], ["git 80 200", "shop 80 200"])
@@ -191,6 +191,11 @@ def test() -> None:
         phase("restarts")
         check_restarts(a, b)
         expect(late.result(), "done 200")
+        phase("stopped balancers")
+        for machine in (a, b):
+            machine.run("systemctl stop synod-proxy")
+        plan = deployment(a, "new", "'80:80'") + " --dry-run || true"
+        wait_for("the refusal", lambda: "stopped or run an older release on a, b" in a.run(plan), 60)
 
 
 main(test)
