@@ -2,7 +2,7 @@
 //!
 //! **Invariant**: a balancer that does not know one of them cannot read the route, and so does not serve it.
 
-use super::{ANY_HOST, RouteKind, RouteTarget, host_of, wildcard_of};
+use super::{ANY_HOST, RouteKind, RouteTarget, host_of};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -118,19 +118,13 @@ pub fn check_restrictions(
     Ok(())
 }
 
-/// Checks that a route's redirect leads to a host that is served, and not back. Browsers remember a
+/// Checks that a route's redirect does not lead back. Browsers remember a
 /// permanent redirect, so a mistake would outlast its correction.
 fn check_redirect(routes: &BTreeMap<String, RouteTarget>, route: &str) -> Result<(), String> {
     let redirect_of =
         |route: &str| Some(routes.get(route)?.options.redirect_to.as_ref()?.to_ascii_lowercase());
     let Some(main) = redirect_of(route) else { return Ok(()) };
-    let (own, wildcard) = (host_of(route), wildcard_of(&main));
-    let serves = |host: &str| host == main || Some(host) == wildcard.as_deref();
-    if own != ANY_HOST && !routes.keys().any(|other| serves(host_of(other))) {
-        return Err(format!(
-            "route {route} redirects to {main}, which has no route: correct the name, or route that host too"
-        ));
-    }
+    let own = host_of(route);
     if main != own && redirect_of(&main).is_some_and(|back| back == own) {
         return Err(format!("route {route} redirects to {main}, which redirects back"));
     }

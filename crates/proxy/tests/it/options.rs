@@ -157,10 +157,10 @@ async fn pages_are_served_with_and_without_an_instance() {
 }
 
 #[test]
-fn redirect_must_lead_to_a_routed_host_and_not_back() {
+fn redirect_may_lead_anywhere_but_back() {
     let to = |host: &str| target("web", json!({ "redirect_to": host }));
     for (host, is_accepted) in
-        [("A.test", true), ("x.b.test", true), ("a.tset", false), ("www.a.test", false)]
+        [("A.test", true), ("x.b.test", true), ("other.test", true), ("www.a.test", false)]
     {
         let routes =
             [("www.a.test".into(), to("a.test")), ("*.b.test".into(), target("web", json!({})))];

@@ -156,7 +156,6 @@ def certificates() -> None:
 def restrictions() -> None:
     gets(SITE, ["www-authenticate: Basic"])
     route = ["route", "set", "blog.shop.test", "blog-web", BLOG]
-    refuses("has no route", *deployment("blog", hosts=["blog.shop.test"], redirect_to="blog.tset"), "--dry-run")
     synod("route", "set", "blog.shop.test/api", "blog-web", BLOG)
     refuses("--all-paths", *route, "--allow=192.0.2.1")
     synod(*route, "--allow=192.0.2.1", "--all-paths")
