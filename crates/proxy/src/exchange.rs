@@ -53,6 +53,7 @@ pub(crate) async fn exchange(
             service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
+            let cached = gate.as_ref().and_then(|gate| gate.restore_tags(&mut request));
             let destination = Destination {
                 catalog,
                 client,
@@ -74,7 +75,7 @@ pub(crate) async fn exchange(
                 Err(error) => error.status,
             });
             let result = match &gate {
-                Some(gate) => gate.finish(&request, result),
+                Some(gate) => gate.finish(&request, result, cached),
                 None => result,
             };
             (Some(service), result)

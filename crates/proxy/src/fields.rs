@@ -231,6 +231,18 @@ impl Fields {
         items.map(|item| String::from_utf8_lossy(item.trim_ascii()).to_ascii_lowercase()).collect()
     }
 
+    /// Replaces text in a list that has no [`Name`], and returns whether it was there.
+    pub fn replace_by_name(&mut self, name: &str, from: &str, to: &str) -> bool {
+        let lines = self.lines.iter().filter(|line| self.name_of(line) == name.as_bytes());
+        let list = Vec::from_iter(lines.map(|line| self.value_of(line))).join(&b',');
+        let Some(list) = String::from_utf8(list).ok().filter(|list| list.contains(from)) else {
+            return false;
+        };
+        self.remove_by_name(name);
+        self.push(name.as_bytes(), list.replace(from, to).as_bytes());
+        true
+    }
+
     /// Removes a header that has no [`Name`].
     pub fn remove_by_name(&mut self, name: &str) {
         let mut lines = std::mem::take(&mut self.lines);

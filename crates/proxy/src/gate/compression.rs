@@ -52,13 +52,29 @@ fn negotiate(request: &Fields) -> Option<Coding> {
     (best > 0.0 && best >= identity).then_some(coding)
 }
 
-/// A strong tag promises the same bytes, with which a client could resume a download.
-fn weaken_tag(fields: &mut Fields) {
+/// Returns the end of a compressed response's tag. It differs from those that instances add themselves.
+fn tag_end(coding: Coding) -> String {
+    format!("-synod-{}\"", coding.name())
+}
+
+/// A strong tag promises the same bytes, so each coding needs its own. A weak one would fail `If-Match`.
+fn mark_tag(fields: &mut Fields, coding: Coding) {
     let strong = fields.get_by_name(&ETAG).filter(|tag| !tag.starts_with(b"W/"));
-    if let Some(weak) = strong.map(|tag| [&b"W/"[..], tag].concat()) {
+    let open = strong.and_then(|tag| tag.strip_suffix(b"\""));
+    if let Some(marked) = open.map(|tag| [tag, tag_end(coding).as_bytes()].concat()) {
         fields.remove_by_name("etag");
-        fields.push(b"etag", &weak);
+        fields.push(b"etag", &marked);
     }
+}
+
+/// Gives a request's conditions the instance's own tags, and returns the coding of the client's copy.
+/// `If-Range` keeps its mark, so that a compressed download is never resumed with plain bytes.
+pub(super) fn restore_tags(request: &mut Fields) -> Option<Coding> {
+    for coding in [Coding::Gzip, Coding::Zstd] {
+        request.replace_by_name("if-match", &tag_end(coding), "\"");
+    }
+    let coding = negotiate(request)?;
+    request.replace_by_name("if-none-match", &tag_end(coding), "\"").then_some(coding)
 }
 
 /// Returns the coding for a response, and tells caches if another client could get another one.
@@ -69,12 +85,6 @@ fn choose(request: &Fields, Response { status, fields }: &mut Response) -> Optio
     }
     if !fields.list_by_name("vary").iter().any(|one| one == "accept-encoding" || one == "*") {
         fields.push(b"vary", b"Accept-Encoding");
-    }
-    // A cache finds its copy by the tag that it was given.
-    if is_unmodified
-        && request.list_by_name("if-none-match").iter().any(|tag| tag.starts_with("w/"))
-    {
-        weaken_tag(fields);
     }
     let length = fields.text(Name::ContentLength).and_then(|text| text.parse::<u64>().ok());
     let stays = matches!(status.as_u16(), ..200 | 204..=206 | 304)
@@ -89,7 +99,12 @@ pub(super) fn apply(
     request: &Request,
     response: &mut Response,
     body: ResponseBody,
+    cached: Option<Coding>,
 ) -> ResponseBody {
+    // A cache finds its copy by the tag that it was given.
+    if let Some(coding) = cached.filter(|_| response.status == StatusCode::NOT_MODIFIED) {
+        mark_tag(&mut response.fields, coding);
+    }
     let Some(coding) = choose(&request.fields, response) else { return body };
     let body = if request.method == Method::HEAD {
         body
@@ -101,13 +116,25 @@ pub(super) fn apply(
     fields.remove(Name::ContentLength);
     fields.remove_by_name("accept-ranges");
     fields.push(b"content-encoding", coding.name().as_bytes());
-    weaken_tag(fields);
+    mark_tag(fields, coding);
     body
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn instance_gets_its_own_tag_back_except_for_a_range() {
+        let mut response = Fields::from_pairs(&[("etag", "\"A\"")]);
+        mark_tag(&mut response, Coding::Gzip);
+        let tag = std::str::from_utf8(response.get_by_name(&ETAG).unwrap()).unwrap();
+        for name in ["if-match", "if-none-match", "if-range"] {
+            let mut request = Fields::from_pairs(&[("accept-encoding", "gzip"), (name, tag)]);
+            assert_eq!(restore_tags(&mut request).is_some(), name == "if-none-match");
+            assert_eq!(request.written().contains("\"A\""), name != "if-range");
+        }
+    }
 
     #[test]
     fn client_gets_the_coding_that_it_prefers() {
@@ -129,8 +156,7 @@ mod tests {
 
     #[test]
     fn only_whole_text_that_may_change_is_compressed() {
-        let request =
-            Fields::from_pairs(&[("accept-encoding", "gzip"), ("if-none-match", "W/\"a\"")]);
+        let request = Fields::from_pairs(&[("accept-encoding", "gzip")]);
         for (status, header, is_compressed, varies) in [
             (200, ("vary", "Cookie"), true, true),
             (404, ("content-type", "application/problem+json"), true, true),
@@ -148,7 +174,6 @@ mod tests {
             assert_eq!(choose(&request, &mut response).is_some(), is_compressed, "{header:?}");
             let written = response.fields.written();
             assert_eq!(written.contains("vary: Accept-Encoding"), varies, "{header:?}");
-            assert_eq!(written.contains("etag: W/\"a\""), status == 304);
         }
     }
 }

@@ -20,7 +20,7 @@ const GZIP_LEVEL: u32 = 3;
 static ENCODERS: Semaphore = Semaphore::const_new(ENCODERS_MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Coding {
+pub(crate) enum Coding {
     Gzip,
     Zstd,
 }

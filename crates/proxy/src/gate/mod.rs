@@ -13,6 +13,7 @@ use crate::fields::Name;
 use crate::message::{Request, Response};
 use crate::route::without_port;
 use crate::route_table::RouteOptions;
+use encoder::Coding;
 use http::header::AUTHORIZATION;
 use ipnet::IpNet;
 use passwords::Passwords;
@@ -66,12 +67,17 @@ impl Gate {
         self.maintenance.clone().map_or(Ok(()), Err)
     }
 
+    /// Undoes what compression did to the tags in a request. [`Gate::finish`] takes the result.
+    pub fn restore_tags(&self, request: &mut Request) -> Option<Coding> {
+        self.compresses.then(|| compression::restore_tags(&mut request.fields)).flatten()
+    }
+
     /// Compresses an instance's response, or gives the balancer's own error the route's page.
-    pub fn finish(&self, request: &Request, outcome: Outcome) -> Outcome {
+    pub fn finish(&self, request: &Request, outcome: Outcome, cached: Option<Coding>) -> Outcome {
         let (mut response, mut body) =
             outcome.map_err(|error| error.with_page(self.error_page.as_deref()))?;
         if self.compresses {
-            body = compression::apply(request, &mut response, body);
+            body = compression::apply(request, &mut response, body, cached);
         }
         Ok((response, body))
     }

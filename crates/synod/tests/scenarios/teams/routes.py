@@ -113,7 +113,7 @@ def end_streams() -> None:
 def compression() -> None:
     for coding, version in (("gzip", "--http1.1"), ("zstd", "--http2")):
         options = [LOGIN, version, "--compressed", f"--header=Accept-Encoding: {coding}"]
-        headers = [f"content-encoding: {coding}", "vary: Accept-Encoding", 'etag: W/"1"']
+        headers = [f"content-encoding: {coding}", "vary: Accept-Encoding", f'etag: "1-synod-{coding}"']
         gets(SITE, [*headers, "300 page of shop"], *options)
         gets(SITE, headers, "--head", *options)
     gets(SITE, ['etag: "1"', "vary: Accept-Encoding", "page of shop"], LOGIN)
