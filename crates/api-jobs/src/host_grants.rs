@@ -1,4 +1,5 @@
-//! The leader's loop that tells the balancers which hosts the teams were granted.
+//! The leader's loop that tells the balancers which hosts the teams were granted, and withdraws
+//! their certificates for the hosts that they have lost.
 
 use crate::access::{Permissions, granted_hosts};
 use crate::replica::Replica;
@@ -65,7 +66,7 @@ impl Publisher {
         if let Some(command) = due {
             self.0.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
         }
-        Ok(())
+        crate::releases::certificates::withdraw_lost(&self.0).await
     }
 }
 

@@ -64,8 +64,8 @@ pub struct RouteTarget {
 pub struct CertificateRequest {
     pub route: String,
     pub service: String,
-    /// The chain and the private key.
-    pub pem: String,
+    /// The chain and the private key. `None` deletes the host's certificate.
+    pub pem: Option<String>,
     pub dry_run: bool,
 }
 

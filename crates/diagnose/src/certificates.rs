@@ -47,6 +47,9 @@ pub struct CertificateRecord {
     pub renew_at: Option<i64>,
     /// The time of the next request for such a suggestion.
     pub poll_at: i64,
+    /// The application that has brought the certificate for a granted host, and so knows its key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub team: Option<String>,
 }
 
 impl CertificateRecord {

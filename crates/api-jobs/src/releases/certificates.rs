@@ -3,7 +3,7 @@
 //! **Invariant**: a private key goes only into its host's secret file, which no application's role covers.
 
 use super::files;
-use crate::access::Permissions;
+use crate::access::{Permissions, granted_hosts};
 use crate::replica::Replica;
 use crate::routes::{owner_of, stored_routes};
 use crate::service::{JobApi, job_error};
@@ -15,18 +15,22 @@ use synod_jobs::model::releases::Deployment;
 use synod_jobs::model::state::records::{decode, encode};
 use synod_jobs::{JobError, now_ms};
 use synod_kv_coordination::file::FilePath;
-use synod_kv_coordination::{Principal, key_of_file, txn};
+use synod_kv_coordination::{Principal, key_of_file, matches_pattern, prefix_range, txn};
+use synod_kv_services::Keyspace;
 use synod_kv_services::access::run_as;
 use synod_kv_state::KeyPermission::Write;
+use synod_kv_state::{AuthStore, Command, Outcome};
 use synod_proxy::OwnCertificate;
 use synod_proxy::routes::{
-    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, host_of,
+    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants, host_of,
 };
 
 /// A checked change of a host's certificate.
 pub(super) struct CertificateChange {
     host: String,
     application: String,
+    /// The application, if a grant makes the host its own.
+    team: Option<String>,
     /// `None` returns the host to ACME.
     own: Option<OwnCertificate>,
     /// The host's record, and the revision of its key.
@@ -58,6 +62,72 @@ pub(super) fn take(
     Ok(by_host)
 }
 
+/// Returns the application of each of a host's routes, which is empty if there is none.
+fn route_owners(replica: &Replica, users: &AuthStore, host: &str) -> Result<Vec<String>, JobError> {
+    let permissions = Permissions { users, principal: &Principal::Member };
+    let mut owners = Vec::new();
+    for prefix in [host.to_owned(), format!("tls:{host}")] {
+        for (route, target) in stored_routes(replica, &prefix)? {
+            if host_of(&route) == host {
+                owners.push(owner_of(replica, permissions, &target.service)?.unwrap_or_default());
+            }
+        }
+    }
+    Ok(owners)
+}
+
+/// Returns whether a team has a host's narrowest grant, and is among the `owners` of its routes, if any.
+fn holds(users: &AuthStore, team: &str, host: &str, owners: &[String]) -> bool {
+    let is_granted = covering_grants(host).find_map(|grant| {
+        let holders = granted_hosts(users).filter(|(_, one)| one.eq_ignore_ascii_case(&grant));
+        holders.map(|(holder, _)| holder == team || matches_pattern(holder, team)).max()
+    });
+    is_granted == Some(true) && (owners.is_empty() || owners.iter().any(|one| one == team))
+}
+
+/// Returns each host whose certificate is that of a team that has lost it, with the write that ends this.
+fn withdrawals(replica: &Replica, users: &AuthStore) -> Result<Vec<(String, Command)>, JobError> {
+    let (range, mut due) = (prefix_range(CERTIFICATES.as_bytes()), Vec::new());
+    for (key, entry) in replica.reader()(range.key, range.end, 0)? {
+        let record: CertificateRecord = decode(&entry.value).unwrap_or_default();
+        let Some(team) = &record.team else { continue };
+        let key = String::from_utf8_lossy(&key).into_owned();
+        let host = key[CERTIFICATES.len()..].to_owned();
+        let owners = route_owners(replica, users, &host)?;
+        if holds(users, team, &host, &owners) {
+            continue;
+        }
+        let unchanged = txn::mod_revision_eq(key.clone(), entry.modified);
+        let write = if owners.is_empty() && record.is_own() {
+            txn::delete(txn::single_key(key))
+        } else {
+            txn::put(key, encode(&record.without_certificate(now_s())), 0)
+        };
+        due.push((host, Command::Txn(txn::change_if(vec![unchanged], vec![write]))));
+    }
+    Ok(due)
+}
+
+/// Deletes the teams' certificates for the hosts that they have lost. A routed host returns to ACME.
+pub(crate) async fn withdraw_lost(keyspace: &Keyspace) -> Result<(), JobError> {
+    let shared = keyspace.clone();
+    let read = keyspace.run_blocking(move || {
+        let replica = Replica::from_keyspace(&shared);
+        let due = withdrawals(&replica, &shared.users());
+        (replica, due)
+    });
+    let (replica, due) = read.await.map_err(job_error)?;
+    for (host, command) in due? {
+        let (outcome, _) =
+            keyspace.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
+        if matches!(outcome, Outcome::Txn(result) if result.succeeded) {
+            tracing::warn!(%host, "a team has lost a host, so its certificate is withdrawn");
+            files::delete(keyspace, &replica, certificate_file(&host)).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Checks that the caller could write a host's certificate directly, or that the host is the
 /// application's alone. Several applications can have the same grant.
 fn check_right(
@@ -72,13 +142,8 @@ fn check_right(
     {
         return Ok(());
     }
-    let mut is_own = permissions.has_host(application, host);
-    for prefix in [host.to_owned(), format!("tls:{host}")] {
-        for (route, target) in stored_routes(replica, &prefix)? {
-            is_own &= host_of(&route) != host
-                || owner_of(replica, permissions, &target.service)?.as_deref() == Some(application);
-        }
-    }
+    let is_own = permissions.has_host(application, host)
+        && route_owners(replica, permissions.users, host)?.iter().all(|one| one == application);
     is_own.then_some(()).ok_or_else(|| JobError::Denied(format!(
         "to change the certificate of {host:?}, that host name and all its routes must belong to the user's application"
     )))
@@ -120,7 +185,9 @@ impl JobApi {
                     (_, false) => format!("{host}: gets your certificate, whose key is stored in clear text, because sealing (encryption of secrets) is not enabled"),
                 };
                 let stored = (record, entry.map_or(0, |entry| entry.modified));
-                changes.push(CertificateChange { host, application: application.clone(), own, stored, notice });
+                let owners = route_owners(replica, permissions.users, &host)?;
+                let team = holds(permissions.users, &application, &host, &owners).then(|| application.clone());
+                changes.push(CertificateChange { host, team, application: application.clone(), own, stored, notice });
             }
             Ok(changes)
         });
@@ -133,7 +200,7 @@ impl JobApi {
         change: CertificateChange,
         caller: &Caller,
     ) -> Result<(), JobError> {
-        let CertificateChange { host, application, own, stored: (old, revision), .. } = change;
+        let CertificateChange { host, application, team, own, stored: (old, revision), .. } = change;
         let contended = || {
             JobError::Invalid(format!(
                 "the certificate for {host} was changed concurrently; try again"
@@ -148,7 +215,8 @@ impl JobApi {
                 let written =
                     files::read(&self.keyspace, &Replica::from_keyspace(&self.keyspace), &path)?;
                 let written = written.filter(|file| file.value == pem).ok_or_else(contended)?;
-                CertificateRecord::own(written.generation, not_before, not_after)
+                let own = CertificateRecord::own(written.generation, not_before, not_after);
+                CertificateRecord { team, ..own }
             }
             None => old.automatic(now_s()),
         };
@@ -166,17 +234,29 @@ impl JobApi {
         has_held.then_some(()).ok_or_else(contended)
     }
 
-    /// Gives a route's host the caller's certificate, and returns the notices.
+    /// Gives a route's host the caller's certificate or none, and returns the notices.
     pub(crate) async fn set_certificate(
         &self,
         CertificateRequest { route, service, pem, dry_run }: CertificateRequest,
         caller: &Caller,
     ) -> Result<Vec<String>, JobError> {
-        let wanted = BTreeMap::from([(certified_host(&route)?, Some(pem))]);
+        let host = certified_host(&route)?;
         let owner = self.with_state(caller, move |replica, permissions| {
             owner_of(replica, permissions, &service)
         });
         let (application, mut notices) = (owner.await?.unwrap_or_default(), Vec::new());
+        if pem.is_none() && !dry_run {
+            let replica = Replica::from_keyspace(&self.keyspace);
+            let delete = txn::delete(txn::single_key(format!("{CERTIFICATES}{host}")));
+            let write = txn::change_if(Vec::new(), vec![delete]);
+            let check = |permissions: Permissions<'_>| {
+                check_right(&replica, permissions, &application, &host)
+            };
+            self.commit_for(caller, write, ("CertificateWrite", host.as_str()), check).await?;
+            let removal = files::delete(&self.keyspace, &replica, certificate_file(&host));
+            return run_as(Principal::Member, removal).await.map(|()| notices);
+        }
+        let wanted = BTreeMap::from([(host, pem)]);
         for change in self.plan_own_certificates(application, wanted, caller).await? {
             notices.push(change.notice.clone());
             if !dry_run {

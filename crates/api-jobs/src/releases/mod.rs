@@ -2,7 +2,7 @@
 //! in [`synod_jobs::model::releases`].
 
 mod authority;
-mod certificates;
+pub(crate) mod certificates;
 mod files;
 mod leader;
 

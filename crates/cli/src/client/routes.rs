@@ -149,7 +149,7 @@ impl RouteCommand {
                 }
                 match certificate.as_deref() {
                     Some("auto") => certificates::request(client, route).await?,
-                    Some(_) => certificates::remove(client, route).await?,
+                    Some(_) => certificates::remove(client, route, service).await?,
                     None => {}
                 }
                 let instances = client.instances(Some(service)).await;

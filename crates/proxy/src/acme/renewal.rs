@@ -174,7 +174,12 @@ fn apply(store: &Certificates, entries: &Entries) {
     let mut state = store.write();
     state.challenges =
         challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
-    state.loaded.retain(|host, _| records.contains_key(host));
+    let earlier = std::mem::take(&mut state.records);
+    // A team's certificate that was withdrawn is not served until its successor arrives.
+    state.loaded.retain(|host, _| {
+        let was_of_team = earlier.get(host).is_some_and(|old| old.team.is_some());
+        records.get(host).is_some_and(|new| new.generation != 0 || !was_of_team)
+    });
     state.records = records;
 }
 
@@ -223,7 +228,7 @@ async fn load(
     };
     let loaded = (decode(entry).generation, Loaded::parse(&file.contents)?);
     let mut state = store.write();
-    if state.records.contains_key(host) {
+    if state.records.get(host).is_some_and(|record| record.generation != 0) {
         state.loaded.insert(host.to_owned(), loaded);
     }
     Ok(())

@@ -39,7 +39,7 @@ impl OwnCertificateArgs {
         let pem =
             format!("{}\n{}", read_text(file, PEM_BYTES_MAX)?, read_text(key, PEM_BYTES_MAX)?);
         let request =
-            CertificateRequest { route: route.into(), service: service.into(), pem, dry_run: true };
+            CertificateRequest { route: route.into(), service: service.into(), pem: Some(pem), dry_run: true };
         upload(client, &request).await?;
         Ok(Some(CertificateRequest { dry_run: false, ..request }))
     }
@@ -52,7 +52,7 @@ pub(super) async fn upload(
 ) -> CliResult<Vec<String>> {
     let answer =
         JobClient::new(client.clone()).call_once::<Vec<String>>("set-certificate", request).await;
-    let too_old = "the cluster runs an older release, which cannot store your certificate";
+    let too_old = "the cluster runs an older release, which cannot change your certificate";
     answer.map_err(|e| e.to_string())?.ok_or_else(|| too_old.to_owned())
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
 }
 
 /// Deletes the certificate of a route's host, with its private key.
-pub(super) async fn remove(client: &Client, route: &str) -> CliResult {
+pub(super) async fn remove(client: &Client, route: &str, service: &str) -> CliResult {
     let key = certificate_key(route)?;
     let file = certificate_file(&key[CERTIFICATES.len()..]);
     let removal = async {
@@ -112,7 +112,13 @@ pub(super) async fn remove(client: &Client, route: &str) -> CliResult {
         }
         session.close().await
     };
-    removal.await.map_err(|e: Error| e.to_string())
+    let removed: Result<(), Error> = removal.await;
+    if removed.as_ref().is_err_and(super::is_denied) {
+        let (route, service) = (route.to_owned(), service.to_owned());
+        let request = CertificateRequest { route, service, pem: None, dry_run: false };
+        return upload(client, &request).await.map(drop);
+    }
+    removed.map_err(|e| e.to_string())
 }
 
 pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {

@@ -147,6 +147,13 @@ def certificates() -> None:
     synod(*route, *issue("renewed", "own.test"))
     gets("https://own.test", ["page of blog"], "--cacert=renewed.pem")
     assert synod("route", "certificates").count("your own") == 2
+    synod(*route, "--certificate=none")
+    gets("https://own.test", ["curl: (35)"])
+    synod("route", "set", "lost.shop.test", "shop-web", SHOP, *issue("lost", "lost.shop.test"))
+    gets("https://lost.shop.test", ["page of shop"], "--cacert=lost.pem")
+    synod("route", "remove", "lost.shop.test", SHOP)
+    synod("role", "grant-application", "blog", "blog", "--host=lost.shop.test")
+    gets("https://lost.shop.test", ["curl: (35)"])
     assert not attempt("file", "get", ".acme/certificate/*.shop.test", SHOP)[0]
     secret = Path("shop.key").read_bytes().splitlines()[2]
     stored = [path for path in Path("n1.synod").rglob("*") if path.is_file() and not path.is_symlink()]
