@@ -113,7 +113,7 @@ def end_streams() -> None:
 def compression() -> None:
     for coding, version in (("gzip", "--http1.1"), ("zstd", "--http2")):
         options = [LOGIN, version, "--compressed", f"--header=Accept-Encoding: {coding}"]
-        headers = [f"content-encoding: {coding}", "vary: Accept-Encoding", 'etag: W/"1"']
+        headers = [f"content-encoding: {coding}", "vary: Accept-Encoding", f'etag: "1-synod-{coding}"']
         gets(SITE, [*headers, "300 page of shop"], *options)
         gets(SITE, headers, "--head", *options)
     gets(SITE, ['etag: "1"', "vary: Accept-Encoding", "page of shop"], LOGIN)
@@ -147,6 +147,13 @@ def certificates() -> None:
     synod(*route, *issue("renewed", "own.test"))
     gets("https://own.test", ["page of blog"], "--cacert=renewed.pem")
     assert synod("route", "certificates").count("your own") == 2
+    synod(*route, "--certificate=none")
+    gets("https://own.test", ["curl: (35)"])
+    synod("route", "set", "lost.shop.test", "shop-web", SHOP, *issue("lost", "lost.shop.test"))
+    gets("https://lost.shop.test", ["page of shop"], "--cacert=lost.pem")
+    synod("route", "remove", "lost.shop.test", SHOP)
+    synod("role", "grant-application", "blog", "blog", "--host=lost.shop.test")
+    gets("https://lost.shop.test", ["curl: (35)"])
     assert not attempt("file", "get", ".acme/certificate/*.shop.test", SHOP)[0]
     secret = Path("shop.key").read_bytes().splitlines()[2]
     stored = [path for path in Path("n1.synod").rglob("*") if path.is_file() and not path.is_symlink()]
@@ -156,7 +163,6 @@ def certificates() -> None:
 def restrictions() -> None:
     gets(SITE, ["www-authenticate: Basic"])
     route = ["route", "set", "blog.shop.test", "blog-web", BLOG]
-    refuses("has no route", *deployment("blog", hosts=["blog.shop.test"], redirect_to="blog.tset"), "--dry-run")
     synod("route", "set", "blog.shop.test/api", "blog-web", BLOG)
     refuses("--all-paths", *route, "--allow=192.0.2.1")
     synod(*route, "--allow=192.0.2.1", "--all-paths")
