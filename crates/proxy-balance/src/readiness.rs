@@ -49,7 +49,7 @@ impl Readiness {
     /// Returns why connections are refused, if they are.
     pub fn refusal(self) -> Option<&'static str> {
         match self {
-            Readiness::Starting => Some("the routes and instances are not loaded yet"),
+            Readiness::Starting => Some("routes, instances or certificates are not loaded yet"),
             Readiness::Accepting { .. } => None,
             Readiness::Isolated => Some("neither the cluster nor any instance can be reached"),
         }

@@ -68,6 +68,8 @@ pub struct Catalog {
     pub access_log: AccessLog,
     /// Why the public listeners are closed, if they are.
     pub(crate) refusal: watch::Sender<Option<&'static str>>,
+    /// The public ports that could not be opened again, with the reasons.
+    pub(crate) lost_ports: watch::Sender<BTreeMap<u16, String>>,
     pub(crate) certificates: Arc<Certificates>,
     pub(crate) requests: Arc<RequestSeries>,
     pub(crate) callers: Callers,
@@ -135,6 +137,7 @@ impl Catalog {
             traces: TraceStore::default(),
             access_log: AccessLog::default(),
             refusal: watch::Sender::default(),
+            lost_ports: watch::Sender::default(),
             certificates: Arc::default(),
             relays: Arc::default(),
             services: RwLock::default(),
@@ -214,6 +217,14 @@ impl Catalog {
     /// request ID, it is not forwarded.
     pub(crate) fn probe_token(&self, host: &str) -> String {
         format!("probe {:016x}", self.probe_key.hash_one(host))
+    }
+
+    /// Returns why visitors cannot connect to the public ports, or to one of those for HTTP.
+    pub(crate) fn closed_reason(&self) -> Option<String> {
+        let (refusal, routed) = (*self.refusal.borrow(), self.routed_ports());
+        let lost = self.lost_ports.borrow().clone();
+        let lost = lost.into_iter().find(|(port, _)| !routed.contains(port));
+        refusal.map(str::to_owned).or(lost.map(|(_, reason)| reason))
     }
 
     /// Returns the ports of the TCP routes.

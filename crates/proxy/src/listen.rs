@@ -144,11 +144,16 @@ impl Acceptor {
                 match bind(&address.to_string()).await {
                     Ok((listener, _)) => break listener,
                     Err(e) => {
-                        tracing::warn!(target: "synod::proxy", error = %e, "cannot reopen a port; retrying")
+                        self.catalog.lost_ports.send_modify(|lost| {
+                            if lost.insert(address.port(), e.to_string()).is_none() {
+                                tracing::warn!(target: "synod::proxy", error = %e, "cannot reopen a port; retrying");
+                            }
+                        });
                     }
                 }
                 tokio::time::sleep(REOPEN_RETRY_DELAY).await;
             };
+            self.catalog.lost_ports.send_modify(|lost| drop(lost.remove(&address.port())));
         }
     }
 
@@ -246,6 +251,7 @@ impl Proxy {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
+        self.catalog.lost_ports.send_modify(|lost| drop(lost.remove(&self.address.port())));
     }
 }
 

@@ -14,6 +14,9 @@ use tokio::task::JoinSet;
 const INTERVAL_MS: u64 = 2_000;
 /// The time without the cluster after which instances are tried. An election is shorter.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+/// The longest wait for certificates, so that an unreadable one does not keep all sites closed.
+const CERTIFICATES_TIMEOUT: Duration = Duration::from_secs(5);
+const START_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum connection attempts in flight.
 const DIALS_MAX: usize = 64;
 
@@ -26,6 +29,7 @@ pub fn refuse_unless_ready(catalog: Arc<Catalog>) -> impl Future<Output = ()> {
     catalog.refusal.send_replace(state.refusal());
     let (mut instances, mut routes) = (catalog.subscribe(), catalog.routes_changed.subscribe());
     async move {
+        wait_until_loaded(&catalog).await;
         loop {
             let round = async {
                 state = state.next(observe(&catalog).await);
@@ -39,6 +43,17 @@ pub fn refuse_unless_ready(catalog: Arc<Catalog>) -> impl Future<Output = ()> {
                 _ = routes.changed() => {}
             }
         }
+    }
+}
+
+/// Without a host's certificate, handshakes would fail, and its site would be served without TLS.
+async fn wait_until_loaded(catalog: &Catalog) {
+    while observe(catalog).await == Connectivity::Uninformed {
+        tokio::time::sleep(START_INTERVAL).await;
+    }
+    let began = tokio::time::Instant::now();
+    while catalog.certificates.is_loading() && began.elapsed() < CERTIFICATES_TIMEOUT {
+        tokio::time::sleep(START_INTERVAL).await;
     }
 }
 

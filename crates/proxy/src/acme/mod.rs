@@ -83,6 +83,8 @@ impl Loaded {
 
 #[derive(Debug, Default)]
 struct State {
+    /// Whether the records have been read.
+    is_read: bool,
     records: BTreeMap<String, CertificateRecord>,
     /// Each host's certificate, with the record's generation at the time it was loaded.
     loaded: BTreeMap<String, (i64, Loaded)>,
@@ -105,6 +107,14 @@ impl Certificates {
 
     fn write(&self) -> RwLockWriteGuard<'_, State> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether an HTTPS listener may still lack a certificate that the cluster has.
+    pub fn is_loading(&self) -> bool {
+        let state = self.read();
+        let mut issued = state.records.iter().filter(|(_, record)| record.generation != 0);
+        let is_complete = state.is_read && issued.all(|(host, _)| state.loaded.contains_key(host));
+        self.https_port.get().is_some() && !is_complete
     }
 
     /// Returns the record of each host.

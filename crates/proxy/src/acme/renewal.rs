@@ -172,6 +172,7 @@ fn apply(store: &Certificates, entries: &Entries) {
         records.map(|(host, entry)| (host.to_owned(), decode(entry))).collect();
     let challenges = entries_under(entries, CHALLENGES).into_iter();
     let mut state = store.write();
+    state.is_read = true;
     state.challenges =
         challenges.map(|(token, entry)| (token.to_owned(), entry.value.clone())).collect();
     state.loaded.retain(|host, _| records.contains_key(host));

@@ -119,7 +119,7 @@ fn write_frontend(page: &mut MetricsPage, catalog: &Catalog) {
     page.samples("haproxy_frontend_bytes_out_total", [(FRONTEND_LABEL, f.bytes_out.get())]);
     page.scalar("synod_proxy_dns_queries_total", f.dns_queries.get());
     page.scalar("synod_proxy_access_log_dropped_total", catalog.access_log.dropped.get());
-    page.scalar("synod_proxy_refusing", u64::from(catalog.refusal.borrow().is_some()));
+    page.scalar("synod_proxy_refusing", u64::from(catalog.closed_reason().is_some()));
     let expiries = catalog.certificates.records().into_iter().map(|(host, record)| {
         (format!("host=\"{}\"", escape_label(&host)), record.not_after.unsigned_abs())
     });

@@ -68,7 +68,11 @@ fn overview(catalog: &Catalog) -> String {
         RegistryState::Unknown(reason) => {
             format!("The service table is not loaded yet: {reason}\n")
         }
-        RegistryState::Synced => "The service table is up to date.\n".into(),
+        // `synod init` and `synod upgrade` take this line as proof that the balancer serves.
+        RegistryState::Synced => match catalog.closed_reason() {
+            Some(reason) => format!("Visitors cannot connect: {reason}\n"),
+            None => "The service table is up to date.\n".into(),
+        },
         RegistryState::Stale(since, reason) => {
             format!("The service table is {} s old: {reason}\n", since.elapsed().as_secs())
         }

@@ -236,9 +236,14 @@ impl Prober {
     async fn probe(&self, host: &str, target: String) -> Result<Outcome, String> {
         if let RouteKind::Tcp(port) = RouteKind::of(host) {
             let failure = self.catalog.port_failures.borrow().get(&port).cloned();
+            let failure = failure.or(self.catalog.lost_ports.borrow().get(&port).cloned());
             let unserved =
                 self.check_instances(&format!("port {port}"), self.catalog.rules().find_tcp(port));
             return Ok(Outcome { status: None, failure: failure.or(unserved) });
+        }
+        // Another program may answer at a port that this balancer has lost.
+        if let Some(reason) = self.catalog.closed_reason() {
+            return Err(reason);
         }
         if let RouteKind::Tls(_) = RouteKind::of(host) {
             let rules = self.catalog.rules();

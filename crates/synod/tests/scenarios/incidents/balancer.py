@@ -117,7 +117,7 @@ def teams(_: Machine) -> None:
 
 
 def test() -> None:
-    (machine,) = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=4GiB", is_apart=True)
+    (machine,) = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=4GiB", "--bcrypt-cost=4", is_apart=True)
     for application in ("shop", "blog"):
         deploy_site(application)
     failed = []
