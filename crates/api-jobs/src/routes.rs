@@ -13,7 +13,7 @@ use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
-use synod_proxy::routes::{check_changes, host_of};
+use synod_proxy::routes::{RouteChanges, check_changes, host_of};
 use synod_proxy::{ROUTES, RouteTarget, route_key};
 
 /// Maximum routes that one request changes, which is within the limit of a transaction.
@@ -174,20 +174,21 @@ impl JobApi {
         RouteRequest { route, target }: RouteRequest<RouteTarget>,
         caller: &Caller,
     ) -> Result<Value, JobError> {
-        self.change_routes([(route, target)].into(), caller).await
+        let request = RouteChanges { targets: [(route, target)].into(), ..Default::default() };
+ self.change_routes(request, caller).await
     }
 
     /// Sets or removes routes, all or none.
     pub(super) async fn change_routes(
         &self,
-        request: BTreeMap<String, Option<RouteTarget>>,
+        mut request: RouteChanges,
         caller: &Caller,
     ) -> Result<Value, JobError> {
-        if !(1..=CHANGES_MAX).contains(&request.len()) {
+        if !(1..=CHANGES_MAX).contains(&request.targets.len()) {
             return Err(JobError::Invalid(format!("expected 1 to {CHANGES_MAX} routes")));
         }
         let mut changes = BTreeMap::<String, Option<RouteTarget>>::new();
-        for (route, target) in request {
+        for (route, target) in std::mem::take(&mut request.targets) {
             changes.insert(
                 route_key(&route).map_err(JobError::Invalid)?.split_off(ROUTES.len()),
                 target,
@@ -195,6 +196,7 @@ impl JobApi {
         }
         let (mut conditions, mut writes) = (Vec::new(), Vec::new());
         let mut claims = Vec::<(String, String, Option<String>)>::new();
+        let mut unchanged = Ok(());
         for (route, target) in &changes {
             let key = format!("{ROUTES}{route}");
             let host = route.split('/').next().unwrap_or_default();
@@ -219,6 +221,8 @@ impl JobApi {
                 None => return Err(JobError::Invalid(format!("route {route} not found"))),
             };
             writes.push(write);
+            let stored = current.as_ref().map(|one| &one.value[..]);
+            unchanged = unchanged.and(request.check_unchanged(route, stored));
             conditions.push(txn::mod_revision_eq(key, current.map_or(0, |one| one.mod_revision)));
             for (service, owner) in self.owners(services, caller).await? {
                 claims.push((host.to_owned(), service, owner));
@@ -231,6 +235,7 @@ impl JobApi {
         };
         // The rights come first, because the next check's errors name a service's routes.
         check(Permissions { users: &self.keyspace.users(), principal: &caller.identity })?;
+        unchanged.map_err(JobError::Invalid)?;
         let names = Vec::from_iter(changes.keys().cloned()).join(", ");
         let fits = self.with_state(caller, move |replica, _| {
             check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)

@@ -6,6 +6,7 @@ mod options;
 pub use hosts::{HOST_GRANTS, HostGrants, covering_grants, host_of, wildcard_of};
 pub use options::{PAGE_BYTES_MAX, RouteOptions, check_changes, check_restrictions};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;
 
@@ -56,6 +57,29 @@ pub struct RouteTarget {
     pub probe: Option<String>,
     #[serde(default, skip_serializing_if = "RouteOptions::is_empty")]
     pub options: RouteOptions,
+}
+
+/// A change of several routes, all or none.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouteChanges {
+    /// The new targets. `None` removes a route.
+    pub targets: BTreeMap<String, Option<RouteTarget>>,
+    /// The options from which they were derived, so that no concurrent restriction is undone.
+    pub seen: BTreeMap<String, RouteOptions>,
+}
+
+impl RouteChanges {
+    /// Fails if a route's stored value has other options than were seen.
+    pub fn check_unchanged(&self, route: &str, stored: Option<&[u8]>) -> Result<(), String> {
+        let stored = stored.and_then(|value| serde_json::from_slice::<RouteTarget>(value).ok());
+        match self.seen.get(route) {
+            Some(seen) if *seen != stored.unwrap_or_default().options => {
+                Err(format!("the route for {route} was changed concurrently; try again"))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The job API's request to serve a route's host with the user's own certificate.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use synod_jobs::{Job, JobSnapshot};
 
 const ADVICE: &str = "put `x-synod: { node: NAME }` at the top level of the file, or of \
-                      compose.override.yaml; `synod job nodes` lists the names";
+                      compose.override.yaml; `synod machine list` lists the names";
 
 impl Service {
     /// Returns whether it publishes a port on one address, which only one machine has.

@@ -11,9 +11,9 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::routes::{
-    NO_PROBE, ROUTES, RouteTarget, certificate_key, check_changes, host_of, route_key,
+    NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes, host_of, route_key,
 };
-use synod_client::{Change, Client, Error};
+use synod_client::{Change, Client, Condition, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
@@ -127,10 +127,10 @@ impl RouteCommand {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                let stored = current(client, route).await?;
+                let seen = current(client, route).await?.unwrap_or_default().options;
                 let (own, all_paths) =
                     (own.check(client, route, service).await?, options.all_paths);
-                let options = options.apply(route, stored.unwrap_or_default().options)?;
+                let options = options.apply(route, seen.clone())?;
                 let is_plain = options.is_empty() && !route.starts_with("*.");
                 if probe.is_some() || !is_plain {
                     check_balancers(client, is_plain).await?;
@@ -141,7 +141,7 @@ impl RouteCommand {
                     probe: probe.clone(),
                     options,
                 };
-                set(client, route, target, all_paths).await?;
+                set(client, route, target, seen, all_paths).await?;
                 if let Some(request) = own {
                     for notice in certificates::upload(client, &request).await? {
                         note(&notice);
@@ -164,7 +164,8 @@ impl RouteCommand {
                 if get(client, &key).await?.is_none() {
                     return Err(format!("route {route} not found; see `synod route list`"));
                 }
-                store(client, &BTreeMap::from([(key[ROUTES.len()..].to_owned(), None)])).await?;
+                let targets = [(key[ROUTES.len()..].to_owned(), None)].into();
+store(client, &RouteChanges { targets, ..Default::default() }).await?;
             }
         }
         Ok(())
@@ -182,43 +183,48 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => {
-            set(
-                client,
-                route,
-                RouteTarget { service: service.into(), ..RouteTarget::default() },
-                false,
-            )
-            .await
+let target = RouteTarget { service: service.into(), ..RouteTarget::default() };
+set(client, route, target, RouteOptions::default(), false)            .await
         }
     }
 }
 
 /// Routes a host, or a path prefix on it, to a service. With `all_paths`, the host's other routes to that
 /// service get the same restrictions.
-async fn set(client: &Client, route: &str, target: RouteTarget, all_paths: bool) -> CliResult {
+async fn set(client: &Client, route: &str, target: RouteTarget, seen: RouteOptions, all_paths: bool) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
     target.validate(route)?;
     let route = route_key(route)?.split_off(ROUTES.len());
-    let (routes, mut changes) = (visible_routes(client).await?, BTreeMap::new());
+    let (routes, mut changes) = (visible_routes(client).await?, RouteChanges::default());
     for (name, other) in &routes {
         if all_paths && host_of(name) == host_of(&route) && other.service == target.service {
+changes.seen.insert(name.clone(), other.options.clone());
             let mut other = other.clone();
             other.options.allow.clone_from(&target.options.allow);
             other.options.basic_auth.clone_from(&target.options.basic_auth);
             other.validate(name)?;
-            changes.insert(name.clone(), Some(other));
+            changes.targets.insert(name.clone(), Some(other));
         }
     }
-    changes.insert(route, Some(target));
-    check_changes(routes, &changes)?;
+    changes.seen.insert(route.clone(), seen);
+changes.targets.insert(route, Some(target));
+    check_changes(routes, &changes.targets)?;
     store(client, &changes).await
 }
 
-/// Sets routes, or with `None` removes them, all or none. For a team, the job API does that.
-async fn store(client: &Client, changes: &BTreeMap<String, Option<RouteTarget>>) -> CliResult {
-    let mut writes = Vec::new();
-    for (route, target) in changes {
+/// Stores the changes. For a team, the job API does that.
+async fn store(client: &Client, changes: &RouteChanges) -> CliResult {
+    let stored = match client.read_all(ROUTES).await {
+        Err(error) if is_denied(&error) => None,
+        read => Some(read.map_err(|e| e.to_string())?.1),
+    };
+    let (mut conditions, mut writes) = (Vec::new(), Vec::new());
+    for (route, target) in &changes.targets {
         let key = format!("{ROUTES}{route}");
+        if let Some(entry) = stored.as_ref().map(|all| all.get(key.as_bytes())) {
+            changes.check_unchanged(route, entry.map(|one| &one.value[..]))?;
+            conditions.push(Condition::Modified(key.clone(), entry.map_or(0, |one| one.modified)));
+        }
         writes.push(match target {
             Some(target) => {
                 Change::Put(key, serde_json::to_vec(target).map_err(|e| e.to_string())?.into(), 0)
@@ -226,18 +232,19 @@ async fn store(client: &Client, changes: &BTreeMap<String, Option<RouteTarget>>)
             None => Change::Delete(key),
         });
     }
-    let denial = match client.write_if(Vec::new(), writes, None).await {
+    let denial = match client.write_if(conditions, writes, None).await {
+        Ok(Some(_)) => return Ok(()),
+        Ok(None) => return Err("a route was changed concurrently; try again".into()),
         Err(error) if is_denied(&error) => error,
-        written => return written.map(drop).map_err(|e| e.to_string()),
+        Err(error) => return Err(error.to_string()),
     };
-    let (method, request) = match changes.first_key_value() {
-        // Release 0.3 has only this method.
-        Some((route, target)) if changes.len() == 1 => {
-            ("route", json!(RouteRequest { route: route.clone(), target: target.as_ref() }))
-        }
-        _ => ("set-routes", json!(changes)),
-    };
-    let result = JobClient::new(client.clone()).call_once::<Value>(method, &request).await;
+    let jobs = JobClient::new(client.clone());
+    let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
+    // Release 0.3 changes only one route at a time.
+    if let (Ok(None), [(route, target)]) = (&result, &Vec::from_iter(&changes.targets)[..]) {
+        let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
+        result = jobs.call_once("route", &json!(request)).await;
+    }
     result.map_err(|e| e.to_string())?.map(drop).ok_or_else(|| denial.to_string())
 }
 

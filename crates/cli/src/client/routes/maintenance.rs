@@ -5,9 +5,8 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::time::Duration;
-use synod_api_records::routes::{ROUTES, RouteTarget, host_of};
+use synod_api_records::routes::{ROUTES, RouteChanges, RouteTarget, host_of};
 use synod_client::Client;
 use synod_supervisor::note;
 
@@ -26,7 +25,7 @@ pub(super) struct MaintenanceArgs {
 
 impl MaintenanceArgs {
     pub async fn run(&self, client: &Client, connect: &ConnectArgs) -> CliResult {
-        let (subject, is_on, mut changes) = (&self.subject, self.state == "on", BTreeMap::new());
+        let (subject, is_on, mut changes) = (&self.subject, self.state == "on", RouteChanges::default());
         for (key, value) in list(client).await? {
             let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
             let is_named = route == *subject || host_of(&route).eq_ignore_ascii_case(subject);
@@ -39,17 +38,18 @@ impl MaintenanceArgs {
                 note(&format!("{route} stays open, because it passes connections through"));
                 continue;
             }
+changes.seen.insert(route.clone(), target.options.clone());
             target.options.maintenance_s = is_on.then_some(self.retry_after.as_secs());
-            changes.insert(route, Some(target));
+            changes.targets.insert(route, Some(target));
         }
-        if changes.is_empty() {
+        if changes.targets.is_empty() {
             return Err(format!("{subject} has no HTTP route; see `synod route list`"));
         }
         if is_on {
             check_balancers(client, false).await?;
         }
         store(client, &changes).await?;
-        for route in changes.keys() {
+        for route in changes.targets.keys() {
             connect.print(
                 json!({ "route": route, "maintenance": is_on }),
                 format!("{route}: maintenance is {}", self.state),
