@@ -126,13 +126,26 @@ impl Planner<'_> {
             .any(|name| !self.find(name, |data| *data == Data::Delegation).is_empty())
     }
 
+    /// Returns whether the nearest wildcard above a host is someone else's. Records for the host would
+    /// take its visitors from that wildcard's servers.
+    fn has_foreign_wildcard(&self, host: &str) -> bool {
+        std::iter::successors(Some(host), |name| Some(name.split_once('.')?.1))
+            .skip(1)
+            .map(|parent| format!("*.{parent}"))
+            .find(|name| !self.find(name, |data| data.target().is_some()).is_empty())
+            .is_some_and(|name| {
+                !self.wanted.takeovers.contains(&name)
+                    && self.find(&marker_of(&name), |data| data.text() == self.mark).is_empty()
+            })
+    }
+
     fn host(&self, host: &str, is_expired: bool) -> (HostState, Update) {
         let mut update = Update { host: host.into(), ..Update::default() };
         let existing = self.find(host, |data| data.target().is_some());
         let markers = self.find(&marker_of(host), |data| data.text().starts_with(OWNED_BY));
         let is_owned = matches!(&markers[..], [only] if only.data.text() == self.mark)
             && existing.iter().all(|record| matches!(record.data, Data::Address(_)));
-        let is_free = existing.is_empty() && markers.is_empty();
+        let is_free = existing.is_empty() && markers.is_empty() && !self.has_foreign_wildcard(host);
         if self.is_delegated(host) {
             return (HostState::Delegated, update);
         }

@@ -204,8 +204,9 @@ impl RemoteInit<'_> {
         }
         if self.restore.is_some() {
             line!(
-                "The services are healthy. Point your DNS records at these machines (if Synod keeps them, `synod dns status` says how), and keep the recovery file."
+                "The services are healthy. Point your DNS records at these machines, and keep the recovery file."
             );
+            line!("If Synod keeps your DNS records, `synod dns take-over --all` moves them here.");
             return Ok(());
         }
         let context = login.as_ref().filter(|(_, is_reachable)| *is_reachable);

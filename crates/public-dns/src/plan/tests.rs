@@ -66,6 +66,17 @@ fn foreign_records_stay_until_they_are_taken_over() {
 }
 
 #[test]
+fn foreign_wildcard_keeps_a_host_until_that_is_taken_over() {
+    let wildcard = record("*.a.test", Data::Alias("b.test".into()));
+    let mut server = Server { records: vec![wildcard.clone()], ..Server::default() };
+    let mut wanted = wanted("w.a.test", &["192.0.2.1"]);
+    assert_eq!(server.shows(&wanted), "Foreign ");
+    wanted.takeovers = wanted.hosts.clone();
+    assert_eq!(server.shows(&wanted), "Published 192.0.2.1");
+    assert!(server.records.contains(&wildcard));
+}
+
+#[test]
 fn restored_cluster_and_its_original_do_not_fight() {
     let (mut server, original) = (Server::default(), wanted("a.test", &["192.0.2.1"]));
     let mut copy = Wanted { owner: "2".into(), ..wanted("a.test", &["192.0.2.2"]) };

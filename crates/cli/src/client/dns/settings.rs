@@ -112,18 +112,46 @@ impl SetArgs {
         }
         secrets::require_sealed(connect).await?;
         let token = read_token()?;
-        let session =
-            connect.in_time(client.open_session(SessionOptions::named("synod dns"))).await?;
-        connect.in_time(session.files().set_secret(&keys::token_file(zone), token)).await?;
-        let _ = connect.in_time(session.close()).await;
-        let put =
-            Change::Put(format!("{}{zone}", keys::ZONES), json!(settings).to_string().into(), 0);
-        let revision = connect.in_time(write(client, vec![put])).await?;
+        let working = connect.in_time(read_working(client, zone)).await?;
+        let revision = connect.in_time(store(client, zone, &settings, token.into_bytes())).await?;
+        let kept = |e: String| format!("{e}. The settings are stored, and the cluster keeps trying");
+        let mut zones = status::after(client, revision).await.map_err(kept)?;
+        zones.retain(|name, _| name == zone);
+        if let Some(error) = zones.get(zone).and_then(|(_, status)| status.error.as_deref())
+            && let Some((settings, token)) = working
+        {
+            let error = synod_supervisor::printable(error);
+            let restored = connect.in_time(store(client, zone, &settings, token)).await;
+            let revision = restored
+                .map_err(|e| format!("{zone}: {error}. Cannot restore the earlier settings: {e}"))?;
+            // The next run must find that the zone works.
+            let _ = status::after(client, revision).await;
+            return Err(format!("{zone}: {error}. The earlier settings and token are restored"));
+        }
         connect.in_time(retry_wildcards(client)).await?;
-        let reported = status::after(client, revision).await.and_then(|mut zones| {
-            zones.retain(|name, _| name == zone);
-            status::report(connect, &zones)
-        });
-        reported.map_err(|e| format!("{e}. The settings are stored, and the cluster keeps trying"))
+        status::report(connect, &zones).map_err(kept)
     }
+}
+
+/// Returns a zone's settings and token, unless the last attempt with them has failed.
+async fn read_working(client: &Client, zone: &str) -> CliResult<Option<(Zone, Vec<u8>)>> {
+    let found = status::read(client).await?.remove(zone);
+    let Some((settings, _)) = found.filter(|(_, status)| status.error.is_none()) else {
+        return Ok(None);
+    };
+    let session =
+        client.open_session(SessionOptions::named("synod dns")).await.map_err(|e| e.to_string())?;
+    let file = session.files().get(&keys::token_file(zone)).await;
+    let _ = session.close().await;
+    Ok(file.map_err(|e| e.to_string())?.map(|file| (settings, file.contents.to_vec())))
+}
+
+/// Stores a zone's token and settings, and returns their revision.
+async fn store(client: &Client, zone: &str, settings: &Zone, token: Vec<u8>) -> CliResult<i64> {
+    let session =
+        client.open_session(SessionOptions::named("synod dns")).await.map_err(|e| e.to_string())?;
+    session.files().set_secret(&keys::token_file(zone), token).await.map_err(|e| e.to_string())?;
+    let _ = session.close().await;
+    let put = Change::Put(format!("{}{zone}", keys::ZONES), json!(settings).to_string().into(), 0);
+    write(client, vec![put]).await
 }

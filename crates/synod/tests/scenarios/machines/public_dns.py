@@ -90,6 +90,7 @@ class Site:
 
     def foreign(self) -> None:
         old, first = f"old.{ZONE}", self.cluster[0]
+        self.laptop.refuses(f"echo d3Jvbmc= | {SET}", "earlier settings and token are restored")
         assert self.status()["hosts"][old]["state"] == "foreign" and resolve(old) == {"198.18.0.99"}
         print(self.laptop.run(f"synod dns take-over {old} 2>&1"))
         self.wait_for_all(old)
