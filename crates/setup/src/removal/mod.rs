@@ -183,6 +183,8 @@ impl Removal {
             Step::RemoveMember(id) => wait_for(async || Ok(self.remove_member(id).await)).await,
             Step::Revoke => {
                 let client = access::connect(&connect.endpoints).await.map_err(Error::Cluster)?;
+                // The removal of a leader is followed by an election.
+                wait_for(async || Ok(machine::host_of(&client, name).await)).await?;
                 // The session is left to expire, because the balancer takes a while to stop.
                 let _withdrawal = dns::withdraw(&client, name)
                     .await
