@@ -13,9 +13,9 @@ use synod_oci::{ContainerOptions, DeviceNode, FileAccess, MountSource};
 /// Returns the real path of one of the machine's files or directories.
 pub(crate) fn find(path: &str) -> io::Result<PathBuf> {
     fs::canonicalize(path).map_err(|e| match e.kind() {
-        io::ErrorKind::NotFound => {
-            io::Error::other(format!("{path} does not exist on this machine; create it there"))
-        }
+        io::ErrorKind::NotFound => io::Error::other(format!(
+            "{path} does not exist on this machine; create it there, or name the machine that has it in the Compose file's top-level `x-synod: {{ node: NAME }}`"
+        )),
         _ => io::Error::other(format!("{path}: {e}")),
     })
 }

@@ -117,8 +117,8 @@ def attempt(sample: Sample, cluster: list[Booted]) -> None:
     began = time.monotonic()
     try:
         check(sample, cluster)
-    except AssertionError as error:
-        sample.failure = str(error)
+    except Exception as error:
+        sample.failure = f"{type(error).__name__}: {error}"
         print(run(*sample.home.command(f"cd {sample.name} && synod ps"), check=False))
     try:
         sample.type(f"synod application remove {sample.application} --volumes --yes")
