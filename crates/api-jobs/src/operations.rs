@@ -11,7 +11,7 @@ use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::operations::{
     ACTIVE, ENDED, Kind, Operation, OperationQuery, OperationRequest, Status,
 };
-use synod_jobs::{JobError, now_ms};
+use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, RequiredAccess, prefix_range};
 use synod_kv_state::KeyPermission;
 
@@ -52,6 +52,25 @@ impl Permissions<'_> {
         Err(JobError::Denied(format!("this {} needs {needed}", kind.command())))
     }
 
+    /// Returns whether a record of this revision may be that of an earlier team with the application's name.
+    fn is_predecessors(
+        &self,
+        replica: &Replica,
+        one: &Operation,
+        revision: i64,
+    ) -> Result<bool, JobError> {
+        let name = one.request.application.as_ref();
+        let Some(name) = name.filter(|_| !self.administers(one.request.kind)) else {
+            return Ok(false);
+        };
+        let view = replica.view(&Scope::Application(name.clone()), Visibility::All)?;
+        let own = view.jobs.values().filter(|stored| stored.record.job.application_name() == name);
+        Ok(match own.map(|stored| stored.created).min() {
+            Some(created) => revision < created,
+            None => one.user != self.principal.user().map(ToString::to_string),
+        })
+    }
+
     /// Returns what the caller may see of an operation. An administrator's output may name anything.
     fn redact(&self, mut one: Operation) -> Option<Operation> {
         if self.administers(one.request.kind) {
@@ -64,10 +83,13 @@ impl Permissions<'_> {
     }
 }
 
-fn read_all(replica: &Replica, prefix: &str) -> Result<Vec<Operation>, JobError> {
+fn read_all(replica: &Replica, prefix: &str) -> Result<Vec<(Operation, i64)>, JobError> {
     let range = prefix_range(prefix.as_bytes());
     let entries = replica.reader()(range.key, range.end, 0)?;
-    Ok(entries.iter().map(|(key, entry)| Operation::decode(prefix, key, &entry.value)).collect())
+    Ok(entries
+        .iter()
+        .map(|(key, entry)| (Operation::decode(prefix, key, &entry.value), entry.modified))
+        .collect())
 }
 
 /// Returns an operation, and the revision of its record.
@@ -110,7 +132,8 @@ impl JobApi {
                         .into(),
                 )),
                 None => {
-                    one.check_room(&read_all(replica, ACTIVE)?).map_err(JobError::Invalid)?;
+                    let active = read_all(replica, ACTIVE)?.into_iter().map(|(one, _)| one);
+                    one.check_room(&Vec::from_iter(active)).map_err(JobError::Invalid)?;
                     Ok(Some(one))
                 }
             }
@@ -146,15 +169,20 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<Vec<Operation>, JobError> {
         let read = self.with_state(caller, move |replica, permissions| {
+            let visible = |(one, revision)| -> Result<Option<Operation>, JobError> {
+                let Some(one) = permissions.redact(one) else { return Ok(None) };
+                Ok((!permissions.is_predecessors(replica, &one, revision)?).then_some(one))
+            };
             if let Some(id) = id {
-                let found = find(replica, &id)?.and_then(|(one, _)| permissions.redact(one));
+                let found = find(replica, &id)?.map_or(Ok(None), visible)?;
                 let mut one = found.ok_or_else(|| not_found(&id))?;
                 one.status.output.skip_to(after);
                 return Ok(vec![one]);
             }
             let all = read_all(replica, ENDED)?.into_iter().chain(read_all(replica, ACTIVE)?);
-            let listed = all.filter(|one| !(one.has_ended() && one.request.is_read_only()));
-            let mut listed = Vec::from_iter(listed.filter_map(|one| permissions.redact(one)));
+            let listed = all.filter(|(one, _)| !(one.has_ended() && one.request.is_read_only()));
+            let mut listed =
+                listed.filter_map(|one| visible(one).transpose()).collect::<Result<Vec<_>, _>>()?;
             listed.iter_mut().for_each(|one| one.status.output.skip_to(usize::MAX));
             listed.sort_by_key(|one| (one.is_unreadable(), one.submitted_ms));
             Ok(listed)

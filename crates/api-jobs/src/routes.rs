@@ -175,7 +175,7 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<Value, JobError> {
         let request = RouteChanges { targets: [(route, target)].into(), ..Default::default() };
- self.change_routes(request, caller).await
+        self.change_routes(request, caller).await
     }
 
     /// Sets or removes routes, all or none.

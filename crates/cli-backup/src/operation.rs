@@ -159,6 +159,7 @@ impl RunArgs {
                 args.location = location;
                 args.run(&connect)
             }
+            Kind::Unknown => Err("this release cannot read the operation".into()),
             Kind::VolumeMove => {
                 let (one, jobs) = (options::<VolumeMove>(operation)?, Jobs::connect(&connect)?);
                 jobs.runtime.block_on(one.run_here(&connect, &jobs.client, is_repeated))

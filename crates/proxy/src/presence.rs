@@ -14,7 +14,10 @@ const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Announces a public balancer for as long as the future is polled, once it knows what to serve.
 pub async fn announce_presence(catalog: &Catalog, client: &Client, presence: Option<&Presence>) {
     let Some(presence) = presence else { return std::future::pending().await };
-    while !catalog.is_loaded() || catalog.loaded_rules().is_none() || catalog.closed_reason().is_some() {
+    while !catalog.is_loaded()
+        || catalog.loaded_rules().is_none()
+        || catalog.closed_reason().is_some()
+    {
         sleep(RETRY_DELAY).await;
     }
     let mut was_denied = false;

@@ -22,7 +22,8 @@ use synod_kv_state::KeyPermission::Write;
 use synod_kv_state::{AuthStore, Command, Outcome};
 use synod_proxy::OwnCertificate;
 use synod_proxy::routes::{
-    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants, host_of,
+    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants,
+    host_of,
 };
 
 /// A checked change of a host's certificate.
@@ -200,7 +201,8 @@ impl JobApi {
         change: CertificateChange,
         caller: &Caller,
     ) -> Result<(), JobError> {
-        let CertificateChange { host, application, team, own, stored: (old, revision), .. } = change;
+        let CertificateChange { host, application, team, own, stored: (old, revision), .. } =
+            change;
         let contended = || {
             JobError::Invalid(format!(
                 "the certificate for {host} was changed concurrently; try again"

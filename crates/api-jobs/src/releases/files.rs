@@ -69,7 +69,11 @@ pub(super) async fn write_all(
 }
 
 /// Deletes a file, unless it has children, or has changed since the replica's revision.
-pub(super) async fn delete(keyspace: &Keyspace, replica: &Replica, path: String) -> Result<(), JobError> {
+pub(super) async fn delete(
+    keyspace: &Keyspace,
+    replica: &Replica,
+    path: String,
+) -> Result<(), JobError> {
     let Ok(key) = path.parse::<FilePath>().map(|path| path.key()) else { return Ok(()) };
     let Some(entry) = replica.get(&key)? else { return Ok(()) };
     let request = DeleteFileRequest {

@@ -11,7 +11,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::routes::{
-    NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes, host_of, route_key,
+    NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes,
+    host_of, route_key,
 };
 use synod_client::{Change, Client, Condition, Error};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
@@ -165,7 +166,7 @@ impl RouteCommand {
                     return Err(format!("route {route} not found; see `synod route list`"));
                 }
                 let targets = [(key[ROUTES.len()..].to_owned(), None)].into();
-store(client, &RouteChanges { targets, ..Default::default() }).await?;
+                store(client, &RouteChanges { targets, ..Default::default() }).await?;
             }
         }
         Ok(())
@@ -183,22 +184,28 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
             "{route} is routed to service {other:?}; give {service} a host of its own, or remove that route if it is no longer needed"
         )),
         None => {
-let target = RouteTarget { service: service.into(), ..RouteTarget::default() };
-set(client, route, target, RouteOptions::default(), false)            .await
+            let target = RouteTarget { service: service.into(), ..RouteTarget::default() };
+            set(client, route, target, RouteOptions::default(), false).await
         }
     }
 }
 
 /// Routes a host, or a path prefix on it, to a service. With `all_paths`, the host's other routes to that
 /// service get the same restrictions.
-async fn set(client: &Client, route: &str, target: RouteTarget, seen: RouteOptions, all_paths: bool) -> CliResult {
+async fn set(
+    client: &Client,
+    route: &str,
+    target: RouteTarget,
+    seen: RouteOptions,
+    all_paths: bool,
+) -> CliResult {
     synod_kv_coordination::check_service_name("service", &target.service)?;
     target.validate(route)?;
     let route = route_key(route)?.split_off(ROUTES.len());
     let (routes, mut changes) = (visible_routes(client).await?, RouteChanges::default());
     for (name, other) in &routes {
         if all_paths && host_of(name) == host_of(&route) && other.service == target.service {
-changes.seen.insert(name.clone(), other.options.clone());
+            changes.seen.insert(name.clone(), other.options.clone());
             let mut other = other.clone();
             other.options.allow.clone_from(&target.options.allow);
             other.options.basic_auth.clone_from(&target.options.basic_auth);
@@ -207,7 +214,7 @@ changes.seen.insert(name.clone(), other.options.clone());
         }
     }
     changes.seen.insert(route.clone(), seen);
-changes.targets.insert(route, Some(target));
+    changes.targets.insert(route, Some(target));
     check_changes(routes, &changes.targets)?;
     store(client, &changes).await
 }

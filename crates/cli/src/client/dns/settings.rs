@@ -114,7 +114,8 @@ impl SetArgs {
         let token = read_token()?;
         let working = connect.in_time(read_working(client, zone)).await?;
         let revision = connect.in_time(store(client, zone, &settings, token.into_bytes())).await?;
-        let kept = |e: String| format!("{e}. The settings are stored, and the cluster keeps trying");
+        let kept =
+            |e: String| format!("{e}. The settings are stored, and the cluster keeps trying");
         let mut zones = status::after(client, revision).await.map_err(kept)?;
         zones.retain(|name, _| name == zone);
         if let Some(error) = zones.get(zone).and_then(|(_, status)| status.error.as_deref())
@@ -122,8 +123,9 @@ impl SetArgs {
         {
             let error = synod_supervisor::printable(error);
             let restored = connect.in_time(store(client, zone, &settings, token)).await;
-            let revision = restored
-                .map_err(|e| format!("{zone}: {error}. Cannot restore the earlier settings: {e}"))?;
+            let revision = restored.map_err(|e| {
+                format!("{zone}: {error}. Cannot restore the earlier settings: {e}")
+            })?;
             // The next run must find that the zone works.
             let _ = status::after(client, revision).await;
             return Err(format!("{zone}: {error}. The earlier settings and token are restored"));

@@ -38,8 +38,12 @@ impl OwnCertificateArgs {
         };
         let pem =
             format!("{}\n{}", read_text(file, PEM_BYTES_MAX)?, read_text(key, PEM_BYTES_MAX)?);
-        let request =
-            CertificateRequest { route: route.into(), service: service.into(), pem: Some(pem), dry_run: true };
+        let request = CertificateRequest {
+            route: route.into(),
+            service: service.into(),
+            pem: Some(pem),
+            dry_run: true,
+        };
         upload(client, &request).await?;
         Ok(Some(CertificateRequest { dry_run: false, ..request }))
     }

@@ -25,7 +25,8 @@ pub(super) struct MaintenanceArgs {
 
 impl MaintenanceArgs {
     pub async fn run(&self, client: &Client, connect: &ConnectArgs) -> CliResult {
-        let (subject, is_on, mut changes) = (&self.subject, self.state == "on", RouteChanges::default());
+        let (subject, is_on, mut changes) =
+            (&self.subject, self.state == "on", RouteChanges::default());
         for (key, value) in list(client).await? {
             let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
             let is_named = route == *subject || host_of(&route).eq_ignore_ascii_case(subject);
@@ -38,7 +39,7 @@ impl MaintenanceArgs {
                 note(&format!("{route} stays open, because it passes connections through"));
                 continue;
             }
-changes.seen.insert(route.clone(), target.options.clone());
+            changes.seen.insert(route.clone(), target.options.clone());
             target.options.maintenance_s = is_on.then_some(self.retry_after.as_secs());
             changes.targets.insert(route, Some(target));
         }

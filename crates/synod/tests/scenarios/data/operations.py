@@ -131,11 +131,14 @@ def unreadable() -> None:
 
 
 def next_owner() -> None:
+    synod("backup", "create", "--application=blog", BOB)
+    assert "backup create" in synod("backup", "operations", BOB)
     synod("backup", "create")
     synod("job", "stop", "blog-web")
     wait_for("the removal", lambda: synod("volume", "remove", "blog_data"))
     synod("application", "forget", "blog")
     synod(*BLOG)
+    assert "backup create" not in synod("backup", "operations", BOB)
     refused("no copy", "volume", "backups", "blog_data", BOB)
     refused("no copy", "volume", "restore", "blog_data", "--replace", BOB)
     assert query("volume", "backups", "blog_data")
