@@ -152,7 +152,7 @@ def certificates() -> None:
     synod("route", "set", "lost.shop.test", "shop-web", SHOP, *issue("lost", "lost.shop.test"))
     gets("https://lost.shop.test", ["page of shop"], "--cacert=lost.pem")
     synod("route", "remove", "lost.shop.test", SHOP)
-    synod("role", "grant-application", "blog", "blog", "--host=lost.shop.test")
+    synod("role", "grant-application", "wiki", "wiki", "--host=lost.shop.test")
     gets("https://lost.shop.test", ["curl: (35)"])
     assert not attempt("file", "get", ".acme/certificate/*.shop.test", SHOP)[0]
     secret = Path("shop.key").read_bytes().splitlines()[2]
