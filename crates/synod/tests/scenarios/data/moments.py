@@ -233,11 +233,14 @@ class Site:
 
     def rights(self) -> None:
         own = self.series()
-        other = json.loads(synod("get", "--print-value-only", "synod/job/job/shop-db").replace("shop", "bank"))
-        synod("put", "synod/job/job/bank-db", json.dumps(other | {"stopped": True}))
+        idle = Path("postgres.yaml").read_text().replace("[sh, /etc/patroni/start.sh]", "[sleep, infinity]").replace("SIGTERM\n", "SIGKILL\n")
+        Path("bank.yaml").write_text(idle.replace("${COMPOSE_PROJECT_NAME}", "shop"))
+        plain = {name: value for name, value in os.environ.items() if not name.startswith("AWS_") or "METADATA" in name}
+        synod("deploy", "bank.yaml", "--project-name=bank", "--no-build", "--detach", env=plain)
+        wait_for("the other database", lambda: "pgbackrest.py" in synod("get", "synod/job/job/bank-db"))
         # A series that is older than its service would be refused whatever the caller's rights.
         answers = [gateway(method, f"{name}-db/999999999-1/file") for method, name in (("GET", "shop"), ("GET", "bank"), ("PUT", "bank"))]
-        synod("del", "synod/job/job/bank-db")
+        synod("application", "remove", "bank", "--volumes", "--yes")
         assert answers == ["404", "403", "403"], answers
         assert gateway("GET", "shop-db/1-1/marks.json") == "403"
         both = f"<Delete><Object><Key>{own}/a</Key></Object><Object><Key>bank-db/1-1/a</Key></Object></Delete>"

@@ -156,7 +156,7 @@ class Site:
 
             def keep_visiting() -> None:
                 for second in range(60):
-                    for client, interval in ((curl, 2), (chromium, 8)):
+                    for client, interval in ((curl, 2), (chromium, 3)):
                         if second % interval == 0:
                             pool.submit(timed_visit, client, began)
                     if done.wait(1):
