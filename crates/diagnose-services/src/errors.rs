@@ -89,6 +89,13 @@ pub(crate) fn quote(
             let group = groups.entry(series.labels.get("error").to_owned()).or_default();
             group.add(&series.samples, onset_ms);
         }
+        for example in examples.iter().filter(|one| one.service == *service) {
+            let outer = example.outer_id.as_ref().and_then(|id| groups.get(id));
+            let usual = outer.filter(|outer| outer.is_known).map(|outer| outer.usual);
+            if let Some((group, usual)) = groups.get_mut(&example.id).zip(usual) {
+                (group.is_known, group.usual) = (true, group.usual.max(usual));
+            }
+        }
         let continues = |group: &Occurrences| group.last_ms >= verdict.since_ms as i64 - STOPPED_MS;
         groups.retain(|_, group| {
             group.has_surged(now_ms - onset_ms)

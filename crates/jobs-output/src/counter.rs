@@ -81,12 +81,13 @@ impl ServiceLines {
     fn count_error(&mut self, service: &str, error: LoggedError, weight: u64, now_ms: u64) {
         let has_room = |id: &String| self.errors.len() < ERRORS_MAX || self.errors.contains_key(id);
         let id = Some(error.id()).filter(has_room).unwrap_or_else(|| OTHER.into());
-        let LoggedError { message, location, text } = error;
+        let LoggedError { message, location, text, outer_id, .. } = error;
+        let outer_id = (outer_id != id && id != OTHER).then_some(outer_id);
         // A line of JSON has its trace in a string.
         let has_trace =
             !location.is_empty() && (text.trim_end().contains('\n') || text.contains("\\n"));
         let group = self.errors.entry(id.clone()).or_default();
-        group.latest = ErrorExample { service: service.into(), id, message, location, has_trace };
+        group.latest = ErrorExample { service: service.into(), id, message, location, has_trace, outer_id };
         (group.count, group.last_ms) = (group.count + weight, now_ms);
     }
 }

@@ -106,11 +106,18 @@ impl ErrorKeeper {
             });
             let (mut records, ignored) = service.store.errors(&format!("{job}/"))?;
             for (name, (example, is_exception)) in errors.clone() {
-                let is_notable = is_exception && !ignored.contains(&name);
-                let sighting = ErrorSighting { application, is_notable, is_explained };
                 let before = records.get(&name).cloned();
-                let record =
-                    ErrorRecord::advance(before.as_ref(), sighting, records.values(), now_ms);
+                // A group that its deepest cause sets apart starts in the state of the undivided one.
+                let outer = example.outer_id.as_ref().map(|id| format!("{job}/{id}"));
+                let outer = outer.filter(|_| before.is_none());
+                let inherited = outer.as_ref().and_then(|outer| records.get(outer));
+                let inherited = inherited.filter(|one| one.application == application);
+                let inherits_ignore =
+                    inherited.is_some() && outer.is_some_and(|outer| ignored.contains(&outer));
+                let is_notable = is_exception && !inherits_ignore && !ignored.contains(&name);
+                let sighting = ErrorSighting { application, is_notable, is_explained };
+                let past = before.as_ref().or(inherited);
+                let record = ErrorRecord::advance(past, sighting, records.values(), now_ms);
                 if before.as_ref() != Some(&record) {
                     if changes.len() >= CHANGES_MAX {
                         continue;
@@ -127,6 +134,7 @@ impl ErrorKeeper {
                     if before.is_some_and(|one| one.application != application) {
                         changes.push(delete(single_key(ignored_key(&name))));
                     }
+                    changes.extend(inherits_ignore.then(|| put(ignored_key(&name), "", 0)));
                     changes.push(put(record_key(&name), json!(record).to_string(), 0));
                     records.insert(name, record.clone());
                 }

@@ -110,7 +110,7 @@ impl ErrorsArgs {
     fn print(&self, groups: Vec<ErrorGroup>, states: &States, is_json: bool) {
         let mut rows = Vec::new();
         for ErrorGroup { service, id, count, first_ms, last_ms, latest, .. } in groups {
-            let (LoggedError { message, location, text }, first, last) =
+            let (LoggedError { message, location, text, .. }, first, last) =
                 (latest, format_time(first_ms), format_time(last_ms));
             let state = states.get(&(service.clone(), id.clone())).copied();
             if is_json {

@@ -68,10 +68,14 @@ fn parse_json(object: &Value) -> Option<ErrorLine> {
     let is_error = level.as_str().is_some_and(is_error_level)
         || level.as_u64().is_some_and(|number| number >= NUMERIC_ERROR_LEVEL);
     let text = |paths: &[&str]| paths.iter().find_map(|path| object.pointer(path)?.as_str());
+    // pino can nest the causes, instead of appending them to the stack.
+    let causes = std::iter::successors(object.pointer("/err/cause"), |&one| one.get("cause"));
+    let deepest = causes.last().and_then(|one| one.get("message")?.as_str()?.lines().next());
+    let ending = deepest.map_or(String::new(), |cause| format!("\ncaused by: {cause}"));
     is_error.then(|| ErrorLine {
         message: join(text(&MESSAGE_FIELDS), text(&CAUSE_FIELDS))
             .unwrap_or_else(|| object.to_string()),
-        stack: text(&STACK_FIELDS).map(str::to_owned),
+        stack: text(&STACK_FIELDS).map(|stack| format!("{stack}{ending}")),
     })
 }
 

@@ -1,9 +1,10 @@
 //! Finds the errors in a stream of log lines. A stack trace of Python, Java, Go, Node.js, Ruby, PHP
-//! or Rust is one error, whose message is its exception.
+//! or Rust is one error, whose message is its exception and its deepest cause.
 //!
 //! **Invariant**: an error's ID depends only on its text, so that all nodes and commands agree on
 //! it. Numbers and quoted values are left out, so that it survives a release.
 
+mod chain;
 mod frame;
 mod line;
 
@@ -19,6 +20,8 @@ pub const STACK_TRACE: &str = "(stack trace)";
 pub(super) const ERROR_HINT: &str = r#"(?i-u)error|(?:^|[^d])err|fatal|failed|exception|panic|crit|severe|alert|emerg|traceback|\.rb:|(?-i:[EF])[0-9]{4} |(?:level|severity|levelname|lvl)\\?" *: *(?:[5-9][0-9]|[0-9]{3})"#;
 
 const MESSAGE_BYTES_MAX: usize = 300;
+/// The part of a message that its deepest cause may take.
+const CAUSE_BYTES_MAX: usize = 150;
 /// Further lines of an error are parsed, but not kept.
 const TEXT_BYTES_MAX: usize = 32 << 10;
 const PYTHON_TRACEBACK: &str = "Traceback (most recent call last):";
@@ -55,17 +58,48 @@ pub struct LoggedError {
     pub location: String,
     /// All its lines.
     pub text: String,
+    /// The deepest cause, unless the outermost error tells it. `message` includes it.
+    pub cause: String,
+    /// The ID that the error would have without `cause`.
+    pub outer_id: String,
 }
 
 impl LoggedError {
     /// Returns the ID of the group of errors that differ from this one only in their data.
     pub fn id(&self) -> String {
-        let file = self.location.rsplit_once(':').map_or("", |(file, _)| file);
-        let kind = self.message.split([':', ' ']).next().filter(|word| is_type_name(word));
-        let masked = without_quoted(&self.message);
-        let parts = [file, kind.unwrap_or_default()].into_iter().chain(words(&masked));
-        let parts: Vec<&[u8]> = parts.map(str::as_bytes).collect();
-        format!("{:08x}", synod_base::hash64(&parts) as u32)
+        match self.cause.is_empty() {
+            true => self.outer_id.clone(),
+            false => group_id(&self.outer_id, &self.cause),
+        }
+    }
+}
+
+fn group_id(scope: &str, message: &str) -> String {
+    let kind = message.split([':', ' ']).next().filter(|word| is_type_name(word));
+    let masked = without_quoted(message);
+    let parts = [scope, kind.unwrap_or_default()].into_iter().chain(words(&masked));
+    let parts: Vec<&[u8]> = parts.map(str::as_bytes).collect();
+    format!("{:08x}", synod_base::hash64(&parts) as u32)
+}
+
+/// Returns whether the words that make a message's ID include those of its cause.
+fn tells(message: &str, cause: &str) -> bool {
+    let typed = cause.split_once(": ").filter(|(kind, _)| !kind.contains(' '));
+    let [message, cause] = [message, typed.map_or(cause, |(_, text)| text)].map(without_quoted);
+    let (told, wanted) = (words(&message), words(&cause));
+    wanted.len() > 1 && told.windows(wanted.len()).any(|run| run == wanted)
+}
+
+fn masked(text: &str) -> String {
+    let plain = without_colours(text);
+    let plain = without_values(&plain);
+    Vec::from_iter(plain.split_whitespace().map(without_password)).join(" ")
+}
+
+fn shortened(text: &str, bytes_max: usize) -> String {
+    match text.len() > bytes_max {
+        true => format!("{}…", &text[..text.floor_char_boundary(bytes_max)]),
+        false => text.to_owned(),
     }
 }
 
@@ -80,6 +114,10 @@ pub struct ErrorExample {
     /// Whether it has a stack trace.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_trace: bool,
+    /// The ID without the deepest cause, if that is another. Nodes that read no causes report the error
+    /// under it, so the group inherits its past.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outer_id: Option<String>,
 }
 
 fn is_type_name(word: &str) -> bool {
@@ -142,12 +180,13 @@ struct OpenError {
     expects: Expects,
     /// Whether its first lines were not seen, so that its ID would be wrong.
     is_partial: bool,
+    chain: chain::Chain,
 }
 
 impl OpenError {
     fn new(message: &str, expects: Expects) -> OpenError {
         let error = LoggedError { message: message.into(), ..LoggedError::default() };
-        OpenError { error, expects, is_partial: false }
+        OpenError { error, expects, is_partial: false, chain: chain::Chain::default() }
     }
 
     /// Opens an error if `line` begins one.
@@ -165,8 +204,10 @@ impl OpenError {
         } else if let Some(rest) = after("thread '", " panicked at ") {
             let expects = if rest.ends_with(':') { Expects::PanicMessage } else { Expects::Frames };
             OpenError::new(line, expects)
-        } else if let Some(message) = after(".rb:", "': ") {
-            OpenError::new(message, Expects::Frames)
+        } else if let Some(message) = chain::ruby_message(line) {
+            let mut open = OpenError::new(message, Expects::Frames);
+            open.chain.is_ruby = true;
+            open
         } else {
             let line::ErrorLine { message, stack } = line::parse(line)?;
             let is_exception = line::exception_type(line).is_some();
@@ -193,6 +234,7 @@ impl OpenError {
     /// Returns whether `line` belongs to this error.
     fn extend(&mut self, line: &str) -> bool {
         let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|text| line.starts_with(text));
+        let is_chained = self.chain.extend(line, &self.error.message);
         let expects = self.expects;
         let mut set = |message: &str, expects| {
             (self.error.message, self.expects) = (message.to_owned(), expects);
@@ -224,7 +266,7 @@ impl OpenError {
             _ if has_prefix(&CONTINUATIONS) || line.contains(".rb:") && line.ends_with('\'') => {
                 self.note_frame(line);
             }
-            _ => return is_postgres_detail(line),
+            _ => return is_chained || is_postgres_detail(line),
         }
         true
     }
@@ -236,15 +278,21 @@ impl OpenError {
     }
 
     fn close(self) -> Option<LoggedError> {
-        let plain = without_colours(&self.error.message);
-        let plain = without_values(&plain);
-        let words: Vec<String> = plain.split_whitespace().map(without_password).collect();
-        let mut message = words.join(" ");
-        if message.len() > MESSAGE_BYTES_MAX {
-            message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
-            message.push('…');
+        let outer = masked(&self.error.message);
+        let mut message = shortened(&outer, MESSAGE_BYTES_MAX);
+        let file = self.error.location.rsplit_once(':').map_or("", |(file, _)| file);
+        let outer_id = group_id(file, &message);
+        // A cause may repeat a statement's values without looking like a database's error.
+        let has_values = without_values(&self.error.message) != self.error.message;
+        let cause = self.chain.deepest.as_deref().or(chain::inline_cause(&outer)).map(masked);
+        let cause = cause.filter(|cause| !tells(&message, cause)).unwrap_or_default();
+        let end = cause.find(['"', '\'']).filter(|_| has_values).unwrap_or(cause.len());
+        let cause = shortened(&cause, end.min(CAUSE_BYTES_MAX));
+        if !message.contains(&cause) {
+            let ending = format!("; caused by {cause}");
+            message = shortened(&outer, MESSAGE_BYTES_MAX - ending.len()) + &ending;
         }
-        (!self.is_partial).then_some(LoggedError { message, ..self.error })
+        (!self.is_partial).then_some(LoggedError { message, cause, outer_id, ..self.error })
     }
 }
 

@@ -181,3 +181,44 @@ fn any_mix_of_lines_gives_bounded_errors() {
         assert_eq!(error.id().len(), 8);
     }
 }
+
+/// Chains whose deepest cause is `ROOT`.
+const CHAINS: [&str; 10] = [
+    "Traceback (most recent call last):\n  File \"a.py\", line 1\nOSError: ROOT\n\n\
+     During handling of the above exception, another exception occurred:\n\n\
+     Traceback (most recent call last):\n  File \"a.py\", line 2\nValueError: middle\n\n\
+     The above exception was the direct cause of the following exception:\n\n\
+     Traceback (most recent call last):\n  File \"a.py\", line 3\nRuntimeError: no pay\n",
+    "a.PayException: no pay\nCaused by: a.IOException: middle\nCaused by: a.IOException: ROOT\n",
+    "TypeError: fetch failed\n    at pay (a.js:1:2) {\n  [cause]: Error: ROOT\n      at b.js:1:2\n}\n",
+    r#"{"level":50,"msg":"x","err":{"stack":"TypeError: fetch failed\ncaused by: Error: ROOT"}}"#,
+    r#"{"level":50,"msg":"x","err":{"stack":"Error: x","cause":{"cause":{"message":"ROOT"}}}}"#,
+    "ERROR cannot serve the page: place the order: charge the card: call the provider: dial tcp: ROOT",
+    "a.rb:4:in 'pay': no pay (RuntimeError)\n\tfrom a.rb:9:in 'main'\na.rb:2:in 'get': ROOT (IOError)\n",
+    "PHP Fatal error:  Uncaught Exception: ROOT in /a.php:3\nStack trace:\n#0 {main}\n\n\
+     Next Exception: no pay in /a.php:5\nStack trace:\n#0 {main}\n",
+    "Unhandled exception. System.Exception: no pay\n ---> System.IO.IOException: ROOT\n   at A.B()\n",
+    "Error: no pay\n\nCaused by:\n    0: middle\n    1: ROOT\n",
+];
+
+#[test]
+fn deepest_cause_is_quoted_and_separates_groups() {
+    for chain in CHAINS {
+        let [first, second] = ["no such host", "connection refused"].map(|cause| {
+            let errors = parse(&chain.replace("ROOT", cause));
+            assert!(errors.len() == 1 && errors[0].message.contains(cause), "{errors:?}");
+            errors[0].id()
+        });
+        assert_ne!(first, second, "{chain}");
+    }
+}
+
+#[test]
+fn cause_is_masked_and_survives_a_long_wrapper_whose_id_is_kept() {
+    let outer = format!("Error: {}", "long ".repeat(99));
+    let error = parse(&format!("{outer}\n  [cause]: Error: pg://a:pw@db is down")).remove(0);
+    assert!(error.message.ends_with("…; caused by Error: pg://a:***@db is down"), "{error:?}");
+    assert_eq!(error.outer_id, parse(&outer)[0].id());
+    let errors = parse("Error: Duplicate entry 'ann'\n  [cause]: Error: we have 'ann'");
+    assert!(!errors[0].message.contains("ann"), "{errors:?}");
+}
