@@ -85,6 +85,7 @@ commands! {
     start(service) = "start {service}";
     stop(service) = "stop {service}";
     stop_application(application) = "stop -p {application}";
+    top(service) = "top {service}";
     volume_adopt_all(node) = "volume adopt {node}";
     volume_adopt(node, volume, created) = "volume adopt {node} {volume} --created {created}";
     volume_adopt_replacing(node, volume, created) = "volume adopt {node} {volume} --created {created} --replace";

@@ -74,7 +74,8 @@ pub enum Unit {
 }
 
 impl Unit {
-    pub(crate) fn format(self, value: f64) -> String {
+    /// Prints a value with this unit.
+    pub fn format(self, value: f64) -> String {
         let (value, suffix) = match self {
             Unit::Seconds if value < 1.0 => (value * 1e3, " ms"),
             Unit::Seconds => (value, " s"),

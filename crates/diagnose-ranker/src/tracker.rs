@@ -32,6 +32,9 @@ const INCUMBENT_FACTOR: f64 = 1.1;
 /// Maximum verdicts, and maximum unusual services, in a report.
 const REPORTED_MAX: usize = 20;
 
+/// For each service, the names of the things through which it can share a fault with others.
+pub type Ties = BTreeMap<String, BTreeSet<String>>;
+
 /// One current value of a signal.
 #[derive(Clone, Debug)]
 pub struct Observation {
@@ -83,13 +86,23 @@ pub struct Tracker {
     holds: BTreeMap<String, Hold>,
     origins: BTreeSet<String>,
     deviations: BTreeMap<String, Vec<String>>,
+    ties: Ties,
 }
 
 impl Tracker {
     /// Creates a tracker with no history.
     pub fn new(signals: Vec<Signal>) -> Tracker {
         let (tracks, calls, onsets, holds, origins, deviations) = Default::default();
-        Tracker { signals, tracks, calls, onsets, holds, origins, deviations }
+        Tracker { signals, tracks, calls, onsets, holds, origins, deviations, ties: Ties::new() }
+    }
+
+    /// Sets the ties. Two services that have ties, but none in common, share no incident merely because
+    /// their harm began together. If the ties have changed, returns the last round's verdicts anew.
+    pub fn regroup(&mut self, ties: &Ties, at_ms: u64) -> Option<Vec<Verdict>> {
+        (self.ties != *ties).then(|| {
+            self.ties.clone_from(ties);
+            self.evaluate(at_ms).verdicts
+        })
     }
 
     /// Returns the calls of the last hour, as pairs of caller and callee.
@@ -257,7 +270,7 @@ impl Tracker {
             if involved.contains(seed.owner) || report.verdicts.len() == REPORTED_MAX {
                 continue;
             }
-            let (related, since_ms) = find_related(seed.owner, &onsets, &graph);
+            let (related, since_ms) = find_related(seed.owner, &onsets, &graph, &self.ties);
             let is_member = |candidate: &&Candidate<'_>| {
                 related.contains(candidate.owner) && !involved.contains(candidate.owner)
             };
@@ -288,12 +301,13 @@ impl Tracker {
 }
 
 /// Returns the services that may share an incident with `seed`, and the incident's start time.
-/// These are the affected services linked to `seed` by calls or by onset time, plus their callers
-/// and callees.
+/// These are the affected services linked to `seed` by calls or by onset time and a tie, plus their
+/// callers and callees.
 fn find_related<'a>(
     seed: &'a str,
     onsets: &BTreeMap<&'a str, u64>,
     graph: &CallGraph<'a>,
+    ties: &Ties,
 ) -> (BTreeSet<&'a str>, u64) {
     let (mut related, mut since_ms) = (BTreeSet::new(), u64::MAX);
     let (mut next, mut rest) = (vec![seed], onsets.clone());
@@ -304,7 +318,9 @@ fn find_related<'a>(
         related.insert(owner);
         related.extend(graph.downstream(owner).into_iter().chain(graph.upstream(owner)));
         let joins = |other: &&str, ms: &mut u64| {
-            related.contains(*other) || ms.abs_diff(onset_ms) <= SAME_ONSET_MS
+            let both = ties.get(owner).zip(ties.get(*other));
+            let is_tied = both.is_none_or(|(ours, theirs)| !ours.is_disjoint(theirs));
+            related.contains(*other) || is_tied && ms.abs_diff(onset_ms) <= SAME_ONSET_MS
         };
         next.extend(rest.extract_if(.., joins).map(|(other, _)| other));
     }

@@ -33,6 +33,8 @@ pub(crate) enum Measure {
     CallsTo(String),
     LogLines,
     Cores,
+    /// The cores for which its runnable threads wait.
+    CpuWait,
     Requests,
     OpenTo(String),
     WaitingFor(String),
@@ -92,6 +94,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, connections: &[PeerUsage]) -> BTreeM
     for (measure, value) in [
         (Measure::LogLines, format!("rate({LOG_LINES}[20s])")),
         (Measure::Cores, "rate(synod_task_cpu_seconds_total[20s])".to_owned()),
+        (Measure::CpuWait, "rate(synod_task_cpu_waiting_seconds_total[20s])".to_owned()),
         (Measure::Requests, format!("rate({}[20s])", requests(".*"))),
         (Measure::Successes(String::new()), format!("rate({}[20s])", requests("2xx|3xx"))),
         (Measure::Refusals, format!("increase({}[1m])", requests("4xx"))),

@@ -137,7 +137,7 @@ fn read_burst(
 pub(crate) fn find(
     reader: &mut Reader<'_>,
     graph: &CallGraph<'_>,
-    muted: &[ErrorExample],
+    (heeded, muted): (&[ErrorExample], &[ErrorExample]),
     resumed: &BTreeMap<String, u64>,
     bursts: &mut Bursts,
 ) -> Vec<Harm> {
@@ -170,8 +170,12 @@ pub(crate) fn find(
             // A burst that has filled the history has not become routine by that.
             let may_be_routine = rule.may_be_routine && !known.contains_key(&key);
             let resumed_ms = resumed.get(service).map(|since_ms| *since_ms as i64);
+            // An error is not new if it was routine under the ID without its cause.
+            let example = heeded.iter().find(|one| one.service == service && one.id == value);
+            let ids = example.and_then(|one| Some(format!("{value}|{}", one.outer_id.as_ref()?)));
+            let group = ids.as_deref().map_or((label, "=", value), |ids| (label, "=~", ids));
             let (selector, rule) = (
-                [(SERVICE, "=", service), (label, "=", value)],
+                [(SERVICE, "=", service), group],
                 Rule { may_be_routine, resumed_ms, ..*rule },
             );
             match read_burst(reader.source, (metric, selector), &rule, period(service)) {

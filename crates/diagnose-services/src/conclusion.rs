@@ -3,7 +3,7 @@
 
 use crate::causes::{self, GRADUAL_MS, Onset, PROMPT_MS};
 use crate::peers::PeerUsage;
-use crate::placement::Facts;
+use crate::placement::{Facts, is_slow};
 use crate::ranking::Reader;
 use crate::service_signals::{REQUESTS, SERVICE};
 use crate::{errors, noise, statements};
@@ -107,7 +107,7 @@ fn interrupting_release<'a>(
 /// Returns whether the requests of the last seconds are about as slow, or fail about as often, as those
 /// that the ranker has seen.
 fn is_ongoing(verdict: &ServiceVerdict, reader: &mut Reader<'_>) -> bool {
-    let is_slow = verdict.summary.contains(" are slow.");
+    let is_slow = is_slow(verdict);
     let share = if is_slow { ONGOING_LATENCY_SHARE } else { ONGOING_FAILURE_SHARE };
     let (harm, total) = match is_slow {
         true => {
@@ -129,8 +129,10 @@ fn add_harms(verdicts: &mut Vec<ServiceVerdict>, harms: &mut [Harm], facts: &Fac
     harms.sort_by_cached_key(|harm| (harm.kind, facts.graph.downstream(&harm.service).len()));
     for harm in harms {
         let (service, linked) = (&harm.service, facts.graph.linked(&harm.service));
-        let is_linked =
-            |one: &ServiceVerdict| one.involves(service) || linked.contains(&*one.origin);
+        let is_linked = |one: &ServiceVerdict| {
+            one.involves(service)
+                || linked.contains(&*one.origin) && !facts.are_strangers(service, &one.origin)
+        };
         let Some(verdict) = verdicts.iter_mut().find(|one| is_linked(one)) else {
             let mut verdict = harm.verdict(facts);
             harm.add_to(&mut verdict);

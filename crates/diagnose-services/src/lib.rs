@@ -18,6 +18,8 @@ mod service_signals;
 mod sparse;
 pub mod statement_series;
 mod statements;
+mod ties;
+mod time_split;
 pub mod usage;
 
 pub use causes::{JobFacts, job_facts};

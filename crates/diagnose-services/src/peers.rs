@@ -14,7 +14,7 @@ pub const CONNECTIONS: &str = "synod_task_connections";
 /// The gauge of those on which the peer has yet to respond.
 pub const WAITING: &str = "synod_task_connections_waiting";
 
-const WAITING_SIGNAL: &str = "the number of connections that wait for a response";
+pub(crate) const WAITING_SIGNAL: &str = "the number of connections that wait for a response";
 const OPEN_SIGNAL: &str = "the number of connections to";
 
 /// What a worker cannot know about the addresses on other machines.

@@ -3,7 +3,9 @@
 
 use crate::activity::{Activity, Measure};
 use crate::causes::{Jobs, Onset, PROMPT_MS};
-use crate::service_signals::DEMAND_SIGNAL;
+use crate::peers::WAITING_SIGNAL;
+use crate::service_signals::{DEMAND_SIGNAL, TRAFFIC_SIGNAL};
+use crate::time_split::TimeSplit;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{QuotedError, ServiceVerdict, Suspect, is_outside};
 use synod_diagnose_ranker::CallGraph;
@@ -12,10 +14,6 @@ use synod_diagnose_ranker::CallGraph;
 const ERRORS_MIN: u64 = 3;
 /// A shorter message is contained in another by chance.
 const QUOTE_BYTES_MIN: usize = 16;
-/// A service waits for a peer if this many more than twice the usual connections do.
-const WAITING_MIN: f64 = 0.75;
-/// A service that uses this many cores, and three times as many as usual, is itself the bottleneck.
-const BUSY_CORES: f64 = 0.5;
 /// How runtimes and HTTP clients say that the other end of a call has failed.
 const CALL_FAILURES: [&str; 20] = [
     "connection refused",
@@ -68,7 +66,20 @@ fn errors_of<'v>(verdict: &'v ServiceVerdict, service: &str) -> Vec<&'v QuotedEr
     verdict.errors.iter().filter(|e| e.service == service && e.count >= ERRORS_MIN).collect()
 }
 
+/// Returns whether a verdict is about slow requests.
+pub(crate) fn is_slow(verdict: &ServiceVerdict) -> bool {
+    verdict.summary.contains(" are slow.")
+}
+
 impl Facts<'_> {
+    /// Returns whether two services are of different applications, and neither depends on the other.
+    pub fn are_strangers(&self, one: &str, other: &str) -> bool {
+        let jobs = self.jobs.get(one).zip(self.jobs.get(other));
+        jobs.is_some_and(|(a, b)| a.application != b.application)
+            && !self.graph.downstream(one).contains(other)
+            && !self.graph.upstream(one).contains(other)
+    }
+
     /// Returns whether an error has a peer's host, or its name within its application, as a word.
     fn names(&self, error: &QuotedError, peer: &str) -> bool {
         let application = self.jobs.get(peer).map(|job| format!("{}-", job.application));
@@ -99,17 +110,69 @@ impl Facts<'_> {
 
     /// Finds the peer for which unusually many of a service's connections wait.
     fn awaited(&self, service: &str) -> Option<Move> {
-        let (usual_cores, cores) = self.activity.compare(service, Measure::Cores)?;
+        let time = TimeSplit::of(service, self.activity, self.graph)?;
         // A service that has multiplied its calls waits for the peer that it overloads.
-        if self.is_demanding(service) || cores >= BUSY_CORES.max(3.0 * usual_cores) {
-            return None;
-        }
-        let waits = self.graph.callees(service).into_iter().filter_map(|peer| {
-            let (usual, now) = self.activity.compare(service, Measure::WaitingFor(peer.into()))?;
-            (now >= 2.0 * usual + WAITING_MIN).then_some((peer, now - usual))
-        });
-        let (peer, _) = waits.max_by(|a, b| a.1.total_cmp(&b.1))?;
+        let peer = time.awaited.filter(|_| !time.is_busy && !self.is_demanding(service))?;
         Some((peer.into(), format!("{service} waits for responses of {peer}")))
+    }
+
+    /// Returns the affected service whose time bears on a suspect: itself, or else one of its callers.
+    fn witness<'s>(
+        &'s self,
+        verdict: &ServiceVerdict,
+        suspect: &'s str,
+    ) -> Option<(&'s str, TimeSplit<'s>)> {
+        let names = [suspect].into_iter().chain(self.graph.callers(suspect));
+        names
+            .filter(|name| is_slow(verdict) && verdict.affected.iter().any(|one| one == name))
+            .filter_map(|name| Some((name, TimeSplit::of(name, self.activity, self.graph)?)))
+            .min_by_key(|(name, time)| {
+                (*name != suspect, time.awaited != Some(suspect), !time.is_busy)
+            })
+    }
+
+    /// Tests the suspect of slow requests against where their time goes. Returns the origin, and a
+    /// second candidate if the evidence does not decide between them.
+    fn weigh(&self, verdict: &ServiceVerdict, suspect: &str) -> Option<(String, Option<String>)> {
+        let (witness, time) = self.witness(verdict, suspect)?;
+        let deviations = self.deviations.get(suspect).map_or(&[][..], Vec::as_slice);
+        // A caller can cause these two by itself.
+        let is_own =
+            |line: &String| !line.starts_with(WAITING_SIGNAL) && !line.starts_with(TRAFFIC_SIGNAL);
+        let has_evidence = deviations.iter().any(is_own)
+            || verdict.affected.iter().any(|name| name == suspect)
+            || !errors_of(verdict, suspect).is_empty();
+        let (origin, rival) = match time.awaited {
+            _ if witness != suspect && has_evidence => return None,
+            awaited if time.is_busy => (witness, awaited),
+            _ if witness == suspect => return None,
+            Some(peer) => (peer, None),
+            None if deviations.iter().any(|line| line.starts_with(WAITING_SIGNAL)) => {
+                (suspect, Some(witness))
+            }
+            None => (witness, Some(suspect)),
+        };
+        Some((origin.into(), rival.map(String::from)))
+    }
+
+    /// Names a second candidate, and the command that tells it from the origin.
+    fn add_rival(&self, verdict: &mut ServiceVerdict, rival: String) {
+        let origin = &verdict.origin;
+        let is_caller = self.graph.callees(origin).contains(&rival.as_str());
+        let (caller, peer) = if is_caller { (origin, &rival) } else { (&rival, origin) };
+        let job = self.jobs.get(caller);
+        let target = job.map(|job| synod_advice::service(&job.application, caller));
+        verdict.undo = format!(
+            "run {} a few times: if connections keep waiting for {peer}, the problem is there, and otherwise in {caller}",
+            synod_advice::top(target.as_ref().unwrap_or(caller))
+        );
+        let harm = verdict.summary.split(". ").next().unwrap_or_default();
+        verdict.summary = format!("{harm}. The problem may begin at {origin} or at {rival}");
+        verdict.is_probable = false;
+        // The suspects decide which teams may read the summary.
+        if verdict.suspects.iter().all(|suspect| suspect.service != rival) {
+            verdict.suspects.push(Suspect { service: rival, ..Suspect::default() });
+        }
     }
 
     /// Returns whether a service calls no other, and its own requests or queries fail or are slow.
@@ -245,6 +308,7 @@ impl Facts<'_> {
     /// Moves the verdict's origin to where the facts point.
     pub fn place(&self, verdict: &mut ServiceVerdict, onset: Onset) {
         let mut best = (verdict.origin.clone(), String::new());
+        let mut rival = None;
         if let Some(stopped) = self.stopped(verdict, onset) {
             best = stopped;
         } else {
@@ -257,6 +321,12 @@ impl Facts<'_> {
             {
                 best = next;
             }
+            // A reason is evidence already.
+            if best.1.is_empty()
+                && let Some(weighed) = self.weigh(verdict, &best.0)
+            {
+                (best.0, rival) = weighed;
+            }
             let caller = self.rejected(verdict, &best.0);
             if let Some((caller, _)) = &caller {
                 verdict.undo =
@@ -264,13 +334,21 @@ impl Facts<'_> {
             }
             // The way in which a release fails is still worth telling.
             let released = || Some((self.released(verdict, &best.0, onset)?, best.1.clone()));
-            best = caller.or_else(released).unwrap_or(best);
+            let changed = caller.or_else(released);
+            rival = rival.filter(|_| changed.is_none());
+            best = changed.unwrap_or(best);
         }
         let (origin, reason) = best;
         if origin != verdict.origin {
             self.move_origin(verdict, origin);
         }
-        verdict.evidence.splice(..0, (!reason.is_empty()).then_some(reason));
+        let witness = self.witness(verdict, &verdict.origin);
+        let times = witness.and_then(|(name, time)| time.describe(name));
+        let reason = (!reason.is_empty()).then_some(reason);
+        verdict.evidence.splice(..0, reason.into_iter().chain(times));
+        if let Some(rival) = rival {
+            self.add_rival(verdict, rival);
+        }
         if is_outside(&verdict.origin) {
             verdict.blind_spots = vec![format!("anything inside {}", verdict.origin)];
         }
@@ -333,6 +411,10 @@ mod tests {
         }
 
         fn origin(&self, ranked: &str, errors: &[(&str, &str)]) -> String {
+            self.verdict("", ranked, errors).origin
+        }
+
+        fn verdict(&self, summary: &str, ranked: &str, errors: &[(&str, &str)]) -> ServiceVerdict {
             let calls = ["web", "worker"].map(|from| ["db", "redis", HOST].map(|to| (from, to)));
             let graph = CallGraph::new(calls.into_iter().flatten().chain([("nginx", "web")]));
             let error = |&(service, message): &(&str, &str)| QuotedError {
@@ -343,6 +425,7 @@ mod tests {
             };
             let mut verdict = ServiceVerdict {
                 origin: ranked.into(),
+                summary: summary.into(),
                 affected: [vec!["nginx".into()], self.affected.clone()].concat(),
                 errors: errors.iter().map(error).collect(),
                 ..ServiceVerdict::default()
@@ -350,7 +433,7 @@ mod tests {
             let Shop { jobs, activity, deviations, .. } = self;
             let facts = Facts { graph: &graph, jobs, activity, deviations, now_ms: NOW_MS };
             facts.place(&mut verdict, Onset { noticed_ms: NOW_MS, began_ms: NOW_MS });
-            verdict.origin
+            verdict
         }
     }
 
@@ -425,6 +508,23 @@ mod tests {
             Shop::default().measured(20, 0.05, usual).measured(2, cores, 4.0).origin("web", &[])
         };
         assert_eq!([origin(0.1, 0.01), origin(0.1, 0.9), origin(4.0, 0.01)], ["db", "web", "web"]);
+    }
+
+    #[test]
+    fn dependency_is_blamed_alone_only_if_its_caller_waits_for_it() {
+        for (cores, waiting, origin, has_rival) in [
+            (0.9, 0.3, "web", false),
+            (0.05, 4.0, "db", false),
+            (0.9, 4.0, "web", true),
+            (0.05, 0.1, "web", true),
+        ] {
+            let mut shop = Shop::default().measured(20, 0.05, 0.1).measured(2, cores, waiting);
+            shop.affected.push("web".into());
+            let verdict = shop.verdict("Requests to nginx are slow. It is db", "db", &[]);
+            assert_eq!(verdict.origin, origin, "{verdict:?}");
+            assert_eq!(verdict.summary.ends_with("at web or at db"), has_rival, "{verdict:?}");
+            assert_eq!(verdict.undo.contains("top web"), has_rival, "{verdict:?}");
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::causes::Jobs;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
-use crate::{bursts, conclusion, noise, program_signals, resumption};
+use crate::{bursts, conclusion, noise, program_signals, resumption, ties};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -186,15 +186,24 @@ fn complete(
     let muted = Vec::from_iter(muted.map(|(_, one)| one.clone()));
     let heeded = examples.iter().filter(|(ignored, _)| !ignored);
     let examples = Vec::from_iter(heeded.map(|(_, one)| one.clone()));
-    let mut harms = bursts::find(&mut reader, &graph, &muted, resumed, bursts);
+    let mut harms = bursts::find(&mut reader, &graph, (&examples, &muted), resumed, bursts);
     resumed.retain(|_, _| now_ms < *started_ms + RESUMPTION_MS);
     let (silences, mut idle) = activity.silences(&graph, now_ms);
     harms.extend(silences);
     if !harms.is_empty() || !idle.is_empty() || !found.verdicts.is_empty() {
-        let (jobs, deviations) = (read_jobs(), tracker.deviations());
+        let jobs = read_jobs();
+        let ties = ties::read(&mut reader, &jobs, &graph, tracker);
+        if let Some(verdicts) = tracker.regroup(&ties, now_ms) {
+            found.verdicts = verdicts.into_iter().map(to_record).collect();
+        }
+        let deviations = tracker.deviations();
         idle.retain(|name, _| jobs.get(name).is_some_and(|job| job.is_service && !job.is_stopped));
         let facts = Facts { graph: &graph, jobs: &jobs, activity, deviations, now_ms };
         conclusion::conclude(found, harms, &facts, (&examples, connections), &mut reader);
+        for verdict in &mut found.verdicts {
+            let line = ties::shared_machine(verdict, &ties);
+            verdict.evidence.extend(line);
+        }
     }
     found.anomalies.extend(bursts::steady_errors(&mut reader, found));
     activity.held = idle.keys().cloned().collect();

@@ -17,6 +17,7 @@ pub const LOGGED_ERRORS: &str = "synod_service_log_errors_total";
 
 pub(crate) const SERVER_ERROR_SIGNAL: &str = "the 5xx share";
 pub(crate) const CLIENT_ERROR_SIGNAL: &str = "the 4xx share";
+pub(crate) const TRAFFIC_SIGNAL: &str = "the request rate";
 pub(crate) const DEMAND_SIGNAL: &str = "the number of calls per request to";
 pub(crate) const LOG_LINES: &str = "synod_service_log_lines_total";
 const TASK: &str = "task";
@@ -319,7 +320,7 @@ fn program_signals() -> [Signal; 5] {
 /// Returns all signals.
 pub(crate) fn all() -> Vec<Signal> {
     let traffic = Signal {
-        name: "the request rate",
+        name: TRAFFIC_SIGNAL,
         query: format!("sum by ({SERVICE}) (rate({REQUESTS}[20s]))"),
         owner_label: SERVICE,
         instance_label: None,

@@ -296,3 +296,27 @@ fn only_firing_alerts_are_listed() {
     };
     assert_eq!(findings(vec![alert("A", "firing"), alert("B", "pending")]).alerts, ["A"]);
 }
+
+#[test]
+fn applications_share_a_verdict_only_on_a_saturated_machine() {
+    let verdicts = |applications: [&str; 2], nodes: [&str; 2]| {
+        let (mut counters, mut jobs) = (Vec::new(), Jobs::new());
+        for (index, name) in ["web", "wiki"].into_iter().enumerate() {
+            let metric = (NAME, "synod_task_cpu_waiting_seconds_total");
+            let labels = Labels::new([metric, (SERVICE, name), ("node", nodes[index])]);
+            counters.extend([requests("", name, "5xx", 2.0), (labels, 1.0)]);
+            let application = applications[index].to_owned();
+            let job = crate::JobFacts { application, is_service: true, ..Default::default() };
+            jobs.insert(name.into(), job);
+        }
+        let source = Counters(counters);
+        let mut state = replay(&source, NOW_MS, None).unwrap();
+        let mut found = run_round(&mut state, &source, NOW_MS, None);
+        complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs);
+        found.verdicts
+    };
+    assert_eq!(verdicts(["shop", "shop"], ["n1", "n2"]).len(), 1);
+    assert_eq!(verdicts(["shop", "blog"], ["n1", "n2"]).len(), 2);
+    let shared = verdicts(["shop", "blog"], ["n1", "n1"]);
+    assert!(shared[0].evidence.last().unwrap().ends_with("the CPUs of n1"), "{shared:?}");
+}

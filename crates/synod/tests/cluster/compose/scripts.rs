@@ -357,6 +357,12 @@ fn verdict_names_the_database_and_quotes_the_exception_and_the_release() {
 }
 
 #[test]
+fn verdict_separates_own_time_from_waiting_and_quotes_the_deepest_cause() {
+    require_program("nft", "apt-get install nftables");
+    run("incidents.blame", &[], &[]);
+}
+
+#[test]
 fn verdict_names_a_slow_dependency_that_only_sockets_reveal() {
     require_program("nft", "apt-get install nftables");
     run("incidents.peers", &["deb/runc", "deb/busybox-static", "deb/redis-tools"], &[]);

@@ -1,0 +1,50 @@
+//! Finds what services have in common. Without that, harm at the same time is a coincidence.
+
+use crate::causes::Jobs;
+use crate::ranking::Reader;
+use crate::service_signals::SERVICE;
+use std::collections::BTreeSet;
+use synod_diagnose::ServiceVerdict;
+use synod_diagnose_ranker::{CallGraph, Ties, Tracker};
+
+/// A service lacks CPU on a machine if it waits for this many cores, unless its own limit throttles it.
+const CPU_WAIT_MIN: f64 = 0.5;
+const THROTTLED_MAX: f64 = 0.1;
+const MACHINE: &str = "machine ";
+
+/// Returns each service's application, its deviating dependencies, and its saturated machines.
+pub(crate) fn read(
+    reader: &mut Reader<'_>,
+    jobs: &Jobs,
+    graph: &CallGraph<'_>,
+    tracker: &Tracker,
+) -> Ties {
+    let mut ties = Ties::new();
+    for (name, job) in jobs.iter().filter(|(_, job)| job.is_service) {
+        let mut below = graph.downstream(name);
+        below.retain(|peer| tracker.deviations().contains_key(*peer));
+        let mut own: BTreeSet<String> = below.into_iter().map(String::from).collect();
+        own.insert(format!("application {}", job.application));
+        ties.insert(name.clone(), own);
+    }
+    let [waiting, throttled] = ["waiting", "throttled"].map(|state| {
+        format!("sum by ({SERVICE}, node) (rate(synod_task_cpu_{state}_seconds_total[1m]))")
+    });
+    let starved = format!("({waiting} > {CPU_WAIT_MIN}) unless ({throttled} > {THROTTLED_MAX})");
+    for (labels, _) in reader.query(&starved) {
+        if let Some(own) = ties.get_mut(labels.get(SERVICE)) {
+            own.insert(format!("{MACHINE}{}", labels.get("node")));
+        }
+    }
+    ties
+}
+
+/// Describes a saturated machine that is all that the origin and an affected service share.
+pub(crate) fn shared_machine(verdict: &ServiceVerdict, ties: &Ties) -> Option<String> {
+    let (origin, own) = (&verdict.origin, ties.get(&verdict.origin)?);
+    verdict.affected.iter().find_map(|name| {
+        let shared = own.intersection(ties.get(name)?).map(|tie| tie.strip_prefix(MACHINE));
+        let machine = shared.collect::<Option<Vec<&str>>>()?.pop()?;
+        Some(format!("{origin} and {name} both wait for the CPUs of {machine}"))
+    })
+}
