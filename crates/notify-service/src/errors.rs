@@ -33,6 +33,9 @@ const SERVICE_RECORDS_MAX: usize = 200;
 const CHANGES_MAX: usize = 40;
 /// How long after its start an incident explains new errors, and how long an announcement is a finding.
 const RECENT_MS: u64 = 600_000;
+/// How long after its last occurrence an error without a cause passes on its state. It covers a nightly
+/// job after an upgrade. A cause that appears later is new.
+const INHERITANCE_MS: u64 = 26 * 3_600_000;
 
 fn record_key(name: &str) -> String {
     key(&format!("error/{name}"))
@@ -111,7 +114,9 @@ impl ErrorKeeper {
                 let outer = example.outer_id.as_ref().map(|id| format!("{job}/{id}"));
                 let outer = outer.filter(|_| before.is_none());
                 let inherited = outer.as_ref().and_then(|outer| records.get(outer));
-                let inherited = inherited.filter(|one| one.application == application);
+                let inherited = inherited.filter(|one| {
+                    one.application == application && now_ms < one.last_ms + INHERITANCE_MS
+                });
                 let inherits_ignore =
                     inherited.is_some() && outer.is_some_and(|outer| ignored.contains(&outer));
                 let is_notable = is_exception && !inherits_ignore && !ignored.contains(&name);

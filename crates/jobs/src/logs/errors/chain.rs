@@ -1,6 +1,6 @@
 //! Finds the deepest cause in a chain of errors.
 //!
-//! The message of a Java or PHP error is its deepest cause already, so it needs no other.
+//! The message of a Java or uncaught PHP error is its deepest cause already, so it needs no other.
 
 use super::PYTHON_CHAINS;
 
@@ -8,6 +8,9 @@ use super::PYTHON_CHAINS;
 const CAUSE_PREFIXES: [&str; 3] = ["[cause]: ", "caused by: ", "---> "];
 /// Begins a Rust error's list of causes, which are indented, and numbered if there are several.
 const RUST_CAUSES: &str = "Caused by:";
+/// How Monolog, which Laravel uses, begins a trace and a cause.
+const MONOLOG_TRACE: &str = "[stacktrace]";
+const MONOLOG_CAUSE: &str = "[previous exception] [object] (";
 
 /// The causes of one error.
 #[derive(Default, Debug)]
@@ -16,6 +19,8 @@ pub(super) struct Chain {
     pub deepest: Option<String>,
     /// Whether the error is Ruby's, which prints each cause like an error of its own.
     pub is_ruby: bool,
+    /// Whether the error is Monolog's, whose first line alone decides its location, and so its ID.
+    pub is_monolog: bool,
     is_in_list: bool,
 }
 
@@ -28,8 +33,15 @@ impl Chain {
             self.is_in_list = true;
             return true;
         } else if PYTHON_CHAINS.iter().any(|start| line.starts_with(start)) {
-            // Python prints the deepest cause first.
-            self.deepest.get_or_insert_with(|| message.to_owned());
+            // Python prints the deepest cause first. A handled `KeyError` is usually a miss in a cache,
+            // whose key may be a token.
+            if !(line.starts_with("During") && message.starts_with("KeyError")) {
+                self.deepest.get_or_insert_with(|| message.to_owned());
+            }
+            return true;
+        } else if line == MONOLOG_TRACE || line.starts_with(MONOLOG_CAUSE) {
+            self.is_monolog = true;
+            self.deepest = monolog_cause(line).or(self.deepest.take());
             return true;
         } else if let Some(php_wrapper) = line.strip_prefix("Next ") {
             return super::line::exception_type(php_wrapper).is_some();
@@ -39,12 +51,28 @@ impl Chain {
         } else if self.is_ruby {
             ruby_message(line).filter(|cause| cause.rsplit('(').next() != message.rsplit('(').next())
         } else {
-            CAUSE_PREFIXES.iter().find_map(|prefix| text.strip_prefix(*prefix))
+            CAUSE_PREFIXES.iter().find_map(|prefix| text.strip_prefix(*prefix)).and_then(without_data)
         };
         let Some(cause) = cause else { return false };
-        self.deepest = Some(cause.trim_end_matches(" {").to_owned());
+        self.deepest = Some(cause.to_owned());
         true
     }
+}
+
+/// Leaves out an object's fields, which may be secret. In JavaScript, any value can be a cause.
+fn without_data(cause: &str) -> Option<&str> {
+    let cause = cause.split(" {").next()?;
+    // An error without a trace is in brackets. So is the bare type of one that is nested too deeply.
+    let inner = cause.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let cause = inner.filter(|inner| inner.contains(": ")).unwrap_or(cause);
+    (!cause.starts_with(['{', '[', ' ']) && !matches!(cause, "undefined" | "null")).then_some(cause)
+}
+
+/// Reads a line that ends in `CLASS(code: 0): MESSAGE at FILE:LINE)`.
+fn monolog_cause(line: &str) -> Option<String> {
+    let (class, rest) = line.strip_prefix(MONOLOG_CAUSE)?.split_once("(code: ")?;
+    let (_, text) = rest.split_once("): ")?;
+    Some(format!("{class}: {}", text.rsplit_once(" at /").map_or(text, |(text, _)| text)))
 }
 
 /// Returns the `MESSAGE (CLASS)` of the first line of a Ruby exception.

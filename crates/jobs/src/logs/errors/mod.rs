@@ -224,7 +224,7 @@ impl OpenError {
         // Python prints the innermost frame last, and the other languages first.
         let is_innermost = match self.expects {
             Expects::PythonException => line.starts_with("  File \""),
-            _ => self.error.location.is_empty(),
+            _ => self.error.location.is_empty() && !self.chain.is_monolog,
         };
         if is_innermost && let Some(location) = frame::location(line) {
             self.error.location = location;

@@ -183,7 +183,10 @@ fn any_mix_of_lines_gives_bounded_errors() {
 }
 
 /// Chains whose deepest cause is `ROOT`.
-const CHAINS: [&str; 10] = [
+const CHAINS: [&str; 12] = [
+    "[2026-01-01 08:00:00] production.ERROR: no pay\n[stacktrace]\n#0 {main}\n\n\
+     [previous exception] [object] (IOException(code: 0): ROOT at /a.php:3)\n[stacktrace]\n\"}\n",
+    "Error: no pay\n  [cause]: [Error: ROOT] {\n    [cause]: [Error]\n  }\n}\n",
     "Traceback (most recent call last):\n  File \"a.py\", line 1\nOSError: ROOT\n\n\
      During handling of the above exception, another exception occurred:\n\n\
      Traceback (most recent call last):\n  File \"a.py\", line 2\nValueError: middle\n\n\
@@ -221,4 +224,14 @@ fn cause_is_masked_and_survives_a_long_wrapper_whose_id_is_kept() {
     assert_eq!(error.outer_id, parse(&outer)[0].id());
     let errors = parse("Error: Duplicate entry 'ann'\n  [cause]: Error: we have 'ann'");
     assert!(!errors[0].message.contains("ann"), "{errors:?}");
+}
+
+#[test]
+fn data_is_no_cause() {
+    for value in ["{ password: 'pw', status: 4 }", "{", "[ 'pw' ]", "undefined"] {
+        assert_eq!(parse(&format!("Error: pay\n  [cause]: {value}"))[0].message, "Error: pay");
+    }
+    let (start, link) = (PYTHON_TRACEBACK, PYTHON_CHAINS[1]);
+    let miss = format!("{start}\nKeyError: 'token'\n\n{link}\n\n{start}\nOSError: gone");
+    assert_eq!(parse(&miss)[0].message, "OSError: gone");
 }
