@@ -99,8 +99,13 @@ impl Tracker {
     /// Sets the ties. Two services that have ties, but none in common, share no incident merely because
     /// their harm began together. If the ties have changed, returns the last round's verdicts anew.
     pub fn regroup(&mut self, ties: &Ties, at_ms: u64) -> Option<Vec<Verdict>> {
-        (self.ties != *ties).then(|| {
-            self.ties.clone_from(ties);
+        let mut ties = ties.clone();
+        // A tie lasts as long as the harm, so that one incident does not fall apart into several.
+        for (owner, own) in ties.iter_mut().filter(|(owner, _)| self.onsets.contains_key(*owner)) {
+            own.extend(self.ties.get(owner).into_iter().flatten().cloned());
+        }
+        (self.ties != ties).then(|| {
+            self.ties = ties;
             self.evaluate(at_ms).verdicts
         })
     }
@@ -152,6 +157,8 @@ impl Tracker {
                 self.calls.insert(call, at_ms);
             }
         }
+        // The ties of an earlier incident must not pass to the next.
+        self.ties.retain(|owner, _| self.onsets.contains_key(owner));
         self.advance(at_ms);
         let mut dropped = 0;
         for Observation { signal, owner, instance, value } in values {

@@ -72,12 +72,19 @@ pub(crate) fn is_slow(verdict: &ServiceVerdict) -> bool {
 }
 
 impl Facts<'_> {
-    /// Returns whether two services are of different applications, and neither depends on the other.
+    /// Returns whether two services are of different applications, neither depends on the other, and
+    /// nothing is wrong with a dependency of both.
     pub fn are_strangers(&self, one: &str, other: &str) -> bool {
         let jobs = self.jobs.get(one).zip(self.jobs.get(other));
+        let [ours, theirs] = [one, other].map(|name| self.graph.downstream(name));
+        let is_faulty = |peer: &&str| {
+            self.deviations.contains_key(*peer)
+                || self.activity.absent_ms(peer).is_some_and(|ms| ms > 0)
+        };
         jobs.is_some_and(|(a, b)| a.application != b.application)
-            && !self.graph.downstream(one).contains(other)
-            && !self.graph.upstream(one).contains(other)
+            && !ours.contains(other)
+            && !theirs.contains(one)
+            && !ours.intersection(&theirs).any(is_faulty)
     }
 
     /// Returns whether an error has a peer's host, or its name within its application, as a word.
@@ -163,7 +170,7 @@ impl Facts<'_> {
         let job = self.jobs.get(caller);
         let target = job.map(|job| synod_advice::service(&job.application, caller));
         verdict.undo = format!(
-            "run {} a few times: if connections keep waiting for {peer}, the problem is there, and otherwise in {caller}",
+            "watch {}: if connections keep waiting for {peer}, the problem is there, and otherwise in {caller}",
             synod_advice::top(target.as_ref().unwrap_or(caller))
         );
         let harm = verdict.summary.split(". ").next().unwrap_or_default();

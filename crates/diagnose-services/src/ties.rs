@@ -12,7 +12,8 @@ const CPU_WAIT_MIN: f64 = 0.5;
 const THROTTLED_MAX: f64 = 0.1;
 const MACHINE: &str = "machine ";
 
-/// Returns each service's application, its deviating dependencies, and its saturated machines.
+/// Returns each service's application, its deviating or stopped dependencies, and its saturated or lost
+/// machines.
 pub(crate) fn read(
     reader: &mut Reader<'_>,
     jobs: &Jobs,
@@ -22,7 +23,10 @@ pub(crate) fn read(
     let mut ties = Ties::new();
     for (name, job) in jobs.iter().filter(|(_, job)| job.is_service) {
         let mut below = graph.downstream(name);
-        below.retain(|peer| tracker.deviations().contains_key(*peer));
+        below.retain(|peer| {
+            tracker.deviations().contains_key(*peer)
+                || jobs.get(*peer).is_some_and(|one| one.is_stopped)
+        });
         let mut own: BTreeSet<String> = below.into_iter().map(String::from).collect();
         own.insert(format!("application {}", job.application));
         ties.insert(name.clone(), own);
@@ -34,6 +38,17 @@ pub(crate) fn read(
     for (labels, _) in reader.query(&starved) {
         if let Some(own) = ties.get_mut(labels.get(SERVICE)) {
             own.insert(format!("{MACHINE}{}", labels.get("node")));
+        }
+    }
+    let [earlier, now] = ["2m", "20s"].map(|window| {
+        format!("sum by ({SERVICE}, node) (count_over_time(synod_task_threads[{window}]))")
+    });
+    for (labels, _) in reader.query(&format!("({earlier}) unless on (node) ({now})")) {
+        let service = labels.get(SERVICE);
+        for name in graph.upstream(service).into_iter().chain([service]) {
+            if let Some(own) = ties.get_mut(name) {
+                own.insert(format!("lost {}", labels.get("node")));
+            }
         }
     }
     ties

@@ -320,3 +320,31 @@ fn applications_share_a_verdict_only_on_a_saturated_machine() {
     let shared = verdicts(["shop", "blog"], ["n1", "n1"]);
     assert!(shared[0].evidence.last().unwrap().ends_with("the CPUs of n1"), "{shared:?}");
 }
+
+/// Counters of which the second ones end a minute before [`NOW_MS`].
+struct Ended(Counters, Counters);
+
+impl SeriesSource for Ended {
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        let mut all = self.0.select(matchers, from, to)?;
+        all.extend(self.1.select(matchers, from, to.min(NOW_MS as i64 - 60_000))?);
+        Ok(all)
+    }
+}
+
+#[test]
+fn applications_on_a_lost_machine_share_a_verdict() {
+    let names = ["web", "wiki"];
+    let task =
+        |name| (Labels::new([(NAME, "synod_task_threads"), (SERVICE, name), ("node", "n1")]), 1.0);
+    let failures = names.map(|name| requests("", name, "5xx", 2.0));
+    let source = Ended(Counters(failures.into()), Counters(names.map(task).into()));
+    let jobs = names.map(|name| {
+        let application = name.to_owned();
+        (name.to_owned(), crate::JobFacts { application, is_service: true, ..Default::default() })
+    });
+    let mut state = replay(&source, NOW_MS, None).unwrap();
+    let mut found = run_round(&mut state, &source, NOW_MS, None);
+    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], || jobs.into());
+    assert_eq!(found.verdicts.len(), 1, "{found:?}");
+}

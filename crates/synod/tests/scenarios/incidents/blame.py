@@ -107,7 +107,7 @@ def test() -> None:
             check(name)
             print(f"{name}: passed", flush=True)
         except AssertionError as error:
-            print(f"{name}: {error}", synod("top", f"{name}/web"), sep="\n", flush=True)
+            print(f"{name}: {error}", synod("top", "--once", f"{name}/web"), sep="\n", flush=True)
             failed.append(name)
     print(synod("explain"))
     assert not failed, failed
