@@ -33,6 +33,9 @@ const SERVICE_RECORDS_MAX: usize = 200;
 const CHANGES_MAX: usize = 40;
 /// How long after its start an incident explains new errors, and how long an announcement is a finding.
 const RECENT_MS: u64 = 600_000;
+/// How long after its last occurrence an error without a cause passes on its state. It covers a nightly
+/// job after an upgrade. A cause that appears later is new.
+const INHERITANCE_MS: u64 = 26 * 3_600_000;
 
 fn record_key(name: &str) -> String {
     key(&format!("error/{name}"))
@@ -106,11 +109,20 @@ impl ErrorKeeper {
             });
             let (mut records, ignored) = service.store.errors(&format!("{job}/"))?;
             for (name, (example, is_exception)) in errors.clone() {
-                let is_notable = is_exception && !ignored.contains(&name);
-                let sighting = ErrorSighting { application, is_notable, is_explained };
                 let before = records.get(&name).cloned();
-                let record =
-                    ErrorRecord::advance(before.as_ref(), sighting, records.values(), now_ms);
+                // A group that its deepest cause sets apart starts in the state of the undivided one.
+                let outer = example.outer_id.as_ref().map(|id| format!("{job}/{id}"));
+                let outer = outer.filter(|_| before.is_none());
+                let inherited = outer.as_ref().and_then(|outer| records.get(outer));
+                let inherited = inherited.filter(|one| {
+                    one.application == application && now_ms < one.last_ms + INHERITANCE_MS
+                });
+                let inherits_ignore =
+                    inherited.is_some() && outer.is_some_and(|outer| ignored.contains(&outer));
+                let is_notable = is_exception && !inherits_ignore && !ignored.contains(&name);
+                let sighting = ErrorSighting { application, is_notable, is_explained };
+                let past = before.as_ref().or(inherited);
+                let record = ErrorRecord::advance(past, sighting, records.values(), now_ms);
                 if before.as_ref() != Some(&record) {
                     if changes.len() >= CHANGES_MAX {
                         continue;
@@ -127,6 +139,7 @@ impl ErrorKeeper {
                     if before.is_some_and(|one| one.application != application) {
                         changes.push(delete(single_key(ignored_key(&name))));
                     }
+                    changes.extend(inherits_ignore.then(|| put(ignored_key(&name), "", 0)));
                     changes.push(put(record_key(&name), json!(record).to_string(), 0));
                     records.insert(name, record.clone());
                 }
