@@ -1,5 +1,8 @@
 //! Applies a stream to new directories, which nothing else may use meanwhile.
 
+mod delta;
+pub(crate) mod standby;
+
 use crate::format::{Attributes, Decoder, Record, at_path, damaged};
 use crate::{os, xattrs};
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};

@@ -4,7 +4,7 @@
 use crate::format::{Attributes, BLOCK_BYTES, Decoder, Encoder, damaged};
 use crate::os::file_type;
 use rustix::fs::FileType;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -146,6 +146,13 @@ impl Index {
     pub fn data_bytes(&self) -> u64 {
         let inodes = self.trees.values().flat_map(|tree| tree.inodes.values());
         inodes.map(|inode| inode.length.min((inode.blocks.len() * BLOCK_BYTES) as u64)).sum()
+    }
+
+    /// Returns the names of the volumes that have nothing but directories.
+    pub fn empty_volumes(&self) -> BTreeSet<String> {
+        let is_empty = |tree: &Tree| tree.inodes.values().all(|inode| inode.kind() == FileType::Directory);
+        let empty = self.trees.iter().filter(|(_, tree)| is_empty(tree));
+        empty.map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect()
     }
 
     /// Reads an index, and nothing after it.

@@ -3,7 +3,8 @@
 //! A copy takes several *passes*. The first sends everything, and each later one only what has changed
 //! since the one before. Only the last pass needs the writers to be paused or stopped, and the result
 //! is the directories' state during that pass. A copy ends with an [`Index`], and a later copy that begins
-//! with that index neither reads nor sends the unchanged files. A [`Catalog`] keeps such copies in packs.
+//! with that index neither reads nor sends the unchanged files. A [`Catalog`] keeps such copies in packs,
+//! and a [`StandbyDir`] keeps the latest as files.
 //!
 //! **Invariants**
 //! - No symbolic link is followed, whatever a program does to a directory meanwhile, and whatever a
@@ -32,6 +33,7 @@ mod xattrs;
 
 pub use export::{Effort, Exporter, Pass};
 pub use extract::extract;
+pub use extract::standby::StandbyDir;
 pub use index::Index;
 pub use packs::{Catalog, PackStore};
 pub use pause::PAUSE_MAX;

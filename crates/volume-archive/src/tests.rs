@@ -1,6 +1,7 @@
 //! Whole streams, from one directory to another.
 
 mod incremental;
+mod standby;
 
 use crate::format::{Attributes, BLOCK_BYTES, Encoder, Record};
 use crate::{Exporter, Pass, Spooled, extract, from_tar};

@@ -1,0 +1,209 @@
+//! A copy of some volumes that one stream after another brings up to date.
+//!
+//! **Invariants**
+//! - A stream changes an existing copy only after it is complete and durable. From then on, whoever opens
+//!   the copy finishes applying it, so all volumes are always found as of the same stream's end.
+//! - The index changes together with the files, so a stream that began with it fits them.
+//! - A *sealed* copy takes no more streams.
+
+use super::delta::{self, Trees};
+use super::{Place, Tree};
+use crate::format::{at_path, damaged};
+use crate::{Index, index, os};
+use rustix::fs::{AtFlags, FileType, statat};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// Has a directory for each volume, numbered in the order of their names.
+const TREES: &str = "trees";
+/// The copy's time and index.
+const STATE: &str = "state";
+/// The state after the staged stream. Its existence commits that stream.
+const NEXT_STATE: &str = "next";
+const SEALED: &str = "sealed";
+/// Has the staged stream, its pins, and its state until that is committed.
+const STAGE: &str = "stage";
+const STREAM: &str = "stream";
+
+/// The directory of such a copy, locked against other users.
+pub struct StandbyDir {
+    dir: PathBuf,
+    lock: File,
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn create_dir(dir: &Path) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    File::open(dir)
+}
+
+impl StandbyDir {
+    fn acquire(dir: &Path) -> io::Result<StandbyDir> {
+        let lock = create_dir(dir)?;
+        lock.lock()?;
+        Ok(StandbyDir { dir: dir.into(), lock })
+    }
+
+    /// Opens or creates the directory. Waits for its current user, and finishes what the last one has left.
+    pub fn open(dir: &Path) -> io::Result<StandbyDir> {
+        let standby = StandbyDir::acquire(dir)?;
+        standby.settle(&mut || Ok(()))?;
+        Ok(standby)
+    }
+
+    /// Deletes the directory. If that is interrupted, the rest does not pass for a copy.
+    pub fn delete(dir: &Path) -> io::Result<()> {
+        let standby = StandbyDir::acquire(dir)?;
+        for name in [STATE, NEXT_STATE] {
+            if_found(fs::remove_file(dir.join(name)))?;
+            standby.lock.sync_all()?;
+        }
+        fs::remove_dir_all(dir)
+    }
+
+    /// Returns the copy's time and index, or `None` until the first stream is committed.
+    pub fn state(&self) -> io::Result<Option<(u64, Index)>> {
+        self.read_state(STATE)
+    }
+
+    fn read_state(&self, name: &str) -> io::Result<Option<(u64, Index)>> {
+        let Some(file) = if_found(File::open(self.dir.join(name)))? else { return Ok(None) };
+        let (mut input, mut time) = (BufReader::new(file), [0; 8]);
+        input.read_exact(&mut time)?;
+        Ok(Some((u64::from_le_bytes(time), Index::read(&mut input)?)))
+    }
+
+    pub fn is_sealed(&self) -> io::Result<bool> {
+        self.dir.join(SEALED).try_exists()
+    }
+
+    fn tree_dir(&self, number: usize) -> PathBuf {
+        self.dir.join(TREES).join(number.to_string())
+    }
+
+    fn tree(&self, number: usize) -> io::Result<Tree> {
+        Ok(Tree { root: File::open(self.tree_dir(number))?, dirs: BTreeMap::new(), file: None })
+    }
+
+    fn trees(&self, names: impl Iterator<Item = Vec<u8>>) -> io::Result<Trees> {
+        names.enumerate().map(|(number, name)| Ok((name, self.tree(number)?))).collect()
+    }
+
+    /// Reads a stream of these volumes that began with the copy's index, and the index that follows it.
+    /// Returns that index, and the most bytes of data that [`StandbyDir::commit`] will add.
+    pub fn stage(&self, input: &mut dyn Read, volumes: &BTreeSet<String>) -> io::Result<(Index, u64)> {
+        if self.is_sealed()? {
+            return Err(io::Error::other("a recovery has taken this copy"));
+        }
+        let (stage, names) = (self.dir.join(STAGE), || volumes.iter().map(|name| name.as_bytes().to_vec()));
+        let pins = create_dir(&stage)?;
+        let stream = File::create_new(stage.join(STREAM))?;
+        if self.dir.join(STATE).try_exists()? {
+            delta::stage(&mut *input, &self.trees(names())?, &pins, &mut BufWriter::new(&stream))?;
+        } else {
+            // There is no copy to protect, and staging would take the volumes' space twice.
+            for number in 0..volumes.len() {
+                create_dir(&self.tree_dir(number))?;
+            }
+            delta::apply(&mut *input, &mut self.trees(names())?, &pins, &mut || Ok(()))?;
+        }
+        let index = Index::read(input)?;
+        if !index.trees.keys().cloned().eq(names()) {
+            return Err(damaged("its index is of other volumes"));
+        }
+        Ok((index, stream.metadata()?.len()))
+    }
+
+    /// Makes the staged stream a part of the copy, durably. `check` can interrupt its application.
+    pub fn commit(&self, time: u64, index: &Index, check: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        let draft = self.dir.join(STAGE).join(STATE);
+        let mut out = BufWriter::new(File::create(&draft)?);
+        out.write_all(&time.to_le_bytes())?;
+        index.write(&mut out)?;
+        out.flush()?;
+        let name = if self.dir.join(STATE).try_exists()? { NEXT_STATE } else { STATE };
+        self.publish(&draft, name)?;
+        self.settle(check)
+    }
+
+    /// Renames a state once everything that it describes is durable.
+    fn publish(&self, state: &Path, name: &str) -> io::Result<()> {
+        os::sync_file_system(&self.lock)?;
+        fs::rename(state, self.dir.join(name))?;
+        self.lock.sync_all()
+    }
+
+    /// Applies a committed stream, and discards any other.
+    fn settle(&self, check: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        let stage = self.dir.join(STAGE);
+        // A process may have died between a rename and its sync.
+        self.lock.sync_all()?;
+        if let Some((_, index)) = self.read_state(NEXT_STATE)? {
+            let mut trees = self.trees(index.trees.into_keys())?;
+            let stream = BufReader::new(File::open(stage.join(STREAM))?);
+            delta::apply(stream, &mut trees, &File::open(&stage)?, check)?;
+            self.publish(&self.dir.join(NEXT_STATE), STATE)?;
+        }
+        // Files with neither a state nor a stage are no first attempt's, and may be somebody's last data.
+        if !self.dir.join(STATE).try_exists()? && self.dir.join(TREES).try_exists()? {
+            if !stage.try_exists()? {
+                return Err(damaged("its index is missing"));
+            }
+            fs::remove_dir_all(self.dir.join(TREES))?;
+        }
+        if_found(fs::remove_dir_all(stage)).map(drop)
+    }
+
+    /// Seals the copy, and moves each volume to the new directory that `target` gives for its name. It can
+    /// be repeated. Returns the copy's time, or `None` if there is no copy.
+    pub fn seal(&self, target: &dyn Fn(&str) -> io::Result<PathBuf>) -> io::Result<Option<u64>> {
+        let Some((time, index)) = self.state()? else { return Ok(None) };
+        if !self.is_sealed()? {
+            for (number, expected) in index.trees.values().enumerate() {
+                self.tree(number)?.compare(expected)?;
+            }
+            File::create(self.dir.join(SEALED))?;
+        }
+        self.lock.sync_all()?;
+        for (number, (name, expected)) in index.trees.iter().enumerate() {
+            let Some(mut tree) = if_found(self.tree(number))? else { continue };
+            // Until now, the directories had to stay writable.
+            for dir in expected.inodes.values().filter(|inode| inode.kind() == FileType::Directory) {
+                tree.dirs.extend(dir.paths.iter().map(|path| (path.to_vec(), dir.attributes.clone())));
+            }
+            tree.finish()?;
+            let target = target(&String::from_utf8_lossy(name))?;
+            target.parent().map(create_dir).transpose()?;
+            os::sync_file_system(&self.lock)?;
+            fs::rename(self.tree_dir(number), target)?;
+        }
+        os::sync_file_system(&self.lock)?;
+        Ok(Some(time))
+    }
+}
+
+impl Tree {
+    /// Checks that each entry of an index exists, with its type and length.
+    fn compare(&self, expected: &index::Tree) -> io::Result<()> {
+        for inode in expected.inodes.values() {
+            for path in inode.paths.iter().filter(|path| !path.is_empty()) {
+                let Place { dir, name } = self.place(path).map_err(|e| at_path(path, e))?;
+                let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|e| at_path(path, e.into()))?;
+                let kind = FileType::from_raw_mode(found.st_mode);
+                if kind != inode.kind() || kind == FileType::RegularFile && found.st_size as u64 != inode.length {
+                    return Err(at_path(path, damaged("it differs from its index")));
+                }
+            }
+        }
+        Ok(())
+    }
+}
