@@ -16,12 +16,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest, VolumeRequest};
+use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest, VolumeOperation, VolumeRequest};
 use synod_jobs::logs::parse_run;
 use synod_jobs::{Scope, Visibility, exec, now_ms};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{
-    AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access,
+    AuthAction, ErrorCode, Principal, RequiredAccess, ResourcePolicy, check_access, worker_name,
 };
 use synod_kv_services::Keyspace;
 use synod_kv_state::KeyPermission;
@@ -107,8 +107,8 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
         tls_version: None,
         job: None,
     };
-    if serde_json::from_str::<VolumeRequest>(json).is_ok() {
-        return Some(!may_change_all_jobs(keyspace, &caller));
+    if let Ok(request) = serde_json::from_str::<VolumeRequest>(json) {
+        return Some(!may_copy(keyspace, &caller, &request));
     }
     let Ok((request, job, _)) = parse_request(json) else { return Some(true) };
     Some(authorize(keyspace, &caller, &job, &request.run).is_err())
@@ -117,6 +117,17 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
 fn may_change_all_jobs(keyspace: &Keyspace, caller: &Caller) -> bool {
     let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
     check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains).is_ok()
+}
+
+/// Returns whether the caller is an administrator, or a worker that asks for the update of its own standby.
+fn may_copy(keyspace: &Keyspace, caller: &Caller, request: &VolumeRequest) -> bool {
+    if let VolumeOperation::UpdateStandby { id } = request.operation
+        && let Some(worker) = worker_name(&keyspace.users(), &caller.identity)
+    {
+        let view = Replica::from_keyspace(keyspace).view(&Scope::Node(worker.into()), Visibility::All);
+        return view.is_ok_and(|view| view.keeps_standby(worker, id, &request.node, &request.volumes));
+    }
+    may_change_all_jobs(keyspace, caller)
 }
 
 /// Returns whether this cluster has granted a run. The task records of a restored copy name runs
@@ -199,7 +210,7 @@ fn describe(request: &VolumeRequest) -> Vec<String> {
     [operation].into_iter().chain(request.volumes.iter().map(|id| id.dir_name())).collect()
 }
 
-/// Returns the ticket with which an administrator copies volumes.
+/// Returns the ticket with which an administrator or a standby's node copies volumes.
 async fn issue_for_volumes(
     keyspace: &Keyspace,
     signer: &TicketSigner,
@@ -207,7 +218,7 @@ async fn issue_for_volumes(
     request: &VolumeRequest,
     json: &str,
 ) -> Response<Body> {
-    if !may_change_all_jobs(keyspace, caller) {
+    if !may_copy(keyspace, caller, request) {
         log_denied(caller, "VolumeCopy", "");
         let reason = "permission denied: copying volumes needs WRITE on all jobs";
         return Rejection(ErrorCode::PermissionDenied, reason.into()).to_response();

@@ -12,9 +12,10 @@ use synod_http::{InProcess, Request};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
 use synod_jobs::model::services::network::machines;
+use synod_jobs::model::volumes::standby::StandbyStatus;
 use synod_jobs::{
     JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, VOLUME_COPIES_KEY,
-    VolumeCopies, VolumeUsage, now_ms, volume_label,
+    VolumeCopies, VolumeKey, VolumeUsage, now_ms, volume_label,
 };
 use synod_jobs_network::{NetworkStatus, Path, RECORD_KEY};
 use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind, format_bytes};
@@ -107,6 +108,9 @@ pub const METRICS: &[Family] = &[
     gauge("synod_network_problems", "On a leader: problems that `synod network` lists."),
     gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
     gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
+    gauge("synod_volume_standby_current", "On a leader: 1 if a volume's standby has a recent copy, and 0 if that is old or missing."),
+    gauge("synod_volume_standby_age_seconds", "On a leader: age of the copy in each volume's standby."),
+    gauge("synod_volume_standby_interval_seconds", "On a leader: interval of each volume's standby, which grows with its pauses."),
 ];
 
 /// The result of the last scan.
@@ -118,6 +122,7 @@ struct Scan {
     overdue_write: Option<(String, u64)>,
     noisy_applications: Vec<(String, String)>,
     volumes: Vec<VolumeUsage>,
+    standbys: BTreeMap<VolumeKey, StandbyStatus>,
     lost_volumes: Vec<WaitingVolume>,
     full_disks: Vec<VolumeDisk>,
     unloaded: Vec<(String, String)>,
@@ -163,14 +168,16 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
         found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
     let lost = view.lost_volumes().into_iter().take(SIGNALLED_MAX).map(|lost| {
         let volume = volume_label(&lost.key);
-        let copied_ms = copies.get(&volume).copied();
+        // A recovery prefers the standby. Its time comes from a worker, and may be anything.
+        let standby_ms = view.standby_copy(&lost.key).map(|copy| copy.copied_ms.min(now_ms()));
+        let copied_ms = standby_ms.or(copies.get(&volume).copied());
         let time = |ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
         WaitingVolume {
             volume,
             node: lost.node,
             services: lost.services,
             has_data: lost.has_data,
-            is_replica: lost.is_replica,
+            is_replica: lost.is_replica && standby_ms.is_none(),
             copied_at: copied_ms.map(|ms| time(ms).to_string()),
             copy_age_s: copied_ms.map_or(0, |ms| now_ms().saturating_sub(ms) / 1_000),
         }
@@ -249,6 +256,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
             network: network_status(handle, &view),
             unloaded: unloaded(&view, &totals),
             full_disks: full_disks(&view),
+            standbys: view.standby_statuses(now_ms),
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
             failed_schedules: failed_schedules(&view, &totals),
@@ -349,6 +357,7 @@ impl JobScanner {
             unreadable,
             unfinished_releases,
             network,
+            ..
         } = self.last_scan();
         let problems = network.iter().flat_map(NetworkStatus::problems).take(SIGNALLED_MAX);
         let absent =
@@ -472,6 +481,7 @@ impl JobScanner {
         let shares = totals.queues.iter().map(|(queue, share)| (label(queue), share));
         page.samples("synod_job_queue_share", shares);
         write_volume_metrics(page, &volumes);
+        write_standby_metrics(page, &self.last_scan().standbys);
     }
 }
 
@@ -480,6 +490,16 @@ fn write_volume_metrics(page: &mut MetricsPage, volumes: &[VolumeUsage]) {
     page.samples("synod_volume_bytes", volumes.iter().map(|usage| (label(usage), usage.bytes)));
     let limits = volumes.iter().filter_map(|usage| Some((label(usage), usage.limit?)));
     page.samples("synod_volume_limit_bytes", limits);
+}
+
+fn write_standby_metrics(page: &mut MetricsPage, standbys: &BTreeMap<VolumeKey, StandbyStatus>) {
+    let label = |key: &VolumeKey| format!("volume={}", synod_promql::quoted(&volume_label(key)));
+    let current = standbys.iter().map(|(key, one)| (label(key), u8::from(one.is_current)));
+    page.samples("synod_volume_standby_current", current);
+    let ages = standbys.iter().filter_map(|(key, one)| Some((label(key), one.age_ms? / 1_000)));
+    page.samples("synod_volume_standby_age_seconds", ages);
+    let intervals = standbys.iter().map(|(key, one)| (label(key), one.interval_ms / 1_000));
+    page.samples("synod_volume_standby_interval_seconds", intervals);
 }
 
 fn pending_s(totals: &JobTotals) -> u64 {

@@ -31,7 +31,7 @@ enum Command {
     Backups(CopiesArgs),
     /// Give a volume the data of its last copy in a backup
     Restore(RestoreArgs),
-    /// Start the services of a lost node on other nodes, with their volumes' last copies. `synod
+    /// Start the services of a lost node on other nodes, with their volumes' standbys or backups. `synod
     /// explain` prints this command with its options
     Recover(RecoverNodeArgs),
 }

@@ -34,6 +34,7 @@ mod route_files;
 mod routing;
 mod service;
 mod sharing;
+mod standby;
 mod syntax;
 #[cfg(test)]
 mod tests;

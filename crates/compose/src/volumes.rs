@@ -27,6 +27,8 @@ pub(crate) struct Declared {
     host_path: Option<String>,
     /// Its `x-synod.size`.
     limit: Option<u64>,
+    /// The interval of its `x-synod.standby`.
+    standby_ms: Option<u64>,
     /// Its mount options, if it is a tmpfs.
     tmpfs: Option<Vec<String>>,
 }
@@ -78,10 +80,14 @@ pub(crate) fn parse_declared(
         if limit.is_some() && host_path.is_some() {
             findings.refuse(&extension.path_of("size"), "a host path cannot have a size");
         }
+        let standby_ms = crate::standby::parse(&mut extension, findings);
+        if standby_ms.is_some() && (host_path.is_some() || tmpfs.is_some()) {
+            findings.refuse(&extension.path_of("standby"), "a host path or a tmpfs cannot have a standby");
+        }
         extension.finish(&[], findings);
         volume.finish(&["labels"], findings);
         let is_external = external.is_some();
-        volumes.insert(key, Declared { name, is_external, host_path, limit, tmpfs });
+        volumes.insert(key, Declared { name, is_external, host_path, limit, standby_ms, tmpfs });
     }
     for key in host.paths.keys().filter(|key| !key.starts_with('/') && !volumes.contains_key(*key))
     {
@@ -124,8 +130,9 @@ pub(crate) fn mount(
                         entry.finish(&["consistency"], findings);
                         continue;
                     }
-                    Some(Declared { name, limit, .. }) => VolumeMount {
+                    Some(Declared { name, limit, standby_ms, .. }) => VolumeMount {
                         limit: *limit,
+                        standby_ms: *standby_ms,
                         ..VolumeMount::new(name.clone(), target.clone())
                     },
                     None => anonymous(&service.job.name, &target),

@@ -11,7 +11,7 @@
 mod policy;
 
 use crate::NodeSettings;
-use crate::task_runner::TaskRunner;
+use crate::task_runner::{AgentContext, TaskRunner};
 use crate::volumes::{DATA_DIR, Scan};
 use policy::{Cause, Growth, LastScan, LimitUse, Policy, QuotaUse, Report, Usage, Verdict};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -60,6 +60,8 @@ struct State {
     /// Each quota, with the application's use on the other nodes.
     quotas: BTreeMap<String, QuotaUse>,
     measured: Report,
+    /// The application and the size of each standby on this node.
+    standbys: Vec<(String, u64)>,
 }
 
 impl State {
@@ -88,7 +90,18 @@ impl State {
 #[derive(Clone, Default)]
 pub(crate) struct DiskUsers(Arc<Mutex<State>>);
 
+pub(crate) fn add_to_offer(agent: &AgentContext, report: Report) {
+    let mut offer = agent.offer.lock().unwrap_or_else(PoisonError::into_inner);
+    (offer.volume_bytes, offer.volume_sizes) = (report.usage, report.sizes);
+    offer.disk_space = report.disk_space.map(|disk| (disk.free, disk.total));
+    offer.full_disk = report.full_disk.map(|disk| (disk.free, disk.total));
+}
+
 impl DiskUsers {
+    pub fn set_standbys(&self, sizes: Vec<(String, u64)>) {
+        self.state().standbys = sizes;
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -268,13 +281,16 @@ impl Scanner {
         if last.as_ref().is_some_and(|last| !last.is_stale(space, has_quota || has_changed)) {
             return Ok(());
         }
-        let (measured, growths, limits) = self.measure(&runs, volumes)?;
+        let (mut measured, growths, limits) = self.measure(&runs, volumes)?;
         self.runs = runs.into_keys().collect();
         self.last = Some((started, started.elapsed(), space));
         let elapsed = last.map_or(Duration::ZERO, |last| last.age);
         let needed = policy::room_needed(&growths, elapsed, space);
         let has_room = synod_disk::make_room(&self.dir, needed)?;
         let mut state = users.state();
+        for (application, bytes) in &state.standbys {
+            *measured.usage.entry(application.clone()).or_default() += bytes;
+        }
         state.measured = measured;
         let mut verdicts = self.policy.judge_quotas(&growths, &state.quota_use());
         verdicts.extend(self.policy.judge_limits(&limits));

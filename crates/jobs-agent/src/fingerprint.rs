@@ -112,6 +112,7 @@ pub(crate) async fn build_offer(
         orphaned_volumes: Vec::new(),
         volume_bytes: Default::default(),
         volume_sizes: Vec::new(),
+        standbys: Vec::new(),
         full_disk: None,
         disk_space: None,
         needs_reboot: needs_reboot(),

@@ -50,6 +50,7 @@ pub mod shim;
 mod shim_handle;
 mod shutdown;
 mod sqlite;
+mod standby;
 mod start_queue;
 mod task_health;
 mod task_runner;

@@ -5,7 +5,7 @@ use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
 use crate::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
-use crate::{disk_pressure, fingerprint, health, shutdown, volume_transfer, volumes};
+use crate::{disk_pressure, fingerprint, health, shutdown, standby, volume_transfer, volumes};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -108,6 +108,8 @@ impl Agent {
         let (sender, mut scans) = watch::channel(volumes::Scan::default());
         background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
         background.spawn(volume_transfer::serve(shared.clone()));
+        let (sender, mut standbys) = watch::channel(standby::Reports::new());
+        background.spawn(standby::maintain(shared.clone(), sender));
         let (sender, mut usages) = watch::channel(Default::default());
         let (client, settings, users) =
             (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
@@ -144,11 +146,12 @@ impl Agent {
                     Ok(())
                 }
                 Ok(()) = usages.changed() => {
-                    let report = usages.borrow_and_update().clone();
-                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
-                    (offer.volume_bytes, offer.volume_sizes) = (report.usage, report.sizes);
-                    offer.disk_space = report.disk_space.map(|disk| (disk.free, disk.total));
-                    offer.full_disk = report.full_disk.map(|disk| (disk.free, disk.total));
+                    disk_pressure::add_to_offer(&shared, usages.borrow_and_update().clone());
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                Ok(()) = standbys.changed() => {
+                    standby::add_to_offer(&shared, &standbys.borrow_and_update());
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

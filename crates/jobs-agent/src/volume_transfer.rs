@@ -8,12 +8,14 @@
 
 mod connection;
 mod snapshot;
+mod standby;
 
 use crate::adopt::shims_with;
 use crate::task_runner::AgentContext;
 use crate::volumes::{DATA_DIR, delete_dir, lock_unused};
 use connection::Connection;
 use rustix::process::Pid;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -22,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_disk::WriteClass;
-use synod_jobs::exec::{FrameKind, VOLUMES_DIR, VolumeOperation, VolumeRequest};
+use synod_jobs::exec::{FrameKind, StandbyPause, VOLUMES_DIR, VolumeOperation, VolumeRequest};
 use synod_jobs::model::state::keys;
 use synod_jobs::{JobSnapshot, VolumeId};
 use synod_process::OpenFiles;
@@ -45,7 +47,9 @@ const CLAIM_STEP: usize = 512 << 10;
 
 /// Serves requests until it is dropped.
 pub(crate) async fn serve(shared: Arc<AgentContext>) {
-    let (dir, transfers) = (shared.settings.dir.clone(), Arc::new(Semaphore::new(TRANSFERS_MAX)));
+    let dir = shared.settings.dir.clone();
+    // Standbys have a limit of their own, so that they never make a backup fail.
+    let transfers = [(); 2].map(|()| Arc::new(Semaphore::new(TRANSFERS_MAX)));
     let swept = dir.join(VOLUMES_DIR);
     let _ = tokio::task::spawn_blocking(move || delete_unfinished(&swept)).await;
     loop {
@@ -63,16 +67,18 @@ pub(crate) async fn serve(shared: Arc<AgentContext>) {
 async fn session(
     shared: Arc<AgentContext>,
     mut stream: UnixStream,
-    transfers: Arc<Semaphore>,
+    [standbys, others]: [Arc<Semaphore>; 2],
 ) -> io::Result<()> {
     let request: VolumeRequest = serde_json::from_slice(&FrameKind::read(&mut stream).await?.1)?;
+    let is_for_standby = matches!(request.operation, VolumeOperation::UpdateStandby { .. });
+    let transfers = if is_for_standby { standbys } else { others };
     let permit = transfers.try_acquire_owned();
     let checked = match &permit {
         Ok(_) => check(&shared, &request).await,
         Err(_) => Err(format!("the node is busy with {TRANSFERS_MAX} other copies of volumes")),
     };
     let connection = Connection::new(stream.into_std()?)?;
-    let transfer = Transfer { jobs_dir: shared.settings.dir.clone(), volumes: request.volumes };
+    let transfer = Transfer { jobs_dir: shared.settings.dir.clone(), volumes: request.volumes, is_for_standby, pause: Cell::default() };
     let run = move || {
         connection.run(|input, output| {
             checked.map_err(io::Error::other)?;
@@ -83,6 +89,8 @@ async fn session(
                 VolumeOperation::Snapshot => transfer.snapshot(Index::empty(), output).map(drop),
                 VolumeOperation::Send => transfer.send(input, output),
                 VolumeOperation::Receive => transfer.receive(input, output),
+                VolumeOperation::UpdateStandby { id } => transfer.update_standby(id, input, output),
+                VolumeOperation::PromoteStandby { id } => transfer.promote_standby(id, output),
                 VolumeOperation::DeleteReplaced { .. } => {
                     transfer.dirs().try_for_each(|dir| delete_dir(&dir))
                 }
@@ -106,7 +114,8 @@ async fn check(shared: &AgentContext, request: &VolumeRequest) -> Result<(), Str
         let record = view.volumes.get(&id.key()).map(|stored| &stored.record);
         let is_assigned = view.is_assigned(node, id);
         let is_allowed = match request.operation {
-            VolumeOperation::Snapshot | VolumeOperation::Send => is_assigned,
+            VolumeOperation::Snapshot | VolumeOperation::Send | VolumeOperation::UpdateStandby { .. } => is_assigned,
+            VolumeOperation::PromoteStandby { id: standby } => !is_assigned && id.created_ms == standby,
             VolumeOperation::Receive => !is_assigned,
             VolumeOperation::DeleteReplaced { by_ms } => {
                 !is_assigned && record.is_some_and(|r| r.created_ms == by_ms)
@@ -136,14 +145,14 @@ fn delete_unfinished(volumes_dir: &Path) {
 }
 
 /// Passes bytes on while the disk has more free space than its reserve.
-struct WithinReserve<'a, T> {
+pub(crate) struct WithinReserve<'a, T> {
     inner: T,
     dir: &'a Path,
     unchecked: usize,
 }
 
 impl<'a, T> WithinReserve<'a, T> {
-    fn new(inner: T, dir: &'a Path) -> Self {
+    pub fn new(inner: T, dir: &'a Path) -> Self {
         WithinReserve { inner, dir, unchecked: CLAIM_STEP }
     }
 
@@ -186,6 +195,9 @@ fn inspect(shims: &[Pid]) -> io::Result<(Pass, bool)> {
 struct Transfer {
     jobs_dir: PathBuf,
     volumes: Vec<VolumeId>,
+    is_for_standby: bool,
+    /// The pause of its snapshot, even if that has failed.
+    pause: Cell<StandbyPause>,
 }
 
 impl Transfer {

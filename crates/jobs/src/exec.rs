@@ -144,6 +144,18 @@ pub enum VolumeOperation {
     Receive,
     /// Deletes the directories if their volumes now have those with this creation time.
     DeleteReplaced { by_ms: u64 },
+    /// Reads a standby's index, and sends a snapshot's changes, the new index and a [`StandbyPause`]. The
+    /// standby's own node may ask for this too.
+    UpdateStandby { id: u64 },
+    /// Creates the directories from a standby on this node, and prints the time of its copy.
+    PromoteStandby { id: u64 },
+}
+
+/// The pause whose state a snapshot has.
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, Default)]
+pub struct StandbyPause {
+    pub at_ms: u64,
+    pub took_ms: u64,
 }
 
 /// A command that runs in a task.

@@ -1,5 +1,7 @@
 //! Turns jobs, certificates and alerts into symptoms. It does no I/O.
 
+mod standbys;
+
 use crate::secrets::KnownSecrets;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -158,6 +160,7 @@ impl Observation {
             }
         }
         symptoms.extend(self.full_volumes().into_iter().map(|one| symptom(one, JOB_DELAY_MS)));
+        symptoms.extend(self.old_standbys());
         let certificates = self.certificates.iter().filter_map(|one| self.certificate(one));
         let receivers = self.failing_receivers.iter().map(|name| Finding {
             key: format!("receiver/{name}"),
@@ -199,6 +202,7 @@ impl Observation {
                 self.jobs.nodes.contains_key(node) && !self.jobs.offers.contains_key(node)
             }
             Some(("job" | "late" | "missing" | "unfinished", job)) => self.jobs.is_frozen(job),
+            Some(("standby", job)) => self.is_standby_unknown(job),
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
                 kind == "alert" || kind == Cause::DiskNearlyFull.as_str()

@@ -18,7 +18,7 @@ use synod_notify::{Matchers, Silence};
 /// Maximum active silences of each application, and of those without one.
 const SILENCES_MAX: usize = 100;
 /// The causes of findings that are not incidents.
-const CAUSES: [&str; 10] = [
+const CAUSES: [&str; 11] = [
     synod_notify::NEW_ERROR,
     "missing instances",
     "crash loop",
@@ -27,6 +27,7 @@ const CAUSES: [&str; 10] = [
     "failed schedule",
     "missed schedule",
     "full volume",
+    "old standby",
     "certificate not renewed",
     "failing receiver",
 ];

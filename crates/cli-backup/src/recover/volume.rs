@@ -1,6 +1,7 @@
 //! `synod volume restore` and `synod volume recover`. Neither writes to a directory that has data:
 //! whatever they displace remains as an orphan.
 
+mod standby;
 mod stored;
 
 use super::dumps::Plan;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
-use synod_backup::{History, Manifest, Repository};
+use synod_backup::{History, Repository};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::wait_for_services;
 use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
@@ -83,6 +84,10 @@ pub(crate) struct RecoverNodeArgs {
     /// Accept that these volumes start empty: replicas, and volumes that are in no backup
     #[arg(long, value_name = "NAME/NUMBER", value_delimiter = ',')]
     start_empty: Vec<String>,
+    /// Take the backups' copies even of volumes that have a standby, as --backup does too
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    no_standby: bool,
     /// Show what would be restored and lost, without changing anything
     #[arg(long)]
     dry_run: bool,
@@ -290,21 +295,22 @@ impl RestoreArgs {
 }
 
 impl RecoverNodeArgs {
-    /// Divides the node's volumes into those that start empty, and those that need a copy.
+    /// Divides the node's volumes that take no standby into those that start empty, and those that need a copy.
     fn divide(
         &self,
         view: &JobSnapshot,
         history: Option<&History>,
+        promoted: &[VolumeKey],
     ) -> CliResult<[BTreeSet<VolumeKey>; 2]> {
         let (node, mut lost) = (&self.node, view.lost_volumes());
-        lost.retain(|volume| volume.node == *node);
-        if view.offers.contains_key(node) {
+        lost.retain(|volume| volume.node == *node && !promoted.contains(&volume.key));
+        if view.offers.contains_key(node) && promoted.is_empty() {
             return Err(format!(
                 "node {node} is up: {} loses nothing",
                 synod_advice::job_drain_moving_volumes(node)
             ));
         }
-        if lost.is_empty() {
+        if lost.is_empty() && promoted.is_empty() {
             return Err(format!(
                 "no service waits for a volume on {node:?}; see `synod volume list`"
             ));
@@ -352,13 +358,12 @@ impl RecoverNodeArgs {
     }
 
     /// Fails unless the user has accepted the loss of all that is newer than the oldest copy.
-    fn check_loss(&self, oldest: &Manifest) -> CliResult {
-        if self.accept_loss_since.is_some_and(|since_ms| since_ms <= oldest.created_ms()) {
+    fn check_loss(&self, oldest_ms: u64, oldest: &str) -> CliResult {
+        if self.accept_loss_since.is_some_and(|since_ms| since_ms <= oldest_ms) {
             return Ok(());
         }
         Err(format!(
-            "nothing was changed: to accept the loss of what was written after these copies, pass `--accept-loss-since {}`",
-            oldest.created
+            "nothing was changed: to accept the loss of what was written after these copies, pass `--accept-loss-since {oldest}`"
         ))
     }
 
@@ -389,10 +394,18 @@ impl RecoverNodeArgs {
 
     pub(crate) fn run(&self, connect: &ConnectArgs) -> CliResult {
         let jobs = Jobs::connect(connect)?;
+        let standbys = standby::Promotions::plan(self, &jobs)?;
+        let promoted = standbys.keys();
+        let wait_for_promoted = |counts: &mut Counts| {
+            if !self.dry_run && !promoted.is_empty() && counts.failures.is_empty() {
+                let healthy = wait_for_services(connect, &jobs.client, &promoted);
+                counts.failures.extend(jobs.runtime.block_on(healthy).err());
+            }
+        };
         let needs_copy = |lost: &LostVolume| {
             let may_start_empty =
                 lost.is_replica || self.start_empty.contains(&volume_label(&lost.key));
-            lost.node == self.node && lost.has_data && !may_start_empty
+            lost.node == self.node && lost.has_data && !may_start_empty && !promoted.contains(&lost.key)
         };
         let needs_backups =
             self.location.is_named_by_user() || jobs.view()?.lost_volumes().iter().any(needs_copy);
@@ -400,12 +413,14 @@ impl RecoverNodeArgs {
         let repository = repository.map(Repository::for_volumes);
         let history = repository.as_ref().map(|repository| self.selection.history(repository));
         let (history, view) = (history.transpose()?, jobs.view()?);
-        let [empty, restored] = self.divide(&view, history.as_ref())?;
+        let [empty, restored] = self.divide(&view, history.as_ref(), &promoted)?;
         let Some(source) =
             repository.as_ref().zip(history.as_ref()).filter(|_| !restored.is_empty())
         else {
             let mut counts = Counts::default();
+            standbys.run(self, connect, &jobs, &mut counts)?;
             let emptied = self.abandon(&jobs, &view, &empty, &mut counts.failures);
+            wait_for_promoted(&mut counts);
             return report(connect, counts, &emptied, self.dry_run);
         };
         let recovery =
@@ -419,7 +434,10 @@ impl RecoverNodeArgs {
             let sources = restored.iter().filter_map(|key| plan.source_of(key));
             sources
                 .min_by_key(|backup| backup.created_ms())
-                .map_or(Ok(()), |b| self.check_loss(b))?;
+                .map_or(Ok(()), |b| self.check_loss(b.created_ms(), &b.created))?;
+        }
+        standbys.run(self, connect, &jobs, &mut plan.counts)?;
+        if !self.dry_run {
             files::restore_all(&mut plan, &loader);
         }
         // An instance that loads a dump may also mount one of these.
@@ -427,6 +445,8 @@ impl RecoverNodeArgs {
         if !self.dry_run {
             loader.finish(&mut plan.loads);
         }
-        recovery.finish(&loader, plan.into_counts(), &emptied)
+        let mut counts = plan.into_counts();
+        wait_for_promoted(&mut counts);
+        recovery.finish(&loader, counts, &emptied)
     }
 }

@@ -67,7 +67,7 @@ fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
         env.insert(mount.variable(), mount.path.clone());
         let name = temporary_name(&mount.name, id);
         let shared = volumes.iter().any(|earlier| earlier.name == name);
-        volumes.push(VolumeMount { name, path: mount.path.clone(), shared, limit: None });
+        volumes.push(VolumeMount { shared, ..VolumeMount::new(name, &mount.path) });
     }
     let mut container = real.container.clone();
     container.mounts.retain(|mount| mount.host_path().is_none());

@@ -31,6 +31,7 @@ mod upload;
 mod variables;
 mod volume_command;
 mod volume_move;
+mod volume_standby;
 pub mod volume_transfer;
 mod volumes;
 

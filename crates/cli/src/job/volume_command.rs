@@ -2,7 +2,7 @@
 
 use super::logs::watch_views;
 use super::volume_transfer::Reseeder;
-use super::with_timeout;
+use super::{volume_standby, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, table};
 use clap::Subcommand;
@@ -23,7 +23,7 @@ const TIME_MS_MAX: u64 = 253_402_300_799_000;
 /// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
 pub enum VolumeCommand {
-    /// List all volumes, with their nodes, sizes and services, and the orphans
+    /// List all volumes, with their nodes, sizes, services and standbys, and the orphans
     List,
     /// Move a volume to another node, with the volumes and services that are tied to it. The services
     /// stop only for the last changes
@@ -157,7 +157,9 @@ fn state(view: &JobSnapshot, key: &VolumeKey, volume: &VolumeRecord) -> &'static
 
 fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     let (mut rows, limits) = (Vec::new(), view.volume_limits());
+    let standbys = view.standby_statuses(synod_jobs::now_ms());
     let mut add = |key: &VolumeKey, node: &str, state: &str, users: &[&str], created_ms| {
+        let standby = standbys.get(key).filter(|_| state != "orphan");
         let (bytes, limit) = match state {
             "orphan" => (None, None),
             _ => (view.volume_bytes(key), limits.get(key.0.as_str()).copied()),
@@ -166,7 +168,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
             let volume = json!({
                 "volume": key.0, "instance": key.1, "node": node, "state": state,
                 "service": users.first(), "services": users, "created_ms": created_ms,
-                "bytes": bytes, "limit_bytes": limit,
+                "bytes": bytes, "limit_bytes": limit, "standby": standby,
             });
             println!("{volume}");
         } else {
@@ -183,7 +185,8 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
             };
             let limit = limit.map(|limit| format!(" of {}", format_bytes(limit)));
             let size = bytes.map_or("-".into(), format_bytes) + &limit.unwrap_or_default();
-            rows.push([label(key), node.to_owned(), state.to_owned(), service, size]);
+            let standby = standby.map_or("-".into(), volume_standby::cell);
+            rows.push([label(key), node.to_owned(), state.to_owned(), service, size, standby]);
         }
     };
     for (key, Stored { record, .. }) in &view.volumes {
@@ -201,7 +204,13 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     for (node, orphan) in view.orphaned_volumes() {
         add(&orphan.key(), node, "orphan", &[], orphan.created_ms);
     }
-    table::print(["VOLUME", "NODE", "STATE", "SERVICE", "SIZE"], &rows);
+    if standbys.is_empty() {
+        let rows = rows.into_iter().map(|[row @ .., _]: [String; 6]| row);
+        table::print(["VOLUME", "NODE", "STATE", "SERVICE", "SIZE"], rows);
+    } else if !connect.is_json() {
+        table::print(["VOLUME", "NODE", "STATE", "SERVICE", "SIZE", "STANDBY"], &rows);
+        volume_standby::note_delays(&standbys);
+    }
     if !connect.is_json() && view.orphaned_volumes().next().is_some() {
         note(
             "an orphan is data that a volume had before a restore, an import or a move. `synod volume adopt NODE \

@@ -33,8 +33,10 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
             Ok(leadership) => {
                 tracing::info!(node, "this node became the scheduler leader");
                 let (sender, queries) = watch::channel(BTreeMap::new());
+                let (has_standbys, is_needed) = watch::channel(false);
                 tokio::select! {
-                    () = lead(client, &leadership, &sender) => {}
+                    () = lead(client, &leadership, &sender, &has_standbys) => {}
+                    () = super::standbys::run(client, &leadership, is_needed) => {}
                     () = custom_metrics::run(client, session.id(), settings, queries) => {}
                     () = leadership.lost() => {}
                 }
@@ -54,7 +56,7 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
 }
 
 /// Runs a scheduling round on every change, until leadership is lost.
-async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Queries>) {
+async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Queries>, has_standbys: &watch::Sender<bool>) {
     // Created after winning the lock, so it includes all grants of earlier leaders.
     let mut mirror = client.mirror(keys::ROOT);
     // The revision of our last write, which the mirror must reach first.
@@ -78,6 +80,7 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
         if *queries.borrow() != *scheduler.queries() {
             queries.send_replace(scheduler.queries().clone());
         }
+        has_standbys.send_replace(scheduler.has_standbys());
         let started = Instant::now();
         let Round { transactions, timer_ms, examined } =
             off_runtime(&mut scheduler, |scheduler| scheduler.round(now_ms())).await;
@@ -159,7 +162,7 @@ async fn sleep_or_pend(due: Option<Instant>) {
 
 /// Writes a round's transactions. Returns the revision of the last change, and the transactions that
 /// the cluster refused, which stop no other.
-async fn commit(
+pub(super) async fn commit(
     client: &Client,
     leadership: &Lock,
     txns: Vec<Transaction>,

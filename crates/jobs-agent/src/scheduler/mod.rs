@@ -2,3 +2,4 @@
 
 pub(crate) mod custom_metrics;
 pub(crate) mod leader;
+mod standbys;

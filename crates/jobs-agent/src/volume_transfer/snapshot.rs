@@ -3,13 +3,14 @@
 use super::{CLAIM_STEP, SHORT_PASS, Transfer, WithinReserve, inspect};
 use crate::adopt::shims_with;
 use crate::volumes::DATA_DIR;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_disk::WriteClass;
-use synod_jobs::exec::{FRAME_BYTES_MAX, INCREMENTAL_GREETING, PauseReport, VOLUMES_DIR};
+use synod_jobs::exec::{FRAME_BYTES_MAX, INCREMENTAL_GREETING, PauseReport, StandbyPause, VOLUMES_DIR};
 use synod_process::Pause;
 use synod_volume_archive::{Effort, Exporter, Index, PAUSE_MAX, Pass};
 
@@ -67,12 +68,19 @@ impl Transfer {
         Ok((exporter.finish(output)?, report))
     }
 
+    /// Waits until no other copy pauses the volumes' tasks, since the end of one pause would end both.
+    fn lock_pauses(&self) -> io::Result<Vec<File>> {
+        let lock = |dir| File::open(dir).and_then(|dir| dir.lock().map(|()| dir));
+        BTreeSet::from_iter(self.dirs()).into_iter().map(lock).collect()
+    }
+
     /// Runs the last pass.
     fn copy_paused(
         &self,
         exporter: &mut Exporter,
         spool: &mut dyn Write,
     ) -> io::Result<PauseReport> {
+        let (_turn, at_ms) = (self.lock_pauses()?, synod_jobs::now_ms());
         let (shims, started) = (shims_with(&self.jobs_dir, &self.volumes)?, Instant::now());
         let (deadline, mut effort) = (started + PAUSE_MAX, Effort::default());
         let copied = Pause::new(&shims, deadline).and_then(|pause| {
@@ -95,7 +103,10 @@ impl Transfer {
         });
         let took = if shims.is_empty() { Duration::ZERO } else { started.elapsed() };
         let took_ms = took.as_millis() as u64;
-        tracing::info!(file = %self.dirs().next().unwrap_or_default().display(), took_ms, "paused the tasks of a volume for a backup");
+        self.pause.set(StandbyPause { at_ms, took_ms });
+        if !self.is_for_standby {
+            tracing::info!(file = %self.dirs().next().unwrap_or_default().display(), took_ms, "paused the tasks of a volume for a backup");
+        }
         copied.map_err(|e| match e.kind() {
             ErrorKind::TimedOut => io::Error::other(format!(
                 "too much of it changes to be copied within a pause of {} s. {}",

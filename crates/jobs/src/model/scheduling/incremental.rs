@@ -81,6 +81,8 @@ pub struct Scheduler {
     /// When the view's refused keys are tried again, Unix time, ms.
     retry_ms: Option<u64>,
     queries: BTreeMap<String, String>,
+    /// The jobs that ask for a standby.
+    with_standby: BTreeSet<String>,
 }
 
 fn family_of(job: &str) -> &str {
@@ -138,12 +140,18 @@ impl Scheduler {
             Key::Application(_)
             | Key::ReservationRequest(_)
             | Key::Reservation(_)
+            | Key::Standby(_)
             | Key::PendingLoad(..) => {}
         }
         let job = if let Key::Job(name) = &key { Some(name.clone()) } else { None };
         self.view.apply(key, entry);
         let Some(name) = job else { return };
         let record = self.view.jobs.get(&name).map(|stored| &stored.record);
+        if record.is_some_and(|r| !r.stopped && r.job.has_standby()) {
+            self.with_standby.insert(name.clone());
+        } else {
+            self.with_standby.remove(&name);
+        }
         let scaling = record.filter(|r| !r.stopped).and_then(|r| r.job.scaling.as_ref());
         if scaling.is_none() {
             self.autoscaler.remove(&name);
@@ -152,6 +160,11 @@ impl Scheduler {
             Some(metric) => self.queries.insert(name, metric.query.clone()),
             None => self.queries.remove(&name),
         };
+    }
+
+    /// Returns whether [`JobSnapshot::standby_upkeep`] may have anything to do.
+    pub fn has_standbys(&self) -> bool {
+        !self.with_standby.is_empty() || !self.view.standbys.is_empty()
     }
 
     /// Returns the autoscaling queries by service name.

@@ -30,12 +30,15 @@ pub struct VolumeMount {
     /// The size in bytes above which the tasks that add to the volume are killed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<u64>,
+    /// The interval at which the volume, and those tied to it, are copied to a standby on another machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_ms: Option<u64>,
 }
 
 impl VolumeMount {
     /// Creates the mount of a volume that the job owns.
     pub fn new(name: impl Into<String>, path: impl Into<String>) -> VolumeMount {
-        VolumeMount { name: name.into(), path: path.into(), shared: false, limit: None }
+        VolumeMount { name: name.into(), path: path.into(), ..VolumeMount::default() }
     }
 
     /// Returns the volume that a task mounts.
@@ -128,6 +131,7 @@ impl Job {
     }
 
     pub(crate) fn validate_volumes(&self) -> Result<(), String> {
+        self.validate_standbys()?;
         if self.owns_volumes() && (!self.is_service || self.scaling.is_some()) {
             return Err("only a service with a fixed number of instances can have volumes".into());
         }

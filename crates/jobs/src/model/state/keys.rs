@@ -28,7 +28,10 @@ const LOADS: &str = "synod/job/load/";
 pub const APPLICATIONS: &str = "synod/job/application/";
 /// The prefix of the volume records.
 pub const VOLUMES: &str = "synod/job/volume/";
-const VOLUME_HOLDS: &str = "synod/job/hold/";
+/// The prefix of the holds on volumes.
+pub const VOLUME_HOLDS: &str = "synod/job/hold/";
+/// The prefix of the records of standbys.
+pub const STANDBYS: &str = "synod/job/standby/";
 /// The prefix of the marks of unloaded volumes.
 pub const PENDING_LOADS: &str = synod_kv_coordination::JOB_PENDING_LOADS;
 
@@ -73,6 +76,8 @@ pub(crate) enum Key {
     PendingLoad(String, u32),
     /// The hold on a volume whose directory is being replaced.
     VolumeHold(String, u32),
+    /// A standby of volumes, by ID.
+    Standby(u64),
 }
 
 pub fn offer(node: &str) -> String {
@@ -137,7 +142,11 @@ pub fn pending_load(name: &str, number: u32) -> String {
     format!("{PENDING_LOADS}{name}/{number}")
 }
 
-pub(crate) fn volume_hold(name: &str, number: u32) -> String {
+pub fn standby(id: u64) -> String {
+    format!("{STANDBYS}{id}")
+}
+
+pub fn volume_hold(name: &str, number: u32) -> String {
     format!("{VOLUME_HOLDS}{name}/{number}")
 }
 
@@ -207,6 +216,9 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     if let Some(rest) = key.strip_prefix(VOLUME_HOLDS) {
         let (name, number) = rest.rsplit_once('/')?;
         return Some(Key::VolumeHold(name.into(), number.parse().ok()?));
+    }
+    if let Some(id) = key.strip_prefix(STANDBYS) {
+        return id.parse().ok().map(Key::Standby);
     }
     if let Some(rest) = key.strip_prefix(TASKS) {
         let (job, number) = rest.rsplit_once('/')?;

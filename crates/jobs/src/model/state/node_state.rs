@@ -178,7 +178,7 @@ impl JobSnapshot {
         names.into_iter().filter_map(|node| self.node_status(node, now_ms)).collect()
     }
 
-    fn node_status(&self, node: &str, now_ms: u64) -> Option<NodeStatus> {
+    pub(crate) fn node_status(&self, node: &str, now_ms: u64) -> Option<NodeStatus> {
         let record = self.nodes.get(node).map(|stored| &stored.record);
         let (state, since_ms) = match self.offers.get(node) {
             Some(offer) => {

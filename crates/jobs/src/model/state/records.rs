@@ -55,6 +55,9 @@ pub struct NodeOffer {
     /// The approximate sizes of the node's volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_sizes: Vec<crate::VolumeSize>,
+    /// The standbys that the node keeps of other nodes' volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standbys: Vec<crate::model::volumes::standby::StandbyReport>,
     /// The free and the total bytes of a separate disk of volumes, while that is nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_disk: Option<(u64, u64)>,
@@ -77,7 +80,7 @@ pub struct LicencePool {
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct JobRecord {
     /// The job spec.
-    #[serde(alias = "job_v2", alias = "job_v3", alias = "job_v4")]
+    #[serde(alias = "job_v2", alias = "job_v3", alias = "job_v4", alias = "job_v5")]
     pub job: Job,
     /// The submission time.
     pub submitted_ms: u64,
@@ -98,7 +101,9 @@ impl Serialize for JobRecord {
     /// when they rewrite it, and the job would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
-        let field = if self.specs().any(Job::needs_v4_record) {
+        let field = if self.specs().any(Job::has_standby) {
+            "job_v5"
+        } else if self.specs().any(Job::needs_v4_record) {
             "job_v4"
         } else if self.specs().any(Job::shares_volumes) {
             "job_v3"

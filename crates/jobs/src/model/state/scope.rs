@@ -5,6 +5,7 @@
 
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::{decode, encode};
+use crate::model::volumes::standby::StandbyRecord;
 use crate::{
     BalancerLoad, Job, JobError, JobRecord, JobSnapshot, NodeOffer, NodeRecord, PendingLoad,
     TaskRecord, TaskState, VolumeRecord, is_named_after,
@@ -210,7 +211,9 @@ impl Selection<'_> {
                 Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
                     let mut offer: NodeOffer = decode(&entry.value).unwrap_or_default();
                     let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty()
+                        || !offer.standbys.is_empty()
                         || !offer.volume_sizes.is_empty();
+                    offer.standbys.retain(|report| visibility.includes(&report.application));
                     offer.volume_sizes.retain(|size| visibility.includes(&size.application));
                     let missing = offer.missing_volumes.iter().flatten();
                     if has_usage || offer.orphaned_volumes.iter().chain(missing).next().is_some() {
@@ -236,6 +239,9 @@ impl Selection<'_> {
                 Some(Key::PendingLoad(name, _)) => decode::<PendingLoad>(&entry.value)
                     .map_or(sees_all, |load| wants_volume(&name, &load.application)),
                 Some(Key::VolumeHold(name, _)) => sees_all || mounted.contains(&*name),
+                Some(Key::Standby(_)) => decode::<StandbyRecord>(&entry.value).is_some_and(|one| {
+                    one.volumes.iter().any(|id| wants_volume(&id.name, &one.application))
+                }),
                 Some(Key::Load(_)) => {
                     let mut load: BalancerLoad = decode(&entry.value).unwrap_or_default();
                     load.in_flight.retain(|service, _| is_selected(service));

@@ -3,6 +3,7 @@
 use crate::model::scheduling::drain;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::decode;
+use crate::model::volumes::standby::StandbyRecord;
 use crate::{
     BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, RELAY_PORT, RunEnd,
     TaskRecord, TaskState, VolumeKey, VolumeRecord,
@@ -85,6 +86,8 @@ pub struct JobSnapshot {
     pub pending_loads: BTreeMap<VolumeKey, Stored<crate::PendingLoad>>,
     /// The volumes on which no task may run, each with the node that it is going to.
     pub volume_holds: BTreeMap<VolumeKey, Stored<String>>,
+    /// The standbys of volumes, by ID.
+    pub standbys: BTreeMap<u64, Stored<StandbyRecord>>,
     /// Why each job is blocked, as computed by a node. Set if the snapshot holds only some jobs.
     pub blocked_reasons: Option<BTreeMap<String, crate::Obstacles>>,
     /// The resources of the settled jobs that the scheduler has left out of its snapshot.
@@ -154,6 +157,7 @@ impl JobSnapshot {
             }
             Key::Reservation(id) => set(&mut self.reservations, id, decode_stored(entry)),
             Key::Volume(name, n) => set(&mut self.volumes, (name, n), decode_stored(entry)),
+            Key::Standby(id) => set(&mut self.standbys, id, decode_stored(entry)),
             Key::VolumeHold(name, n) => {
                 set(&mut self.volume_holds, (name, n), decode_stored(entry))
             }

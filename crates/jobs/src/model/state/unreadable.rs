@@ -35,6 +35,7 @@ impl JobSnapshot {
             Key::PendingLoad(name, n) => {
                 (keys::pending_load(&name, n), self.pending_loads.contains_key(&(name, n)))
             }
+            Key::Standby(id) => (keys::standby(id), self.standbys.contains_key(&id)),
             _ => return,
         };
         match entry.filter(|_| !is_decoded) {

@@ -11,5 +11,6 @@ mod releases;
 mod restarts;
 pub(crate) mod rollout;
 mod sharing;
+mod standby;
 mod volume;
 mod volume_load;

@@ -169,6 +169,7 @@ impl JobSnapshot {
             created_ms: orphan.created_ms,
             initialized: true,
             loaded_from: String::new(),
+            moved_from_ms: None,
             origin_ms: current
                 .filter(|current| orphan.is(&key, current))
                 .map_or(0, |c| c.origin_ms),

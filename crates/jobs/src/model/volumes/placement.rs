@@ -56,6 +56,9 @@ pub struct VolumeRecord {
     /// If the volume was moved or restored: the first creation time of the volume whose data it has.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub origin_ms: u64,
+    /// The creation time of the directory that a move or a standby has last taken its data from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved_from_ms: Option<u64>,
     /// Whether the directory was created. From then on, a missing directory is an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initialized: bool,
@@ -78,6 +81,11 @@ pub struct VolumeRecord {
 }
 
 impl VolumeRecord {
+    /// Returns the record for a copy with which the volume goes on elsewhere.
+    pub(super) fn moved(&self) -> VolumeRecord {
+        VolumeRecord { origin_ms: self.data_id(), moved_from_ms: Some(self.created_ms), ..self.clone() }
+    }
+
     /// Returns the time that identifies the volume's data in backups. A move does not change it.
     pub fn data_id(&self) -> u64 {
         if self.origin_ms == 0 { self.created_ms } else { self.origin_ms }
@@ -349,6 +357,7 @@ impl JobSnapshot {
     /// Checks that the cluster can give a job its volumes, its user and its isolation.
     pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
         self.admit_host_resources(job)?;
+        self.admit_standbys(job)?;
         if !job.needs_v2_record() {
             return Ok(());
         }
@@ -427,13 +436,13 @@ impl JobSnapshot {
     ) -> Result<Transaction, String> {
         self.check_volume_removal(key, forget)?;
         let unmark = Change::Delete(keys::pending_load(&key.0, key.1));
-        let (stored, key) = (&self.volumes[key], keys::volume(&key.0, key.1));
+        let (volume, stored, key) = (key, &self.volumes[key], keys::volume(&key.0, key.1));
         let marked = VolumeRecord { removing: true, ..stored.record.clone() };
         let change = match forget {
             true => Change::Delete(key.clone()),
             false => Change::Put(key.clone(), encode(&marked), 0),
         };
-        Ok(Transaction {
+        let mut txn = Transaction {
             events: Vec::new(),
             conditions: vec![
                 Condition::Modified(key, stored.modified),
@@ -444,6 +453,10 @@ impl JobSnapshot {
                 unmark,
                 Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0),
             ],
-        })
+        };
+        if !forget {
+            self.release_standbys(volume, &mut txn);
+        }
+        Ok(txn)
     }
 }

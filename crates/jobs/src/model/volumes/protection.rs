@@ -26,7 +26,10 @@ impl VolumeProtection {
         let by_name: BTreeMap<_, _> = mounts.into_iter().map(|one| (&one.1.name, one)).collect();
         let describe = |(job, mount): (&Job, &VolumeMount)| {
             let is_excluded = jobs.iter().any(|job| job.excludes_from_backups(&mount.name));
-            let (backup, warnings) = job.protection_of(mount, is_excluded);
+            let (mut backup, warnings) = job.protection_of(mount, is_excluded);
+            if mount.standby_ms.is_some() {
+                backup += "; it asks for a standby on another machine";
+            }
             VolumeProtection { volume: mount.name.clone(), backup, warnings }
         };
         by_name.into_values().map(describe).collect()

@@ -169,6 +169,8 @@ impl JobSnapshot {
                 address: offer.address.clone(),
                 machine: offer.machine.clone(),
                 ports: ports.unwrap_or_default(),
+                // A restore may have copied this from the record that it replaces.
+                moved_from_ms: record.moved_from_ms.filter(|ms| replaced[key] == Some(*ms)),
                 created_ms,
                 initialized: true,
                 ..record.clone()
@@ -209,10 +211,7 @@ impl JobSnapshot {
             {
                 return Err(format!("volume {label} has no data to move; see `synod volume list`"));
             }
-            records.insert(
-                key.clone(),
-                VolumeRecord { origin_ms: record.data_id(), ..record.clone() },
-            );
+            records.insert(key.clone(), record.moved());
         }
         self.plan_switch(records, &self.jobs_with(&group), node, now_ms)
     }

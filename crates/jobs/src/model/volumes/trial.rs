@@ -133,7 +133,7 @@ impl JobSnapshot {
     }
 
     /// Fails unless an application's volumes can grow by this much, and stay clear of their quota.
-    fn check_volume_quota(&self, application: &str, bytes: u64) -> Result<(), String> {
+    pub(super) fn check_volume_quota(&self, application: &str, bytes: u64) -> Result<(), String> {
         let uses = self.offers.values().filter_map(|one| one.record.volume_bytes.get(application));
         let used: u64 = uses.sum();
         match self.application(application).quota.get(&QuotaKind::Volumes) {

@@ -209,6 +209,18 @@ fn stored_operations_confine_teams_and_outlive_commands_and_nodes() {
 }
 
 #[test]
+fn standby_takes_over_from_a_lost_machine() {
+    synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
+    run("data.standby", &["deb/busybox-static"], &[]);
+}
+
+#[test]
+fn workers_keep_standbys_in_a_secure_cluster() {
+    synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
+    run("data.standby", &["deb/busybox-static"], &["secure", "cut", "removal"]);
+}
+
+#[test]
 fn backups_read_only_changes_and_outlive_pruned_or_damaged_ones() {
     run("data.increments", &[], &[]);
 }

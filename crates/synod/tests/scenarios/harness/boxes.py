@@ -5,6 +5,7 @@ import hashlib
 import io
 import json
 import tarfile
+from pathlib import Path
 from typing import Any
 
 from reference.push import MEDIA_TYPE, Registry
@@ -15,12 +16,19 @@ Service = dict[str, Any]
 IDLE = "trap 'exit 0' TERM; sleep 900 & wait"
 
 
-def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1") -> None:
-    """Pushes `box:1`, which has its release in the variable RELEASE."""
+def push_box(address: str, login: tuple[str, str] = ("", ""), release: str = "1", program: Path | None = None) -> None:
+    """Pushes `box:1`, which has its release in the variable RELEASE, and may have one more program."""
     busybox = packaged("busybox-static", "bin/busybox")
     layer = io.BytesIO()
-    with tarfile.open(fileobj=layer, mode="w") as tar:
+    with tarfile.open(fileobj=layer, mode="w", dereference=True) as tar:
         tar.add(busybox, "bin/busybox")
+        if program:
+            tar.add(program, f"bin/{program.name}")
+            for words in map(str.split, run("ldd", program).splitlines()):
+                if words[1:2] == ["=>"]:
+                    tar.add(words[2], f"lib/{words[0]}")
+                elif words[0].startswith("/"):
+                    tar.add(words[0], words[0].lstrip("/"))
         for applet in sorted(set(run(busybox, "--list").split()) - {"busybox"}):
             link = tarfile.TarInfo(f"bin/{applet}")
             link.type, link.linkname = tarfile.SYMTYPE, "busybox"

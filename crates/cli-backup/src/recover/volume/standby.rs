@@ -1,0 +1,151 @@
+//! The part of `synod volume recover` that switches volumes to their standbys.
+
+use super::{Counts, RecoverNodeArgs};
+use crate::CliResult;
+use crate::cluster::Jobs;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+use synod_cli::client::ConnectArgs;
+use synod_cli::job::volume_transfer;
+use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::volumes::standby::StandbyCopy;
+use synod_jobs::{JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, now_ms, volume_label};
+use synod_supervisor::note;
+use tokio::sync::mpsc;
+
+/// The end of the year 9999, after which a time cannot be formatted.
+const TIME_MS_MAX: u64 = 253_402_300_799_000;
+
+fn format_time(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))).to_string()
+}
+
+fn names(group: &BTreeSet<VolumeKey>) -> String {
+    Vec::from_iter(group.iter().map(volume_label)).join(", ")
+}
+
+/// The groups of a node's volumes that are to take their standbys.
+pub(super) struct Promotions {
+    view: JobSnapshot,
+    groups: BTreeMap<BTreeSet<VolumeKey>, StandbyCopy>,
+}
+
+impl Promotions {
+    /// Prints the plan, and fails if a standby's node cannot run the services.
+    pub fn plan(args: &RecoverNodeArgs, jobs: &Jobs<'_>) -> CliResult<Promotions> {
+        let (view, mut groups) = (jobs.view()?, BTreeMap::new());
+        if args.no_standby || args.selection.backup.is_some() {
+            return Ok(Promotions { view, groups });
+        }
+        for (key, status) in view.standby_statuses(now_ms()) {
+            let group = view.volume_group(&key);
+            if view.volumes[&key].record.node != args.node
+                || !view.is_out_of_reach(&key)
+                || view.volume_users(&key).is_empty()
+                || group.iter().any(|key| args.start_empty.contains(&volume_label(key)))
+            {
+                continue;
+            }
+            if let Some(copy) = view.standby_copy(&key) {
+                groups.insert(group, copy);
+            } else {
+                let reason = status.problem.map(|reason| format!(": {reason}")).unwrap_or_default();
+                note(&format!("warning: no standby has a copy of {}{reason}", volume_label(&key)));
+            }
+        }
+        for (group, copy) in &groups {
+            let (names, time) = (names(group), format_time(copy.copied_ms));
+            view.plan_promotion(group, copy, now_ms()).map_err(|reason| {
+                format!("nothing was changed: the standby of {names} cannot take over: {reason}")
+            })?;
+            note(&format!("{names}: take the standby on {}, as of {time}", copy.node));
+            warn_of_newer_backups(jobs, group, copy);
+        }
+        Ok(Promotions { view, groups })
+    }
+
+    pub fn keys(&self) -> Vec<VolumeKey> {
+        self.groups.keys().flatten().cloned().collect()
+    }
+
+    /// Switches each group, if the user has accepted the loss. A group that fails does not stop the others.
+    pub fn run(&self, args: &RecoverNodeArgs, connect: &ConnectArgs, jobs: &Jobs<'_>, counts: &mut Counts) -> CliResult {
+        let oldest_ms = self.groups.values().map(|copy| copy.copied_ms).min();
+        if let Some(ms) = oldest_ms.filter(|_| !args.dry_run) {
+            args.check_loss(ms, &format_time(ms))?;
+        }
+        for (group, copy) in &self.groups {
+            let promoted = if args.dry_run { Ok(copy.copied_ms) } else { self.promote(connect, jobs, group, copy) };
+            let time = match promoted {
+                Ok(copied_ms) => format_time(copied_ms),
+                Err(reason) => {
+                    counts.failures.push(format!("{}: {reason}", names(group)));
+                    continue;
+                }
+            };
+            for key in group {
+                let (label, node, old_ms) = (volume_label(key), &args.node, self.view.volumes[key].record.created_ms);
+                counts.details.push(json!({
+                    "names": [key.0], "instance": key.1, "standby": copy.node, "created": time,
+                    "loaded": !args.dry_run, "orphan": { "node": node, "created_ms": old_ms },
+                }));
+                if !args.dry_run {
+                    note(&format!(
+                        "{label} lacks what was written on {node} after {time}. If {node} returns with that \
+                         data, it keeps it as an orphan: {} goes back to it, and {} deletes it",
+                        synod_advice::volume_adopt_replacing(node, &label, old_ms),
+                        synod_advice::volume_remove_orphan(&label, old_ms)
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time of the copy that the volumes now have.
+    fn promote(&self, connect: &ConnectArgs, jobs: &Jobs<'_>, group: &BTreeSet<VolumeKey>, copy: &StandbyCopy) -> CliResult<u64> {
+        // An earlier group may have taken the node's room. The switch itself refuses volumes that have
+        // changed since the plan.
+        jobs.view()?.plan_promotion(group, copy, now_ms())?;
+        let (switch, mut copied_ms) = (self.view.plan_promotion(group, copy, now_ms())?, copy.copied_ms);
+        let seal = async {
+            let view = tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.client.view()).await;
+            let view = view.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+            if !group.iter().any(|key| view.is_out_of_reach(key)) {
+                return Err("their own data has returned, and stays in use".to_owned());
+            }
+            let ((_input, frames), (sender, mut output)) = (mpsc::channel(1), mpsc::channel(1));
+            let request = (VolumeOperation::PromoteStandby { id: copy.id }, switch.copies());
+            let stream = volume_transfer::start(connect, &view, &copy.node, request, frames).await?;
+            volume_transfer::receive(stream, sender, false).await?;
+            let answer = output.recv().await.unwrap_or_default();
+            let sealed_ms = String::from_utf8_lossy(&answer).parse::<u64>().ok();
+            copied_ms = sealed_ms.filter(|ms| *ms >= copy.copied_ms).ok_or("the copy is older than its node has reported")?;
+            Ok::<(), String>(())
+        };
+        jobs.runtime.block_on(volume_transfer::switch(connect, &jobs.client, &switch, seal))?;
+        Ok(copied_ms)
+    }
+}
+
+/// Uses the cluster's own notes, because a recovery must not depend on the backups' target.
+fn warn_of_newer_backups(jobs: &Jobs<'_>, group: &BTreeSet<VolumeKey>, copy: &StandbyCopy) {
+    let client = jobs.client.client();
+    let backups = jobs.call(client.read_all(VOLUME_COPIES_KEY)).and_then(|(_, entries)| {
+        match entries.get(VOLUME_COPIES_KEY.as_bytes()) {
+            Some(entry) => serde_json::from_slice(&entry.value).map_err(|e| e.to_string()),
+            None => Ok(VolumeCopies::new()),
+        }
+    });
+    let backups: VolumeCopies = match backups {
+        Ok(backups) => backups,
+        Err(reason) => return note(&format!("warning: cannot tell whether a backup is newer: {reason}")),
+    };
+    for label in group.iter().map(volume_label) {
+        if let Some(ms) = backups.get(&label).filter(|ms| **ms > copy.copied_ms) {
+            let time = format_time(*ms);
+            note(&format!("warning: a backup has a newer copy of {label}, as of {time}. With --no-standby, the backups are used instead"));
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Where standbys go, and when their copies may be deleted.
+
+use crate::model::spec::features::LEVEL_ATTRIBUTE;
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::model::tests::rollout::World;
+use crate::model::tests::volume::{database, lose, run};
+use crate::model::volumes::standby::{StandbyRecord, StandbyReport};
+use crate::{
+    Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, SwitchStep, VolumeId,
+    VolumeKey, VolumeMount, VolumeRecord, VolumeSize, VolumeSwitch,
+};
+
+const GIB: u64 = 1 << 30;
+
+fn data() -> VolumeKey {
+    ("data".into(), 0)
+}
+
+fn service(standby_ms: Option<u64>) -> Job {
+    let volumes = vec![VolumeMount { standby_ms, ..VolumeMount::new("data", "") }, VolumeMount::new("logs", "")];
+    Job { volumes, ..database("v1", 1) }
+}
+
+fn edit_offer(world: &mut World, node: &str, edit: impl FnOnce(&mut NodeOffer)) {
+    let mut offer = world.keys.snapshot().offers[node].clone();
+    edit(&mut offer.record);
+    world.keys.put(keys::offer(node), encode(&offer.record), offer.session);
+}
+
+/// Does the agents' part for new volumes.
+fn measure(world: &mut World) {
+    for (key, stored) in world.keys.snapshot().volumes {
+        let record = VolumeRecord { initialized: true, ..stored.record };
+        world.keys.put(keys::volume(&key.0, key.1), encode(&record), 0);
+        let size = VolumeSize { volume: VolumeId::new(&key, &record), application: String::new(), bytes: GIB };
+        edit_offer(world, &record.node, |offer| offer.volume_sizes.push(size));
+    }
+}
+
+fn deployed() -> World {
+    let mut world = World::new();
+    assert!(world.keys.snapshot().admit(&service(Some(60_000))).is_err());
+    for (node, offer) in world.keys.snapshot().offers {
+        edit_offer(&mut world, &node, |offer| {
+            offer.attributes.insert(LEVEL_ATTRIBUTE.into(), synod_base::feature_level::CURRENT.to_string());
+            offer.disk_space = Some((50 * GIB, 100 * GIB));
+        });
+        world.keys.put(keys::node(&node), encode(&NodeRecord::new(&offer.record, offer.session, 0)), 0);
+    }
+    world.deploy(&service(Some(60_000)), false);
+    run(&mut world, 100);
+    measure(&mut world);
+    world
+}
+
+fn home(world: &World) -> String {
+    world.keys.snapshot().volumes[&data()].record.node.clone()
+}
+
+/// Returns the standbys once the scheduler has nothing left to do, oldest first.
+fn upkeep(world: &mut World) -> Vec<StandbyRecord> {
+    for txn in world.keys.snapshot().standby_upkeep(world.now) {
+        assert!(world.keys.write(&txn.conditions, txn.changes));
+    }
+    let view = world.keys.snapshot();
+    assert_eq!(view.standby_upkeep(world.now), Vec::new());
+    view.standbys.into_values().map(|stored| stored.record).collect()
+}
+
+fn retired(world: &mut World) -> Vec<bool> {
+    upkeep(world).iter().map(|standby| standby.is_retired).collect()
+}
+
+/// Reports a copy for the newest standby.
+fn report(world: &mut World, report: StandbyReport) {
+    let (id, stored) = world.keys.snapshot().standbys.pop_last().unwrap();
+    let report = StandbyReport { id, copied_ms: Some(world.now), ..report };
+    edit_offer(world, &stored.record.node, |offer| {
+        offer.standbys.retain(|other| other.id != id);
+        offer.standbys.push(report);
+    });
+}
+
+/// Returns a cluster with a copy, and the copy's node.
+fn protected() -> (World, String) {
+    let mut world = deployed();
+    let standby = upkeep(&mut world).remove(0);
+    assert!(standby.node != home(&world) && standby.volumes.len() == 2);
+    report(&mut world, StandbyReport::default());
+    (world, standby.node)
+}
+
+fn commit(world: &mut World, switch: &VolumeSwitch) {
+    for _ in 0..2 {
+        let step = world.keys.snapshot().next_switch_step(switch, 77, false, world.now);
+        let (SwitchStep::Hold(write) | SwitchStep::Commit(write)) = step else { panic!("{step:?}") };
+        assert!(world.keys.write(&write.conditions, write.changes));
+        run(world, 20);
+    }
+    measure(world);
+}
+
+#[test]
+fn standby_needs_another_machine_with_room_and_quota() {
+    for reason in ["no room", "could not run", "own machine", "quota"] {
+        let mut world = deployed();
+        let (view, home) = (world.keys.snapshot(), home(&world));
+        for node in view.offers.keys().filter(|node| **node != home) {
+            edit_offer(&mut world, node, |offer| match reason {
+                "no room" => offer.disk_space = Some((3 * GIB, 100 * GIB)),
+                "could not run" => offer.cores_milli = 50,
+                "own machine" => offer.machine.clone_from(&view.offers[&home].record.machine),
+                _ => {}
+            });
+        }
+        if reason == "quota" {
+            let limited = Application { quota: [(QuotaKind::Volumes, GIB)].into(), ..Application::default() };
+            world.keys.put(keys::application(crate::DEFAULT_APPLICATION), encode(&limited), 0);
+        }
+        assert!(upkeep(&mut world).is_empty(), "{reason}");
+        let status = world.keys.snapshot().standby_statuses(world.now)[&data()].clone();
+        assert!(!status.is_current && status.problem.as_ref().unwrap().contains(reason), "{status:?}");
+    }
+}
+
+#[test]
+fn copy_stays_until_its_replacement_is_complete() {
+    for event in ["drain", "loss", "move"] {
+        let (mut world, node) = protected();
+        let view = world.keys.snapshot();
+        if event == "drain" {
+            world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
+        } else if event == "move" {
+            let switch = view.plan_move(&data(), &node, world.now + 5).unwrap();
+            commit(&mut world, &switch);
+        } else {
+            lose(&mut world, &node);
+            let lost = NodeRecord { state: NodeState::Lost, since_ms: world.now, ..view.nodes[&node].record.clone() };
+            world.keys.put(keys::node(&node), encode(&lost), 0);
+            assert_eq!(retired(&mut world), [false]);
+            world.now += 300_000;
+        }
+        assert_eq!(retired(&mut world), [false, false], "{event}");
+        report(&mut world, StandbyReport::default());
+        assert_eq!(retired(&mut world), [true, false], "{event}");
+    }
+}
+
+#[test]
+fn copy_of_an_emptied_volume_deletes_no_other() {
+    let (mut world, node) = protected();
+    world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
+    upkeep(&mut world);
+    report(&mut world, StandbyReport { empty: ["data/0".to_owned()].into(), ..StandbyReport::default() });
+    assert_eq!(retired(&mut world), [false]);
+}
+
+#[test]
+fn recovery_takes_the_whole_group_and_gets_a_new_standby() {
+    let (mut world, node) = protected();
+    let old = home(&world);
+    lose(&mut world, &old);
+    assert_eq!(retired(&mut world), [false]);
+    let view = world.keys.snapshot();
+    let copy = view.standby_copy(&data()).unwrap();
+    let plan = |now_ms| view.plan_promotion(&view.volume_group(&data()), &copy, now_ms).unwrap();
+    let switch = plan(world.now);
+    assert_eq!(switch, plan(world.now + 1_000));
+    commit(&mut world, &switch);
+    for (key, stored) in world.keys.snapshot().volumes {
+        assert_eq!((&stored.record.node, stored.record.data_id()), (&node, view.volumes[&key].record.data_id()));
+    }
+    assert_eq!(retired(&mut world), [true, false]);
+    assert_eq!(world.keys.snapshot().standby_copy(&data()), None);
+}
+
+#[test]
+fn removed_setting_frees_the_copy_only_while_the_volume_is_known_to_be_there() {
+    let (mut world, _) = protected();
+    assert!(encode(&world.record()).starts_with(b"{\"job_v5\""));
+    world.deploy(&service(None), false);
+    assert_eq!(retired(&mut world), [false]);
+    run(&mut world, 100);
+    let (home, volume) = (home(&world), world.keys.snapshot().volumes[&data()].record.clone());
+    edit_offer(&mut world, &home, |offer| offer.missing_volumes = Some(vec![VolumeId::new(&data(), &volume)]));
+    assert_eq!(retired(&mut world), [false]);
+    edit_offer(&mut world, &home, |offer| offer.missing_volumes = None);
+    world.keys.put(keys::volume("data", 0), "{".into(), 0);
+    assert_eq!(retired(&mut world), [false]);
+    world.keys.put(keys::volume("data", 0), encode(&volume), 0);
+    assert_eq!(retired(&mut world), [true]);
+    report(&mut world, StandbyReport { is_deleted: true, ..StandbyReport::default() });
+    assert!(upkeep(&mut world).is_empty());
+}
+
+#[test]
+fn deleted_volumes_lose_their_copy_and_abandoned_ones_leave_orphans() {
+    for (forget, expected) in [(false, vec![true]), (true, Vec::new())] {
+        let (mut world, _) = protected();
+        let (stopped, home) = (JobRecord { stopped: true, ..world.record() }, home(&world));
+        world.keys.put(keys::job("web"), encode(&stopped), 0);
+        run(&mut world, 20);
+        if forget {
+            lose(&mut world, &home);
+        }
+        for key in world.keys.snapshot().volumes.into_keys() {
+            assert_eq!(retired(&mut world), [false]);
+            let txn = world.keys.snapshot().volume_removal(&key, forget, world.now).unwrap();
+            assert!(world.keys.write(&txn.conditions, txn.changes));
+        }
+        assert_eq!(retired(&mut world), expected);
+    }
+}
+
+#[test]
+fn long_pauses_lengthen_the_interval_and_the_age_that_is_tolerated() {
+    let (mut world, _) = protected();
+    for (paused_ms, expected) in [(600, (60_000, false)), (2_000, (200_000, true))] {
+        report(&mut world, StandbyReport { paused_ms, ..StandbyReport::default() });
+        let statuses = world.keys.snapshot().standby_statuses(world.now + 300_000);
+        assert_eq!((statuses[&data()].interval_ms, statuses[&data()].is_current), expected);
+    }
+}
+
+#[test]
+fn only_the_assigned_node_may_read_and_only_the_assigned_volumes() {
+    let (world, node) = protected();
+    let view = world.keys.snapshot();
+    let (id, stored) = view.standbys.first_key_value().unwrap();
+    let StandbyRecord { source, volumes, .. } = &stored.record;
+    assert!(view.keeps_standby(&node, *id, source, volumes));
+    assert!(!view.keeps_standby("other", *id, source, volumes));
+    assert!(!view.keeps_standby(&node, *id, source, &[VolumeId { name: "other".into(), ..volumes[0].clone() }]));
+}

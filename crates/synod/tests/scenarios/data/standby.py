@@ -1,0 +1,200 @@
+"""scenarios.data.standby SYNOD PEERS [secure] [CASE...]: a busy SQLite database survives its machine without backups.
+
+With `secure`, the cluster has TLS, and the volumes are on workers that have joined with a token.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from scenarios.data.volumes import deploy, explained, refused, shell, volumes
+from scenarios.harness.base import SCALE, STOP_AT_EXIT, SYNOD, Machine, get, key_pair, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.boxes import IDLE, box, check, push_box
+from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.laptop import WEBHOOK, start_webhook
+
+IS_SECURE = "secure" in sys.argv
+OFFER = "--job-offer=cores=4,memory=8GiB"
+DATA, LOG = "shop_data/0", "shop_log/0"
+# /found describes the data with which the instance has started. A row is logged only after its commit.
+WRITER = f"""
+sqlite3 /data/db 'PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, b)'
+(sqlite3 /data/db 'PRAGMA integrity_check; SELECT count(*) FROM t'; tail -n 1 /log/ids) >/found
+touch /log/ids /ready
+while usleep 30000; do echo 'INSERT INTO t (b) VALUES (randomblob(2000)); SELECT max(id) FROM t;'; done | sqlite3 /data/db >>/log/ids &
+{IDLE}"""
+MACHINES: dict[str, Machine] = {}
+BEGAN = time.monotonic()
+
+
+def step(text: str) -> None:
+    print(f"{time.monotonic() - BEGAN:4.0f} s: {text}")
+
+
+def release(standby: object) -> None:
+    service = box(WRITER, "data:/data", "log:/log", healthcheck=check("test -e /ready", interval="3s"))
+    deploy({"db": service}, data={"x-synod": {"standby": standby}} if standby else {}, log={})
+
+
+def start_worker(machine: Machine) -> None:
+    plain = {name: value for name, value in os.environ.items() if not name.startswith("SYNOD_")}
+    settings = ["--join", Path("token").read_text(), f"--name={machine.name}", f"--data-dir={Path.cwd()}/{machine.name}", OFFER]
+    STOP_AT_EXIT.append(start(f"worker-{machine.name}", *machine.enter, SYNOD, "worker", *settings, env=plain))
+
+
+def secure_cluster() -> list[Machine]:
+    machines = [Machine(number, is_apart=True) for number in (1, 2, 3)]
+    synod("cluster-file", "cluster.pem")
+    members = ",".join(f"voter-{one.name}=https://{one.address}:2380" for one in machines)
+    for one in machines:
+        one.give_own_id()
+        urls = [f"--listen-{api}-urls=https://{one.address}:{port}" for api, port in (("client", 2379), ("peer", 2380), ("s3", 9000))]
+        settings = [f"--name=voter-{one.name}", f"--initial-cluster={members}", "--listen-http-urls=", "--cluster-file=cluster.pem"]
+        one.server = [*one.enter, str(SYNOD), "server", *urls, *settings, "--heartbeat-ms=100", "--election-ms=1000"]
+        one.boot()
+    os.environ.update(SYNOD_ENDPOINTS=",".join(f"{one.address}:2379" for one in machines), SYNOD_CLUSTER_FILE="cluster.pem")
+    Path("token").write_text(json.loads(wait_for("a token", lambda: synod("join-token", "create", "--uses=3", "--output=json")))["token"])
+    for one in machines:
+        start_worker(one)
+    wait_for("all nodes", lambda: synod("job", "nodes").count("ready") == len(machines), 60)
+    return machines
+
+
+def lose(name: str) -> None:
+    MACHINES[name].lose()
+    os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{one.address}:2379" for one in MACHINES.values() if one.name != name)
+    step(f"{name} is lost")
+
+
+def bring_back(name: str) -> None:
+    run("ip", "link", "set", name, "up")
+    MACHINES[name].boot()
+    if IS_SECURE:
+        start_worker(MACHINES[name])
+    wait_for(f"the return of {name}", lambda: synod("get", f"synod/job/offer/{name}").strip(), 60)
+
+
+def copies(name: str = "n?") -> list[Path]:
+    return list(Path().glob(f"{name}*/jobs/volumes/standbys/*"))
+
+
+def fresh_copy(avoided: str = "") -> Any:
+    """Waits for a copy of what the volumes have now."""
+    since_ms = time.time() * 1000
+
+    def probe() -> Any:
+        time.sleep(0.5)
+        listed = volumes()
+        standby = listed[DATA]["standby"]
+        assert standby and standby == listed[LOG]["standby"] and standby["node"] not in (avoided, listed[DATA]["node"]), listed
+        assert (standby["copied_ms"] or 0) > since_ms, standby
+        return standby
+
+    standby = wait_for("a copy", probe, 90)
+    step(f"copied: {standby}")
+    return standby
+
+
+def catch_a_pass(holder: str) -> None:
+    """Returns while a part of a large change is staged."""
+    [copy], deadline = copies(holder), time.monotonic() + 90 * SCALE
+    start("bulk", SYNOD, "job", "exec", "shop-db", "--", "sh", "-c", "yes | head -c 64000000 >/data/bulk")
+    while time.monotonic() < deadline:
+        with contextlib.suppress(FileNotFoundError):
+            if (copy / "stage/stream").stat().st_size > 2 << 20:
+                return
+        time.sleep(0.005)
+    raise AssertionError(f"no pass was seen: {volumes()}")
+
+
+def recover(*, during_copy: bool) -> None:
+    committed = int(wait_for("a row", lambda: shell("db", "tail -n 1 /log/ids")))
+    holder, old = fresh_copy()["node"], volumes()[DATA]
+    if during_copy:
+        catch_a_pass(holder)
+    lose(old["node"])
+    try:
+        since = re.findall(r"--accept-loss-since\s+'?([\dTZ:-]+)", explained("--accept-loss-since"))[0]
+        command = ["volume", "recover", old["node"]]
+        refused("--accept-loss-since", *command)
+        synod("put", "synod/backup/volumes", json.dumps({DATA: int(time.time() * 1000)}))
+        said = attempt(*command, "--dry-run")[1]
+        synod("del", "synod/backup/volumes")
+        assert "a backup has a newer copy" in said and volumes()[DATA]["node"] == old["node"], said
+        is_done, said = attempt(*command, f"--accept-loss-since={since}")
+        step(said)
+        assert is_done and f"--orphan {old['created_ms']}" in " ".join(said.split())
+        assert {one["node"] for one in volumes().values()} == {holder}, volumes()
+        found = shell("db", "cat /found; rm -f /data/bulk").split()
+        assert found[0] == "ok" and committed <= int(found[2]) <= int(found[1]) <= int(found[2]) + 1, (found, committed)
+    finally:
+        bring_back(old["node"])
+    wait_for("the old data", lambda: f"(created {old['created_ms']}," in synod("volume", "list"))
+
+
+def loss() -> None:
+    recover(during_copy=False)
+
+
+def cut() -> None:
+    recover(during_copy=True)
+
+
+def drain() -> None:
+    holder = fresh_copy()["node"]
+    assert copies(holder), list(Path().iterdir())
+    synod("job", "drain", holder)
+    try:
+        fresh_copy(avoided=holder)
+        wait_for("the old copy's deletion", lambda: not copies(holder))
+    finally:
+        synod("job", "drain", holder, "--off")
+
+
+def emptied() -> None:
+    messages = start_webhook()
+    synod("notify", "add", "ops", WEBHOOK)
+    holder = fresh_copy()["node"]
+    shell("db", "rm /log/ids")
+    try:
+        wait_for("the message", lambda: "has no recent standby" in str(messages), 150)
+        said = synod("volume", "list", check=False)
+        assert "lost all its files" in said and any((copy / "trees/1/ids").exists() for copy in copies(holder)), said
+        if not IS_SECURE:
+            pages = "".join(get(f"{one.address}:2379", "/metrics") for one in MACHINES.values())
+            assert f'synod_volume_standby_current{{volume="{DATA}"}} 0' in pages
+    finally:
+        shell("db", "touch /log/ids")
+
+
+def removal() -> None:
+    fresh_copy()
+    orphans = volumes(orphans=True)
+    release(None)
+    wait_for("the copy's deletion", lambda: not copies() and "interval_ms" not in synod("get", "--prefix", "synod/job/standby/"))
+    assert volumes()[DATA]["standby"] is None and volumes(orphans=True) == orphans
+    assert shell("db", "head -n 1 /found") == "ok"
+
+
+def test() -> None:
+    sys.argv[:] = [word for word in sys.argv if word != "secure"]
+    sqlite = shutil.which("sqlite3")
+    assert sqlite, "apt-get install sqlite3"
+    machines = secure_cluster() if IS_SECURE else start_cluster(3, "--jobs", OFFER, is_apart=True, has_ids=True)
+    MACHINES.update({one.name: one for one in machines})
+    login, registry = wait_for("the registry", key_pair), f"{machines[0].address}:9000"
+    if IS_SECURE:
+        os.environ["SSL_CERT_FILE"], registry = "cluster.pem", f"https://{registry}"
+    push_box(registry, login, program=Path(sqlite))
+    os.environ.pop("SSL_CERT_FILE", None)
+    release({"interval": "2s"})
+    run_cases(loss, cut, drain, emptied, removal)
+
+
+main(test)
