@@ -118,8 +118,7 @@ impl Agent {
         let mut reboot_checks = tokio::time::interval(REBOOT_CHECK_INTERVAL);
         // When the node entered its current state. No offer is published before the disk has been
         // measured.
-        let mut since_ms: Option<u64> = None;
-        let mut retry_delay = RETRY_DELAY;
+        let (mut since_ms, mut retry_delay) = (None::<u64>, RETRY_DELAY);
         loop {
             let result = tokio::select! {
                 () = shared.session.over() => return,
@@ -139,9 +138,7 @@ impl Agent {
                     Ok(())
                 }
                 Ok(()) = scans.changed() => {
-                    let volumes::Scan { orphans, missing, .. } = scans.borrow_and_update().clone();
-                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
-                    (offer.orphaned_volumes, offer.missing_volumes) = (orphans, missing);
+                    volumes::add_to_offer(&shared, scans.borrow_and_update().clone());
                     offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                     Ok(())
                 }

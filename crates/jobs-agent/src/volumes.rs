@@ -14,6 +14,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error};
 use synod_jobs::exec::VOLUMES_DIR;
@@ -192,6 +193,11 @@ pub(crate) struct Scan {
     pub missing: Option<Vec<VolumeId>>,
     /// The volumes that records assign to this node, with their applications.
     pub assigned: Vec<(VolumeId, String)>,
+}
+
+pub(crate) fn add_to_offer(agent: &AgentContext, Scan { orphans, missing, .. }: Scan) {
+    let mut offer = agent.offer.lock().unwrap_or_else(PoisonError::into_inner);
+    (offer.orphaned_volumes, offer.missing_volumes) = (orphans, missing);
 }
 
 fn scan(settings: &NodeSettings, view: &JobSnapshot) -> Scan {

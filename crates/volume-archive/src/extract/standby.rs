@@ -63,6 +63,8 @@ impl StandbyDir {
     /// Deletes the directory. If that is interrupted, the rest does not pass for a copy.
     pub fn delete(dir: &Path) -> io::Result<()> {
         let standby = StandbyDir::acquire(dir)?;
+        // A sealed copy has left this empty. Without a state, it would look like damage.
+        let _ = fs::remove_dir(dir.join(TREES));
         for name in [STATE, NEXT_STATE] {
             if_found(fs::remove_file(dir.join(name)))?;
             standby.lock.sync_all()?;

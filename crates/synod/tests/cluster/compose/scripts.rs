@@ -217,7 +217,7 @@ fn standby_takes_over_from_a_lost_machine() {
 #[test]
 fn workers_keep_standbys_in_a_secure_cluster() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
-    run("data.standby", &["deb/busybox-static"], &["secure", "cut", "removal"]);
+    run("data.standby", &["deb/busybox-static"], &["secure", "cut", "removal"].map(String::from));
 }
 
 #[test]
