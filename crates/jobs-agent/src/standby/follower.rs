@@ -68,22 +68,24 @@ impl Follower {
         std::mem::take(&mut self.pause).saturating_mul(PAUSE_FACTOR)
     }
 
-    /// Opens the copy, and describes it in the report. Also returns its encoded index.
-    async fn open(&mut self) -> io::Result<(StandbyDir, Vec<u8>)> {
+    /// Opens the copy, and describes it in the report. Also returns its encoded index, and whether it
+    /// exists. A damaged copy is not reported until a pass has repaired it.
+    async fn open(&mut self) -> io::Result<(StandbyDir, Vec<u8>, bool)> {
         self.report.copied_ms = None;
         let (dir, mut report) = (self.dir.clone(), self.report.clone());
         let opened = on_thread(move || {
             let (standby, mut encoded) = (StandbyDir::open(&dir)?, Vec::new());
             let (copied_ms, index) = standby.state()?.unzip();
-            let index = index.unwrap_or_else(Index::empty);
-            index.write(&mut encoded)?;
-            (report.copied_ms, report.is_sealed) = (copied_ms, standby.is_sealed()?);
+            let mut index = index.unwrap_or_else(Index::empty);
             (report.bytes, report.empty) = (index.data_bytes(), index.empty_volumes());
-            Ok((standby, encoded, report))
+            let is_damaged = standby.mark_damage(&mut index)?;
+            (report.copied_ms, report.is_sealed) = (copied_ms.filter(|_| !is_damaged), standby.is_sealed()?);
+            index.write(&mut encoded)?;
+            Ok((standby, encoded, copied_ms.is_some(), report))
         });
-        let (standby, encoded, report) = opened.await?;
+        let (standby, encoded, has_copy, report) = opened.await?;
         self.report = report;
-        Ok((standby, encoded))
+        Ok((standby, encoded, has_copy))
     }
 
     async fn pass(&mut self) -> io::Result<()> {
@@ -91,7 +93,8 @@ impl Follower {
         let turns = if self.report.copied_ms.is_some() { &site.updates } else { &site.first_copies };
         let _turn = turns.acquire().await.map_err(io::Error::other)?;
         let offer = source::find(&site.agent, &self.record).await?;
-        let (standby, base) = self.open().await?;
+        let (standby, base, has_copy) = self.open().await?;
+        site.publish(&self.report);
         if self.report.is_sealed {
             return Err(io::Error::other("a recovery has taken this copy"));
         }
@@ -111,7 +114,7 @@ impl Follower {
         source::find(&site.agent, &self.record).await?;
         let (bytes, empty, dir) = (index.data_bytes(), index.empty_volumes(), self.dir.clone());
         if let Some(label) = empty.difference(&self.report.empty).next()
-            && self.report.copied_ms.is_some()
+            && has_copy
         {
             return Err(io::Error::other(format!(
                 "volume {label} has lost all its files, so the last copy is kept. If that is intended, create any file in it"

@@ -9,7 +9,8 @@
 use super::delta::{self, Trees};
 use super::{Place, Tree};
 use crate::format::{at_path, damaged};
-use crate::{Index, index, os};
+use crate::index::Inode;
+use crate::{Index, os};
 use rustix::fs::{AtFlags, FileType, statat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
@@ -82,6 +83,27 @@ impl StandbyDir {
         let (mut input, mut time) = (BufReader::new(file), [0; 8]);
         input.read_exact(&mut time)?;
         Ok(Some((u64::from_le_bytes(time), Index::read(&mut input)?)))
+    }
+
+    /// Marks the entries of the copy's index that are missing or have another type or length, so that a
+    /// stream that begins with it replaces them. Returns whether there are any.
+    pub fn mark_damage(&self, index: &mut Index) -> io::Result<bool> {
+        const DAMAGE: [ErrorKind; 3] = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidData];
+        if self.is_sealed()? {
+            return Ok(false);
+        }
+        let mut is_damaged = false;
+        for (number, expected) in index.trees.values_mut().enumerate() {
+            let tree = self.tree(number)?;
+            for inode in expected.inodes.values_mut() {
+                match tree.compare(inode) {
+                    // No file has this type, so a pass removes the entry, and sends all of its own.
+                    Err(e) if DAMAGE.contains(&e.kind()) => (inode.attributes.mode, is_damaged) = (0, true),
+                    compared => compared?,
+                }
+            }
+        }
+        Ok(is_damaged)
     }
 
     pub fn is_sealed(&self) -> io::Result<bool> {
@@ -171,7 +193,8 @@ impl StandbyDir {
         let Some((time, index)) = self.state()? else { return Ok(None) };
         if !self.is_sealed()? {
             for (number, expected) in index.trees.values().enumerate() {
-                self.tree(number)?.compare(expected)?;
+                let tree = self.tree(number)?;
+                expected.inodes.values().try_for_each(|inode| tree.compare(inode))?;
             }
             File::create(self.dir.join(SEALED))?;
         }
@@ -194,16 +217,14 @@ impl StandbyDir {
 }
 
 impl Tree {
-    /// Checks that each entry of an index exists, with its type and length.
-    fn compare(&self, expected: &index::Tree) -> io::Result<()> {
-        for inode in expected.inodes.values() {
-            for path in inode.paths.iter().filter(|path| !path.is_empty()) {
-                let Place { dir, name } = self.place(path).map_err(|e| at_path(path, e))?;
-                let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|e| at_path(path, e.into()))?;
-                let kind = FileType::from_raw_mode(found.st_mode);
-                if kind != inode.kind() || kind == FileType::RegularFile && found.st_size as u64 != inode.length {
-                    return Err(at_path(path, damaged("it differs from its index")));
-                }
+    /// Checks that a file of an index exists at each of its paths, with its type and length.
+    fn compare(&self, inode: &Inode) -> io::Result<()> {
+        for path in inode.paths.iter().filter(|path| !path.is_empty()) {
+            let Place { dir, name } = self.place(path).map_err(|e| at_path(path, e))?;
+            let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|e| at_path(path, e.into()))?;
+            let kind = FileType::from_raw_mode(found.st_mode);
+            if kind != inode.kind() || kind == FileType::RegularFile && found.st_size as u64 != inode.length {
+                return Err(at_path(path, damaged("it differs from its index")));
             }
         }
         Ok(())

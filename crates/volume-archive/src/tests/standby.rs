@@ -30,7 +30,8 @@ fn open(site: &Path) -> StandbyDir {
 
 /// Returns a stream of two passes and its index. `write` runs before each pass.
 fn delta(site: &Path, mut write: impl FnMut()) -> Vec<u8> {
-    let base = open(site).state().unwrap().map_or_else(Index::empty, |(_, index)| index);
+    let mut base = open(site).state().unwrap().map_or_else(Index::empty, |(_, index)| index);
+    open(site).mark_damage(&mut base).unwrap();
     let mut exporter = Exporter::since(base, VOLUMES.map(|name| (name.to_owned(), site.join(name))));
     let mut stream = Vec::new();
     for is_last in [false, true] {
@@ -120,4 +121,30 @@ fn delta_has_only_changed_blocks_and_a_damaged_copy_is_not_used() {
     fs::remove_file(site.join("standby/trees/1/table")).unwrap();
     assert!(receive(site, &stream, 2, u64::MAX).is_err());
     assert!(seal(site).is_err() && !site.join("sealed").exists());
+}
+
+#[test]
+fn next_stream_repairs_a_damaged_copy() {
+    let dir = site();
+    let (site, rows, copy) = (dir.path(), dir.path().join("rows"), dir.path().join("standby/trees/1"));
+    fs::create_dir(rows.join("log")).unwrap();
+    for name in ["log/1", "table", "dropped"] {
+        fs::write(rows.join(name), name).unwrap();
+    }
+    receive(site, &delta(site, || {}), 1, u64::MAX).unwrap();
+    let is_damaged = || {
+        let standby = open(site);
+        let (_, mut index) = standby.state().unwrap().unwrap();
+        standby.mark_damage(&mut index).unwrap()
+    };
+    assert!(!is_damaged());
+    fs::remove_dir_all(copy.join("log")).unwrap();
+    for name in ["table", "dropped"] {
+        fs::write(copy.join(name), "").unwrap();
+    }
+    fs::remove_file(rows.join("dropped")).unwrap();
+    assert!(is_damaged());
+    receive(site, &delta(site, || {}), 2, u64::MAX).unwrap();
+    assert_eq!(seal(site).unwrap(), Some(2));
+    assert_eq!(listing(&site.join("sealed/rows")), listing(&rows));
 }
