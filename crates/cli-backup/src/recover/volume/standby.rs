@@ -43,12 +43,16 @@ impl Promotions {
             if view.volumes[&key].record.node != args.node
                 || !view.is_out_of_reach(&key)
                 || view.volume_users(&key).is_empty()
-                || group.iter().any(|key| args.start_empty.contains(&volume_label(key)))
             {
                 continue;
             }
             if let Some(copy) = view.standby_copy(&key) {
-                groups.insert(group, copy);
+                if group.iter().any(|key| args.start_empty.contains(&volume_label(key))) {
+                    let (label, node) = (volume_label(&key), &copy.node);
+                    note(&format!("warning: because of --start-empty, {label} does not take its standby on {node}, which becomes an orphan"));
+                } else {
+                    groups.insert(group, copy);
+                }
             } else {
                 let reason = status.problem.map(|reason| format!(": {reason}")).unwrap_or_default();
                 note(&format!("warning: no standby has a copy of {}{reason}", volume_label(&key)));

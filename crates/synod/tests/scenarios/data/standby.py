@@ -23,11 +23,13 @@ IS_SECURE = "secure" in sys.argv
 OFFER = "--job-offer=cores=4,memory=8GiB"
 DATA, LOG = "shop_data/0", "shop_log/0"
 # /found describes the data with which the instance has started. A row is logged only after its commit.
+# The files stay small, because each second of a pause delays the next copy by a hundred.
 WRITER = f"""
 sqlite3 /data/db 'PRAGMA journal_mode=WAL; CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY, b)'
 (sqlite3 /data/db 'PRAGMA integrity_check; SELECT count(*) FROM t'; tail -n 1 /log/ids) >/found
 touch /log/ids /ready
-while usleep 30000; do echo 'INSERT INTO t (b) VALUES (randomblob(2000)); SELECT max(id) FROM t;'; done | sqlite3 /data/db >>/log/ids &
+while usleep 30000; do echo 'INSERT INTO t (b) VALUES (randomblob(200)); SELECT max(id) FROM t;'; done |
+  sqlite3 -cmd '.output /dev/null' -cmd 'PRAGMA wal_autocheckpoint=50' -cmd '.output stdout' /data/db >>/log/ids &
 {IDLE}"""
 MACHINES: dict[str, Machine] = {}
 BEGAN = time.monotonic()
@@ -160,10 +162,11 @@ def drain() -> None:
 def emptied() -> None:
     messages = start_webhook()
     synod("notify", "add", "ops", WEBHOOK)
-    holder = fresh_copy()["node"]
+    standby = fresh_copy()
+    holder = standby["node"]
     shell("db", "rm /log/ids")
     try:
-        wait_for("the message", lambda: "has no recent standby" in str(messages), 150)
+        wait_for("the message", lambda: "has no recent standby" in str(messages), 150 + 3 * standby["interval_ms"] / 1000)
         said = synod("volume", "list", check=False)
         assert "lost all its files" in said and any((copy / "trees/1/ids").exists() for copy in copies(holder)), said
         if not IS_SECURE:
