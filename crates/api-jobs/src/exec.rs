@@ -124,8 +124,10 @@ fn may_copy(keyspace: &Keyspace, caller: &Caller, request: &VolumeRequest) -> bo
     if let VolumeOperation::UpdateStandby { id } = request.operation
         && let Some(worker) = worker_name(&keyspace.users(), &caller.identity)
     {
-        let view = Replica::from_keyspace(keyspace).view(&Scope::Node(worker.into()), Visibility::All);
-        return view.is_ok_and(|view| view.keeps_standby(worker, id, &request.node, &request.volumes));
+        let view =
+            Replica::from_keyspace(keyspace).view(&Scope::Node(worker.into()), Visibility::All);
+        return view
+            .is_ok_and(|view| view.keeps_standby(worker, id, &request.node, &request.volumes));
     }
     may_change_all_jobs(keyspace, caller)
 }

@@ -108,9 +108,18 @@ pub const METRICS: &[Family] = &[
     gauge("synod_network_problems", "On a leader: problems that `synod network` lists."),
     gauge("synod_volume_bytes", "On a leader: disk space that each volume takes."),
     gauge("synod_volume_limit_bytes", "On a leader: size limit of each volume that has one."),
-    gauge("synod_volume_standby_current", "On a leader: 1 if a volume's standby has a recent copy, and 0 if that is old or missing."),
-    gauge("synod_volume_standby_age_seconds", "On a leader: age of the copy in each volume's standby."),
-    gauge("synod_volume_standby_interval_seconds", "On a leader: interval of each volume's standby, which grows with its pauses."),
+    gauge(
+        "synod_volume_standby_current",
+        "On a leader: 1 if a volume's standby has a recent copy, and 0 if that is old or missing.",
+    ),
+    gauge(
+        "synod_volume_standby_age_seconds",
+        "On a leader: age of the copy in each volume's standby.",
+    ),
+    gauge(
+        "synod_volume_standby_interval_seconds",
+        "On a leader: interval of each volume's standby, which grows with its pauses.",
+    ),
 ];
 
 /// The result of the last scan.

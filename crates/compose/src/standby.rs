@@ -9,7 +9,8 @@ use synod_jobs::model::volumes::standby::DEFAULT_INTERVAL_MS;
 pub(crate) fn parse(extension: &mut Section, findings: &mut Findings) -> Option<u64> {
     let (path, value) = (extension.path_of("standby"), extension.take("standby")?);
     if !value.is_object() {
-        let is_on = boolean(&value).map_err(|_| "expected true, false or a mapping such as { interval: 5m }".to_owned());
+        let is_on = boolean(&value)
+            .map_err(|_| "expected true, false or a mapping such as { interval: 5m }".to_owned());
         return findings.check(&path, is_on)?.then_some(DEFAULT_INTERVAL_MS);
     }
     let mut standby = Section::new(path, value, findings);
@@ -38,7 +39,8 @@ mod tests {
             (json!({ "failover": { "max_loss": "5m" } }), None),
         ] {
             let mut findings = Findings::default();
-            let mut extension = Section::new("x-synod".into(), json!({ "standby": value }), &mut findings);
+            let mut extension =
+                Section::new("x-synod".into(), json!({ "standby": value }), &mut findings);
             let interval_ms = parse(&mut extension, &mut findings);
             assert_eq!(findings.refused.is_empty().then_some(interval_ms), expected, "{value}");
         }

@@ -82,7 +82,10 @@ pub(crate) fn parse_declared(
         }
         let standby_ms = crate::standby::parse(&mut extension, findings);
         if standby_ms.is_some() && (host_path.is_some() || tmpfs.is_some()) {
-            findings.refuse(&extension.path_of("standby"), "a host path or a tmpfs cannot have a standby");
+            findings.refuse(
+                &extension.path_of("standby"),
+                "a host path or a tmpfs cannot have a standby",
+            );
         }
         extension.finish(&[], findings);
         volume.finish(&["labels"], findings);

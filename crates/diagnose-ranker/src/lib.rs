@@ -23,5 +23,7 @@ pub use graph::CallGraph;
 pub use ranking::{Candidate, Level, Ranking, rank};
 pub use score::{Deviation, Series};
 pub use signal::{Kind, Signal, Thresholds, Unit};
-pub use tracker::{HOLD_MS_MAX, Observation, PAST_ROUNDS, ROUND_MS, Report, SERIES_MAX, Ties, Tracker};
+pub use tracker::{
+    HOLD_MS_MAX, Observation, PAST_ROUNDS, ROUND_MS, Report, SERIES_MAX, Ties, Tracker,
+};
 pub use verdict::{Suspect, Verdict};

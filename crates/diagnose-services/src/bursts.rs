@@ -174,10 +174,8 @@ pub(crate) fn find(
             let example = heeded.iter().find(|one| one.service == service && one.id == value);
             let ids = example.and_then(|one| Some(format!("{value}|{}", one.outer_id.as_ref()?)));
             let group = ids.as_deref().map_or((label, "=", value), |ids| (label, "=~", ids));
-            let (selector, rule) = (
-                [(SERVICE, "=", service), group],
-                Rule { may_be_routine, resumed_ms, ..*rule },
-            );
+            let (selector, rule) =
+                ([(SERVICE, "=", service), group], Rule { may_be_routine, resumed_ms, ..*rule });
             match read_burst(reader.source, (metric, selector), &rule, period(service)) {
                 Ok(Some((since_ms, count))) => {
                     harmed.insert(service);

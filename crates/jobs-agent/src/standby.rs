@@ -43,15 +43,19 @@ struct Site {
 
 impl Site {
     fn publish(&self, report: &StandbyReport) {
-        self.reports.send_if_modified(|all| all.insert(report.id, report.clone()).as_ref() != Some(report));
+        self.reports
+            .send_if_modified(|all| all.insert(report.id, report.clone()).as_ref() != Some(report));
     }
 }
 
 /// Puts the reports into the node's offer, and counts the copies for their applications' quotas.
 pub(crate) fn add_to_offer(agent: &AgentContext, reports: &Reports) {
     let sizes = reports.values().filter(|report| report.bytes > 0);
-    agent.disk_users.set_standbys(sizes.map(|report| (report.application.clone(), report.bytes)).collect());
-    agent.offer.lock().unwrap_or_else(PoisonError::into_inner).standbys = reports.values().cloned().collect();
+    agent
+        .disk_users
+        .set_standbys(sizes.map(|report| (report.application.clone(), report.bytes)).collect());
+    agent.offer.lock().unwrap_or_else(PoisonError::into_inner).standbys =
+        reports.values().cloned().collect();
 }
 
 fn dir_of(jobs_dir: &Path, id: u64) -> PathBuf {
@@ -59,9 +63,13 @@ fn dir_of(jobs_dir: &Path, id: u64) -> PathBuf {
 }
 
 /// Runs work on a thread of its own, because a runtime that shuts down would wait for a blocking task.
-async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn on_thread<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().name("volume-standby".into()).spawn(move || drop(sender.send(work())))?;
+    std::thread::Builder::new()
+        .name("volume-standby".into())
+        .spawn(move || drop(sender.send(work())))?;
     result.await.map_err(io::Error::other)?
 }
 
@@ -78,9 +86,14 @@ pub(crate) fn seal(jobs_dir: &Path, id: u64) -> io::Result<Option<u64>> {
 /// Returns this node's standbys, with `None` for the directories that no record assigns to it.
 fn assignments(agent: &AgentContext, entries: &Entries) -> BTreeMap<u64, Option<StandbyRecord>> {
     let records = JobSnapshot::from_entries(entries).standbys;
-    let is_unreadable = |id: u64| !records.contains_key(&id) && entries.contains_key(keys::standby(id).as_bytes());
+    let is_unreadable =
+        |id: u64| !records.contains_key(&id) && entries.contains_key(keys::standby(id).as_bytes());
     let dirs = fs::read_dir(agent.settings.dir.join(VOLUMES_DIR).join(STANDBYS_DIR));
-    let ids = dirs.into_iter().flatten().flatten().filter_map(|dir| dir.file_name().to_str()?.parse::<u64>().ok());
+    let ids = dirs
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|dir| dir.file_name().to_str()?.parse::<u64>().ok());
     let mut all = BTreeMap::from_iter(ids.filter(|id| !is_unreadable(*id)).map(|id| (id, None)));
     let own = records.into_iter().filter(|(_, stored)| stored.record.node == agent.settings.name);
     all.extend(own.map(|(id, stored)| (id, Some(stored.record))));
@@ -106,7 +119,8 @@ pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Re
             all.len() != count
         });
         for (id, record) in assigned {
-            let start = || (record.clone(), JoinSet::from_iter([keep(site.clone(), id, record.clone())]));
+            let start =
+                || (record.clone(), JoinSet::from_iter([keep(site.clone(), id, record.clone())]));
             running.entry(id).or_insert_with(start);
         }
     }

@@ -78,7 +78,12 @@ async fn session(
         Err(_) => Err(format!("the node is busy with {TRANSFERS_MAX} other copies of volumes")),
     };
     let connection = Connection::new(stream.into_std()?)?;
-    let transfer = Transfer { jobs_dir: shared.settings.dir.clone(), volumes: request.volumes, is_for_standby, pause: Cell::default() };
+    let transfer = Transfer {
+        jobs_dir: shared.settings.dir.clone(),
+        volumes: request.volumes,
+        is_for_standby,
+        pause: Cell::default(),
+    };
     let run = move || {
         connection.run(|input, output| {
             checked.map_err(io::Error::other)?;
@@ -114,8 +119,12 @@ async fn check(shared: &AgentContext, request: &VolumeRequest) -> Result<(), Str
         let record = view.volumes.get(&id.key()).map(|stored| &stored.record);
         let is_assigned = view.is_assigned(node, id);
         let is_allowed = match request.operation {
-            VolumeOperation::Snapshot | VolumeOperation::Send | VolumeOperation::UpdateStandby { .. } => is_assigned,
-            VolumeOperation::PromoteStandby { id: standby } => !is_assigned && id.created_ms == standby,
+            VolumeOperation::Snapshot
+            | VolumeOperation::Send
+            | VolumeOperation::UpdateStandby { .. } => is_assigned,
+            VolumeOperation::PromoteStandby { id: standby } => {
+                !is_assigned && id.created_ms == standby
+            }
             VolumeOperation::Receive => !is_assigned,
             VolumeOperation::DeleteReplaced { by_ms } => {
                 !is_assigned && record.is_some_and(|r| r.created_ms == by_ms)

@@ -87,7 +87,8 @@ impl ServiceLines {
         let has_trace =
             !location.is_empty() && (text.trim_end().contains('\n') || text.contains("\\n"));
         let group = self.errors.entry(id.clone()).or_default();
-        group.latest = ErrorExample { service: service.into(), id, message, location, has_trace, outer_id };
+        group.latest =
+            ErrorExample { service: service.into(), id, message, location, has_trace, outer_id };
         (group.count, group.last_ms) = (group.count + weight, now_ms);
     }
 }

@@ -150,7 +150,8 @@ impl Index {
 
     /// Returns the names of the volumes that have nothing but directories.
     pub fn empty_volumes(&self) -> BTreeSet<String> {
-        let is_empty = |tree: &Tree| tree.inodes.values().all(|inode| inode.kind() == FileType::Directory);
+        let is_empty =
+            |tree: &Tree| tree.inodes.values().all(|inode| inode.kind() == FileType::Directory);
         let empty = self.trees.iter().filter(|(_, tree)| is_empty(tree));
         empty.map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect()
     }

@@ -405,7 +405,10 @@ impl RecoverNodeArgs {
         let needs_copy = |lost: &LostVolume| {
             let may_start_empty =
                 lost.is_replica || self.start_empty.contains(&volume_label(&lost.key));
-            lost.node == self.node && lost.has_data && !may_start_empty && !promoted.contains(&lost.key)
+            lost.node == self.node
+                && lost.has_data
+                && !may_start_empty
+                && !promoted.contains(&lost.key)
         };
         let needs_backups =
             self.location.is_named_by_user() || jobs.view()?.lost_volumes().iter().any(needs_copy);

@@ -24,9 +24,12 @@ pub(super) fn note_delays(statuses: &BTreeMap<VolumeKey, StandbyStatus>) {
     for (key, status) in statuses {
         let label = volume_label(key);
         if let Some(problem) = &status.problem {
-            note(&printable(&format!("warning: the standby of {label} gets no new copy: {problem}")));
+            note(&printable(&format!(
+                "warning: the standby of {label} gets no new copy: {problem}"
+            )));
         } else if status.interval_ms > status.configured_interval_ms {
-            let [actual, configured] = [status.interval_ms, status.configured_interval_ms].map(format_ms);
+            let [actual, configured] =
+                [status.interval_ms, status.configured_interval_ms].map(format_ms);
             note(&format!(
                 "{label} is copied every {actual} instead of {configured}, so that its programs are paused for at most 1% of the time"
             ));

@@ -56,7 +56,12 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
 }
 
 /// Runs a scheduling round on every change, until leadership is lost.
-async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Queries>, has_standbys: &watch::Sender<bool>) {
+async fn lead(
+    client: &Client,
+    leadership: &Lock,
+    queries: &watch::Sender<Queries>,
+    has_standbys: &watch::Sender<bool>,
+) {
     // Created after winning the lock, so it includes all grants of earlier leaders.
     let mut mirror = client.mirror(keys::ROOT);
     // The revision of our last write, which the mirror must reach first.

@@ -30,12 +30,23 @@ pub(super) struct Follower {
 
 impl Follower {
     pub fn new(site: Arc<Site>, id: u64, record: StandbyRecord) -> Follower {
-        let report = StandbyReport { id, application: record.application.clone(), ..StandbyReport::default() };
-        Follower { dir: dir_of(&site.agent.settings.dir, id), site, record, report, pause: Duration::ZERO }
+        let report = StandbyReport {
+            id,
+            application: record.application.clone(),
+            ..StandbyReport::default()
+        };
+        Follower {
+            dir: dir_of(&site.agent.settings.dir, id),
+            site,
+            record,
+            report,
+            pause: Duration::ZERO,
+        }
     }
 
     pub async fn run(mut self) {
-        let (interval, mut retry_delay) = (Duration::from_millis(self.record.interval_ms), RETRY_DELAY);
+        let (interval, mut retry_delay) =
+            (Duration::from_millis(self.record.interval_ms), RETRY_DELAY);
         // A recovery needs the report while the source is down.
         let _ = self.open().await;
         self.site.publish(&self.report);
@@ -79,7 +90,8 @@ impl Follower {
             let mut index = index.unwrap_or_else(Index::empty);
             (report.bytes, report.empty) = (index.data_bytes(), index.empty_volumes());
             let is_damaged = standby.mark_damage(&mut index)?;
-            (report.copied_ms, report.is_sealed) = (copied_ms.filter(|_| !is_damaged), standby.is_sealed()?);
+            (report.copied_ms, report.is_sealed) =
+                (copied_ms.filter(|_| !is_damaged), standby.is_sealed()?);
             index.write(&mut encoded)?;
             Ok((standby, encoded, copied_ms.is_some(), report))
         });
@@ -90,7 +102,8 @@ impl Follower {
 
     async fn pass(&mut self) -> io::Result<()> {
         let site = self.site.clone();
-        let turns = if self.report.copied_ms.is_some() { &site.updates } else { &site.first_copies };
+        let turns =
+            if self.report.copied_ms.is_some() { &site.updates } else { &site.first_copies };
         let _turn = turns.acquire().await.map_err(io::Error::other)?;
         let offer = source::find(&site.agent, &self.record).await?;
         let (standby, base, has_copy) = self.open().await?;
@@ -98,7 +111,8 @@ impl Follower {
         if self.report.is_sealed {
             return Err(io::Error::other("a recovery has taken this copy"));
         }
-        let labels = BTreeSet::from_iter(self.record.volumes.iter().map(|id| volume_label(&id.key())));
+        let labels =
+            BTreeSet::from_iter(self.record.volumes.iter().map(|id| volume_label(&id.key())));
         let ((sender, received), dir) = (source::pipe(), self.dir.clone());
         let staging = on_thread(move || {
             let mut input = WithinReserve::new(received, &dir);
@@ -106,7 +120,8 @@ impl Follower {
             let pause: StandbyPause = serde_json::from_reader(input.take(PAUSE_BYTES_MAX))?;
             Ok((standby, index, bytes, pause))
         });
-        let fetching = source::fetch(&site.agent, (self.report.id, &self.record), &offer, base, sender);
+        let fetching =
+            source::fetch(&site.agent, (self.report.id, &self.record), &offer, base, sender);
         let (fetched, staged) = tokio::join!(fetching, staging);
         let (standby, index, staged_bytes, pause) = fetched.and(staged)?;
         self.pause = Duration::from_millis(pause.took_ms);

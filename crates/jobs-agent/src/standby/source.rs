@@ -50,16 +50,25 @@ impl Read for Received {
 }
 
 /// Returns the source's offer, or the reason why no copy may be made now.
-async fn look_up(agent: &AgentContext, record: &StandbyRecord) -> io::Result<Result<NodeOffer, String>> {
+async fn look_up(
+    agent: &AgentContext,
+    record: &StandbyRecord,
+) -> io::Result<Result<NodeOffer, String>> {
     let mut entries = Entries::new();
-    for prefix in [keys::offer(&record.source), keys::VOLUME_HOLDS.into(), keys::PENDING_LOADS.into()] {
+    for prefix in
+        [keys::offer(&record.source), keys::VOLUME_HOLDS.into(), keys::PENDING_LOADS.into()]
+    {
         let read = timeout(REQUEST_TIMEOUT, agent.client.read_all(&prefix)).await?;
         entries.extend(read.map_err(|e| io::Error::other(e.to_string()))?.1);
     }
     for id in &record.volumes {
-        let marks = [keys::volume_hold(&id.name, id.instance), keys::pending_load(&id.name, id.instance)];
+        let marks =
+            [keys::volume_hold(&id.name, id.instance), keys::pending_load(&id.name, id.instance)];
         if marks.iter().any(|key| entries.contains_key(key.as_bytes())) {
-            return Ok(Err(format!("volume {} is being moved or restored", keys::label(&id.key()))));
+            return Ok(Err(format!(
+                "volume {} is being moved or restored",
+                keys::label(&id.key())
+            )));
         }
     }
     let offer = JobSnapshot::from_entries(&entries).offers.remove(&record.source);
@@ -85,7 +94,12 @@ async fn ticket(agent: &AgentContext, request: &str) -> io::Result<String> {
     Err(io::Error::other(format!("cannot get permission to copy: {reason}")))
 }
 
-async fn send(agent: &AgentContext, address: &str, request: &VolumeRequest, index: Vec<u8>) -> io::Result<Incoming> {
+async fn send(
+    agent: &AgentContext,
+    address: &str,
+    request: &VolumeRequest,
+    index: Vec<u8>,
+) -> io::Result<Incoming> {
     let json = serde_json::to_string(request)?;
     let ticket = ticket(agent, &json).await?;
     let json: String = form_urlencoded::byte_serialize(json.as_bytes()).collect();
@@ -99,9 +113,11 @@ async fn send(agent: &AgentContext, address: &str, request: &VolumeRequest, inde
     let post = Access::default().request(hyper::Method::POST, address, &path);
     let post = post.body(Full::new(Bytes::from(frames))).map_err(io::Error::other)?;
     // `Access::send` would lead a member's agent to its own process.
-    let stream = timeout(REQUEST_TIMEOUT, agent.settings.access.dial(address, "http/1.1")).await??;
+    let stream =
+        timeout(REQUEST_TIMEOUT, agent.settings.access.dial(address, "http/1.1")).await??;
     let mut sender = handshake::<Full<Bytes>>(stream).await?;
-    let response = timeout(SILENCE_TIMEOUT, sender.send_request(post)).await?.map_err(io::Error::other)?;
+    let response =
+        timeout(SILENCE_TIMEOUT, sender.send_request(post)).await?.map_err(io::Error::other)?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
@@ -150,7 +166,8 @@ pub(super) async fn fetch(
         volumes: record.volumes.clone(),
         is_incremental: false,
     };
-    let copying = async { forward(send(agent, &offer.address, &request, index).await?, output).await };
+    let copying =
+        async { forward(send(agent, &offer.address, &request, index).await?, output).await };
     let obstacle = async {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -10,7 +10,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_disk::WriteClass;
-use synod_jobs::exec::{FRAME_BYTES_MAX, INCREMENTAL_GREETING, PauseReport, StandbyPause, VOLUMES_DIR};
+use synod_jobs::exec::{
+    FRAME_BYTES_MAX, INCREMENTAL_GREETING, PauseReport, StandbyPause, VOLUMES_DIR,
+};
 use synod_process::Pause;
 use synod_volume_archive::{Effort, Exporter, Index, PAUSE_MAX, Pass};
 

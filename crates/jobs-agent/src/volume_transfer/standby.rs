@@ -22,7 +22,12 @@ fn rests() -> MutexGuard<'static, Rests> {
 }
 
 impl Transfer {
-    pub(super) fn update_standby(&self, id: u64, input: &mut dyn Read, output: &mut dyn Write) -> io::Result<()> {
+    pub(super) fn update_standby(
+        &self,
+        id: u64,
+        input: &mut dyn Read,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
         let mut input = BufReader::with_capacity(FRAME_BYTES_MAX, input);
         let earlier = Index::read(&mut input)?;
         io::copy(&mut input, &mut io::sink())?;
@@ -35,14 +40,19 @@ impl Transfer {
             Ok(_) => "the next copy waits, so that pauses take at most 1% of the time".to_owned(),
             Err(e) => e.to_string(),
         };
-        rests().insert(id, (Instant::now() + Duration::from_millis(pause.took_ms) * (PAUSE_FACTOR - 1), reason));
+        rests().insert(
+            id,
+            (Instant::now() + Duration::from_millis(pause.took_ms) * (PAUSE_FACTOR - 1), reason),
+        );
         copied?.0.write(output)?;
         Ok(serde_json::to_writer(output, &pause)?)
     }
 
     pub(super) fn promote_standby(&self, id: u64, output: &mut dyn Write) -> io::Result<()> {
         match crate::standby::seal(&self.jobs_dir, id)? {
-            Some(copied_ms) if self.dirs().all(|dir| dir.join(DATA_DIR).is_dir()) => write!(output, "{copied_ms}"),
+            Some(copied_ms) if self.dirs().all(|dir| dir.join(DATA_DIR).is_dir()) => {
+                write!(output, "{copied_ms}")
+            }
             _ => Err(io::Error::other("the standby has no copy of these volumes")),
         }
     }

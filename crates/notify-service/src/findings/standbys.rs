@@ -14,15 +14,24 @@ impl Observation {
         let mut symptoms = BTreeMap::new();
         for (key, status) in self.jobs.standby_statuses(self.now_ms) {
             // The loss of the volume's own node has its incident, which names the copy's age.
-            if status.is_current || !self.jobs.offers.contains_key(&self.jobs.volumes[&key].record.node) {
+            if status.is_current
+                || !self.jobs.offers.contains_key(&self.jobs.volumes[&key].record.node)
+            {
                 continue;
             }
             let Some(job) = self.jobs.jobs_with([&key]).first().copied() else { continue };
             let label = volume_label(&key);
             let (detail, delay_ms) = match (status.age_ms, &status.problem) {
-                (Some(ms), _) => (format!("the copy of {label} is {} min old", ms.div_ceil(60_000)), JOB_DELAY_MS),
-                (None, Some(_)) => (format!("{label} has no copy on another machine"), OBSTACLE_DELAY_MS),
-                (None, None) => (format!("the first copy of {label} is not complete"), MISSING_DELAY_MS),
+                (Some(ms), _) => (
+                    format!("the copy of {label} is {} min old", ms.div_ceil(60_000)),
+                    JOB_DELAY_MS,
+                ),
+                (None, Some(_)) => {
+                    (format!("{label} has no copy on another machine"), OBSTACLE_DELAY_MS)
+                }
+                (None, None) => {
+                    (format!("the first copy of {label} is not complete"), MISSING_DELAY_MS)
+                }
             };
             let finding = Finding {
                 key: format!("standby/{}", job.name),

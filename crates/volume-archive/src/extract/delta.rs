@@ -33,7 +33,12 @@ fn unknown_volume() -> io::Error {
 }
 
 /// Copies a stream to `out`, and makes its pins. The directories keep their contents.
-pub(super) fn stage(input: impl Read, trees: &Trees, pins: &File, out: &mut dyn Write) -> io::Result<()> {
+pub(super) fn stage(
+    input: impl Read,
+    trees: &Trees,
+    pins: &File,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let (mut decoder, mut encoder) = (Decoder::new(input)?, Encoder::default());
     let (mut volume, mut known) = (Vec::new(), BTreeSet::new());
     for position in 0_u64.. {

@@ -88,7 +88,8 @@ impl StandbyDir {
     /// Marks the entries of the copy's index that are missing or have another type or length, so that a
     /// stream that begins with it replaces them. Returns whether there are any.
     pub fn mark_damage(&self, index: &mut Index) -> io::Result<bool> {
-        const DAMAGE: [ErrorKind; 3] = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidData];
+        const DAMAGE: [ErrorKind; 3] =
+            [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidData];
         if self.is_sealed()? {
             return Ok(false);
         }
@@ -98,7 +99,9 @@ impl StandbyDir {
             for inode in expected.inodes.values_mut() {
                 match tree.compare(inode) {
                     // No file has this type, so a pass removes the entry, and sends all of its own.
-                    Err(e) if DAMAGE.contains(&e.kind()) => (inode.attributes.mode, is_damaged) = (0, true),
+                    Err(e) if DAMAGE.contains(&e.kind()) => {
+                        (inode.attributes.mode, is_damaged) = (0, true)
+                    }
                     compared => compared?,
                 }
             }
@@ -124,11 +127,16 @@ impl StandbyDir {
 
     /// Reads a stream of these volumes that began with the copy's index, and the index that follows it.
     /// Returns that index, and the most bytes of data that [`StandbyDir::commit`] will add.
-    pub fn stage(&self, input: &mut dyn Read, volumes: &BTreeSet<String>) -> io::Result<(Index, u64)> {
+    pub fn stage(
+        &self,
+        input: &mut dyn Read,
+        volumes: &BTreeSet<String>,
+    ) -> io::Result<(Index, u64)> {
         if self.is_sealed()? {
             return Err(io::Error::other("a recovery has taken this copy"));
         }
-        let (stage, names) = (self.dir.join(STAGE), || volumes.iter().map(|name| name.as_bytes().to_vec()));
+        let (stage, names) =
+            (self.dir.join(STAGE), || volumes.iter().map(|name| name.as_bytes().to_vec()));
         let pins = create_dir(&stage)?;
         let stream = File::create_new(stage.join(STREAM))?;
         if self.dir.join(STATE).try_exists()? {
@@ -148,7 +156,12 @@ impl StandbyDir {
     }
 
     /// Makes the staged stream a part of the copy, durably. `check` can interrupt its application.
-    pub fn commit(&self, time: u64, index: &Index, check: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+    pub fn commit(
+        &self,
+        time: u64,
+        index: &Index,
+        check: &mut dyn FnMut() -> io::Result<()>,
+    ) -> io::Result<()> {
         let draft = self.dir.join(STAGE).join(STATE);
         let mut out = BufWriter::new(File::create(&draft)?);
         out.write_all(&time.to_le_bytes())?;
@@ -202,8 +215,10 @@ impl StandbyDir {
         for (number, (name, expected)) in index.trees.iter().enumerate() {
             let Some(mut tree) = if_found(self.tree(number))? else { continue };
             // Until now, the directories had to stay writable.
-            for dir in expected.inodes.values().filter(|inode| inode.kind() == FileType::Directory) {
-                tree.dirs.extend(dir.paths.iter().map(|path| (path.to_vec(), dir.attributes.clone())));
+            for dir in expected.inodes.values().filter(|inode| inode.kind() == FileType::Directory)
+            {
+                tree.dirs
+                    .extend(dir.paths.iter().map(|path| (path.to_vec(), dir.attributes.clone())));
             }
             tree.finish()?;
             let target = target(&String::from_utf8_lossy(name))?;
@@ -221,9 +236,12 @@ impl Tree {
     fn compare(&self, inode: &Inode) -> io::Result<()> {
         for path in inode.paths.iter().filter(|path| !path.is_empty()) {
             let Place { dir, name } = self.place(path).map_err(|e| at_path(path, e))?;
-            let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW).map_err(|e| at_path(path, e.into()))?;
+            let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)
+                .map_err(|e| at_path(path, e.into()))?;
             let kind = FileType::from_raw_mode(found.st_mode);
-            if kind != inode.kind() || kind == FileType::RegularFile && found.st_size as u64 != inode.length {
+            if kind != inode.kind()
+                || kind == FileType::RegularFile && found.st_size as u64 != inode.length
+            {
                 return Err(at_path(path, damaged("it differs from its index")));
             }
         }

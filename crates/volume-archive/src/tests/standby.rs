@@ -32,7 +32,8 @@ fn open(site: &Path) -> StandbyDir {
 fn delta(site: &Path, mut write: impl FnMut()) -> Vec<u8> {
     let mut base = open(site).state().unwrap().map_or_else(Index::empty, |(_, index)| index);
     open(site).mark_damage(&mut base).unwrap();
-    let mut exporter = Exporter::since(base, VOLUMES.map(|name| (name.to_owned(), site.join(name))));
+    let mut exporter =
+        Exporter::since(base, VOLUMES.map(|name| (name.to_owned(), site.join(name))));
     let mut stream = Vec::new();
     for is_last in [false, true] {
         write();
@@ -81,7 +82,8 @@ fn standby_has_the_last_whole_stream_wherever_it_is_cut() {
             expected = Some((time, VOLUMES.map(|name| listing(&site.join(name)))));
         }
         for _ in 0..2 {
-            let copies = |time| (time, VOLUMES.map(|name| listing(&site.join("sealed").join(name))));
+            let copies =
+                |time| (time, VOLUMES.map(|name| listing(&site.join("sealed").join(name))));
             assert_eq!(seal(site).unwrap().map(copies), expected, "seed {seed}");
         }
     }
@@ -126,7 +128,8 @@ fn delta_has_only_changed_blocks_and_a_damaged_copy_is_not_used() {
 #[test]
 fn next_stream_repairs_a_damaged_copy() {
     let dir = site();
-    let (site, rows, copy) = (dir.path(), dir.path().join("rows"), dir.path().join("standby/trees/1"));
+    let (site, rows, copy) =
+        (dir.path(), dir.path().join("rows"), dir.path().join("standby/trees/1"));
     fs::create_dir(rows.join("log")).unwrap();
     for name in ["log/1", "table", "dropped"] {
         fs::write(rows.join(name), name).unwrap();

@@ -18,7 +18,8 @@ use tokio::sync::mpsc;
 const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 fn format_time(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX))).to_string()
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX)))
+        .to_string()
 }
 
 fn names(group: &BTreeSet<VolumeKey>) -> String {
@@ -49,7 +50,9 @@ impl Promotions {
             if let Some(copy) = view.standby_copy(&key) {
                 if group.iter().any(|key| args.start_empty.contains(&volume_label(key))) {
                     let (label, node) = (volume_label(&key), &copy.node);
-                    note(&format!("warning: because of --start-empty, {label} does not take its standby on {node}, which becomes an orphan"));
+                    note(&format!(
+                        "warning: because of --start-empty, {label} does not take its standby on {node}, which becomes an orphan"
+                    ));
                 } else {
                     groups.insert(group, copy);
                 }
@@ -74,13 +77,23 @@ impl Promotions {
     }
 
     /// Switches each group, if the user has accepted the loss. A group that fails does not stop the others.
-    pub fn run(&self, args: &RecoverNodeArgs, connect: &ConnectArgs, jobs: &Jobs<'_>, counts: &mut Counts) -> CliResult {
+    pub fn run(
+        &self,
+        args: &RecoverNodeArgs,
+        connect: &ConnectArgs,
+        jobs: &Jobs<'_>,
+        counts: &mut Counts,
+    ) -> CliResult {
         let oldest_ms = self.groups.values().map(|copy| copy.copied_ms).min();
         if let Some(ms) = oldest_ms.filter(|_| !args.dry_run) {
             args.check_loss(ms, &format_time(ms))?;
         }
         for (group, copy) in &self.groups {
-            let promoted = if args.dry_run { Ok(copy.copied_ms) } else { self.promote(connect, jobs, group, copy) };
+            let promoted = if args.dry_run {
+                Ok(copy.copied_ms)
+            } else {
+                self.promote(connect, jobs, group, copy)
+            };
             let time = match promoted {
                 Ok(copied_ms) => format_time(copied_ms),
                 Err(reason) => {
@@ -89,7 +102,8 @@ impl Promotions {
                 }
             };
             for key in group {
-                let (label, node, old_ms) = (volume_label(key), &args.node, self.view.volumes[key].record.created_ms);
+                let (label, node, old_ms) =
+                    (volume_label(key), &args.node, self.view.volumes[key].record.created_ms);
                 counts.details.push(json!({
                     "names": [key.0], "instance": key.1, "standby": copy.node, "created": time,
                     "loaded": !args.dry_run, "orphan": { "node": node, "created_ms": old_ms },
@@ -108,24 +122,36 @@ impl Promotions {
     }
 
     /// Returns the time of the copy that the volumes now have.
-    fn promote(&self, connect: &ConnectArgs, jobs: &Jobs<'_>, group: &BTreeSet<VolumeKey>, copy: &StandbyCopy) -> CliResult<u64> {
+    fn promote(
+        &self,
+        connect: &ConnectArgs,
+        jobs: &Jobs<'_>,
+        group: &BTreeSet<VolumeKey>,
+        copy: &StandbyCopy,
+    ) -> CliResult<u64> {
         // An earlier group may have taken the node's room. The switch itself refuses volumes that have
         // changed since the plan.
         jobs.view()?.plan_promotion(group, copy, now_ms())?;
-        let (switch, mut copied_ms) = (self.view.plan_promotion(group, copy, now_ms())?, copy.copied_ms);
+        let (switch, mut copied_ms) =
+            (self.view.plan_promotion(group, copy, now_ms())?, copy.copied_ms);
         let seal = async {
-            let view = tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.client.view()).await;
+            let view =
+                tokio::time::timeout(Duration::from_secs(connect.timeout), jobs.client.view())
+                    .await;
             let view = view.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
             if !group.iter().any(|key| view.is_out_of_reach(key)) {
                 return Err("their own data has returned, and stays in use".to_owned());
             }
             let ((_input, frames), (sender, mut output)) = (mpsc::channel(1), mpsc::channel(1));
             let request = (VolumeOperation::PromoteStandby { id: copy.id }, switch.copies());
-            let stream = volume_transfer::start(connect, &view, &copy.node, request, frames).await?;
+            let stream =
+                volume_transfer::start(connect, &view, &copy.node, request, frames).await?;
             volume_transfer::receive(stream, sender, false).await?;
             let answer = output.recv().await.unwrap_or_default();
             let sealed_ms = String::from_utf8_lossy(&answer).parse::<u64>().ok();
-            copied_ms = sealed_ms.filter(|ms| *ms >= copy.copied_ms).ok_or("the copy is older than its node has reported")?;
+            copied_ms = sealed_ms
+                .filter(|ms| *ms >= copy.copied_ms)
+                .ok_or("the copy is older than its node has reported")?;
             Ok::<(), String>(())
         };
         jobs.runtime.block_on(volume_transfer::switch(connect, &jobs.client, &switch, seal))?;
@@ -144,12 +170,16 @@ fn warn_of_newer_backups(jobs: &Jobs<'_>, group: &BTreeSet<VolumeKey>, copy: &St
     });
     let backups: VolumeCopies = match backups {
         Ok(backups) => backups,
-        Err(reason) => return note(&format!("warning: cannot tell whether a backup is newer: {reason}")),
+        Err(reason) => {
+            return note(&format!("warning: cannot tell whether a backup is newer: {reason}"));
+        }
     };
     for label in group.iter().map(volume_label) {
         if let Some(ms) = backups.get(&label).filter(|ms| **ms > copy.copied_ms) {
             let time = format_time(*ms);
-            note(&format!("warning: a backup has a newer copy of {label}, as of {time}. With --no-standby, the backups are used instead"));
+            note(&format!(
+                "warning: a backup has a newer copy of {label}, as of {time}. With --no-standby, the backups are used instead"
+            ));
         }
     }
 }

@@ -49,9 +49,13 @@ impl Chain {
             let numbered = text.split_once(": ").filter(|(n, _)| n.parse::<u8>().is_ok());
             numbered.map(|(_, cause)| cause).or(self.deepest.is_none().then_some(text))
         } else if self.is_ruby {
-            ruby_message(line).filter(|cause| cause.rsplit('(').next() != message.rsplit('(').next())
+            ruby_message(line)
+                .filter(|cause| cause.rsplit('(').next() != message.rsplit('(').next())
         } else {
-            CAUSE_PREFIXES.iter().find_map(|prefix| text.strip_prefix(*prefix)).and_then(without_data)
+            CAUSE_PREFIXES
+                .iter()
+                .find_map(|prefix| text.strip_prefix(*prefix))
+                .and_then(without_data)
         };
         let Some(cause) = cause else { return false };
         self.deepest = Some(cause.to_owned());

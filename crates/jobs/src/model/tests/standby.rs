@@ -7,8 +7,8 @@ use crate::model::tests::rollout::World;
 use crate::model::tests::volume::{database, lose, run};
 use crate::model::volumes::standby::{StandbyRecord, StandbyReport};
 use crate::{
-    Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, SwitchStep, VolumeId,
-    VolumeKey, VolumeMount, VolumeRecord, VolumeSize, VolumeSwitch,
+    Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, SwitchStep,
+    VolumeId, VolumeKey, VolumeMount, VolumeRecord, VolumeSize, VolumeSwitch,
 };
 
 const GIB: u64 = 1 << 30;
@@ -18,7 +18,10 @@ fn data() -> VolumeKey {
 }
 
 fn service(standby_ms: Option<u64>) -> Job {
-    let volumes = vec![VolumeMount { standby_ms, ..VolumeMount::new("data", "") }, VolumeMount::new("logs", "")];
+    let volumes = vec![
+        VolumeMount { standby_ms, ..VolumeMount::new("data", "") },
+        VolumeMount::new("logs", ""),
+    ];
     Job { volumes, ..database("v1", 1) }
 }
 
@@ -33,7 +36,11 @@ fn measure(world: &mut World) {
     for (key, stored) in world.keys.snapshot().volumes {
         let record = VolumeRecord { initialized: true, ..stored.record };
         world.keys.put(keys::volume(&key.0, key.1), encode(&record), 0);
-        let size = VolumeSize { volume: VolumeId::new(&key, &record), application: String::new(), bytes: GIB };
+        let size = VolumeSize {
+            volume: VolumeId::new(&key, &record),
+            application: String::new(),
+            bytes: GIB,
+        };
         edit_offer(world, &record.node, |offer| offer.volume_sizes.push(size));
     }
 }
@@ -43,10 +50,16 @@ fn deployed() -> World {
     assert!(world.keys.snapshot().admit(&service(Some(60_000))).is_err());
     for (node, offer) in world.keys.snapshot().offers {
         edit_offer(&mut world, &node, |offer| {
-            offer.attributes.insert(LEVEL_ATTRIBUTE.into(), synod_base::feature_level::CURRENT.to_string());
+            offer
+                .attributes
+                .insert(LEVEL_ATTRIBUTE.into(), synod_base::feature_level::CURRENT.to_string());
             offer.disk_space = Some((50 * GIB, 100 * GIB));
         });
-        world.keys.put(keys::node(&node), encode(&NodeRecord::new(&offer.record, offer.session, 0)), 0);
+        world.keys.put(
+            keys::node(&node),
+            encode(&NodeRecord::new(&offer.record, offer.session, 0)),
+            0,
+        );
     }
     world.deploy(&service(Some(60_000)), false);
     run(&mut world, 100);
@@ -94,7 +107,9 @@ fn protected() -> (World, String) {
 fn commit(world: &mut World, switch: &VolumeSwitch) {
     for _ in 0..2 {
         let step = world.keys.snapshot().next_switch_step(switch, 77, false, world.now);
-        let (SwitchStep::Hold(write) | SwitchStep::Commit(write)) = step else { panic!("{step:?}") };
+        let (SwitchStep::Hold(write) | SwitchStep::Commit(write)) = step else {
+            panic!("{step:?}")
+        };
         assert!(world.keys.write(&write.conditions, write.changes));
         run(world, 20);
     }
@@ -115,12 +130,16 @@ fn standby_needs_another_machine_with_room_and_quota() {
             });
         }
         if reason == "quota" {
-            let limited = Application { quota: [(QuotaKind::Volumes, GIB)].into(), ..Application::default() };
+            let limited =
+                Application { quota: [(QuotaKind::Volumes, GIB)].into(), ..Application::default() };
             world.keys.put(keys::application(crate::DEFAULT_APPLICATION), encode(&limited), 0);
         }
         assert!(upkeep(&mut world).is_empty(), "{reason}");
         let status = world.keys.snapshot().standby_statuses(world.now)[&data()].clone();
-        assert!(!status.is_current && status.problem.as_ref().unwrap().contains(reason), "{status:?}");
+        assert!(
+            !status.is_current && status.problem.as_ref().unwrap().contains(reason),
+            "{status:?}"
+        );
     }
 }
 
@@ -136,7 +155,11 @@ fn copy_stays_until_its_replacement_is_complete() {
             commit(&mut world, &switch);
         } else {
             lose(&mut world, &node);
-            let lost = NodeRecord { state: NodeState::Lost, since_ms: world.now, ..view.nodes[&node].record.clone() };
+            let lost = NodeRecord {
+                state: NodeState::Lost,
+                since_ms: world.now,
+                ..view.nodes[&node].record.clone()
+            };
             world.keys.put(keys::node(&node), encode(&lost), 0);
             assert_eq!(retired(&mut world), [false]);
             world.now += 300_000;
@@ -152,7 +175,10 @@ fn copy_of_an_emptied_volume_deletes_no_other() {
     let (mut world, node) = protected();
     world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
     upkeep(&mut world);
-    report(&mut world, StandbyReport { empty: ["data/0".to_owned()].into(), ..StandbyReport::default() });
+    report(
+        &mut world,
+        StandbyReport { empty: ["data/0".to_owned()].into(), ..StandbyReport::default() },
+    );
     assert_eq!(retired(&mut world), [false]);
 }
 
@@ -169,7 +195,10 @@ fn recovery_takes_the_whole_group_and_gets_a_new_standby() {
     assert_eq!(switch, plan(world.now + 1_000));
     commit(&mut world, &switch);
     for (key, stored) in world.keys.snapshot().volumes {
-        assert_eq!((&stored.record.node, stored.record.data_id()), (&node, view.volumes[&key].record.data_id()));
+        assert_eq!(
+            (&stored.record.node, stored.record.data_id()),
+            (&node, view.volumes[&key].record.data_id())
+        );
     }
     assert_eq!(retired(&mut world), [true, false]);
     assert_eq!(world.keys.snapshot().standby_copy(&data()), None);
@@ -183,7 +212,9 @@ fn removed_setting_frees_the_copy_only_while_the_volume_is_known_to_be_there() {
     assert_eq!(retired(&mut world), [false]);
     run(&mut world, 100);
     let (home, volume) = (home(&world), world.keys.snapshot().volumes[&data()].record.clone());
-    edit_offer(&mut world, &home, |offer| offer.missing_volumes = Some(vec![VolumeId::new(&data(), &volume)]));
+    edit_offer(&mut world, &home, |offer| {
+        offer.missing_volumes = Some(vec![VolumeId::new(&data(), &volume)])
+    });
     assert_eq!(retired(&mut world), [false]);
     edit_offer(&mut world, &home, |offer| offer.missing_volumes = None);
     world.keys.put(keys::volume("data", 0), "{".into(), 0);
@@ -231,5 +262,10 @@ fn only_the_assigned_node_may_read_and_only_the_assigned_volumes() {
     let StandbyRecord { source, volumes, .. } = &stored.record;
     assert!(view.keeps_standby(&node, *id, source, volumes));
     assert!(!view.keeps_standby("other", *id, source, volumes));
-    assert!(!view.keeps_standby(&node, *id, source, &[VolumeId { name: "other".into(), ..volumes[0].clone() }]));
+    assert!(!view.keeps_standby(
+        &node,
+        *id,
+        source,
+        &[VolumeId { name: "other".into(), ..volumes[0].clone() }]
+    ));
 }

@@ -83,7 +83,11 @@ pub struct VolumeRecord {
 impl VolumeRecord {
     /// Returns the record for a copy with which the volume goes on elsewhere.
     pub(super) fn moved(&self) -> VolumeRecord {
-        VolumeRecord { origin_ms: self.data_id(), moved_from_ms: Some(self.created_ms), ..self.clone() }
+        VolumeRecord {
+            origin_ms: self.data_id(),
+            moved_from_ms: Some(self.created_ms),
+            ..self.clone()
+        }
     }
 
     /// Returns the time that identifies the volume's data in backups. A move does not change it.

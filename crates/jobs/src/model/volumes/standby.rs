@@ -98,8 +98,12 @@ impl Job {
     pub(crate) fn validate_standbys(&self) -> Result<(), String> {
         for mount in &self.volumes {
             let reason = match mount.standby_ms {
-                Some(ms) if !INTERVALS_MS.contains(&ms) => "the interval of its standby must be 1s to 24h",
-                Some(_) if self.is_replicated_database() => "a replicated database cannot have a standby, because its replicas are its copies",
+                Some(ms) if !INTERVALS_MS.contains(&ms) => {
+                    "the interval of its standby must be 1s to 24h"
+                }
+                Some(_) if self.is_replicated_database() => {
+                    "a replicated database cannot have a standby, because its replicas are its copies"
+                }
                 _ => continue,
             };
             return Err(format!("volume {}: {reason}", mount.name));
@@ -145,7 +149,10 @@ impl JobSnapshot {
         let has = |standby: &StandbyRecord, key: &VolumeKey| {
             self.volumes.get(key).is_some_and(|volume| {
                 volume.record.node != standby.node
-                    && standby.volumes.iter().any(|id| id.key() == *key && volume.record.continues(id))
+                    && standby
+                        .volumes
+                        .iter()
+                        .any(|id| id.key() == *key && volume.record.continues(id))
             })
         };
         let all = self.standbys.iter().map(|(id, stored)| (*id, &stored.record));
@@ -163,11 +170,17 @@ impl JobSnapshot {
         Some(StandbyCopy { id, node: standby.node.clone(), copied_ms })
     }
 
-    fn standby_status(&self, group: &BTreeSet<VolumeKey>, configured_interval_ms: u64, now_ms: u64) -> StandbyStatus {
+    fn standby_status(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+        configured_interval_ms: u64,
+        now_ms: u64,
+    ) -> StandbyStatus {
         let best = self.best_standby(group);
         let report = best.and_then(|(id, _)| self.standby_report(id)).cloned().unwrap_or_default();
         let node = best.map(|(_, standby)| standby.node.clone());
-        let interval_ms = configured_interval_ms.max(report.paused_ms.saturating_mul(PAUSE_FACTOR.into()));
+        let interval_ms =
+            configured_interval_ms.max(report.paused_ms.saturating_mul(PAUSE_FACTOR.into()));
         let age_ms = report.copied_ms.map(|ms| now_ms.saturating_sub(ms));
         let old_ms = interval_ms.saturating_mul(OLD_INTERVALS).saturating_add(OLD_MARGIN_MS);
         let problem = match &node {
@@ -176,13 +189,24 @@ impl JobSnapshot {
             None => self.choose_standby_node(group, now_ms).err(),
         };
         let (copied_ms, is_current) = (report.copied_ms, age_ms.is_some_and(|ms| ms <= old_ms));
-        StandbyStatus { node, copied_ms, age_ms, interval_ms, configured_interval_ms, is_current, problem }
+        StandbyStatus {
+            node,
+            copied_ms,
+            age_ms,
+            interval_ms,
+            configured_interval_ms,
+            is_current,
+            problem,
+        }
     }
 
     /// Describes the standby of each volume that has one, or should have.
     pub fn standby_statuses(&self, now_ms: u64) -> BTreeMap<VolumeKey, StandbyStatus> {
         let kept = self.standbys.values().map(|stored| {
-            (BTreeSet::from_iter(stored.record.volumes.iter().map(VolumeId::key)), stored.record.interval_ms)
+            (
+                BTreeSet::from_iter(stored.record.volumes.iter().map(VolumeId::key)),
+                stored.record.interval_ms,
+            )
         });
         let kept = kept.filter(|(group, _)| self.best_standby(group).is_some());
         let mut statuses = BTreeMap::new();
@@ -195,14 +219,25 @@ impl JobSnapshot {
 
     /// Returns whether a volume's node is down, or lacks its directory.
     pub fn is_out_of_reach(&self, key: &VolumeKey) -> bool {
-        let is_up = self.volumes.get(key).is_some_and(|stored| self.offers.contains_key(&stored.record.node));
+        let is_up = self
+            .volumes
+            .get(key)
+            .is_some_and(|stored| self.offers.contains_key(&stored.record.node));
         !is_up || self.lacks_volume_data("", key)
     }
 
-    fn plan_takeover(&self, group: &BTreeSet<VolumeKey>, node: &str, now_ms: u64) -> Result<VolumeSwitch, String> {
+    fn plan_takeover(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+        node: &str,
+        now_ms: u64,
+    ) -> Result<VolumeSwitch, String> {
         let mut records = BTreeMap::new();
         for key in group {
-            let stored = self.volumes.get(key).ok_or_else(|| format!("volume {} not found", keys::label(key)))?;
+            let stored = self
+                .volumes
+                .get(key)
+                .ok_or_else(|| format!("volume {} not found", keys::label(key)))?;
             records.insert(key.clone(), stored.record.moved());
         }
         self.plan_switch(records, &self.jobs_with(group), node, now_ms)
@@ -210,7 +245,12 @@ impl JobSnapshot {
 
     /// Plans to switch a group to its copy. Every attempt names the same directories, so it finds those of
     /// an interrupted one.
-    pub fn plan_promotion(&self, group: &BTreeSet<VolumeKey>, copy: &StandbyCopy, now_ms: u64) -> Result<VolumeSwitch, String> {
+    pub fn plan_promotion(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+        copy: &StandbyCopy,
+        now_ms: u64,
+    ) -> Result<VolumeSwitch, String> {
         let mut switch = self.plan_takeover(group, &copy.node, now_ms)?;
         switch.created_ms = copy.id;
         switch.records.values_mut().for_each(|record| record.created_ms = copy.id);
@@ -220,7 +260,10 @@ impl JobSnapshot {
     /// Returns whether `node` keeps the standby `id` of exactly these directories of `source`.
     pub fn keeps_standby(&self, node: &str, id: u64, source: &str, volumes: &[VolumeId]) -> bool {
         self.standbys.get(&id).map(|stored| &stored.record).is_some_and(|standby| {
-            !standby.is_retired && standby.node == node && standby.source == source && standby.volumes == volumes
+            !standby.is_retired
+                && standby.node == node
+                && standby.source == source
+                && standby.volumes == volumes
         })
     }
 }

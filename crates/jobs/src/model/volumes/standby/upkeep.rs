@@ -43,8 +43,11 @@ impl JobSnapshot {
         let (mut txns, mut chosen, mut created) = (Vec::new(), Chosen::new(), None);
         for (group, interval_ms) in self.standby_groups() {
             let Some(volume) = self.volume_records(group.iter().cloned()).next() else { continue };
-            let suitable = self.standbys_following(&group).filter(|(id, standby)| self.may_stay(*id, standby, &group, now_ms));
-            let best = suitable.max_by_key(|(id, _)| self.standby_report(*id).map(|report| report.copied_ms));
+            let suitable = self
+                .standbys_following(&group)
+                .filter(|(id, standby)| self.may_stay(*id, standby, &group, now_ms));
+            let best = suitable
+                .max_by_key(|(id, _)| self.standby_report(*id).map(|report| report.copied_ms));
             chosen.extend(group.iter().map(|key| (key.clone(), best.map(|(id, _)| id))));
             let source = volume.node.clone();
             if let Some((id, standby)) = best {
@@ -65,8 +68,14 @@ impl JobSnapshot {
                 });
             }
         }
-        txns.extend(created.map(|standby| self.write_standby(self.new_standby_id(now_ms), Some(&standby))));
-        txns.extend(self.standbys.iter().filter_map(|(id, stored)| self.end_standby(*id, &stored.record, &chosen)));
+        txns.extend(
+            created.map(|standby| self.write_standby(self.new_standby_id(now_ms), Some(&standby))),
+        );
+        txns.extend(
+            self.standbys
+                .iter()
+                .filter_map(|(id, stored)| self.end_standby(*id, &stored.record, &chosen)),
+        );
         txns
     }
 
@@ -74,12 +83,16 @@ impl JobSnapshot {
     fn new_standby_id(&self, now_ms: u64) -> u64 {
         let volumes = self.volumes.values().map(|stored| stored.record.created_ms);
         let orphans = self.orphaned_volumes().map(|(_, id)| id.created_ms);
-        let taken = BTreeSet::from_iter(volumes.chain(orphans).chain(self.standbys.keys().copied()));
+        let taken =
+            BTreeSet::from_iter(volumes.chain(orphans).chain(self.standbys.keys().copied()));
         (now_ms..u64::MAX).find(|ms| !taken.contains(ms)).unwrap_or(now_ms)
     }
 
     fn standby_is_unchanged(&self, id: u64) -> Condition {
-        Condition::Modified(keys::standby(id), self.standbys.get(&id).map_or(0, |stored| stored.modified))
+        Condition::Modified(
+            keys::standby(id),
+            self.standbys.get(&id).map_or(0, |stored| stored.modified),
+        )
     }
 
     fn write_standby(&self, id: u64, standby: Option<&StandbyRecord>) -> Transaction {
@@ -87,7 +100,11 @@ impl JobSnapshot {
             Some(standby) => Change::Put(keys::standby(id), encode(standby), 0),
             None => Change::Delete(keys::standby(id)),
         };
-        Transaction { events: Vec::new(), conditions: vec![self.standby_is_unchanged(id)], changes: vec![change] }
+        Transaction {
+            events: Vec::new(),
+            conditions: vec![self.standby_is_unchanged(id)],
+            changes: vec![change],
+        }
     }
 
     /// Adds to a volume's deletion that its copies may go too. Afterwards, nothing else tells a deleted
@@ -106,19 +123,33 @@ impl JobSnapshot {
     }
 
     fn ids_of(&self, group: &BTreeSet<VolumeKey>) -> Vec<VolumeId> {
-        group.iter().filter_map(|key| Some(VolumeId::new(key, &self.volumes.get(key)?.record))).collect()
+        group
+            .iter()
+            .filter_map(|key| Some(VolumeId::new(key, &self.volumes.get(key)?.record)))
+            .collect()
     }
 
     /// Returns the standbys that take copies of a group's current directories.
-    fn standbys_following(&self, group: &BTreeSet<VolumeKey>) -> impl Iterator<Item = (u64, &StandbyRecord)> {
+    fn standbys_following(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+    ) -> impl Iterator<Item = (u64, &StandbyRecord)> {
         let ids = self.ids_of(group);
-        self.standbys.iter().map(|(id, stored)| (*id, &stored.record)).filter(move |(id, standby)| {
-            let is_sealed = self.standby_report(*id).is_some_and(|report| report.is_sealed);
-            standby.volumes == ids && !standby.is_retired && !is_sealed
-        })
+        self.standbys.iter().map(|(id, stored)| (*id, &stored.record)).filter(
+            move |(id, standby)| {
+                let is_sealed = self.standby_report(*id).is_some_and(|report| report.is_sealed);
+                standby.volumes == ids && !standby.is_retired && !is_sealed
+            },
+        )
     }
 
-    fn may_stay(&self, id: u64, standby: &StandbyRecord, group: &BTreeSet<VolumeKey>, now_ms: u64) -> bool {
+    fn may_stay(
+        &self,
+        id: u64,
+        standby: &StandbyRecord,
+        group: &BTreeSet<VolumeKey>,
+        now_ms: u64,
+    ) -> bool {
         let patience_ms = standby.interval_ms.saturating_mul(ABSENT_INTERVALS).min(ABSENT_MAX_MS);
         let is_recent = |since_ms: u64| now_ms.saturating_sub(since_ms) < patience_ms;
         if let Some(drain) = self.drains.get(&standby.node) {
@@ -134,9 +165,16 @@ impl JobSnapshot {
     }
 
     /// Checks a node that is up. The reason names no job, because teams read it.
-    fn check_standby_node(&self, group: &BTreeSet<VolumeKey>, node: &str, now_ms: u64) -> Result<(), String> {
+    fn check_standby_node(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+        node: &str,
+        now_ms: u64,
+    ) -> Result<(), String> {
         let offer = &self.offers[node].record;
-        let mut homes = self.volume_records(group.iter().cloned()).filter_map(|volume| self.offers.get(&volume.node));
+        let mut homes = self
+            .volume_records(group.iter().cloned())
+            .filter_map(|volume| self.offers.get(&volume.node));
         let reason = if homes.any(|home| home.record.machine == offer.machine) {
             "is on the volume's own machine"
         } else if self.drains.contains_key(node) {
@@ -154,8 +192,12 @@ impl JobSnapshot {
     /// Returns the bytes that first copies are still going to take, in the standbys that match.
     fn promised_bytes(&self, matches: impl Fn(&StandbyRecord) -> bool) -> u64 {
         let unfilled = self.standbys.iter().filter(|(id, Stored { record, .. })| {
-            let has_copy = self.standby_report(**id).is_some_and(|report| report.copied_ms.is_some());
-            matches(record) && !record.is_retired && !has_copy && self.offers.contains_key(&record.node)
+            let has_copy =
+                self.standby_report(**id).is_some_and(|report| report.copied_ms.is_some());
+            matches(record)
+                && !record.is_retired
+                && !has_copy
+                && self.offers.contains_key(&record.node)
         });
         let volumes = unfilled.flat_map(|(_, stored)| &stored.record.volumes);
         volumes.filter_map(|id| self.volume_bytes(&id.key())).sum()
@@ -171,7 +213,8 @@ impl JobSnapshot {
     fn copyable_bytes(&self, group: &BTreeSet<VolumeKey>) -> Result<u64, String> {
         let size = |key: &VolumeKey| -> Result<u64, String> {
             self.check_volume_readable(key)?;
-            let is_ready = self.volumes.get(key).is_some_and(|v| v.record.initialized && !v.record.removing);
+            let is_ready =
+                self.volumes.get(key).is_some_and(|v| v.record.initialized && !v.record.removing);
             let reason = match self.volume_bytes(key) {
                 _ if self.is_out_of_reach(key) => "is out of reach",
                 _ if !is_ready || self.pending_loads.contains_key(key) => "has no data yet",
@@ -184,7 +227,11 @@ impl JobSnapshot {
     }
 
     /// Chooses the node for a group's new standby: the one with the fewest, and then with the most room.
-    pub(super) fn choose_standby_node(&self, group: &BTreeSet<VolumeKey>, now_ms: u64) -> Result<String, String> {
+    pub(super) fn choose_standby_node(
+        &self,
+        group: &BTreeSet<VolumeKey>,
+        now_ms: u64,
+    ) -> Result<String, String> {
         if self.feature_level() < feature_level::RELEASES {
             return Err("a node runs an older release".into());
         }
@@ -194,9 +241,12 @@ impl JobSnapshot {
         self.check_application_readable(application)?;
         let promised = self.promised_bytes(|standby| standby.application == application);
         self.check_volume_quota(application, bytes.saturating_add(promised))?;
-        let count = |node: &str| self.standbys.values().filter(|stored| stored.record.node == node).count();
+        let count =
+            |node: &str| self.standbys.values().filter(|stored| stored.record.node == node).count();
         let mut nodes = Vec::from_iter(self.offers.keys().filter(|node| **node != volume.node));
-        nodes.retain(|node| self.standbys_following(group).all(|(_, standby)| standby.node != **node));
+        nodes.retain(|node| {
+            self.standbys_following(group).all(|(_, standby)| standby.node != **node)
+        });
         nodes.sort_by_cached_key(|node| (count(node), Reverse(self.room_on(node))));
         let mut reasons = Vec::new();
         for node in nodes {
@@ -214,18 +264,28 @@ impl JobSnapshot {
         Err(if reasons.is_empty() { "no other node runs jobs".into() } else { reasons.join("; ") })
     }
 
-    fn end_standby(&self, id: u64, standby: &StandbyRecord, chosen: &Chosen) -> Option<Transaction> {
-        let is_forgotten = !self.offers.contains_key(&standby.node) && !self.nodes.contains_key(&standby.node);
+    fn end_standby(
+        &self,
+        id: u64,
+        standby: &StandbyRecord,
+        chosen: &Chosen,
+    ) -> Option<Transaction> {
+        let is_forgotten =
+            !self.offers.contains_key(&standby.node) && !self.nodes.contains_key(&standby.node);
         if is_forgotten || standby.is_retired {
-            let is_gone = is_forgotten || self.standby_report(id).is_some_and(|report| report.is_deleted);
+            let is_gone =
+                is_forgotten || self.standby_report(id).is_some_and(|report| report.is_deleted);
             return is_gone.then(|| self.write_standby(id, None));
         }
         self.check_jobs_readable(&standby.application).ok()?;
-        let verdicts = standby.volumes.iter().map(|volume| self.judge_copy(id, standby, volume, chosen));
+        let verdicts =
+            standby.volumes.iter().map(|volume| self.judge_copy(id, standby, volume, chosen));
         let mut txn = match verdicts.max()? {
             Verdict::Keep => return None,
             Verdict::Orphan => self.write_standby(id, None),
-            Verdict::Delete => self.write_standby(id, Some(&StandbyRecord { is_retired: true, ..standby.clone() })),
+            Verdict::Delete => {
+                self.write_standby(id, Some(&StandbyRecord { is_retired: true, ..standby.clone() }))
+            }
         };
         // The verdicts hold only while the volumes, their nodes and their other copies stay.
         for key in standby.volumes.iter().map(VolumeId::key) {
@@ -240,7 +300,13 @@ impl JobSnapshot {
         Some(txn)
     }
 
-    fn judge_copy(&self, id: u64, standby: &StandbyRecord, volume: &VolumeId, chosen: &Chosen) -> Verdict {
+    fn judge_copy(
+        &self,
+        id: u64,
+        standby: &StandbyRecord,
+        volume: &VolumeId,
+        chosen: &Chosen,
+    ) -> Verdict {
         let key = volume.key();
         // A promoted directory has left the standby.
         let promoted = VolumeId { created_ms: id, ..volume.clone() };
@@ -260,15 +326,22 @@ impl JobSnapshot {
             // A stopped service has not given up its standby, and a rollout may return to one.
             let users = self.volume_users(&key);
             let is_settled = |name: &&str| {
-                self.jobs.get(*name).is_some_and(|job| !job.record.stopped && !job.record.rollout.in_progress)
+                self.jobs
+                    .get(*name)
+                    .is_some_and(|job| !job.record.stopped && !job.record.rollout.in_progress)
             };
-            return if !users.is_empty() && users.iter().all(is_settled) { Verdict::Delete } else { Verdict::Keep };
+            return if !users.is_empty() && users.iter().all(is_settled) {
+                Verdict::Delete
+            } else {
+                Verdict::Keep
+            };
         };
         let heir = heir.filter(|heir| *heir != id).and_then(|heir| self.standby_report(heir));
         // A node that has just returned may have a much older copy.
         let own_ms = self.standby_report(id).and_then(|own| own.copied_ms).unwrap_or(0);
         let oldest_ms = Some(own_ms.saturating_sub(standby.interval_ms));
-        let Some(heir) = heir.filter(|heir| heir.copied_ms >= oldest_ms && heir.error.is_none()) else {
+        let Some(heir) = heir.filter(|heir| heir.copied_ms >= oldest_ms && heir.error.is_none())
+        else {
             return Verdict::Keep;
         };
         let label = keys::label(&key);
