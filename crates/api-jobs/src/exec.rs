@@ -114,6 +114,20 @@ pub(crate) fn is_revoked(keyspace: &Keyspace, json: &str, ticket: &str) -> Optio
     Some(authorize(keyspace, &caller, &job, &request.run).is_err())
 }
 
+/// Judges the ticket of a command that is about to start. Deployments change roles too, so a ticket
+/// outlasts a change after which its user still has the right.
+fn judge_ticket(keyspace: &Keyspace, json: &str, ticket: &str) -> &'static str {
+    let signer = TicketSigner::from_keyspace(keyspace).for_commands();
+    let is_still_allowed = || {
+        Claims::verified(&signer, json, ticket).is_some_and(|claims| now_ms() < claims.expiry_ms)
+            && is_revoked(keyspace, json, ticket) == Some(false)
+    };
+    match signer.verdict(json, ticket) {
+        INVALID if is_still_allowed() => tickets::VALID,
+        verdict => verdict,
+    }
+}
+
 fn may_change_all_jobs(keyspace: &Keyspace, caller: &Caller) -> bool {
     let all_jobs = AuthAction::Call(RequiredAccess::WRITE_JOBS);
     check_access(&keyspace.users(), &caller.identity, all_jobs, ResourcePolicy::Abstains).is_ok()
@@ -145,7 +159,7 @@ async fn is_granted(keyspace: &Keyspace, job: &str, run: &str) -> bool {
 
 /// Audits a command and returns its ticket, which is empty in a cluster without users.
 async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
-    // A role change after this point invalidates the ticket.
+    // A role change after this point makes the verifier check the right again.
     let signer = TicketSigner::from_keyspace(keyspace).for_commands();
     if let Ok(request) = serde_json::from_str::<ShellsRequest>(json) {
         return issue_for_shells(keyspace, &signer, caller, &request, json).await;
@@ -299,7 +313,7 @@ pub(crate) fn route_tickets(router: &mut Router, keyspace: &Keyspace) {
     let verifier = keyspace.clone();
     router.route(VERIFY_EXEC_PATH, permission, move |request: Request, _: Caller| {
         let (json, ticket) = (query_param(&request, "task"), query_param(&request, "ticket"));
-        let verdict = TicketSigner::from_keyspace(&verifier).for_commands().verdict(&json, &ticket);
+        let verdict = judge_ticket(&verifier, &json, &ticket);
         std::future::ready(respond(StatusCode::OK, "text/plain", verdict))
     });
 }
@@ -322,9 +336,7 @@ impl UsedTickets {
 pub(crate) fn route(router: &mut Router, dir: PathBuf, authority: Authority) {
     let (keyspace, shells) = (authority.keyspace(), Shells::new(authority));
     let is_allowed = move |json: &str, ticket: &str| {
-        let signer =
-            keyspace.as_ref().map(|keyspace| TicketSigner::from_keyspace(keyspace).for_commands());
-        signer.is_none_or(|signer| signer.verdict(json, ticket) != INVALID)
+        keyspace.as_ref().is_none_or(|keyspace| judge_ticket(keyspace, json, ticket) != INVALID)
     };
     let used = Arc::new(UsedTickets::default());
     let permission = |request: &Request| match (request.uri().path(), request.method()) {

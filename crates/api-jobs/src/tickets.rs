@@ -119,7 +119,7 @@ pub(crate) fn issue_to(
 
 /// What a ticket says: `EXPIRY.REVISION[.USER.NONCE].SIGNATURE`.
 pub(crate) struct Claims {
-    expiry_ms: u64,
+    pub expiry_ms: u64,
     /// The revision of the users and roles when it was issued.
     pub revision: u64,
     pub user: Option<UserId>,
