@@ -162,9 +162,9 @@ impl RouteTable {
         if self.rules.is_empty() {
             return None;
         }
-        let host = host.to_ascii_lowercase();
-        self.longest_match(&host, path)
-            .or_else(|| self.find_wildcard(host.trim_end_matches('.'), path, audience))
+        self.longest_match(host, path).or_else(|| {
+            self.find_wildcard(&host.trim_end_matches('.').to_ascii_lowercase(), path, audience)
+        })
     }
 
     fn find_wildcard(&self, host: &str, path: &str, audience: Audience) -> Option<Matched<'_>> {
@@ -191,8 +191,10 @@ impl RouteTable {
 
     fn longest_match(&self, host: &str, path: &str) -> Option<Matched<'_>> {
         let mut end = path.trim_end_matches('/').len();
+        let mut pattern = [host, &path[..end]].concat();
+        pattern[..host.len()].make_ascii_lowercase();
         loop {
-            let pattern = format!("{host}{}", &path[..end]);
+            pattern.truncate(host.len() + end);
             if let Some(rule) =
                 self.rules.get(&pattern).filter(|rule| !rule.target.options.passthrough)
             {

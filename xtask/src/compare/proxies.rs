@@ -12,8 +12,12 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 /// Number of interleaved runs per proxy.
-const ROUNDS: usize = 4;
-const SECONDS: &str = "5";
+/// A shared machine's speed drifts within seconds, so many short runs compare better than a few long ones.
+const ROUNDS: usize = 30;
+const SECONDS: &str = "1";
+/// The rounds that also measure latency and throughput, and the length of a run for latency.
+const FULL_ROUNDS: usize = 2;
+const LATENCY_SECONDS: &str = "5";
 const CLIENTS: u64 = 64;
 /// The request rate for the latency comparison, per second.
 const RATE: u64 = 6_400;
@@ -214,7 +218,8 @@ impl<'a> Sides<'a> {
         let _ = std::fs::remove_file(log);
         let (clients, rate) = (CLIENTS.to_string(), (RATE / CLIENTS).to_string());
         let (url, log_file) = (url_of(name, port), format!("--log-file={}", log.display()));
-        let args = ["--h1", "-t1", "-c", &clients, "--rps", &rate, "-D", SECONDS, &log_file, &url];
+        let args =
+            ["--h1", "-t1", "-c", &clients, "--rps", &rate, "-D", LATENCY_SECONDS, &log_file, &url];
         self.tool(&self.tools.h2load, &args)?;
         let text = std::fs::read_to_string(log).map_err(|e| e.to_string())?;
         let us = |line: &str| line.split_whitespace().nth(2)?.parse::<u64>().ok();
@@ -257,12 +262,13 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         }
         for name in order {
             let (rate, per_cpu) = sides.request_rate(name)?;
-            let figures = [
-                rate,
-                per_cpu,
-                sides.p99_latency(name, &dir.join("times"))?,
-                sides.throughput(name)?,
-            ];
+            let mut figures = vec![rate, per_cpu];
+            if round < FULL_ROUNDS {
+                figures.extend([
+                    sides.p99_latency(name, &dir.join("times"))?,
+                    sides.throughput(name)?,
+                ]);
+            }
             eprintln!("{name}: {figures:.1?}");
             let history = seen.entry(name).or_default();
             history.iter_mut().zip(figures).for_each(|(history, figure)| history.push(figure));
@@ -278,8 +284,8 @@ pub fn proxies(root: &Path) -> Result<(), String> {
          interleaved runs per proxy, each {SECONDS} s long.\n\
          - Synod serves a route on its public listener. Only one row has an access log. There, each line is \
          built and offered to the buffer, but none is sent to a node or stored.\n\
-         - The p99 latency is measured at a fixed rate of {RATE} requests per second.\n\
-         - Throughput (MiB/s) is measured in TCP mode, without HTTP parsing, on a single response of \
+         - The p99 latency is measured at a fixed rate of {RATE} requests per second, in {FULL_ROUNDS} runs of {LATENCY_SECONDS} s.\n\
+         - Throughput (MiB/s) is measured as often, in TCP mode, without HTTP parsing, on a single response of \
          {FILE_MIB} MiB.\n\n\
          | proxy | requests/s | requests per CPU second | p99 ms | MiB/s |\n\
          |---|---|---|---|---|\n",
