@@ -290,16 +290,16 @@ impl JobScanner {
         let connection = in_process.clone();
         tokio::spawn(async move {
             let mut due_ms: Option<u64> = None;
-            let (mut seen, mut is_degraded) = (None, false);
+            let (mut seen, mut is_ageing) = (None, false);
             let (mut stall, progress) =
                 (StallDetector::default(), Progress::new("the scan of jobs"));
             progress.expect_within(STALLED_AFTER);
             while let Some(last_scan) = weak_scan.upgrade() {
                 // There may be many finished jobs, so skip the scan if nothing was written. But
-                // keep scanning while an instance is unhealthy, since time alone turns that into a
-                // fault.
+                // keep scanning while an instance is unhealthy or a volume has a standby, since time
+                // alone turns those into faults.
                 let revision = handle.is_leader().then(|| handle.published().revision());
-                let is_due = is_degraded
+                let is_due = is_ageing
                     || stall.is_waiting()
                     || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
                 if std::mem::replace(&mut seen, revision) != revision || is_due {
@@ -315,12 +315,13 @@ impl JobScanner {
                     // An empty scan would end every incident. The last one stands, until the lack of
                     // progress is reported.
                     let Some((scanned, upkeep, detector)) = scanned else {
-                        is_degraded = true;
+                        is_ageing = true;
                         tokio::time::sleep(SCAN_INTERVAL).await;
                         continue;
                     };
                     stall = detector;
-                    is_degraded = !scanned.noisy_applications.is_empty()
+                    is_ageing = !scanned.noisy_applications.is_empty()
+                        || !scanned.standbys.is_empty()
                         || scanned
                             .totals
                             .services

@@ -170,8 +170,8 @@ def emptied() -> None:
         said = synod("volume", "list", check=False)
         assert "lost all its files" in said and any((copy / "trees/1/ids").exists() for copy in copies(holder)), said
         if not IS_SECURE:
-            pages = "".join(get(f"{one.address}:2379", "/metrics") for one in MACHINES.values())
-            assert f'synod_volume_standby_current{{volume="{DATA}"}} 0' in pages
+            sample = f'synod_volume_standby_current{{volume="{DATA}"}} 0'
+            wait_for("the metric", lambda: any(sample in get(f"{one.address}:2379", "/metrics") for one in MACHINES.values()))
     finally:
         shell("db", "touch /log/ids")
 
