@@ -38,14 +38,9 @@ pub(crate) async fn exchange(
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
     if client.audience == Audience::Public
-        && let Some((response, mut body)) =
-            catalog.certificates.intercept(&request, is_secure(client, &request))
+        && let Some(answer) = intercept(catalog, client, &request)
     {
-        catalog.frontend.responses.add(response.status);
-        if let Some(entry) = AccessEntry::unresolved(catalog, client, &request) {
-            entry.answer(response.status, &[], &mut body);
-        }
-        return (response, body);
+        return answer;
     }
     let grpc = headers::is_grpc(&request);
     let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
@@ -121,6 +116,21 @@ pub(crate) async fn exchange(
         service.latency.observe_us(elapsed.as_micros() as u64);
     }
     (response, body)
+}
+
+/// Answers an ACME challenge, or redirects to HTTPS.
+fn intercept(
+    catalog: &Arc<Catalog>,
+    client: &ClientConnection,
+    request: &Request,
+) -> Option<(Response, ResponseBody)> {
+    let (response, mut body) =
+        catalog.certificates.intercept(request, is_secure(client, request))?;
+    catalog.frontend.responses.add(response.status);
+    if let Some(entry) = AccessEntry::unresolved(catalog, client, request) {
+        entry.answer(response.status, &[], &mut body);
+    }
+    Some((response, body))
 }
 
 /// Returns whether this proxy, or a trusted one in front, has received the request over TLS.

@@ -1,6 +1,6 @@
 //! Host names and addresses. Names are in lower case, without a final dot.
 
-use std::net::IpAddr;
+use core::net::IpAddr;
 
 /// DNS allows 253 bytes, of which the labels of markers and challenges need some.
 const NAME_BYTES_MAX: usize = 230;

@@ -12,8 +12,8 @@
 use crate::names::is_within;
 use crate::roster::best_addresses;
 use crate::{HostState, HostStatus, MachineStatus, host_of_route};
+use core::net::IpAddr;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 const MARKER: &str = "_synod.";
 const WILDCARD_MARKER: &str = "_synod-wildcard.";

@@ -1,8 +1,8 @@
 //! The stored settings and observations. Times are in Unix seconds.
 
+use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 /// The age at which a status shows that no leader looks after its zone.
 const STALE_S: u64 = 180;

@@ -2,8 +2,8 @@
 //! keeps failing stays out.
 
 use crate::{Addresses, MachineState, MachineStatus, Presence, is_public};
+use core::net::IpAddr;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 /// The time for which a machine must serve before it is published. Each repeated loss doubles it.
 const HOLD_S: u64 = 10;
