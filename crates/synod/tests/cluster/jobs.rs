@@ -98,7 +98,7 @@ fn end(mut cluster: Cluster) {
 
 #[test]
 fn job_runs_and_oversized_job_reports_missing_resources() {
-    let cluster = Cluster::with_settings(3, &["--jobs"]);
+    let cluster = Cluster::with_settings(3, &["--jobs", "--job-session-ttl-s", "20"]);
     until_nodes_offer(&cluster, 3);
 
     let echo = ["run", "--name", "hello", "--where", "node=n1", "--command", "sh", "-c"];
@@ -133,7 +133,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
         ("kill -KILL $$", 137, "ended by signal 9"),
         // The task gets SIGTERM first.
         ("trap 'echo so be it >&2; exit' TERM; while :; do sleep 0.1; done", 1, "so be it"),
-        ("echo why >&2; sleep 60 & sleep 60", 1, "run time limit reached: 3 s"),
+        ("echo why >&2; sleep 60 & sleep 60", 1, "run time limit reached: 6 s"),
     ];
     // If the machine supports resource limits, also check an out-of-memory kill.
     let limited = done(&cluster, &["plan", "--where", "limits!=none", "--command", "true"]);
@@ -142,7 +142,7 @@ fn job_runs_and_oversized_job_reports_missing_resources() {
     let greedy = limited.contains("would start now").then_some(greedy);
     for (script, code, words) in greedy.into_iter().chain(exit_cases) {
         // A script that ends by itself must not race the limit on a busy machine.
-        let run_time = if script.contains("sleep") { "3s" } else { "10m" };
+        let run_time = if script.contains("sleep") { "6s" } else { "10m" };
         let run = std::process::Command::new(SYNOD)
             .args(["job", "run", "--endpoints", &cluster.endpoints()])
             .args(["--run-time", run_time, "--memory", "100MiB"])

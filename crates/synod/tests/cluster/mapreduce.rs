@@ -200,7 +200,7 @@ pub fn job_dir(parent: &Path, kind: &Kind) -> PathBuf {
 
 #[test]
 fn local_and_cluster_output_match_shell_pipeline() {
-    let cluster = Cluster::with_settings(3, &["--jobs"]);
+    let cluster = Cluster::with_settings(3, &["--jobs", "--job-session-ttl-s", "20"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for kind in &KINDS {
         let dir = job_dir(cluster.dir(), kind);

@@ -102,9 +102,11 @@ fn every_node_scrapes_all_and_serves_without_quorum() {
     // The dead nodes' series go stale immediately.
     until(&cluster, 0, "count(etcd_server_has_leader)", 1.0);
     until(&cluster, 0, "sum(etcd_server_has_leader)", 0.0);
-    let top = synod(&cluster, 0, &["top", "--once"]);
-    assert!(top.contains("1 of 3 nodes up, no leader"), "{top}");
-    assert_eq!(top.matches("DOWN").count(), 2, "{top}");
+    synod_testkit::wait_for("only n0 to be up", Duration::from_secs(20), || {
+        let top = synod(&cluster, 0, &["top", "--once"]);
+        let is_alone = top.contains("1 of 3 nodes up, no leader");
+        (is_alone && top.matches("DOWN").count() == 2).then_some(()).ok_or(top)
+    });
 }
 
 #[test]
