@@ -62,6 +62,8 @@ struct State {
     /// For `RESUMPTION_MS`, the starts of the incidents that were open at `started_ms`.
     resumed: BTreeMap<String, u64>,
     started_ms: u64,
+    /// Whether there has been a verdict since then.
+    has_judged: bool,
 }
 
 /// Ranks the services every round until the returned callback is dropped. `read_jobs` is called only
@@ -178,7 +180,7 @@ fn complete(
     examples: &[(bool, ErrorExample)],
     read_jobs: impl FnOnce() -> Jobs,
 ) {
-    let State { tracker, activity, bursts, connections, resumed, started_ms } = state;
+    let State { tracker, activity, bursts, connections, resumed, started_ms, has_judged } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
     let graph = CallGraph::new(calls.iter().map(|(from, to)| (&from[..], &to[..])));
     let muted =
@@ -225,6 +227,16 @@ fn complete(
     }
     let further = calls.iter().filter(|(caller, _)| callers.contains(caller)).cloned();
     found.calls = BTreeSet::from_iter(found.calls.drain(..).chain(further)).into_iter().collect();
+    *has_judged |= !found.verdicts.is_empty();
+    // This node lacks the samples from while it was down, so the others may know better.
+    if !*has_judged
+        && now_ms < *started_ms + RESUMPTION_MS
+        && !reader.query(&format!("last_over_time({INCIDENT_METRIC}[15s]) > 0")).is_empty()
+    {
+        found.problem.get_or_insert_with(|| {
+            "this node has just started, and another one reports an incident".into()
+        });
+    }
     found.problem = found.problem.take().or(reader.problem);
 }
 
@@ -277,6 +289,7 @@ fn replay(
     let resumed = resumption::open_incidents(source, now_ms)
         .map_err(|e| format!("cannot read the incidents from before the restart: {e}"))?;
     let mut state = State {
+        has_judged: false,
         tracker,
         activity,
         bursts,

@@ -39,6 +39,12 @@ fn idle_or_healthy_cluster_has_no_findings() {
 }
 
 #[test]
+fn new_node_does_not_contradict_an_incident_that_another_reports() {
+    let found = findings(vec![counter(INCIDENT_METRIC, ("instance", "b"), 1.0)]);
+    assert!(found.problem.unwrap().contains("just started"));
+}
+
+#[test]
 fn failures_are_traced_along_the_caller_label() {
     let found = findings(vec![
         requests("", "web", "2xx", 6.0),
