@@ -110,6 +110,8 @@ const CONTAINERS: [(&str, &str); 6] = [
     ("libjemalloc2", "5.3."),
     ("libatomic1", "12."),
 ];
+/// The official client of the Model Context Protocol, in its own virtual environment.
+const MCP: &str = "mcp==2.4.1";
 /// A mail server, in its own virtual environment.
 const SMTP: [&str; 3] = ["aiosmtpd==1.4.6", "atpublic==9.0.0", "attrs==26.1.0"];
 /// The kazoo ZooKeeper client and its test dependencies, in their own virtual environment.
@@ -213,6 +215,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "patroni", &PATRONI)?;
     python(&dir, "kazoo", &KAZOO)?;
     python(&dir, "smtp", &SMTP)?;
+    python(&dir, "mcp", &[MCP])?;
     python(&dir, "shop", &SHOP)?;
     python(&dir, "otel", &OPENTELEMETRY)?;
     maven(&dir, "kafka", &KAFKA)?;

@@ -110,6 +110,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-cli", 5, &[]),
     ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
     ("synod-cli-backup", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-setup"]),
+    ("synod-mcp", 5, &[]),
     ("synod-bench", 5, &[]),
     ("synod-setup", 5, &["synod-cli"]),
     (
@@ -121,6 +122,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
             "synod-cli-backup",
             "synod-cli-tools",
             "synod-bench",
+            "synod-mcp",
             "synod-setup",
         ],
     ),

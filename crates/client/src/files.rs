@@ -355,6 +355,25 @@ impl Drop for Files {
 }
 
 impl Client {
+    /// Reads a file's contents without a session.
+    pub async fn read_uncached(&self, path: &str) -> Result<Option<Bytes>, Error> {
+        let get = |channel| {
+            let get = v1::FileGetRequest { path: path.into(), ..Default::default() };
+            async move { FileClient::new(channel).get(get).await }
+        };
+        Ok(self.call_with_retry(get).await?.node.map(|node| node.contents))
+    }
+
+    /// Lists the names of a file's children without a session.
+    pub async fn list_uncached(&self, path: &str) -> Result<Vec<String>, Error> {
+        let list = |channel| {
+            let list = v1::FileListRequest { path: path.into(), ..Default::default() };
+            async move { FileClient::new(channel).list(list).await }
+        };
+        let children = self.call_with_retry(list).await?.children;
+        Ok(children.into_iter().map(|child| child.name).collect())
+    }
+
     /// Watches a file, its children and its lock.
     pub fn file_events(&self, path: &str) -> Events {
         Events { client: self.clone(), path: path.into(), stream: None, term: 0, next: None }

@@ -72,6 +72,7 @@ const GROUPS: &[Group] = &[
             "notify",
             "silence",
             "query",
+            "mcp",
         ],
     ),
     (

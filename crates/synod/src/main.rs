@@ -64,6 +64,8 @@ enum Command {
     Backup(backup::BackupArgs),
     #[command(flatten)]
     Client(client::ClientCommand),
+    /// Let your AI assistant read incidents, errors, logs and metrics, over MCP
+    Mcp(synod_mcp::McpArgs),
     /// Print a shell completion script
     Completion(manual::CompletionArgs),
     /// Generate man pages
@@ -183,6 +185,7 @@ fn run_command() -> ExitCode {
             synod_setup::check_machines(connect.is_json()).map_err(|e| e.to_string())
         }
         Command::Client(command) => command.run(),
+        Command::Mcp(args) => args.run(&argv[2..]),
         Command::Completion(args) => args.run(Cli::command()),
         Command::Manual(args) => args.run(Cli::command()),
         Command::Version => {

@@ -455,6 +455,11 @@ fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
 }
 
 #[test]
+fn assistant_finds_an_exception_and_nothing_of_another_team() {
+    run("incidents.assistant", &["mcp"], &[]);
+}
+
+#[test]
 fn balancer_logs_requests_and_refuses_when_it_cannot_serve() {
     require_program("curl", "apt-get install curl");
     run("incidents.balancer", &[], &[]);

@@ -1,0 +1,3 @@
+## file mcp.json: mcpServers
+## after: mcpServers
+python3 -m json.tool mcp.json
