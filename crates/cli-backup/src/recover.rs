@@ -174,9 +174,7 @@ impl Recovery<'_> {
 
 fn ask_to_continue() -> CliResult {
     let question = "Data that is newer than the backup will be lost. Continue?";
-    let is_approved = synod_supervisor::input::confirm(question)
-        .map_err(|e| format!("cannot read the answer: {e}"))?;
-    if is_approved { Ok(()) } else { Err("nothing was changed".into()) }
+    synod_supervisor::input::require_yes(question, "nothing was changed")
 }
 
 impl RecoverArgs {

@@ -45,6 +45,12 @@ pub fn confirm(question: &str) -> io::Result<bool> {
     Ok(matches!(read_line()?.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
+/// Like [`confirm`], but fails with `refusal` unless the answer is yes.
+pub fn require_yes(question: &str, refusal: &str) -> crate::CliResult {
+    let is_approved = confirm(question).map_err(|e| format!("cannot read the answer: {e}"))?;
+    if is_approved { Ok(()) } else { Err(refusal.into()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

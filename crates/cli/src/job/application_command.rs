@@ -268,11 +268,7 @@ async fn remove(
         if !std::io::stdin().is_terminal() {
             return Err("nothing was deleted: pass --yes to confirm without a terminal".into());
         }
-        let is_approved = synod_supervisor::input::confirm(&format!("Remove {name}?"))
-            .map_err(|e| format!("cannot read the answer: {e}"))?;
-        if !is_approved {
-            return Err("nothing was deleted".into());
-        }
+        synod_supervisor::input::require_yes(&format!("Remove {name}?"), "nothing was deleted")?;
     }
     application.follow(&application.submit(intent, false).await?, false).await?;
     note(&format!("{name} is removed"));

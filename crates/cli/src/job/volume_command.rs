@@ -406,9 +406,7 @@ fn confirm_removal(labels: &[String]) -> CliResult {
         "This deletes the current data of {}, and keeps no copy. Continue?",
         labels.join(", ")
     );
-    let is_approved = synod_supervisor::input::confirm(&question)
-        .map_err(|e| format!("cannot read the answer: {e}"))?;
-    if is_approved { Ok(()) } else { Err("nothing was deleted".into()) }
+    synod_supervisor::input::require_yes(&question, "nothing was deleted")
 }
 
 async fn remove(
