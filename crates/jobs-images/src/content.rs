@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 use synod_oci::{CONTENT_BYTES_MAX, CONTENT_ENTRY, Content, Digest, FileAccess};
 use tar::{Builder, EntryType, Header};
 
@@ -46,8 +45,7 @@ impl Archive {
         header.set_uid(access.uid.into());
         header.set_gid(access.gid.into());
         header.set_mode(access.mode);
-        header
-            .set_mtime(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        header.set_mtime(synod_s3_client::time::now() / 1_000);
         let mut packer = Packer::new();
         // The owner is configured, not inherited from the checkout, so it is part of the
         // fingerprint.
@@ -149,7 +147,7 @@ mod tests {
         std::os::unix::fs::symlink("/missing", dir.path().join("link")).unwrap();
         let first = pack();
         fs::create_dir(dir.path().join(EXCLUDED_DIR)).unwrap();
-        File::open(&file).and_then(|file| file.set_modified(UNIX_EPOCH)).unwrap();
+        File::open(&file).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).unwrap();
         let touched = pack();
         assert!(touched.fingerprint == first.fingerprint && touched.digest != first.digest);
         fs::write(&file, "b").unwrap();

@@ -10,7 +10,6 @@ use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 use synod_mapreduce::{InvalidJob, Job, Plan, plan_splits, uses_input_file_vars};
 use synod_s3_client::{S3Account, S3Client, S3Url};
 
@@ -132,7 +131,7 @@ pub fn prepare(request: &JobRequest, version: &str) -> Result<PreparedJob, JobEr
         lines => split_by_lines(&sources, lines, s3.as_ref())?,
     };
     let output = claim_output(request, s3.as_ref())?;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = synod_s3_client::time::now();
     let id = format!("job_{now}_{:04}", std::process::id() % 10_000);
     let bucket = output.bucket.as_ref();
     let temporary = output.dir.join(TEMPORARY);

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use synod_api_records::routes::HostGrants;
 use synod_client::{Client, Error, Instance};
 use synod_kv_coordination::{SERVICES, ServiceMode};
@@ -42,8 +42,7 @@ const REREGISTER_GRACE: Duration = Duration::from_secs(5);
 
 /// Returns the Unix time in µs, which exceeds any table index of an earlier run.
 fn first_index() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_micros().try_into().unwrap_or(1)
+    crate::access_log::now_us()
 }
 
 type Services = BTreeMap<String, Arc<Service>>;

@@ -58,8 +58,3 @@ pub use workers::commands::{WORKER_PARAM, WorkerCommand, WorkerProgress};
 pub use workers::remote::{ClusterLink, LinkFuture, RemoteKeyspace};
 pub use workers::server::{StorageWorkerConfig, start_worker};
 pub use workers::service::{WORKER_REQUEST_BYTES_MAX, WorkerCallError};
-
-/// Returns the Unix time in ms.
-pub fn now() -> u64 {
-    time::now()
-}

@@ -1,5 +1,6 @@
 //! Tests that Prometheus's tools and a restarted monitor can read the blocks that a monitor writes.
 
+use crate::common::now_ms;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use prost::Message;
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use synod_monitor::{ClusterContext, Monitor, Settings};
 use synod_promql::Labels;
 use synod_testkit::{require_peer, scaled};
@@ -65,11 +66,6 @@ fn until(description: &str, mut done: impl FnMut() -> bool) {
         assert!(started.elapsed() < scaled(Duration::from_secs(30)), "not yet: {description}");
         std::thread::sleep(Duration::from_millis(10));
     }
-}
-
-fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_millis()
-        as i64
 }
 
 /// Writes one sample to each series at this timestamp.

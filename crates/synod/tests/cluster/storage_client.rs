@@ -7,8 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::time::Duration;
-use synod_s3::{KeyPair, now};
+use synod_s3::KeyPair;
 use synod_s3_client::signing::presign;
+use synod_s3_client::time::now;
 use synod_testkit::wait_for;
 
 /// Long enough for a few rounds of repair.

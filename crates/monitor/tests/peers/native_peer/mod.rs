@@ -1,5 +1,6 @@
 //! Histogram test data, and a real Prometheus to send it to.
 
+pub use crate::common::now_ms;
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use prost::Message;
@@ -8,7 +9,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use synod_monitor::{ClusterContext, Monitor, Settings};
 use synod_testkit::{require_peer, scaled};
 
@@ -252,11 +253,6 @@ fn until(description: &str, mut done: impl FnMut() -> bool) {
         assert!(started.elapsed() < scaled(Duration::from_secs(30)), "not yet: {description}");
         std::thread::sleep(Duration::from_millis(20));
     }
-}
-
-pub fn now_ms() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is after 1970").as_millis()
-        as i64
 }
 
 fn encode_request(request: &Written) -> Vec<u8> {
