@@ -37,6 +37,7 @@ const FAILOVER_TIME: Duration = Duration::from_secs(45);
 const PRIMARY_COPIES_MAX: usize = 3;
 /// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
+pub(super) const DUMP_UNREAD: &str = "the command exited without reading the whole dump";
 
 /// Runs its first argument with `pipefail`, without which `pg_dump | gzip` would hide a failure.
 /// Some versions of dash lack that option.
@@ -176,7 +177,7 @@ impl RemoteCommand {
             for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
                 if !self.send(piece)? {
                     self.finish()?;
-                    return Err("the command exited without reading the whole dump".into());
+                    return Err(DUMP_UNREAD.into());
                 }
                 done += piece.len() as u64;
                 progress("loading a dump", done, Some(dump.content_bytes().max(done)));
@@ -435,7 +436,7 @@ impl VolumeSaver<'_> {
                     // Only a probe that has exited says that this is no database.
                     if let Some(Err(reason)) = probed
                         && is_running
-                        && !reason.starts_with("exit code ")
+                        && volume_transfer::exit_of(&reason).is_none()
                     {
                         let failed = automatic_entry(&first, job, *database, Err(reason));
                         dumps.push((failed, DumpRank::Supplement));

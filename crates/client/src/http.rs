@@ -8,7 +8,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
-use std::io::{Error, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -23,14 +23,17 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Client {
     /// Returns the body of a node's HTTP page. Tries each endpoint until one responds with status
-    /// 200, and otherwise returns the last failure.
+    /// 200, and otherwise returns the last failure, as `PermissionDenied` for status 401 or 403.
     pub async fn fetch(&self, path: &str) -> Result<Vec<u8>> {
         let (first, count) = (self.endpoints.current().0, self.endpoints.count());
-        let mut failure = String::new();
+        let mut failure = Error::other("no endpoint was given");
         for number in (first..count).chain(0..first) {
             let url = self.endpoints.name(number);
             let request = self.endpoints.access.get(url, path);
-            let reason = match tokio::time::timeout(FETCH_TIMEOUT, request).await {
+            let response = tokio::time::timeout(FETCH_TIMEOUT, request).await;
+            let is_refusal = matches!(response, Ok(Ok((401 | 403, ..))));
+            let kind = if is_refusal { ErrorKind::PermissionDenied } else { ErrorKind::Other };
+            let reason = match response {
                 Ok(Ok((200, _, body))) => return Ok(body),
                 Ok(Ok((status, _, body))) => {
                     format!("status {status}: {}", String::from_utf8_lossy(&body).trim())
@@ -38,9 +41,9 @@ impl Client {
                 Ok(Err(e)) => e.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            failure = format!("{}{path}: {reason}", address_of(url));
+            failure = Error::new(kind, format!("{}{path}: {reason}", address_of(url)));
         }
-        Err(Error::other(failure))
+        Err(failure)
     }
 
     /// Returns the file with the CAs that this client trusts.
@@ -135,7 +138,7 @@ pub fn text_of(response: &Response<Bytes>) -> String {
 
 fn describe(error: &hyper::Error) -> Error {
     match std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<Error>()) {
-        Some(cause) if cause.kind() != std::io::ErrorKind::UnexpectedEof => {
+        Some(cause) if cause.kind() != ErrorKind::UnexpectedEof => {
             Error::new(cause.kind(), cause.to_string())
         }
         _ => Error::other(if error.is_parse() { NO_HTTP } else { WENT_AWAY }),

@@ -2,12 +2,12 @@
 
 use super::plan::Plan;
 use crate::load::{Loader, POLL_INTERVAL};
-use crate::volumes::RemoteCommand;
+use crate::volumes::{DUMP_UNREAD, RemoteCommand};
 use crate::{CliResult, progress_printer};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 use synod_backup::BackupError;
-use synod_cli::job::exec;
+use synod_cli::job::{exec, volume_transfer};
 use synod_jobs::exec::{Builtin, FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobSnapshot, JobWrite, RunEnd, Script, TrialSite, now_ms, volume_label,
@@ -252,12 +252,10 @@ impl<'a> Stage<'a> {
         } else if run(&after).is_none() || run(&after) != run(&before) {
             return Err(last_exit(&after, job));
         }
-        if error.starts_with("the command exited") {
+        if error == DUMP_UNREAD {
             return Err(Halt::Failed(error));
         }
-        let exit = error.strip_prefix("exit code ").and_then(|rest| rest.split_once(':'));
-        let exit = exit.and_then(|(code, text)| Some((code.parse().ok()?, text.trim().to_owned())));
-        exit.map(Err).ok_or(Halt::Blocked(error))
+        volume_transfer::exit_of(&error).map(Err).ok_or(Halt::Blocked(error))
     }
 
     /// Runs a script with the dump as its input.

@@ -108,7 +108,7 @@ async fn follow_on_etcd(connect: &ConnectArgs, name: &str, once: bool) -> CliRes
     if once {
         match connect.call(client.leader(request)).await {
             Ok(response) => response.kv.iter().for_each(|kv| print_etcd_leader(connect, kv)),
-            Err(error) if error.contains("no leader") => println!("no leader"),
+            Err(error) if error.contains("election: no leader") => println!("no leader"),
             Err(error) => return Err(error),
         }
         return Ok(());

@@ -87,6 +87,12 @@ pub async fn receive(
     }
 }
 
+/// Returns the exit code and the stderr in an error of [`receive`], if the command has exited.
+pub fn exit_of(error: &str) -> Option<(u8, String)> {
+    let (code, stderr) = error.strip_prefix("exit code ")?.split_once(':')?;
+    Some((code.parse().ok()?, stderr.trim().to_owned()))
+}
+
 /// Stops the tasks of the volumes, runs `complete_copies`, and switches the volumes to the copies. If
 /// this fails before the switch, or is interrupted, the tasks start again with the old directories.
 pub async fn switch(

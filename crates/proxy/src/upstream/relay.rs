@@ -43,9 +43,10 @@ impl RelayAccess {
             self.wanted.notified().await;
         }
         loop {
-            let fetched = client.fetch(BALANCER_SECRET_PATH).await.map_err(|e| e.to_string());
-            let is_refusal = |e: &String| e.contains(": status 401") || e.contains(": status 403");
+            let fetched = client.fetch(BALANCER_SECRET_PATH).await;
+            let is_refusal = |e: &io::Error| e.kind() == ErrorKind::PermissionDenied;
             let is_answered = fetched.as_ref().err().is_none_or(is_refusal);
+            let fetched = fetched.map_err(|e| e.to_string());
             if is_answered || !matches!(self.secrets.borrow().current, Some(Ok(_))) {
                 self.set(fetched.map(|body| String::from_utf8_lossy(&body).into_owned()));
             } else {
