@@ -4,7 +4,7 @@ use crate::workers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_client::Entry;
 use synod_console::query_param;
 use synod_diagnose::{FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume};
@@ -192,14 +192,13 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
         // A standby's time comes from a worker, and may be anything.
         let standby_ms = standby.map(|copy| copy.copied_ms.min(now_ms()));
         let copied_ms = standby_ms.or(copies.get(&volume).copied());
-        let time = |ms| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
         WaitingVolume {
             volume,
             node: lost.node,
             services: lost.services,
             has_data: lost.has_data,
             is_replica: lost.is_replica && standby_ms.is_none(),
-            copied_at: copied_ms.map(|ms| time(ms).to_string()),
+            copied_at: copied_ms.map(synod_base::format_timestamp),
             copy_age_s: copied_ms.map_or(0, |ms| now_ms().saturating_sub(ms) / 1_000),
         }
     });

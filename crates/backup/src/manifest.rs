@@ -2,15 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
+pub(crate) use synod_base::hex;
 use synod_s3_client::BlobId;
 use synod_s3_client::backup::{BlobEncryption, BlobRef};
-pub(crate) use synod_s3_client::signing::hex;
 
 pub(crate) fn parse_hex(text: &str) -> Option<[u8; 32]> {
-    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    let byte = |i: usize| (digits[2 * i] * 16 + digits[2 * i + 1]) as u8;
-    (digits.len() == 64).then(|| std::array::from_fn(byte))
+    synod_base::parse_hex(text)?.try_into().ok()
 }
 
 /// The keyed hash of a chunk's content.
@@ -221,11 +219,6 @@ impl Manifest {
             let warning = dump.packed.as_ref()?.warning.as_ref()?;
             Some(format!("volume {}: {warning}", volumes.labels().join(", ")))
         })
-    }
-
-    /// Formats a Unix time in ms as the field `created` has it.
-    pub fn format_time(ms: u64) -> String {
-        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
     }
 
     /// Returns when the backup began, in Unix ms.

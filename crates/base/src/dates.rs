@@ -1,4 +1,7 @@
-//! The Gregorian calendar, and durations as users write them.
+//! The Gregorian calendar, timestamps, and durations as users write them.
+
+/// The end of the year 9999 in Unix ms. RFC 3339 has no later time.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Returns the days from the epoch to the first of a Gregorian month. Month 13 is the next
 /// January. Relies on the regular lengths of
@@ -20,6 +23,19 @@ pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
     }
     let month = (1..=12).rev().find(|m| month_start(year, *m) <= days).unwrap_or(1);
     (year, month, days - month_start(year, month) + 1)
+}
+
+/// Formats Unix ms as `1994-11-06T08:49:37.000Z`, up to the end of the year 9999.
+pub fn format_timestamp_ms(ms: u64) -> String {
+    let ms = ms.min(TIME_MS_MAX);
+    let (year, month, day) = civil_from_days((ms / 86_400_000) as i64);
+    let (hour, minute, second) = (ms / 3_600_000 % 24, ms / 60_000 % 60, ms / 1_000 % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)
+}
+
+/// Like [`format_timestamp_ms`], to the second: `1994-11-06T08:49:37Z`.
+pub fn format_timestamp(ms: u64) -> String {
+    format!("{:.19}Z", format_timestamp_ms(ms))
 }
 
 /// Parses a duration in Go's notation, such as `1m30s` or `0.5s`, into nanoseconds. It must
@@ -65,6 +81,12 @@ mod tests {
             assert_eq!(month_start(year, month) + day - 1, days);
             assert!(days < month_start(year, month + 1));
         }
+    }
+
+    #[test]
+    fn timestamps_follow_rfc_3339() {
+        assert_eq!(format_timestamp_ms(784_111_777_012), "1994-11-06T08:49:37.012Z");
+        assert_eq!(format_timestamp(u64::MAX), "9999-12-31T23:59:59Z");
     }
 
     #[test]

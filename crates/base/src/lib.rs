@@ -12,13 +12,17 @@ mod checksum;
 pub mod codec;
 mod dates;
 pub mod feature_level;
+mod hexadecimal;
 mod id;
 mod planted_bugs;
 mod rng;
 mod text;
 
 pub use checksum::{crc32c, crc32c_concat, hash64};
-pub use dates::{civil_from_days, month_start, parse_duration_ns};
+pub use dates::{
+    civil_from_days, format_timestamp, format_timestamp_ms, month_start, parse_duration_ns,
+};
+pub use hexadecimal::{hex, parse_hex};
 pub use id::{CellId, NodeId, Tick};
 pub use planted_bugs::is_planted;
 #[cfg(feature = "planted")]

@@ -30,7 +30,7 @@ pub(super) fn to_json(trials: &VolumeTrials) -> Value {
 }
 
 pub(super) fn print(volumes: &[VolumeTrials]) {
-    let time = |ms| format!("{:.16}Z", Manifest::format_time(ms));
+    let time = |ms| format!("{:.16}Z", synod_base::format_timestamp_ms(ms));
     let rows = volumes.iter().map(|VolumeTrials { volume, kind, last, last_worked, .. }| {
         let worked = last_worked.as_ref().map(|one| (time(one.began_ms), format_age(one.took_ms)));
         let (worked, took) = worked.unwrap_or(("never".into(), "-".into()));

@@ -384,8 +384,7 @@ fn verify_checksum(path: &Path, bytes: u64) -> CliResult<(u64, String)> {
     if hash.finalize()[..] != stored {
         return Err(invalid_snapshot("SHA-256 checksum mismatch"));
     }
-    let digits = stored.iter().map(|b| format!("{b:02x}")).collect();
-    Ok((u64::from_le_bytes(tail), digits))
+    Ok((u64::from_le_bytes(tail), synod_base::hex(&stored)))
 }
 
 fn restore(args: &RestoreArgs) -> CliResult {

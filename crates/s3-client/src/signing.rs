@@ -6,6 +6,7 @@ use http::header::{AUTHORIZATION, HOST, HeaderValue};
 use http::request::Parts;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{digest, hmac};
+pub use synod_base::hex;
 
 /// The name of the signature algorithm.
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -24,11 +25,6 @@ pub fn encode(text: &str) -> String {
 /// Percent-encodes a path, preserving slashes.
 pub fn encode_path(text: &str) -> String {
     utf8_percent_encode(text, PATH_ESCAPES).to_string()
-}
-
-/// Encodes bytes as lowercase hex, as signatures require.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The signing key, date and scope, which all chunks of a body share.
@@ -71,10 +67,7 @@ impl SigningKey {
     /// Returns whether a signature is that of `text`.
     pub fn verify(&self, text: &str, signature: &str) -> bool {
         // Compared in constant time.
-        let provided = (0..signature.len()).step_by(2).map(|pos| {
-            signature.get(pos..pos + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok())
-        });
-        let provided = provided.collect::<Option<Vec<u8>>>().unwrap_or_default();
+        let provided = synod_base::parse_hex(signature).unwrap_or_default();
         hmac::verify(&self.key, text.as_bytes(), &provided).is_ok()
     }
 }

@@ -1,6 +1,7 @@
 //! S3's timestamp formats.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+pub use synod_base::format_timestamp_ms as iso;
 
 const DAY_SECS: u64 = 86_400;
 /// The length of a day.
@@ -31,14 +32,6 @@ pub fn parse_http(text: &str) -> Option<u64> {
         .ok()
         .or_else(|| WEEKDAYS.iter().find_map(parse_with_weekday))?;
     time.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs())
-}
-
-/// Formats Unix ms as `1994-11-06T08:49:37.000Z`.
-pub fn iso(ms: u64) -> String {
-    let (year, month, day) = civil_from_days(ms / 1_000 / DAY_SECS);
-    let (second, milli) = (ms / 1_000 % DAY_SECS, ms % 1_000);
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z")
 }
 
 /// Parses the [`iso`] format into Unix ms. The time and the fractional seconds are optional.

@@ -5,7 +5,6 @@
 //! exact time.
 
 use ring::rand::{SecureRandom, SystemRandom};
-use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The serial number's prefix. Eight bytes of Unix time in ms and eight random bytes follow it; RFC
@@ -29,11 +28,7 @@ pub(crate) fn issued_ms(serial: &[u8]) -> Option<u64> {
 
 /// Formats a serial number in lowercase hexadecimal without leading zeros.
 pub(crate) fn hex(serial: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in serial {
-        let _ = write!(text, "{byte:02x}");
-    }
-    text.trim_start_matches('0').to_owned()
+    synod_base::hex(serial).trim_start_matches('0').to_owned()
 }
 
 #[cfg(test)]

@@ -38,8 +38,8 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         length @ 0x80..0x100 => format!("81{length:02x}"),
         length => format!("82{length:04x}"),
     };
-    let contents: Vec<String> = value.data.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{}=#{:02x}{length}{}", keyword.unwrap_or(&oid), value.tag().0, contents.concat())
+    let contents = synod_base::hex(value.data);
+    format!("{}=#{:02x}{length}{contents}", keyword.unwrap_or(&oid), value.tag().0)
 }
 
 fn escape(text: &str) -> String {

@@ -47,8 +47,8 @@ mod users;
 mod zones;
 
 pub(crate) use explain::scoped_json;
-pub(crate) use output::format_timestamp;
 pub use password::ask_hidden;
+pub(crate) use synod_base::format_timestamp;
 
 use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};

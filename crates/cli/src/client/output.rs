@@ -3,7 +3,6 @@
 use super::{ConnectArgs, table};
 use serde_json::Value;
 use std::fmt::Display;
-use std::time::{Duration, UNIX_EPOCH};
 use synod_supervisor::{printable, scoped};
 
 impl ConnectArgs {
@@ -45,11 +44,4 @@ impl ConnectArgs {
             false => table::print(headings, items.into_iter().map(row)),
         }
     }
-}
-
-/// Formats Unix milliseconds in RFC 3339, to the second.
-pub(crate) fn format_timestamp(ms: u64) -> String {
-    // The formatter fails after the year 9999.
-    let time = UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999));
-    humantime::format_rfc3339_seconds(time).to_string()
 }

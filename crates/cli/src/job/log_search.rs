@@ -8,6 +8,7 @@ use clap::Args;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
+pub(super) use synod_base::format_timestamp_ms as format_time;
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs::{JobClient, JobError, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::{note, printable};
@@ -52,12 +53,6 @@ pub(super) fn parse_time(text: &str) -> Result<u64, String> {
     let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     let expected = "expected an age such as 10m, or a UTC time such as 2030-01-31T12:00:00";
     Ok(since.ok_or(expected)?.as_millis() as u64)
-}
-
-pub(super) fn format_time(ms: u64) -> String {
-    // The formatter fails after the year 9999.
-    let time = UNIX_EPOCH + Duration::from_millis(ms.min(253_402_300_799_999));
-    humantime::format_rfc3339_millis(time).to_string()
 }
 
 /// Returns the filter for `--grep`.

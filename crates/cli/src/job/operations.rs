@@ -2,7 +2,7 @@
 
 use super::with_timeout;
 use crate::CliResult;
-use crate::client::output::format_timestamp;
+use crate::client::format_timestamp;
 use crate::client::{ConnectArgs, table};
 use clap::Args;
 use serde::Serialize;

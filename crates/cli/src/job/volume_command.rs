@@ -4,11 +4,11 @@ use super::logs::watch_views;
 use super::volume_transfer::Reseeder;
 use super::{volume_standby, with_timeout};
 use crate::CliResult;
-use crate::client::{ConnectArgs, table};
+use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Subcommand;
 use serde_json::json;
 use std::io::{IsTerminal, stderr, stdin};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_jobs::JobChange;
 use synod_jobs::{
     Job, JobClient, JobSnapshot, SeedSource, Stored, VolumeCondition, VolumeId, VolumeKey,
@@ -16,9 +16,6 @@ use synod_jobs::{
 };
 use synod_jobs_placement::format_bytes;
 use synod_supervisor::{line, note, printable};
-
-/// The end of the year 9999, after which a time cannot be formatted.
-const TIME_MS_MAX: u64 = 253_402_300_799_000;
 
 /// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
@@ -175,14 +172,7 @@ fn list(connect: &ConnectArgs, view: &JobSnapshot) {
             println!("{volume}");
         } else {
             let service = match state {
-                "orphan" => {
-                    let time =
-                        UNIX_EPOCH + Duration::from_millis(u64::min(created_ms, TIME_MS_MAX));
-                    format!(
-                        "(created {created_ms}, at {})",
-                        humantime::format_rfc3339_seconds(time)
-                    )
-                }
+                "orphan" => format!("(created {created_ms}, at {})", format_timestamp(created_ms)),
                 _ => users.join(", "),
             };
             let limit = limit.map(|limit| format!(" of {}", format_bytes(limit)));

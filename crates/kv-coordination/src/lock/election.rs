@@ -12,8 +12,7 @@ use crate::txn::{change_if, compare_eq};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-use std::fmt::Write as _;
-use synod_base::is_planted;
+use synod_base::{hex, is_planted};
 use synod_kv_state::{
     Compare, CompareResult, CompareTarget, KeyValue, Op, OpResult, TxnRequest, TxnResult,
 };
@@ -24,13 +23,7 @@ pub const CANDIDATES: &str = "synod/candidate/";
 /// Returns the key prefix of one election's candidates. The name is hex-encoded so that the
 /// prefixes of different elections never nest.
 pub fn candidates_prefix(name: &[u8]) -> Bytes {
-    let mut key = String::from(CANDIDATES);
-    for byte in name {
-        // Writing to a string cannot fail.
-        let _ = write!(key, "{byte:02x}");
-    }
-    key.push('/');
-    key.into()
+    format!("{CANDIDATES}{}/", hex(name)).into()
 }
 
 /// Returns the key of a session's candidacy.

@@ -175,14 +175,8 @@ impl Verb {
         let text = match verb {
             'v' | 's' => truncate(v),
             'q' => quote(&truncate(v)),
-            'x' => v.bytes().fold(String::new(), |mut out, b| {
-                let _ = write!(out, "{b:02x}");
-                out
-            }),
-            'X' => v.bytes().fold(String::new(), |mut out, b| {
-                let _ = write!(out, "{b:02X}");
-                out
-            }),
+            'x' => synod_base::hex(v.as_bytes()),
+            'X' => synod_base::hex(v.as_bytes()).to_ascii_uppercase(),
             _ => return None,
         };
         Some(self.pad(&text, false))

@@ -234,8 +234,7 @@ impl OtlpBatch {
 
 /// Converts an exemplar. Its labels are the trace ID, the span ID and as many attributes as fit.
 fn convert_exemplar(raw: &PointExemplar, default_timestamp_ms: i64) -> Exemplar {
-    let hex = |id: &[u8]| id.iter().map(|b| format!("{b:02x}")).collect::<String>();
-    let (trace, span) = (hex(&raw.trace_id), hex(&raw.span_id));
+    let (trace, span) = (synod_base::hex(&raw.trace_id), synod_base::hex(&raw.span_id));
     let mut labels = Labels::new([("trace_id", &*trace), ("span_id", &*span)]);
     let chars = |n: &str, v: &str| n.chars().count() + v.chars().count();
     let mut used: usize = labels.iter().map(|(n, v)| chars(n, v)).sum();

@@ -191,12 +191,7 @@ fn exemplar(json: &Json) -> Parsed<PointExemplar> {
 /// Parses a trace or span ID, which OTLP/JSON encodes as hex instead of base64.
 pub(crate) fn id(json: &Json, name: &str) -> Parsed<Vec<u8>> {
     let text = string(json, name)?;
-    let byte = |pair: &[u8]| {
-        let digits = std::str::from_utf8(pair).ok().filter(|_| pair.len() == 2);
-        digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())
-    };
-    let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
-    bytes.ok_or_else(|| format!("{name} is not hexadecimal"))
+    synod_base::parse_hex(&text).ok_or_else(|| format!("{name} is not hexadecimal"))
 }
 
 fn bucket_count(json: &Json) -> Parsed<u64> {

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use synod_monitor_config::Http;
 use synod_monitor_rules::{Alert, RuleGroup, graph_link};
 use synod_promql::Labels;
@@ -52,12 +52,8 @@ pub(crate) struct Notification {
 
 /// Formats a timestamp as RFC 3339.
 pub(crate) fn format_time(ms: i64) -> String {
-    let time = UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0));
-    humantime::format_rfc3339_millis(time.min(SystemTime::UNIX_EPOCH + TIME_MAX)).to_string()
+    synod_base::format_timestamp_ms(u64::try_from(ms).unwrap_or(0))
 }
-
-/// `humantime` can format times only up to the year 9999.
-const TIME_MAX: Duration = Duration::from_secs(253_402_300_799);
 
 impl Notification {
     /// Serialises the alert for Alertmanager's API.
@@ -530,6 +526,6 @@ mod tests {
     fn timestamps_are_clamped_to_rfc3339_range() {
         assert_eq!(format_time(1_500), "1970-01-01T00:00:01.500Z");
         assert_eq!(format_time(-5), "1970-01-01T00:00:00.000Z");
-        assert_eq!(format_time(i64::MAX), "9999-12-31T23:59:59.000Z");
+        assert_eq!(format_time(i64::MAX), "9999-12-31T23:59:59.999Z");
     }
 }

@@ -400,7 +400,8 @@ pub async fn complete(
 
 /// Builds the metadata of the object that these parts form.
 pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
-    let digests: Vec<u8> = parts.iter().flat_map(|part| unhex(&part.etag)).collect();
+    let digests: Vec<u8> =
+        parts.iter().filter_map(|part| synod_base::parse_hex(&part.etag)).flatten().collect();
     ObjectMeta {
         size: parts.iter().map(|part| part.data_size()).sum(),
         etag: format!("{}-{}", hex(&synod_s3_md5::md5(&digests)), parts.len()),
@@ -422,11 +423,6 @@ pub fn end_upload<'a>(
     change.deletes.push(prefix_range(&keys::parts(id)));
     trash_blobs(&mut change, &unused.filter_map(|part| part.blob).collect::<Vec<_>>());
     change
-}
-
-fn unhex(digits: &str) -> Vec<u8> {
-    let pairs = (0..digits.len()).step_by(2).filter_map(|pos| digits.get(pos..pos + 2));
-    pairs.filter_map(|pair| u8::from_str_radix(pair, 16).ok()).collect()
 }
 
 fn complete_response(call: &S3Request, head: &ObjectMeta, result: &WriteResult) -> Response<Body> {

@@ -5,8 +5,9 @@ use crate::CliResult;
 use crate::cluster::Jobs;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 use synod_backup::History;
+use synod_base::format_timestamp;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::volume_transfer;
 use synod_jobs::exec::VolumeOperation;
@@ -14,14 +15,6 @@ use synod_jobs::model::volumes::standby::StandbyCopy;
 use synod_jobs::{JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, now_ms, volume_label};
 use synod_supervisor::note;
 use tokio::sync::mpsc;
-
-/// The end of the year 9999, after which a time cannot be formatted.
-const TIME_MS_MAX: u64 = 253_402_300_799_000;
-
-fn format_time(ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MS_MAX)))
-        .to_string()
-}
 
 fn names(group: &BTreeSet<VolumeKey>) -> String {
     Vec::from_iter(group.iter().map(volume_label)).join(", ")
@@ -102,7 +95,7 @@ impl Promotions {
         self.groups.retain(|group, copy| {
             let is_stale = group.iter().all(|key| self.view.has_newer_backups(key, &found));
             if is_stale {
-                let (names, time) = (names(group), format_time(copy.copied_ms));
+                let (names, time) = (names(group), format_timestamp(copy.copied_ms));
                 note(&format!(
                     "{names}: a backup is newer than the standby of {time}, which becomes an orphan"
                 ));
@@ -114,7 +107,7 @@ impl Promotions {
     /// Prints the plan, and fails if a standby's node cannot run the services.
     pub fn review(&self) -> CliResult {
         for (group, copy) in &self.groups {
-            let (names, time) = (names(group), format_time(copy.copied_ms));
+            let (names, time) = (names(group), format_timestamp(copy.copied_ms));
             self.view.plan_promotion(group, copy, now_ms()).map_err(|reason| {
                 format!("nothing was changed: the standby of {names} cannot take over: {reason}")
             })?;
@@ -138,7 +131,7 @@ impl Promotions {
     ) -> CliResult {
         let oldest_ms = self.groups.values().map(|copy| copy.copied_ms).min();
         if let Some(ms) = oldest_ms.filter(|_| !args.dry_run) {
-            args.check_loss(ms, &format_time(ms))?;
+            args.check_loss(ms, &format_timestamp(ms))?;
         }
         for (group, copy) in &self.groups {
             let promoted = if args.dry_run {
@@ -147,7 +140,7 @@ impl Promotions {
                 self.promote(connect, jobs, group, copy)
             };
             let time = match promoted {
-                Ok(copied_ms) => format_time(copied_ms),
+                Ok(copied_ms) => format_timestamp(copied_ms),
                 Err(reason) => {
                     counts.failures.push(format!("{}: {reason}", names(group)));
                     continue;
@@ -223,7 +216,7 @@ fn noted_backups(jobs: &Jobs<'_>) -> CliResult<VolumeCopies> {
 fn warn_of_newer_backups(backups: &VolumeCopies, group: &BTreeSet<VolumeKey>, copy: &StandbyCopy) {
     for label in group.iter().map(volume_label) {
         if let Some(ms) = backups.get(&label).filter(|ms| **ms > copy.copied_ms) {
-            let time = format_time(*ms);
+            let time = format_timestamp(*ms);
             note(&format!(
                 "warning: a backup has a newer copy of {label}, as of {time}. With --no-standby, the backups are used instead"
             ));

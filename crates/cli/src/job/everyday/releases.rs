@@ -143,8 +143,7 @@ fn print_releases(connect: &ConnectArgs, services: &[&FoundJob]) {
         })
     };
     let row = |(job, one): (&FoundJob, Release)| {
-        let time =
-            one.at_ms.and_then(|ms| Some(format!("{}Z", format_time(ms).split_once('.')?.0)));
+        let time = one.at_ms.map(synod_base::format_timestamp);
         let [image, time, user] =
             [one.image, time, one.user].map(|cell| cell.unwrap_or("-".into()));
         let changes = one.error.unwrap_or_else(|| one.changes.join(", "));

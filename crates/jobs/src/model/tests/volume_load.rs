@@ -255,7 +255,7 @@ impl Site {
                 is_primary: false,
             });
         }
-        let created = Manifest::format_time(self.now_ms);
+        let created = synod_base::format_timestamp_ms(self.now_ms);
         let (id, cluster) = (created.clone(), self.cluster.to_string());
         let manifest = Manifest { id, created, cluster, volumes, ..Manifest::default() };
         self.target.push(Backup { manifest, keys: self.keys.clone(), dumped });
