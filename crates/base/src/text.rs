@@ -99,23 +99,8 @@ pub fn describe_type(name: &str) -> String {
 
 /// Returns the closest known name within an edit distance of two.
 fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let (edits, known) = known.map(|known| (edit_distance(name, known), known)).min()?;
+    let (edits, known) = known.map(|known| (strsim::levenshtein(name, known), known)).min()?;
     (edits <= 2 && edits < name.chars().count()).then_some(known)
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, letter) in from.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, other) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[to.len()]
 }
 
 #[cfg(test)]
@@ -164,12 +149,5 @@ mod tests {
             assert_eq!(explain_serde_error(message).as_deref(), Some(plain), "{message}");
         }
         assert_eq!(explain_serde_error("unclosed array, expected `]`"), None);
-    }
-
-    #[test]
-    fn edit_distance_counts_changed_characters() {
-        for (from, to, edits) in [("", "ab", 2), ("name", "nmae", 2), ("for", "for", 0)] {
-            assert_eq!((edit_distance(from, to), edit_distance(to, from)), (edits, edits));
-        }
     }
 }
