@@ -2,8 +2,7 @@
 
 use super::with_timeout;
 use crate::CliResult;
-use crate::client::format_timestamp;
-use crate::client::{ConnectArgs, table};
+use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Args;
 use serde::Serialize;
 use std::hash::{BuildHasher, RandomState};
