@@ -34,7 +34,7 @@ pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};
 pub use message::{Finding, Message, MessageKind, NEW_ERROR, format_duration};
 pub use outbox::Outbox;
-pub use payload::Post;
+pub use payload::{Post, format_time};
 pub use receiver::{Format, Receiver, validate_name};
 pub use response::Failure;
 pub use secrets::{Secrets, mask};

@@ -4,7 +4,7 @@ use super::{JOB_DELAY_MS, MISSING_DELAY_MS, Observation, about, symptom};
 use std::collections::BTreeMap;
 use synod_jobs::model::volumes::standby::failover::PastFailover;
 use synod_jobs::volume_label;
-use synod_notify::{Finding, Symptom};
+use synod_notify::{Finding, Symptom, format_time};
 
 /// How long a failover stays a finding.
 const WINDOW_MS: u64 = 24 * 3_600_000;
@@ -22,8 +22,7 @@ impl Observation {
             };
             let Some(job) = self.jobs.jobs_with([volume]).first().copied() else { continue };
             let (key, label) = (format!("failover/{}/{at_ms}", job.name), volume_label(volume));
-            let [start, end] =
-                [*copied_ms, fenced_ms.saturating_add(999)].map(synod_base::format_timestamp);
+            let [start, end] = [*copied_ms, fenced_ms.saturating_add(999)].map(format_time);
             let finding = findings.entry(key.clone()).or_insert_with(|| Finding {
                 key,
                 details: vec![format!("what it wrote between {start} and {end} is lost")],
