@@ -4,7 +4,7 @@ use crate::receiver::Url;
 use crate::text::{code_block, escape_entities, without_markdown, without_mentions};
 use crate::{Format, Message, MessageKind, Receiver};
 use serde_json::{Value, json};
-use synod_base::civil_from_days;
+pub use synod_base::format_timestamp as format_time;
 
 /// The sizes to try for a message's body, bytes. Escaping can make it several times as long.
 const BODY_BUDGETS: [usize; 5] = [3_000, 2_000, 1_300, 600, 100];
@@ -231,14 +231,6 @@ fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &s
         "groupLabels": labels, "commonLabels": labels, "commonAnnotations": annotations,
         "externalURL": console, "alerts": [alert],
     })
-}
-
-/// Formats a Unix time in milliseconds as RFC 3339.
-pub fn format_time(ms: u64) -> String {
-    let (days, seconds) = (ms / 86_400_000, ms / 1_000 % 86_400);
-    let (year, month, day) = civil_from_days(days as i64);
-    let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
 
 #[cfg(test)]
