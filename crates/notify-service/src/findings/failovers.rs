@@ -3,13 +3,23 @@
 use super::{JOB_DELAY_MS, MISSING_DELAY_MS, Observation, about, symptom};
 use std::collections::BTreeMap;
 use synod_jobs::model::volumes::standby::failover::PastFailover;
-use synod_jobs::volume_label;
+use synod_jobs::{Job, TaskState, volume_label};
 use synod_notify::{Finding, Symptom, format_time};
 
 /// How long a failover stays a finding.
 const WINDOW_MS: u64 = 24 * 3_600_000;
+/// How long the message about a failover waits for a healthy instance.
+const HEALTH_WAIT_MS: u64 = 60_000;
 
 impl Observation {
+    fn is_healthy_on(&self, job: &Job, machine: &str) -> bool {
+        (0..job.count).filter_map(|number| self.jobs.task(&job.name, number)).any(|task| {
+            matches!(&task.state, TaskState::Running { node, .. } if node == machine)
+                && task.healthy_ms.is_some()
+                && task.health_error.is_empty()
+        })
+    }
+
     /// Returns one event for each service whose volumes have failed over.
     pub(super) fn past_failovers(&self) -> Vec<Symptom> {
         let mut findings: BTreeMap<String, Finding> = BTreeMap::new();
@@ -21,6 +31,13 @@ impl Observation {
                 continue;
             };
             let Some(job) = self.jobs.jobs_with([volume]).first().copied() else { continue };
+            let predicate = if self.is_healthy_on(job, &stored.record.node) {
+                format!("has failed over from {from} to {to}")
+            } else if self.now_ms.abs_diff(*at_ms) >= HEALTH_WAIT_MS {
+                format!("is not healthy after its volumes were switched from {from} to {to}")
+            } else {
+                continue;
+            };
             let (key, label) = (format!("failover/{}/{at_ms}", job.name), volume_label(volume));
             let [start, end] = [*copied_ms, fenced_ms.saturating_add(999)].map(format_time);
             let finding = findings.entry(key.clone()).or_insert_with(|| Finding {
@@ -33,7 +50,7 @@ impl Observation {
                 ),
                 is_event: true,
                 since_ms: *at_ms,
-                ..about(job, "failover", &format!("has failed over from {from} to {to}"))
+                ..about(job, "failover", &predicate)
             });
             finding
                 .details

@@ -281,6 +281,33 @@ fn lost_volume_speaks_for_the_verdict_on_its_service() {
     assert_eq!(causes_for_db(db, jobs), ["service down"]);
 }
 
+#[test]
+fn service_has_failed_over_only_once_it_is_healthy_on_the_new_machine() {
+    let titles = |node: &str, healthy_ms: Option<u64>, now_ms: u64| {
+        let (db, mut jobs) = (shop_db(), JobSnapshot::default());
+        let past = json!({
+            "from": "a", "to": "b", "at_ms": 9, "copied_ms": 2, "fenced_ms": 3, "orphan_ms": 1
+        });
+        let last_failover = serde_json::from_value(past).unwrap();
+        let volume = VolumeRecord { node: "b".into(), last_failover, ..VolumeRecord::default() };
+        jobs.volumes.insert((db.job.volumes[0].name.clone(), 0), stored(volume));
+        let running =
+            TaskState::Running { node: node.into(), address: String::new(), token: 1, since_ms: 0 };
+        let task = TaskRecord { healthy_ms, ..TaskRecord::transition(None, running) };
+        jobs.tasks.insert((db.job.name.clone(), 0), stored(task));
+        jobs.jobs.insert(db.job.name.clone(), stored(db));
+        let observation = Observation { jobs: Arc::new(jobs), now_ms, ..Observation::default() };
+        Vec::from_iter(observation.past_failovers().into_iter().map(|one| one.finding.title))
+    };
+    assert_eq!(titles("a", Some(1), 20), [""; 0]);
+    assert_eq!(titles("b", None, 20), [""; 0]);
+    assert_eq!(titles("b", Some(15), 20), ["shop/db has failed over from a to b"]);
+    assert_eq!(
+        titles("b", None, 70_000),
+        ["shop/db is not healthy after its volumes were switched from a to b"]
+    );
+}
+
 /// Returns the state in which `shop-web`, which has a secret, keeps crashing with this output.
 fn crashing(stderr: &str) -> Observation {
     let mut jobs = JobSnapshot::default();
