@@ -80,6 +80,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
     });
     keyspace.jobs().add(releases::Releaser(keyspace.clone()));
     keyspace.jobs().add(host_grants::Publisher(keyspace.clone()));
+    keyspace.jobs().add(operations::Revoker(keyspace.clone()));
     logs::route(router, keyspace, &config);
     relay_secret::route(router, keyspace);
     let access = logs::output_access(&config);

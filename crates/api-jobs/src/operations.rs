@@ -1,6 +1,10 @@
 //! The job API's methods for backups, moves and restores. They store a record, which `backup-service`
 //! carries out as root, so this is where a submitter's rights are checked.
 
+mod revocation;
+
+pub(crate) use revocation::Revoker;
+
 use crate::access::{Permissions, granted_applications};
 use crate::replica::Replica;
 use crate::service::JobApi;

@@ -1,0 +1,108 @@
+//! The leader's loop that cancels a team's operations once their user has lost the right to them.
+
+use super::read_all;
+use crate::access::Permissions;
+use crate::replica::Replica;
+use crate::service::job_error;
+use crate::writes::transaction;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_client::{Change, Condition};
+use synod_jobs::JobError;
+use synod_jobs::model::state::records::encode;
+use synod_jobs::model::volumes::operations::{ACTIVE, Operation};
+use synod_kv_coordination::{Principal, UserId};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::access::run_as;
+use synod_kv_services::{Keyspace, LeaderJob};
+use synod_kv_state::{AuthStore, Command, Outcome};
+
+/// The time between two checks. Roles are not keys, so they cannot be watched.
+const INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+pub(crate) struct Revoker(pub Keyspace);
+
+fn must_cancel(one: &Operation, users: &AuthStore) -> bool {
+    let user = one.user.as_deref().filter(|_| one.is_confined && !one.status.is_cancelled);
+    user.is_some_and(|name| {
+        let principal = Principal::User(UserId::current(users, name.into()));
+        let permissions = Permissions { users, principal: &principal };
+        permissions.check_operation(one).is_err()
+    })
+}
+
+impl Revoker {
+    async fn round(&self) -> Result<(), JobError> {
+        let replica = Replica::from_keyspace(&self.0);
+        let read = self.0.run_blocking(move || read_all(&replica, ACTIVE));
+        let mut due = read.await.map_err(job_error)??;
+        // The roles are read last, so that they are no older than any submission.
+        let users = self.0.users();
+        due.retain(|(one, _)| must_cancel(one, &users));
+        for (mut one, revision) in due {
+            one.status.is_cancelled = true;
+            let command = Command::Txn(transaction(
+                &[Condition::Modified(one.key(ACTIVE), revision)],
+                &[Change::Put(one.key(ACTIVE), encode(&one), 0)],
+            ));
+            let (outcome, _) =
+                self.0.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
+            if matches!(outcome, Outcome::Txn(result) if result.succeeded) {
+                tracing::info!(
+                    operation = one.request.id,
+                    "cancelling an operation, because its user has lost the right to it"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+impl LeaderJob for Revoker {
+    const NAME: &'static str = "operation_rights";
+    const FIRST_CELL_ONLY: bool = true;
+
+    async fn lead(self: Arc<Self>, _: MemberHandle) {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            if let Err(error) = run_as(Principal::Member, self.round()).await {
+                tracing::warn!(%error, "cannot check the rights to the teams' operations; will retry");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use synod_jobs::permission_keys::jobs_key;
+    use synod_kv_coordination::{prefix_range, txn::single_key};
+    use synod_kv_state::{RangeGrant, User};
+    use synod_s3::bucket_grant_prefix;
+
+    #[test]
+    fn recovery_of_a_bucket_ends_with_any_right_that_it_needs() {
+        let mut users = AuthStore { enabled: true, ..AuthStore::default() };
+        let bucket = prefix_range(bucket_grant_prefix("own").as_bytes());
+        for (role, range) in [("jobs", single_key(jobs_key("shop"))), ("bucket", bucket)] {
+            users.roles.insert(role.into(), vec![RangeGrant { range, read: true, write: true }]);
+        }
+        let request = json!({
+            "id": "1", "kind": "backup_recover", "application": "shop", "options": { "bucket": "own" }
+        });
+        let record = json!({
+            "request": request, "user": "ann", "is_confined": true, "submitted_ms": 0, "status": {}
+        });
+        let one: Operation = serde_json::from_value(record).unwrap();
+        assert!(must_cancel(&one, &users), "the user was deleted");
+        assert!(!must_cancel(&Operation { is_confined: false, ..one.clone() }, &users));
+        for (names, is_cancelled) in [("jobs bucket", false), ("jobs", true), ("bucket", true)] {
+            let roles = names.split(' ').map(String::from).collect();
+            users.users.insert("ann".into(), User { roles, ..User::default() });
+            assert_eq!(must_cancel(&one, &users), is_cancelled, "{names}");
+        }
+    }
+}
