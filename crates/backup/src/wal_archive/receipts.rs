@@ -61,8 +61,9 @@ impl Series {
             return Ok(());
         }
         let old = match self.receipt() {
-            // A damaged receipt must not stall the archive.
-            Err(BackupError::Damaged { .. }) => Receipt::default(),
+            // A damaged receipt must not stall the archive. It stays for the check to report, because
+            // a new one would hide earlier deletions.
+            Err(BackupError::Damaged { .. }) => return Ok(()),
             other => other?,
         };
         let kept =
@@ -128,6 +129,9 @@ pub fn find_deleted(
             let find = || match series.loss(|| is_needed(service, series.revision, is_last)) {
                 // `check` reports the series' own files.
                 Err(BackupError::Damaged { name, reason }) => {
+                    let reason = format!(
+                        "{reason}; deletions from its archive go unnoticed until you delete this file"
+                    );
                     Ok(name.starts_with(RECEIPTS).then_some(Damage { name, reason }))
                 }
                 Err(BackupError::Unsupported(_)) => Ok(None),

@@ -137,6 +137,22 @@ fn deleted_marks_and_series_are_found() {
 }
 
 #[test]
+fn damaged_receipt_is_reported_until_it_is_deleted() {
+    let (dir, archive, series) = open();
+    let name = "receipts/c/shop/shop-db/9-7";
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    let mut bytes = std::fs::read(dir.path().join(name)).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(dir.path().join(name), bytes).unwrap();
+    assert_eq!(push(&series, 1, 2).0, Some(2_000), "the archive goes on");
+    assert_eq!(deleted(&archive, true), [name]);
+    std::fs::remove_file(dir.path().join(name)).unwrap();
+    push(&series, 1, 3);
+    assert!(dir.path().join(name).exists() && deleted(&archive, true).is_empty());
+}
+
+#[test]
 fn files_stay_in_their_series_and_parts_must_add_up() {
     let (_dir, archive, series) = open();
     for name in ["..", "../a", "a/../../b", "/a", "a\\b"] {
