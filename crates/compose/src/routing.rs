@@ -6,7 +6,7 @@
 use crate::{Findings, Project, Service};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use synod_jobs::model::releases::{Route, RouteOptions};
+use synod_jobs::model::releases::{BalancerPorts, Route, RouteOptions};
 use synod_jobs::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE};
 use synod_jobs::{JobSnapshot, Port};
 
@@ -209,14 +209,14 @@ impl Project {
 
     /// Turns the ports 80 and 443 into routes if the balancers hold them. A deployed service keeps the
     /// way that works for it, whichever balancers are running now.
-    pub fn route_web_ports(&mut self, held: &BTreeSet<u16>, view: &JobSnapshot) {
+    pub fn route_web_ports(&mut self, ports: &BalancerPorts, view: &JobSnapshot) {
         for service in self.services.iter_mut().filter(|service| !service.is_skipped) {
             let name = &service.job.name;
             let [http, https] = [HTTP, HTTPS].map(|number| {
                 view.jobs.get(name).is_some_and(|one| one.record.job.has_routed_port(number))
-                    || held.contains(&number) && !view.holds_fixed_port(name, number)
+                    || ports.must_route(view, name, number)
             });
-            if service.job.has_host_network() && !held.is_empty() {
+            if service.job.has_host_network() && !ports.web.is_empty() {
                 self.findings.ignore(&format!("{}.network_mode", service.path()), "the balancers hold the ports 80 and 443. If the program listens there, replace this setting with `ports`");
             }
             if http {

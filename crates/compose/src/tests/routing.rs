@@ -4,10 +4,12 @@ use super::{cluster, only_refusal, read_service};
 use crate::Project;
 use serde_json::json;
 use synod_jobs::Port;
+use synod_jobs::model::releases::BalancerPorts;
 
 fn behind_balancers(settings: &str) -> Project {
     let mut project = read_service(settings);
-    project.route_web_ports(&[80, 443].into(), &cluster([]));
+    let ports = BalancerPorts { web: [80, 443].into(), ..BalancerPorts::default() };
+    project.route_web_ports(&ports, &cluster([]));
     project
 }
 
@@ -53,7 +55,7 @@ fn port_80_stays_without_a_balancer_unless_it_was_deployed_as_a_route() {
     let deployed = behind_balancers("ports: ['80:80']").services.remove(0).job;
     for (job, expected) in [(None, "80; "), (Some(deployed), "routed-80; *")] {
         let mut project = read_service("ports: ['80:80']");
-        project.route_web_ports(&[].into(), &cluster(job));
+        project.route_web_ports(&BalancerPorts::default(), &cluster(job));
         assert_eq!(summary(&project), expected);
     }
 }

@@ -31,7 +31,7 @@ pub(super) async fn route(
         true => read(application).await?,
         false => BalancerPorts::default(),
     };
-    project.route_web_ports(&ports.web, view);
+    project.route_web_ports(&ports, view);
     if !anyway {
         project.refuse_uncertain_web_ports(&ports.silent, view);
     }

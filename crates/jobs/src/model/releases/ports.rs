@@ -10,7 +10,7 @@ use super::{Cluster, Content};
 use crate::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE, port_of_route};
 use crate::model::state::keys;
 use crate::model::state::records::decode;
-use crate::{Isolation, Job, JobError, JobRecord, Port};
+use crate::{Isolation, Job, JobError, JobRecord, JobSnapshot, Port};
 use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +49,15 @@ pub struct BalancerPorts {
 }
 
 impl BalancerPorts {
+    /// Returns whether a service can publish port 80 or 443 only through the balancers. A stopped service
+    /// keeps its port, unless a balancer has taken it on that machine.
+    pub fn must_route(&self, view: &JobSnapshot, job: &str, number: u16) -> bool {
+        let is_taken = |node: &String| self.open.get(node).is_some_and(|own| own.contains(&number));
+        self.web.contains(&number)
+            && !view.holds_fixed_port(job, number)
+            && view.former_port_nodes(job, number).into_iter().all(is_taken)
+    }
+
     /// Says where a route's port was seen to be open.
     pub fn describe(&self, port: u16) -> String {
         let machines = self.open.keys().chain(&self.silent).map(String::as_str);
@@ -303,7 +312,10 @@ impl Draft<'_> {
         // An instance that fails, or has just stopped, must not keep its own fix from being deployed.
         let mut machines = self.cluster.machines_using(number, address, |_| true)?;
         machines.retain(|machine| self.cluster.may_run_on(job, machine));
-        if machines.is_empty() {
+        let former = self.cluster.jobs.former_port_nodes(name, number);
+        let is_free =
+            |node: &String| self.cluster.may_run_on(job, node) && !machines.contains(node);
+        if machines.is_empty() || former.into_iter().any(is_free) {
             return Ok(());
         }
         refuse(format!(

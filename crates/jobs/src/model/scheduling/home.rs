@@ -99,6 +99,16 @@ impl JobSnapshot {
         preferences
     }
 
+    /// Returns the nodes at which a stopped service had this port, and to which it would return.
+    pub fn former_port_nodes(&self, job: &str, number: u16) -> Vec<&String> {
+        let record = self.record(job).filter(|one| one.stopped && one.job.has_fixed_port(number));
+        let Some(one) = record else { return Vec::new() };
+        (0..one.job.count)
+            .filter_map(|task| self.port_node(&one.job, task))
+            .filter(|node| self.offers.contains_key(*node) || self.nodes.contains_key(*node))
+            .collect()
+    }
+
     /// Returns whether an instance, healthy or not, got this port of its machine when it last asked.
     pub fn holds_fixed_port(&self, job: &str, number: u16) -> bool {
         self.record(job).is_some_and(|one| {

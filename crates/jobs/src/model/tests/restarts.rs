@@ -1,5 +1,6 @@
 //! Restart limits, start periods, fixed ports and host resources, with the real scheduler.
 
+use crate::model::releases::BalancerPorts;
 use crate::model::scheduling::drain::DRAIN_PREEMPTOR;
 use crate::model::scheduling::shutdown::SHUTDOWN_PREEMPTOR;
 use crate::model::spec::host::HOST_ATTRIBUTE;
@@ -224,5 +225,22 @@ fn fixed_port_goes_to_the_machine_on_which_it_has_not_failed() {
         run(&mut world, 5);
         assert_eq!(placements(&world), [free.as_str()]);
         assert!(world.keys.snapshot().holds_fixed_port("web", 80), "although it is unhealthy");
+    }
+}
+
+#[test]
+fn stopped_service_keeps_port_80_unless_a_balancer_has_taken_it_on_its_machine() {
+    let (mut world, mut web) = (World::new(), job("v1", 1));
+    web.extras.ports[0].number = Some(80);
+    world.deploy(&web, false);
+    run(&mut world, 50);
+    let record = JobRecord { stopped: true, ..world.record() };
+    world.keys.put(keys::job("web"), encode(&record), 0);
+    run(&mut world, 50);
+    let view = world.keys.snapshot();
+    for (machine, is_routed) in [("elsewhere", false), (placements(&world)[0], true)] {
+        let open = [(machine.to_owned(), [80].into())].into();
+        let ports = BalancerPorts { web: [80].into(), open, ..BalancerPorts::default() };
+        assert_eq!(ports.must_route(&view, "web", 80), is_routed, "{machine}");
     }
 }
