@@ -105,6 +105,37 @@ pub(crate) fn check_release(
     check_changes(routes, &changes).map_err(JobError::Invalid)
 }
 
+/// Checks a running release's routes again, because others may have been set since its plan.
+pub(crate) fn check_pending(
+    replica: &Replica,
+    cluster: Cluster<'_>,
+    application: &str,
+) -> Result<(), JobError> {
+    let read = |value: Bytes| serde_json::from_slice::<RouteTarget>(&value).ok();
+    let pending = cluster.pending_routes(application)?.into_iter();
+    let changes = BTreeMap::from_iter(pending.map(|(route, value)| (route, value.and_then(read))));
+    check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)
+}
+
+/// Refuses a new route for the requests of a host whose TLS connections go to another application.
+fn check_hosts_stay_whole(
+    routes: &BTreeMap<String, RouteTarget>,
+    changes: &BTreeMap<String, Option<RouteTarget>>,
+    owner: impl Fn(&str) -> Result<Option<String>, JobError>,
+) -> Result<(), JobError> {
+    for (route, target) in changes.iter().filter(|(route, _)| !routes.contains_key(*route)) {
+        let host = host_of(route);
+        if let (Some(new), Some(rival)) = (target, routes.get(&format!("tls:{host}")))
+            && owner(&new.service)? != owner(&rival.service)?
+        {
+            return Err(JobError::Invalid(format!(
+                "the TLS connections for {host} go to another application; use a host of your own"
+            )));
+        }
+    }
+    Ok(())
+}
+
 impl JobApi {
     async fn read_routes(&self, range: KeyRange) -> Result<Vec<KeyValue>, JobError> {
         let read = self.keyspace.read(RangeRequest { range, ..RangeRequest::default() });
@@ -244,8 +275,11 @@ impl JobApi {
         let names = Vec::from_iter(changes.keys().cloned()).join(", ");
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let changes = changes.clone();
-            let fits = self.with_state(caller, move |replica, _| {
-                check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)?;
+            let fits = self.with_state(caller, move |replica, permissions| {
+                let routes = stored_routes(replica, "")?;
+                let owner = |service: &str| owner_of(replica, permissions, service);
+                check_hosts_stay_whole(&routes, &changes, owner)?;
+                check_changes(routes, &changes).map_err(JobError::Invalid)?;
                 Ok(replica.revision)
             });
             // The check holds only for the routes that it has seen.
@@ -278,5 +312,17 @@ mod tests {
             let advice = format!("`synod role grant-application ROLE {named} --host a.test`");
             assert!(error.to_string().contains(&advice), "{error}");
         }
+    }
+
+    #[test]
+    fn requests_of_a_host_stay_with_the_application_that_has_its_connections() {
+        let to = |service: &str| RouteTarget { service: service.into(), ..RouteTarget::default() };
+        let routes = BTreeMap::from([("tls:a.test".to_owned(), to("shop-web"))]);
+        let allows = |route: &str, service: &str| {
+            let changes = BTreeMap::from([(route.to_owned(), Some(to(service)))]);
+            check_hosts_stay_whole(&routes, &changes, |name| Ok(Some(name[..4].to_owned()))).is_ok()
+        };
+        assert!(allows("a.test/x", "shop-api") && allows("b.test", "blog-web"));
+        assert!(!allows("a.test/x", "blog-web"));
     }
 }

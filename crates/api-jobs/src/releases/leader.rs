@@ -2,11 +2,13 @@
 
 use super::files;
 use crate::replica::Replica;
+use crate::routes::check_pending;
 use crate::service::job_error;
 use crate::writes::transaction;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_client::Change;
 use synod_jobs::model::releases::{
     Advance, Cluster, Target, Unrestricted, abandon, advance, submit,
 };
@@ -14,7 +16,8 @@ use synod_jobs::model::scheduling::decide::Transaction;
 use synod_jobs::model::state::keys::TARGETS;
 use synod_jobs::model::state::records::decode;
 use synod_jobs::{JobError, JobEvent, JobSnapshot, Scope, Visibility, now_ms};
-use synod_kv_coordination::{JOBS, Principal, prefix_range};
+use synod_kv_coordination::txn::unwritten_since;
+use synod_kv_coordination::{JOBS, Principal, ROUTES, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_services::access::run_as;
 use synod_kv_services::{Keyspace, LeaderJob};
@@ -39,6 +42,10 @@ struct Round {
     is_busy: bool,
 }
 
+fn sets_route(txn: &Transaction) -> bool {
+    txn.changes.iter().any(|one| matches!(one, Change::Put(key, ..) if key.starts_with(ROUTES)))
+}
+
 fn compute(replica: &Replica) -> Result<Round, JobError> {
     let range = prefix_range(TARGETS.as_bytes());
     let targets = replica.reader()(range.key, range.end, 0)?;
@@ -51,16 +58,27 @@ fn compute(replica: &Replica) -> Result<Round, JobError> {
     let jobs = replica.view(&Scope::All, Visibility::All)?;
     let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
     let active = jobs.targets.iter().filter(|(_, stored)| stored.record.is_active());
-    let tasks =
-        active.filter_map(|(name, _)| Some((name.clone(), advance(cluster, name).transpose()?)));
+    let next = |application: &str| -> Result<Option<Advance>, JobError> {
+        let task = advance(cluster, application)?;
+        if matches!(&task, Some(Advance::Commit(txn)) if sets_route(txn)) {
+            check_pending(replica, cluster, application)?;
+        }
+        Ok(task)
+    };
+    let tasks = active.filter_map(|(name, _)| Some((name.clone(), next(name).transpose()?)));
     let tasks = tasks.collect();
     Ok(Round { jobs, tasks, is_busy: true })
 }
 
 impl Releaser {
     /// Returns whether the transaction's conditions held. If not, the change starts another round.
-    async fn commit(&self, txn: Transaction) -> Result<bool, JobError> {
-        let command = Command::Txn(transaction(&txn.conditions, &txn.changes));
+    async fn commit(&self, replica: &Replica, txn: Transaction) -> Result<bool, JobError> {
+        let mut write = transaction(&txn.conditions, &txn.changes);
+        if sets_route(&txn) {
+            // The round's check holds only for the routes that it has seen.
+            write.compare.push(unwritten_since(prefix_range(ROUTES.as_bytes()), replica.revision));
+        }
+        let command = Command::Txn(write);
         let (outcome, _) =
             self.0.commit_if_permitted(&command, |_| Ok(())).await.map_err(job_error)?;
         let has_held = matches!(outcome, Outcome::Txn(result) if result.succeeded);
@@ -97,7 +115,7 @@ impl Releaser {
             }
         };
         for txn in transactions {
-            if !self.commit(txn).await? {
+            if !self.commit(replica, txn).await? {
                 break;
             }
         }
@@ -119,7 +137,7 @@ impl Releaser {
                 Ok(()) | Err(JobError::Contended(_)) => Ok(()),
                 Err(error @ JobError::Cluster(_)) => Err(error),
                 Err(error) => match abandon(jobs, &application, &error.to_string()) {
-                    Some(txn) => self.commit(txn).await.map(drop),
+                    Some(txn) => self.commit(replica, txn).await.map(drop),
                     None => Ok(()),
                 },
             }

@@ -6,7 +6,7 @@
 use super::archive::{read_key, read_prefix};
 use super::routes::{RouteChange, StoredRoute, conflict, host_of};
 use super::submit::{Draft, Wanted};
-use super::{Cluster, Content};
+use super::{Cluster, Content, Target};
 use crate::model::spec::routed::{HTTP, HTTPS, TCP_ROUTE, TLS_ROUTE, port_of_route};
 use crate::model::state::keys;
 use crate::model::state::records::decode;
@@ -181,6 +181,36 @@ impl Cluster<'_> {
         })
     }
 
+    /// Refuses to give a host's TLS connections to one application, and its requests to another.
+    pub(super) fn check_host_is_whole(
+        &self,
+        application: &str,
+        target: &Target,
+        route: &str,
+        service: &str,
+    ) -> Result<(), JobError> {
+        let rivals = match route.strip_prefix(TLS_ROUTE) {
+            Some(host) => {
+                let paths = read_prefix(self.read, &format!("{ROUTES}{host}/"))?;
+                let paths = paths.values().filter_map(|entry| decode::<StoredRoute>(&entry.value));
+                Vec::from_iter(paths.chain(self.route_at(host)?))
+            }
+            None => Vec::from_iter(self.route_at(&format!("{TLS_ROUTE}{}", host_of(route)))?),
+        };
+        let is_own = |other: &str| {
+            let record = self.jobs.record(other);
+            other == service
+                || record.is_some_and(|one| one.job.application_name() == application)
+                || target.routes.values().any(|own| own.service == other)
+        };
+        match rivals.iter().find(|rival| !is_own(&rival.service)) {
+            Some(rival) => {
+                Err(conflict(host_of(route.trim_start_matches(TLS_ROUTE)), &rival.service, service))
+            }
+            None => Ok(()),
+        }
+    }
+
     fn route_at(&self, route: &str) -> Result<Option<StoredRoute>, JobError> {
         Ok(read_key(self.read, &format!("{ROUTES}{route}"))?.and_then(|entry| decode(&entry.value)))
     }
@@ -215,32 +245,10 @@ impl Draft<'_> {
         match port {
             _ if change.revision != 0 => Ok(()),
             Some(number) => self.check_routed_port(number, service, content),
-            None => self.check_host_is_whole(route, service),
-        }
-    }
-
-    /// Refuses to give a host's TLS connections to one application, and its requests to another.
-    fn check_host_is_whole(&self, route: &str, service: &str) -> Result<(), JobError> {
-        let rivals = match route.strip_prefix(TLS_ROUTE) {
-            Some(host) => {
-                let paths = read_prefix(self.cluster.read, &format!("{ROUTES}{host}/"))?;
-                let paths = paths.values().filter_map(|entry| decode::<StoredRoute>(&entry.value));
-                Vec::from_iter(paths.chain(self.cluster.route_at(host)?))
-            }
             None => {
-                Vec::from_iter(self.cluster.route_at(&format!("{TLS_ROUTE}{}", host_of(route)))?)
+                let application = self.archive.application;
+                self.cluster.check_host_is_whole(application, &self.target, route, service)
             }
-        };
-        let is_own = |other: &str| {
-            other == service
-                || self.live(other).is_some()
-                || self.target.routes.values().any(|own| own.service == other)
-        };
-        match rivals.iter().find(|rival| !is_own(&rival.service)) {
-            Some(rival) => {
-                Err(conflict(host_of(route.trim_start_matches(TLS_ROUTE)), &rival.service, service))
-            }
-            None => Ok(()),
         }
     }
 

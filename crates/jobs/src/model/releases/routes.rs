@@ -1,11 +1,12 @@
 //! Compares the balancers' routes with those of a release.
 
-use super::archive::{CHANGES_MAX, read_key, read_prefix};
+use super::archive::{Archive, CHANGES_MAX, read_key, read_prefix};
 use super::{Cluster, Content, Route, RouteOptions, Target};
 use crate::JobError;
 use crate::model::scheduling::decide::Transaction;
 use crate::model::spec::routed::{TLS_ROUTE, port_of_route};
 use crate::model::state::records::{decode, encode};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
@@ -172,6 +173,28 @@ impl Cluster<'_> {
             });
         }
         Ok(changes)
+    }
+
+    /// Returns the routes that an application's release has yet to write, with `None` for a deletion.
+    /// Fails if another application has taken a part of a host since the release was planned.
+    pub fn pending_routes(
+        &self,
+        application: &str,
+    ) -> Result<BTreeMap<String, Option<Bytes>>, JobError> {
+        let mut pending = BTreeMap::new();
+        let Some(stored) = self.jobs.targets.get(application) else { return Ok(pending) };
+        let (target, archive) = (&stored.record, Archive { read: self.read, application });
+        let Some(run) = target.release.as_ref().filter(|run| run.state.is_active()) else {
+            return Ok(pending);
+        };
+        let content = archive.release(run.number())?.content;
+        for change in self.route_changes(application, target, &content)? {
+            if let (0, Some(new)) = (change.revision, &change.to) {
+                self.check_host_is_whole(application, target, &change.route, &new.service)?;
+            }
+            pending.insert(change.route, change.to.as_ref().map(encode));
+        }
+        Ok(pending)
     }
 
     /// Notes that a route of the target is gone, and whether its host's certificate can go too.

@@ -71,6 +71,19 @@ fn port_or_host_of_another_is_refused_in_the_plan() {
 }
 
 #[test]
+fn host_that_another_application_takes_during_a_release_is_not_shared() {
+    for (port, own, other) in [(443, "tls:a.test", "a.test/x"), (80, "a.test", "tls:a.test")] {
+        let mut world = with_balancer();
+        let pending = |world: &World| world.with_cluster(|cluster| cluster.pending_routes("shop"));
+        submit(&mut world, Port::routed(port), own, json!({})).unwrap();
+        assert!(pending(&world).unwrap()[own].is_some());
+        put(&mut world, format!("{ROUTES}{other}"), json!({ "service": "blog-web" }), 0);
+        let refusal = pending(&world).unwrap_err().to_string();
+        assert!(refusal.contains("a.test is routed to"), "{refusal}");
+    }
+}
+
+#[test]
 fn routed_port_needs_the_privilege_of_a_fixed_one() {
     let application =
         Application { host_ports: Some(vec![(0, 0), (25, 25)]), ..Application::default() };
