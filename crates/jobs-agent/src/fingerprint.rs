@@ -79,8 +79,8 @@ fn parse_gpus(text: &str) -> Vec<Gpu> {
 }
 
 /// A cache that is set to be practically unlimited must not take all memory from the tasks.
-fn offered_memory(total: u64, extra_cache_bytes: u64) -> u64 {
-    (total / 10 * OFFERED_TENTHS).saturating_sub(extra_cache_bytes.min(total / 2))
+fn offered_memory(total: u64, cache_bytes: u64) -> u64 {
+    (total / 10 * OFFERED_TENTHS).saturating_sub(cache_bytes.min(total / 2))
 }
 
 /// Builds the node's offer from the configured values, detecting the rest.
@@ -97,7 +97,7 @@ pub(crate) async fn build_offer(
     let cores = || std::thread::available_parallelism().map_or(1, usize::from) as u64 * 1_000;
     let memory = || {
         let limit = cgroups.memory_limit().unwrap_or(u64::MAX);
-        offered_memory(meminfo("MemTotal:").unwrap_or(0).min(limit), overrides.extra_cache_bytes)
+        offered_memory(meminfo("MemTotal:").unwrap_or(0).min(limit), overrides.cache_bytes)
     };
     let builtin =
         [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.enforcement().name()];
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn enlarged_key_cache_is_not_offered() {
+    fn key_cache_is_not_offered() {
         assert_eq!([0, 125, u64::MAX].map(|cache| offered_memory(1_000, cache)), [900, 775, 400]);
     }
 }

@@ -18,8 +18,8 @@ pub struct MachineSettings {
     pub cores_milli: Option<u64>,
     /// Bytes.
     pub memory: Option<u64>,
-    /// By how much the key cache of this process's member may exceed its default size.
-    pub extra_cache_bytes: u64,
+    /// The size to which the key cache of this machine's member may grow.
+    pub cache_bytes: u64,
     /// Bytes.
     pub disk: Option<u64>,
     /// Bits per second.

@@ -98,10 +98,7 @@ pub fn start(
     let address =
         split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
-    // With a smaller default offer, a full node could not take its own tasks back after an upgrade.
-    let extra_cache_bytes =
-        settings.cache_bytes.saturating_sub(synod_kv_runtime::memory::default_cache_bytes());
-    let overrides = MachineSettings { extra_cache_bytes, ..overrides };
+    let overrides = MachineSettings { cache_bytes: settings.cache_bytes, ..overrides };
     let session_ttl = synod_jobs_agent::session_ttl(settings.job_session_ttl_s)?;
     let (name, advertised) = (settings.name.clone(), vec![advertised]);
     spawn_agent(

@@ -1,7 +1,8 @@
 //! `synod worker`: runs a cluster's jobs, and may hold its objects, on a machine that is not a member.
 
+use crate::config::toml_file;
 use crate::job_agent::AgentHandle;
-use crate::settings::{LogFormat, Parsed, Settings};
+use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
 use crate::{CliResult, job_agent, node, sd_notify};
 use clap::Args;
@@ -31,6 +32,10 @@ pub struct WorkerArgs {
     /// memory, disk, bandwidth, ports, gpus
     #[arg(long, env = "SYNOD_JOB_OFFER", default_value = "", value_name = "LIST")]
     job_offer: String,
+    /// Configuration file of a member on the same machine, whose cache of keys is then left out of
+    /// the memory offered to jobs
+    #[arg(long, env = "SYNOD_MEMBER_CONFIG", value_name = "FILE")]
+    member_config: Option<PathBuf>,
     /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs
     #[arg(long, env = "SYNOD_JOB_ATTRIBUTES", default_value = "", value_name = "LIST")]
     job_attributes: String,
@@ -99,9 +104,23 @@ async fn interrupt_agent(agent: AgentHandle, interruption: Interruption, program
     }
 }
 
+/// Returns the size of the key cache of the member with this configuration file, if there is one.
+fn member_cache_bytes(config: &Path) -> u64 {
+    // A machine without a vote gets the file when it takes one.
+    if matches!(config.try_exists(), Ok(false)) {
+        return 0;
+    }
+    let file = toml_file::read::<PartialSettings>(config).unwrap_or_else(|error| {
+        tracing::warn!(error, "assuming that the member's cache has its default size");
+        PartialSettings::default()
+    });
+    file.cache_bytes.unwrap_or_else(synod_kv_runtime::memory::default_cache_bytes)
+}
+
 fn machine_settings(args: &WorkerArgs) -> CliResult<MachineSettings> {
     args.task_user.as_deref().map(synod_jobs_agent::run_as::check_task_user).transpose()?;
     Ok(MachineSettings {
+        cache_bytes: args.member_config.as_deref().map_or(0, member_cache_bytes),
         private_ports: args.private_ports,
         task_user: args.task_user.clone(),
         ..MachineSettings::parse(&args.job_offer, &args.job_attributes)?
@@ -192,4 +211,20 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
     agent.stop(stop).await;
     serving.close();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_machine_without_a_member_has_no_key_cache() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, default) = (dir.path().join("synod.toml"), Settings::default().cache_bytes);
+        assert_eq!(member_cache_bytes(&file), 0);
+        for (text, bytes) in [("cache-bytes = 7", 7), ("name = 'a'", default), ("[", default)] {
+            std::fs::write(&file, text).unwrap();
+            assert_eq!(member_cache_bytes(&file), bytes, "{text}");
+        }
+    }
 }

@@ -210,12 +210,14 @@ pub fn s3_port_in(settings: &str) -> Option<u16> {
 
 /// Returns the worker's settings.
 pub fn worker_settings() -> String {
-    let packaged = Service::Worker.packaged_settings();
+    let (packaged, node) = (Service::Worker.packaged_settings(), Service::Node.settings_file());
     format!(
         "{packaged}
 # These protect the cluster: docs/operate/init.md.
 SYNOD_PRIVATE_PORTS=true
 SYNOD_TASK_USER={TASK_USER}
+# Jobs are not offered the memory that this node's cache of keys may take.
+SYNOD_MEMBER_CONFIG={node}
 "
     )
 }

@@ -249,7 +249,8 @@ def small() -> None:
         phase("init and deploy")
         laptop.run(f"{INIT} --yes && cd shop && synod deploy")
         offers = [json.loads(laptop.run(f"synod get --print-value-only synod/job/offer/{one.host_name}")) for one in servers]
-        assert all(offer["memory"] < 1 << 30 for offer in offers), offers
+        # Nine tenths of the memory, without an eighth for the cache of keys.
+        assert all(offer["memory"] < 800 << 20 for offer in offers), offers
         for server in servers:
             wait_for_https(context, server, HOST, "hello")
             server.run("systemctl restart docker")
