@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from scenarios.data.volumes import cluster
-from scenarios.harness.base import main, synod, wait_for
+from scenarios.harness.base import SYNOD, main, start, synod, wait_for
 from scenarios.harness.boxes import IDLE, box
 from scenarios.harness.cases import attempt, paste, run_cases
 from scenarios.harness.users import add_team, enable_passwords
@@ -28,6 +28,16 @@ def old_logs() -> None:
     assert "old-team" not in logs, f"the new owner reads {logs!r}"
     report(bob, "new-team")
     assert "old-team" not in synod("job", "logs", "shop-report", "--grep=team", bob)
+
+
+def revoked_follower() -> None:
+    team = add_team("eve")
+    synod("role", "grant-application", "eve", "news", "--unconfined")
+    synod("job", "run", team, "--application=news", "--name=talk", "--cores=0.1", "--command", "sh", "-c", "echo hello; sleep 600")
+    follower = start("follower", SYNOD, "job", "logs", "news-talk", "-f", team)
+    wait_for("its output", lambda: "hello" in Path("follower.log").read_text())
+    synod("user", "delete", "eve")
+    wait_for("the follower's failure", follower.poll, 60)
 
 
 def image_tag() -> None:
@@ -65,7 +75,7 @@ def etcd_keys() -> None:
 def test() -> None:
     cluster(1)
     enable_passwords()
-    run_cases(old_logs, image_tag, old_versions, etcd_keys)
+    run_cases(old_logs, revoked_follower, image_tag, old_versions, etcd_keys)
 
 
 if __name__ == "__main__":
