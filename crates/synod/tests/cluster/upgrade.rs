@@ -132,6 +132,14 @@ fn backup_from_0_3_restores_its_newest_replica() {
 }
 
 #[test]
+fn shop_and_its_postgres_lose_nothing_in_synod_upgrade_from_0_3() {
+    require_program("systemd-nspawn", "apt-get install systemd-container");
+    require_program("ssh", "apt-get install openssh-client");
+    let needs = ["deb/openssh-server", "deb/libwrap0", "deb/tini"];
+    run_with_containers("machines.upgrade_shop", &needs, &[release("SYNOD_0_3")]);
+}
+
+#[test]
 fn wordpress_and_its_backup_outlive_synod_upgrade_from_0_3() {
     require_program("systemd-nspawn", "apt-get install systemd-container");
     require_program("mmdebstrap", "apt-get install mmdebstrap");

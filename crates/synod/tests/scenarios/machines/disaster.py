@@ -6,22 +6,20 @@ One command, which is killed at five random points, brings them back with HTTPS.
 import http.client
 import random
 import re
-import shutil
 import socket
 import ssl
 import threading
 import time
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 from scenarios.harness.base import ROOT, SCALE, SYNOD, main, wait_for
 from scenarios.harness.booted import Booted, phase
-from scenarios.harness.judge import build_images
 from scenarios.harness.laptop import start_webhook
 from scenarios.harness.pebble import point
 from scenarios.harness.public import use_pebble
-from scenarios.year.applications import PASSWORD, Application, Blog, Forge, Shop
+from scenarios.machines.replicated_shop import ReplicatedShop, edit
+from scenarios.year.applications import Application, Blog, Forge, Shop
 from scenarios.year.cluster import Cluster
 from scenarios.year.visitor import Visitor
 
@@ -53,21 +51,6 @@ class SecureCluster(Cluster):
             connection.request("GET" if body is None else "POST", path, body, headers)
             response = connection.getresponse()
             return response.status, response.read()
-
-
-class ReplicatedShop(Shop):
-    def prepare(self) -> None:
-        super().prepare()
-        shutil.copy(ROOT / "deploy/postgres.yaml", self.directory)
-        edit(self.directory / "compose.yaml", r"(?s)\n  db:\n    <<.*?\n\n", "\n")
-        edit(self.directory / "compose.yaml", "name: shop\n", "name: shop\ninclude: [postgres.yaml]\n")
-        edit(self.directory / ".env", "^", f"POSTGRES_PASSWORD={PASSWORD}\n")
-        for archive in PATRONI:
-            self.cluster.registry().push(archive)
-
-
-def edit(file: Path, pattern: str, replacement: str) -> None:
-    file.write_text(re.sub(pattern, replacement, file.read_text(), count=1))
 
 
 def deploy(application: Application) -> None:
@@ -147,5 +130,4 @@ def test() -> None:
 
 for one in (Shop, Blog, Forge):
     one.build()
-PATRONI = build_images("patroni")
 main(test)
