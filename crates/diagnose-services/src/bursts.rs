@@ -67,7 +67,7 @@ pub(crate) type Bursts = BTreeMap<(HarmKind, String, String), u64>;
 /// The time and the size of a counter's increase.
 pub(crate) type Event = (i64, f64);
 
-fn events(samples: &[Sample], from_ms: i64) -> Vec<Event> {
+pub(crate) fn events(samples: &[Sample], from_ms: i64) -> Vec<Event> {
     let (mut previous, mut found) = (None::<&Sample>, Vec::new());
     for sample in samples.iter().filter(|sample| sample.value.is_finite()) {
         let increase = match previous.replace(sample) {

@@ -15,7 +15,7 @@ use crate::time_split::TimeSplit;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_diagnose::{
     Facet, LOGGED_ERROR_SIGNAL, MonitorFindings, PAGE_SIGNAL, RELEASE_SIGNAL, ServiceVerdict,
-    TRAFFIC_WINDOW_MS, TrafficDigest,
+    TRAFFIC_WINDOW_MS, Tally, TrafficDigest,
 };
 use synod_diagnose_ranker::CallGraph;
 use synod_jobs::DEFAULT_APPLICATION;
@@ -34,7 +34,7 @@ const FAILURES_MIN: usize = 2;
 /// The state between rounds.
 #[derive(Default)]
 pub(crate) struct Inspector {
-    traffic: Vec<TrafficDigest>,
+    pub traffic: Vec<TrafficDigest>,
     interior: Interior,
     conditions: crate::conditions::Conditions,
     demand: BTreeMap<String, Demand>,
@@ -210,6 +210,17 @@ impl Inspector {
         }
     }
 
+    /// Returns the latest requests to a page at all balancers.
+    pub fn page(&self, service: &str, page: &str) -> Tally {
+        let own = self.traffic.iter().filter(|one| one.service == service);
+        let rows = own.flat_map(|one| &one.rows).filter(|row| row.0 == Facet::Page && row.1 == page);
+        rows.fold(Tally::default(), |sum, row| sum.combine(row.2, |sum, more| sum + more))
+    }
+
+    pub fn lost_page(&self, service: &str) -> Option<&String> {
+        self.demand.get(service)?.lost.foremost()
+    }
+
     pub fn has_notices(&self) -> bool {
         !self.notices.is_empty()
     }
@@ -354,7 +365,7 @@ fn doubt(
 mod tests {
     use super::*;
     use crate::causes::JobFacts;
-    use synod_diagnose::{QuotedError, Tally};
+    use synod_diagnose::QuotedError;
     use synod_jobs::digest::{CommandRun, ProgramUsage, TaskDigest};
     use synod_promql::{Matcher, Series, SeriesSource};
 

@@ -21,6 +21,7 @@ pub mod peers;
 mod placement;
 mod program_signals;
 pub mod ranking;
+mod recovery;
 mod resumption;
 mod service_signals;
 mod sparse;

@@ -7,13 +7,13 @@ use crate::inspection::Inspector;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
-use crate::{bursts, conclusion, noise, program_signals, resumption, ties};
+use crate::{bursts, conclusion, noise, program_signals, recovery, resumption, ties};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_diagnose::{
-    IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX,
-    PROBE_REPORTS, ProbeReport, ServiceVerdict,
+    Criterion, IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX,
+    OPEN_INCIDENTS, PROBE_REPORTS, ProbeReport, Recovery, ServiceVerdict,
 };
 use synod_diagnose_ranker::{
     CallGraph, Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,
@@ -117,6 +117,7 @@ fn observe(
     let judge = |one| Ok((is_ignored(handle, &one)?, one));
     let examples: Result<Vec<_>, String> = error_examples(monitor).into_iter().map(judge).collect();
     let (examples, failing) = (examples?, failing_sites(handle)?);
+    let criteria = stored_criteria(handle)?;
     let (state, memory) = match kept {
         Some(kept) => kept,
         None => kept.insert((replay(monitor, now_ms, Some(handle))?, IncidentMemory::default())),
@@ -128,12 +129,39 @@ fn observe(
     state.inquiries.failing_sites = failing;
     state.inspector.receive(monitor);
     let mut found = run_round(state, monitor, now_ms, Some(handle));
+    measure(&mut found, state, Reader::new(monitor, now_ms), criteria);
     complete(&mut found, state, Reader::new(monitor, now_ms), &examples, || read_jobs(handle));
     for verdict in &mut found.verdicts {
         let notes = notes(handle, &verdict.origin);
         memory.recognise(verdict, &notes);
     }
     Ok(found)
+}
+
+/// Returns the criteria of the open incidents in this node's replica.
+fn stored_criteria(handle: &MemberHandle) -> Result<Vec<Criterion>, String> {
+    let range = prefix_range(OPEN_INCIDENTS.as_bytes());
+    let records = handle.published().page(&range, usize::MAX, usize::MAX);
+    let records = records.map_err(|e| format!("cannot read the open incidents: {e}"))?;
+    Ok(records.iter().flat_map(|kv| recovery::decode(&kv.value)).collect())
+}
+
+/// Adds the state of each stored criterion to the findings.
+fn measure(
+    found: &mut MonitorFindings,
+    state: &mut State,
+    mut reader: Reader<'_>,
+    criteria: Vec<Criterion>,
+) {
+    for criterion in criteria {
+        let recovery = recovery::judge(&mut reader, &criterion, &state.inspector);
+        if recovery != Recovery::Observed {
+            state.tracker.hold(&criterion.service, reader.at_ms);
+            found.unrecovered.insert(criterion.service.clone());
+        }
+        found.criteria.push((criterion, recovery));
+    }
+    found.problem = found.problem.take().or(reader.problem);
 }
 
 /// Returns the errors of the last ten minutes, each with whether it is an exception that no scanner or
@@ -186,17 +214,7 @@ fn complete(
     examples: &[(bool, ErrorExample)],
     read_jobs: impl FnOnce() -> Jobs,
 ) {
-    let State {
-        tracker,
-        activity,
-        bursts,
-        connections,
-        resumed,
-        started_ms,
-        has_judged,
-        inspector,
-        inquiries,
-    } = state;
+    let State { tracker, activity, bursts, connections, resumed, inspector, .. } = state;
     let (calls, now_ms): (Calls, _) = (tracker.calls().cloned().collect(), reader.at_ms);
     let graph = CallGraph::new(calls.iter().map(|(from, to)| (&from[..], &to[..])));
     let muted =
@@ -206,11 +224,14 @@ fn complete(
     let examples = Vec::from_iter(heeded.map(|(_, one)| one.clone()));
     let mut harms = bursts::find(&mut reader, &graph, (&examples, &muted), resumed, bursts);
     harms.extend(crate::wire::harms(&mut reader));
-    resumed.retain(|_, _| now_ms < *started_ms + RESUMPTION_MS);
+    resumed.retain(|_, _| now_ms < state.started_ms + RESUMPTION_MS);
     let (silences, mut idle) = activity.silences(&graph, now_ms);
     harms.extend(silences);
     harms.extend(inspector.observe(&mut reader, activity, &examples));
-    harms.extend(inquiries.observe(&mut reader));
+    harms.extend(state.inquiries.observe(&mut reader));
+    let rough = recovery::outline((&found.verdicts, &harms), bursts, inspector);
+    let failing = found.criteria.iter().filter(|one| one.1 == Recovery::Failing);
+    harms.extend(failing.filter_map(|one| recovery::harm(&one.0, now_ms)));
     if !harms.is_empty()
         || !idle.is_empty()
         || !found.verdicts.is_empty()
@@ -235,8 +256,9 @@ fn complete(
     }
     found.inquiries = found.verdicts.extract_if(.., |one| one.is_inquiry).collect();
     found.anomalies.extend(bursts::steady_errors(&mut reader, found));
-    activity.held = idle.keys().cloned().collect();
+    activity.held = idle.keys().chain(&found.unrecovered).cloned().collect();
     found.idle = idle;
+    recovery::propose(&mut reader, found, rough);
     let mut callers = BTreeSet::new();
     for verdict in &mut found.verdicts {
         for name in [&verdict.origin].into_iter().chain(&verdict.affected) {
@@ -254,10 +276,10 @@ fn complete(
     }
     let further = calls.iter().filter(|(caller, _)| callers.contains(caller)).cloned();
     found.calls = BTreeSet::from_iter(found.calls.drain(..).chain(further)).into_iter().collect();
-    *has_judged |= !found.verdicts.is_empty();
+    state.has_judged |= !found.verdicts.is_empty();
     // This node lacks the samples from while it was down, so the others may know better.
-    if !*has_judged
-        && now_ms < *started_ms + RESUMPTION_MS
+    if !state.has_judged
+        && now_ms < state.started_ms + RESUMPTION_MS
         && !reader.query(&format!("last_over_time({INCIDENT_METRIC}[15s]) > 0")).is_empty()
     {
         found.problem.get_or_insert_with(|| {

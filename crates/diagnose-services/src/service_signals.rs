@@ -17,6 +17,8 @@ pub const LOGGED_ERRORS: &str = "synod_service_log_errors_total";
 
 pub(crate) const SERVER_ERROR_SIGNAL: &str = "the 5xx share";
 pub(crate) const CLIENT_ERROR_SIGNAL: &str = "the 4xx share";
+pub(crate) const LATENCY_SIGNAL: &str = "the mean latency";
+pub(crate) const ABANDONED_SIGNAL: &str = "the share of abandoned requests";
 pub(crate) const TRAFFIC_SIGNAL: &str = "the request rate";
 pub(crate) const DEMAND_SIGNAL: &str = "the number of calls per request to";
 pub(crate) const LOG_LINES: &str = "synod_service_log_lines_total";
@@ -123,13 +125,13 @@ fn request_signals(instance: Option<&'static str>) -> [Signal; 7] {
             CLIENT_ERRORS,
         ),
         signal(
-            "the share of abandoned requests",
+            ABANDONED_SIGNAL,
             share_of(&of_pages, &abandoned),
             Kind::Latency,
             Unit::Share,
             CLIENT_ERRORS,
         ),
-        signal("the mean latency", latency(NOT_DATABASES), Kind::Latency, Unit::Seconds, LATENCY),
+        signal(LATENCY_SIGNAL, latency(NOT_DATABASES), Kind::Latency, Unit::Seconds, LATENCY),
         // A nightly report's slow queries, or an import's duplicate keys, harm no client.
         signal(
             "the share of rejected queries",
@@ -172,7 +174,7 @@ fn page_signals() -> [Signal; 3] {
     };
     let errors = |class: &str| format!(r#"path_errors_total{{code_class="{class}"}}"#);
     [
-        signal("the mean latency", "path_seconds_total", Kind::Latency, Unit::Seconds, 0.1, 0.0),
+        signal(LATENCY_SIGNAL, "path_seconds_total", Kind::Latency, Unit::Seconds, 0.1, 0.0),
         signal(SERVER_ERROR_SIGNAL, &errors("5xx"), Kind::Errors, Unit::Share, 0.25, 0.05),
         signal(CLIENT_ERROR_SIGNAL, &errors("4xx"), Kind::Errors, Unit::Share, 0.5, 0.05),
     ]

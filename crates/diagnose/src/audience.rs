@@ -171,6 +171,7 @@ impl Audience {
             idle,
             notices,
             lost_pages: findings.lost_pages.intersection(&self.own_jobs).cloned().collect(),
+            unrecovered: findings.unrecovered.intersection(&self.own_jobs).cloned().collect(),
             // The reason may name another team's service.
             problem: (findings.problem.is_some() || findings.is_pending).then(|| {
                 "the cluster's monitor is starting, or cannot evaluate all signals".into()
@@ -212,6 +213,7 @@ impl Audience {
             nodes: Vec::new(),
             own_services_only: true,
             blind_to: Vec::new(),
+            criteria: Vec::new(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::cause::Cause;
 use crate::quotes::QuotedError;
+use crate::recovery::{Criterion, Recovery};
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict};
 use crate::timeline::ChangeEvent;
@@ -159,6 +160,16 @@ pub struct Diagnosis {
     /// The causes whose signals could not be read, so that their absence means nothing.
     #[serde(skip)]
     pub blind_to: Vec<Cause>,
+    /// See [`MonitorFindings::criteria`].
+    #[serde(skip)]
+    pub criteria: Vec<(Criterion, Recovery)>,
+}
+
+impl Diagnosis {
+    /// Returns whether no probe reaches a service, so that none can fail.
+    pub fn lacks_probe(&self, service: &str) -> bool {
+        sites::leader_sites(&self.nodes).is_none_or(|all| !all.probed_services.contains(service))
+    }
 }
 
 /// Diagnoses a cluster from its members' signals and its registered services.
@@ -247,6 +258,7 @@ pub fn analyze_with(
         nodes,
         own_services_only: false,
         blind_to,
+        criteria: findings.criteria.clone(),
     }
 }
 

@@ -29,6 +29,7 @@ mod probe_answer;
 mod progress;
 mod proxies;
 mod quotes;
+mod recovery;
 mod recurrence;
 mod remediation;
 mod restarts;
@@ -61,6 +62,7 @@ pub use history::{IncidentHistory, IncidentRecord, trim_history};
 pub use probe_answer::ProbeAnswer;
 pub use proxies::EXPOSED_PROXIES;
 pub use quotes::{ERROR_SIGNAL, IGNORED_ERRORS, QuotedError};
+pub use recovery::{Aspect, Criterion, OPEN_INCIDENTS, Recovery};
 pub use recurrence::{
     Fingerprint, INCIDENT_NOTES, IncidentMemory, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX,
 };

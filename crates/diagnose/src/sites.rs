@@ -75,6 +75,9 @@ pub struct SiteSignals {
     /// The services with a route that is in maintenance.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub in_maintenance: BTreeSet<String>,
+    /// The services whose own pages a probe reaches.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub probed_services: BTreeSet<String>,
 }
 
 /// The balancers of a cluster.
@@ -112,6 +115,8 @@ impl SiteSignals {
                 });
             }
         }
+        let open = probed.clone().take(PROBES_MAX).filter(|one| !one.is_in_maintenance);
+        let probed_services = open.map(|one| one.service.clone()).collect();
         let probed = probed.count();
         let mut ready =
             Vec::from_iter(public().filter(|one| one.is_ready).map(|one| one.balancer.clone()));
@@ -121,6 +126,7 @@ impl SiteSignals {
         ready.dedup();
         SiteSignals {
             probed,
+            probed_services,
             unprobed: routes.len() - probed,
             pending,
             balancers: ready,

@@ -7,6 +7,7 @@
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, IncidentContext, Warning};
 use crate::quotes::{self, QuotedError};
+use crate::recovery::{Criterion, Recovery};
 use crate::recurrence::{self, Fingerprint, KnownIncident};
 use crate::services;
 use crate::signals::{Node, ServiceSummary};
@@ -40,6 +41,12 @@ pub struct MonitorFindings {
     /// Describes each worker that has almost stopped, and may or may not have work.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, String>,
+    /// The criteria of the open incidents and of the new harms.
+    #[serde(skip)]
+    pub criteria: Vec<(Criterion, Recovery)>,
+    /// The services of open incidents that have not been seen to recover.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unrecovered: BTreeSet<String>,
     /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
     /// The names of the firing alerts.
@@ -164,6 +171,10 @@ impl ServiceVerdict {
     /// Returns whether a service is the origin or is affected.
     pub fn involves(&self, service: &str) -> bool {
         self.origin == service || self.affected.iter().any(|name| name == service)
+    }
+
+    pub fn harms(&self, service: &str) -> bool {
+        self.affected.iter().chain(&self.also_harmed).any(|name| name == service)
     }
 
     /// Makes the summary name a place where the problem may begin, without calling that probable.
@@ -366,6 +377,9 @@ pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
 pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
     Some(match &findings.alerts[..] {
         [] if findings.problem.is_some() => "not all services can be analyzed".into(),
+        [] if !findings.unrecovered.is_empty() => {
+            format!("{} has not been seen to recover from its incident", findings.unrecovered.first()?)
+        }
         [] if findings.idle.is_empty() => {
             format!("a page of {} has lost its content", findings.lost_pages.first()?)
         }

@@ -1,13 +1,16 @@
 //! Turns the diagnosis into one symptom for each harm, whichever service it blames. It does no I/O.
 
 use crate::findings::{OUTAGE_WEIGHT, Observation};
-use synod_diagnose::{Cause, Diagnosis, Incident, is_outside};
+use synod_diagnose::{Cause, Diagnosis, Incident, Recovery, is_outside};
 use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
 use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
-use synod_notify::{Finding, Symptom};
+use synod_notify::{Ending, Finding, IncidentRecord, Symptom};
 
 /// How long an incident must last, so that restarting a node wakes nobody.
 const INCIDENT_DELAY_MS: u64 = 30_000;
+/// The causes whose symptoms also cease when the service's work does. The others are states that Synod
+/// checks itself, so their absence is an observation.
+const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
 
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
@@ -78,7 +81,7 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
     let link = if is_part { format!("{cause}/") } else { String::new() };
     let remedy = "tell the cluster's operator".to_owned();
     let team_view = is_total(incident).then(|| Finding { remedy, ..finding.clone() });
-    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1 })
+    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
@@ -126,6 +129,33 @@ impl Observation {
                 && silent.any(|node| format!("-{place}-").contains(&format!("-{}-", node.name)))
         });
         is_silent || parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause))
+    }
+
+    /// Returns how an incident ends if its symptoms stay away, or `None` while its criteria are not met.
+    pub(crate) fn ending(&self, incident: &IncidentRecord) -> Option<Ending> {
+        let IncidentRecord { harm, harms, criteria, worst, .. } = incident;
+        let Some(("job" | "late" | "missing" | "standby" | "unprotected" | "stranded", service)) =
+            harm.split_once('/')
+        else {
+            return Some(Ending::Recovered);
+        };
+        // A service without an application has registered itself, and has never had a job.
+        if self.record(service).map_or(!worst.application.is_empty(), |one| one.stopped) {
+            return Some(Ending::Removed);
+        }
+        let had = |cause: Cause| harms.get(harm).is_some_and(|all| all.contains(cause.as_str()));
+        let Some(criteria) = criteria.get(harm) else {
+            let is_unchecked = MEASURED.into_iter().any(had)
+                || had(Cause::SiteFails) && self.diagnosis.as_ref()?.lacks_probe(service);
+            return Some(if is_unchecked { Ending::Unobserved } else { Ending::Recovered });
+        };
+        let measured = &self.diagnosis.as_ref()?.criteria;
+        let is_met = |name: &String| {
+            measured.iter().any(|(one, state)| {
+                one.service == service && one.name() == *name && *state == Recovery::Observed
+            })
+        };
+        criteria.keys().all(is_met).then_some(Ending::Recovered)
     }
 
     fn record(&self, job: &str) -> Option<&JobRecord> {
@@ -224,12 +254,15 @@ impl Observation {
         let is_deployed = !is_release
             && involved
                 .any(|one| one.rollout.in_progress || cause == Cause::SiteFails && is_new(one));
+        let criteria = self.diagnosis.iter().flat_map(|all| &all.criteria).map(|(one, _)| one);
+        let criteria = criteria.filter(|one| one.service == service && MEASURED.contains(&cause));
         Some(Symptom {
             finding: complete(describe_for(incident, service)),
             team_view: application.map(|name| complete(self.team_finding(name, cause, service))),
             link: format!("job/{}", incident.node),
             delay_ms: INCIDENT_DELAY_MS + if is_deployed { HEALTHY_DEADLINE_MS } else { 0 },
             weight: 0,
+            criteria: criteria.map(|one| (one.name(), serde_json::json!(one))).collect(),
         })
     }
 }

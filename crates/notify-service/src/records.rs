@@ -24,7 +24,7 @@ use synod_kv_services::Result;
 use synod_kv_state::{Command, KeyPermission, KeyRange, Outcome};
 use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
 use synod_notify::api::{IncidentInfo, IncidentState};
-use synod_notify::{Finding, IncidentRecord, PastIncident, Tracker, expired};
+use synod_notify::{Ending, Finding, IncidentRecord, PastIncident, Tracker, expired, format_time};
 
 /// Maximum expired records that one write deletes.
 const DELETIONS_MAX: usize = 40;
@@ -58,7 +58,7 @@ pub(crate) fn key(rest: &str) -> String {
 }
 
 fn open_key(id: &str) -> String {
-    key(&format!("open/{id}"))
+    format!("{}{id}", synod_diagnose::OPEN_INCIDENTS)
 }
 
 fn past_key(until_ms: u64, id: &str) -> String {
@@ -103,7 +103,9 @@ impl Archive {
     pub fn load(store: &Store, tracker: &mut Tracker) -> Result<Archive> {
         // Reading the fence first makes the next write fail if anything changes meanwhile.
         let fence = store.page(&single_key(key("fence")))?.pop();
-        let past = store.past_incidents(0)?.iter().filter_map(IncidentRecord::as_past).collect();
+        let ended = store.past_incidents(0)?;
+        ended.iter().for_each(|record| tracker.endings.add(record));
+        let past = ended.iter().filter_map(IncidentRecord::as_past).collect();
         tracker.adopt(store.open_incidents()?, now_ms());
         Ok(Archive { fence_revision: fence.map_or(0, |kv| kv.mod_revision), past })
     }
@@ -155,8 +157,29 @@ struct Rights {
     is_team: bool,
 }
 
+/// Returns a record's state, with a sentence if that needs one.
+fn state(record: &IncidentRecord) -> (IncidentState, String) {
+    let unobserved = |ms| format!("no symptom since {}, recovery not observed", format_time(ms));
+    let Some(until_ms) = record.until_ms else {
+        return match record.quiet_since_ms {
+            _ if record.is_unknown => (IncidentState::Unknown, "its signals cannot be read".into()),
+            Some(ms) => (IncidentState::Unknown, unobserved(ms)),
+            None => (IncidentState::Open, String::new()),
+        };
+    };
+    let has_lapsed = record.worst.may_have_lapsed(until_ms.saturating_sub(record.since_ms));
+    match record.ending.or(has_lapsed.then_some(Ending::Unobserved)) {
+        Some(Ending::Unobserved) => {
+            (IncidentState::Lapsed, format!("closed: {}", unobserved(until_ms)))
+        }
+        Some(Ending::Removed) => (IncidentState::Resolved, "closed: stopped or removed".into()),
+        Some(Ending::Recovered) | None => (IncidentState::Resolved, String::new()),
+    }
+}
+
 /// Returns a record as a caller may see it, or `None` if it may not.
 fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
+    let (state, state_note) = state(&record);
     let IncidentRecord { id, harm, harms, former_harms, since_ms, until_ms, worst, .. } = record;
     let is_alert = harm.starts_with("alert/");
     let may_read =
@@ -173,14 +196,9 @@ fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
         },
         _ => return None,
     };
-    let (state, until_ms) = match until_ms {
-        _ if finding.is_event => (IncidentState::Event, Some(since_ms)),
-        Some(ms) if finding.may_have_lapsed(ms.saturating_sub(since_ms)) => {
-            (IncidentState::Lapsed, until_ms)
-        }
-        Some(_) => (IncidentState::Resolved, until_ms),
-        None if record.is_unknown => (IncidentState::Unknown, None),
-        None => (IncidentState::Open, None),
+    let (state, until_ms, ending) = match finding.is_event {
+        true => (IncidentState::Event, Some(since_ms), None),
+        false => (state, until_ms, record.ending),
     };
     let others = harms.into_keys().chain(former_harms).filter(|key| *key != harm);
     let Finding {
@@ -198,6 +216,8 @@ fn show(record: IncidentRecord, rights: Rights) -> Option<IncidentInfo> {
     Some(IncidentInfo {
         id,
         state,
+        ending,
+        state_note,
         since_ms,
         until_ms,
         harms: [harm.clone()].into_iter().chain(others).collect(),

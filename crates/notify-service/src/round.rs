@@ -2,7 +2,7 @@
 
 use crate::findings::Observation;
 use std::collections::BTreeSet;
-use synod_notify::{Finding, OpenIncident, Receiver, Tracker};
+use synod_notify::{Endings, Finding, OpenIncident, Receiver, Tracker};
 
 #[derive(Default)]
 pub(crate) struct Round {
@@ -10,21 +10,24 @@ pub(crate) struct Round {
     pub incidents: Vec<OpenIncident>,
     /// The keys of the harms that have not ended.
     harms: BTreeSet<String>,
+    pub endings: Endings,
 }
 
 impl Round {
     /// Advances the incidents.
     pub fn lead(tracker: &mut Tracker, observation: Observation) -> Round {
         let is_unknown = |key: &str, cause: &str| observation.is_unknown(key, cause);
+        tracker.review(|record| observation.ending(record));
         tracker.observe(&observation.symptoms(), is_unknown, observation.now_ms);
-        Round { incidents: tracker.open(), harms: tracker.harms(), observation }
+        let endings = tracker.endings.clone();
+        Round { incidents: tracker.open(), harms: tracker.harms(), endings, observation }
     }
 
     /// Like [`Round::lead`] without a quorum: nothing ends, and only what is seen now counts.
     pub fn stand_in(tracker: &mut Tracker, observation: Observation) -> Round {
         tracker.observe(&observation.live_symptoms(), |_, _| true, observation.now_ms);
         let incidents = tracker.open().into_iter().filter(|one| one.is_seen).collect();
-        Round { incidents, harms: tracker.harms(), observation }
+        Round { incidents, harms: tracker.harms(), endings: Endings::default(), observation }
     }
 
     /// Returns whether the harm with this key and cause is present, or may be.

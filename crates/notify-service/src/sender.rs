@@ -241,7 +241,7 @@ impl Channel {
             outbox.absorb(&lock(report).notes, self.stored.created, clock());
             let findings = round.silence(round.findings(name, &self.receiver), &self.receiver);
             let silenced = outbox.observe(&findings, clock());
-            outbox.resolve(|key, cause| round.continues(key, cause), clock());
+            outbox.resolve(|key, cause| round.continues(key, cause), &round.endings, clock());
             transport.count_silenced(name, &self.receiver, silenced);
             // A ledger that cannot be stored holds up nothing, because a full disk is worth a
             // message. But the attempt may have taken long enough for a successor to start.

@@ -110,11 +110,11 @@ pub struct ReceiverInfo {
 pub enum IncidentState {
     Open,
     Resolved,
-    /// It has lasted so long that its measurements count as usual.
+    /// It was closed, although no recovery was observed.
     Lapsed,
     /// It happened at one moment, as a rollback does.
     Event,
-    /// It is open, and the source of its symptoms cannot be read.
+    /// It is open, and neither its symptoms nor its recovery can be observed.
     #[serde(other)]
     Unknown,
 }
@@ -124,6 +124,11 @@ pub enum IncidentState {
 pub struct IncidentInfo {
     pub id: String,
     pub state: IncidentState,
+    /// How it has ended, if its record says so.
+    pub ending: Option<crate::Ending>,
+    /// A sentence about a state that is neither harm nor recovery, or an empty string.
+    #[serde(default)]
+    pub state_note: String,
     /// Its start and its end; Unix time, ms.
     pub since_ms: u64,
     pub until_ms: Option<u64>,

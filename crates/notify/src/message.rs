@@ -1,5 +1,6 @@
 //! Findings, and the messages about them.
 
+use crate::Ending;
 use crate::text::{head, plain, tail};
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,9 @@ pub struct Finding {
     pub since_ms: u64,
     #[serde(skip)]
     pub seen_ms: u64,
+    /// How it has ended, if a record says so.
+    #[serde(skip)]
+    pub ending: Option<Ending>,
 }
 
 impl Finding {
@@ -116,11 +120,17 @@ impl Message {
         match self.kind {
             MessageKind::Firing | MessageKind::Test => title,
             MessageKind::Update => format!("Update: {title}"),
-            MessageKind::Resolved if self.finding.may_have_lapsed(lasted_ms) => {
-                format!("No longer unusual after {duration}, but it may continue: {title}")
-            }
-            MessageKind::Resolved => format!("Resolved after {duration}: {title}"),
+            MessageKind::Resolved => match self.closing_reason() {
+                Some(reason) => format!("Closed after {duration}, {reason}: {title}"),
+                None => format!("Resolved after {duration}: {title}"),
+            },
         }
+    }
+
+    /// Returns why it ends an incident without a recovery. Only a record can show that of a service's clients.
+    pub(crate) fn closing_reason(&self) -> Option<&'static str> {
+        let unrecorded = (self.finding.cause == COMPARISON.0).then_some(Ending::Unobserved);
+        self.finding.ending.or(unrecorded).filter(|_| self.kind == MessageKind::Resolved)?.reason()
     }
 
     /// Returns whether it reports a problem, and not its end or a test.

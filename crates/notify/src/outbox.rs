@@ -8,7 +8,7 @@
 
 use crate::incident::RESOLVE_AFTER_MS;
 use crate::ledger::Reported;
-use crate::{Failure, Finding, Ledger, Message, MessageKind, Notes};
+use crate::{Ending, Endings, Failure, Finding, Ledger, Message, MessageKind, Notes};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
@@ -21,6 +21,8 @@ const RETRY_AFTER_MAX_MS: u64 = 3_600_000;
 /// Maximum queued messages, and maximum open findings. Other findings wait for room.
 const QUEUE_MAX: usize = 200;
 const OPEN_MAX: usize = 500;
+const UNOBSERVED: &str =
+    "Nothing has shown that it works again, perhaps for lack of requests. Check it yourself.";
 
 /// A finding whose message is due, queued or delivered.
 struct Open {
@@ -143,7 +145,12 @@ impl Outbox {
 
     /// Queues the resolutions of the incidents that the last [`Outbox::observe`] lacked. `continues`
     /// says whether the harm with a key and a cause is present, or may be.
-    pub fn resolve(&mut self, continues: impl Fn(&str, &str) -> bool, now_ms: u64) {
+    pub fn resolve(
+        &mut self,
+        continues: impl Fn(&str, &str) -> bool,
+        endings: &Endings,
+        now_ms: u64,
+    ) {
         self.open.retain(|key, Open { reported, seen_ms, is_owed, is_current, not_before_ms }| {
             if std::mem::take(is_current) {
                 return true;
@@ -162,6 +169,10 @@ impl Outbox {
             }
             if !reported.is_event {
                 let kind = MessageKind::Resolved;
+                let mut finding = Finding { ending: endings.get(key, since_ms), ..finding };
+                if finding.ending == Some(Ending::Unobserved) {
+                    finding.details.push(UNOBSERVED.into());
+                }
                 self.queue.push_back(Message { kind, finding, since_ms, until_ms: *seen_ms });
             }
             false
@@ -246,7 +257,7 @@ mod tests {
         let mut attempts = Vec::new();
         for second in seconds {
             outbox.observe(findings, second * 1_000);
-            outbox.resolve(|_, _| false, second * 1_000);
+            outbox.resolve(|_, _| false, &Endings::default(), second * 1_000);
             if let Some(message) = outbox.due(second * 1_000) {
                 attempts.push(format!("{second} {}", message.title()));
                 outbox.record(result.clone(), second * 1_000);

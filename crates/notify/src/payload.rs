@@ -122,7 +122,11 @@ fn discord(Content { title, body, link, .. }: &Content<'_>) -> Value {
 fn teams(Content { message, title, body, link, .. }: &Content<'_>) -> Value {
     let block =
         |run: Value| json!({ "type": "RichTextBlock", "spacing": "None", "inlines": [run] });
-    let colour = if message.is_alarm() { "Attention" } else { "Good" };
+    let colour = match message.is_alarm() {
+        true => "Attention",
+        false if message.closing_reason().is_some() => "Default",
+        false => "Good",
+    };
     let mut blocks = vec![block(
         json!({ "type": "TextRun", "text": title, "weight": "Bolder", "color": colour }),
     )];
@@ -166,6 +170,7 @@ fn ntfy(Content { message, title, body, link, .. }: &Content<'_>, url: &Url<'_>)
     let (priority, tag) = match message.is_alarm() {
         true if message.is_notice() => (2, "information_source"),
         true => (4, "warning"),
+        false if message.closing_reason().is_some() => (3, "information_source"),
         false => (3, "white_check_mark"),
     };
     let json = json!({
@@ -295,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn harm_that_has_become_usual_is_not_called_resolved() {
+    fn harm_without_a_recorded_recovery_is_not_called_resolved() {
         let mut end = message(MessageKind::Resolved, "web is slow", "");
         end.finding.cause = "clients suffer".into();
+        assert_eq!(end.title(), "Closed after 5 min, recovery not observed: web is slow");
+        end.finding.ending = Some(crate::Ending::Recovered);
         assert_eq!(end.title(), "Resolved after 5 min: web is slow");
-        end.until_ms += 24 * 3_600_000;
-        assert!(end.title().starts_with("No longer unusual after 24 h, but it may continue"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use serde_json::json;
 use std::time::Duration;
 use synod_jobs::now_ms;
 use synod_notify::api::{INCIDENTS_PATH, IncidentInfo, IncidentState};
-use synod_notify::{RETENTION_DAYS, format_duration};
+use synod_notify::{Ending, RETENTION_DAYS, format_duration};
 use synod_supervisor::{printable, scoped};
 
 const DAY_MS: u64 = 86_400_000;
@@ -68,10 +68,15 @@ pub(super) fn format_recent(recent: &[IncidentInfo]) -> String {
 
 fn state(incident: &IncidentInfo) -> String {
     let lasted_ms = incident.until_ms.unwrap_or_else(now_ms).saturating_sub(incident.since_ms);
+    let ending = (incident.state == IncidentState::Lapsed).then_some(Ending::Unobserved);
     match incident.state {
         IncidentState::Open => format!("open for {}", format_duration(lasted_ms)),
-        IncidentState::Resolved => format!("lasted {}", format_duration(lasted_ms)),
-        IncidentState::Lapsed => format!("usual after {}", format_duration(lasted_ms)),
+        IncidentState::Resolved | IncidentState::Lapsed => {
+            match ending.or(incident.ending).and_then(Ending::reason) {
+                Some(reason) => format!("closed after {}, {reason}", format_duration(lasted_ms)),
+                None => format!("lasted {}", format_duration(lasted_ms)),
+            }
+        }
         IncidentState::Event => "event".into(),
         IncidentState::Unknown => "open, state unknown".into(),
     }
@@ -90,6 +95,7 @@ fn format_incident(incident: &IncidentInfo) -> String {
         out += &labelled(label, 6, lines.into_iter().filter(|one| !one.is_empty()).map(printable));
     };
     let services: Vec<&str> = harms.iter().filter_map(|key| key.strip_prefix("job/")).collect();
+    add("state", vec![&incident.state_note]);
     add("harmed", vec![&services.join(", ")]);
     add("origin", vec![origin]);
     add("worst", details.iter().map(String::as_str).collect());

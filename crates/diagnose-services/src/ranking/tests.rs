@@ -57,6 +57,7 @@ fn failures_are_traced_along_the_caller_label() {
     assert!(verdict.impact.starts_with("the 5xx share of web is 25 %"), "{verdict:?}");
     let suspects: Vec<_> = verdict.suspects.iter().map(|one| &*one.service).collect();
     assert_eq!(suspects, ["db", "web"]);
+    assert_eq!(Vec::from_iter(found.criteria.iter().map(|one| &*one.0.service)), suspects);
 }
 
 #[test]
@@ -367,4 +368,18 @@ fn site_whose_probe_fails_has_its_errors_quoted_without_a_verdict() {
     let reader = Reader::new(&source, NOW_MS);
     complete(&mut found, &mut state, reader, &[(false, example)], Default::default);
     assert!(found.verdicts.is_empty() && found.inquiries[0].errors.len() == 1, "{found:?}");
+}
+
+#[test]
+fn stored_criterion_keeps_a_verdict_that_a_new_node_would_find_usual() {
+    let seconds = counter("synod_service_request_seconds_sum", ("task", "0"), 9.0);
+    let source = Counters(vec![requests("", "web", "2xx", 1.0), seconds]);
+    let (service, aspect) = ("web".to_owned(), synod_diagnose::Aspect::Latency);
+    let stored = Criterion { service, aspect, part: String::new(), usual: Some(0.1), since_ms: 0 };
+    let mut state = replay(&source, NOW_MS, None).unwrap();
+    let mut found = run_round(&mut state, &source, NOW_MS, None);
+    measure(&mut found, &mut state, Reader::new(&source, NOW_MS), vec![stored.clone()]);
+    complete(&mut found, &mut state, Reader::new(&source, NOW_MS), &[], Default::default);
+    assert_eq!(found.verdicts[0].impact, "the latest requests to web are still slow");
+    assert_eq!(found.criteria, [(stored, Recovery::Failing)]);
 }

@@ -374,3 +374,28 @@ fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_er
     assert!(blog.title.starts_with("Requests to blog-web") && blog.details[0].contains("KeyError"));
     assert_eq!(shop.title, "The service shop-web is affected. The problem may begin at db");
 }
+
+#[test]
+fn incident_of_clients_has_recovered_only_once_its_criterion_is_met() {
+    use synod_diagnose::{Aspect, Criterion, Recovery};
+    use synod_notify::Ending;
+    let observe = |state| {
+        let (service, part) = ("shop-web".to_owned(), String::new());
+        let one = Criterion { service, aspect: Aspect::Failures, part, usual: None, since_ms: 0 };
+        let found = diagnosis(vec![incident(Cause::ClientsSuffer, "shop-web")]);
+        let mut jobs = JobSnapshot::default();
+        add_service(&mut jobs, "shop", Rollout::default());
+        let diagnosis = found.map(|all| Diagnosis { criteria: vec![(one, state)], ..all });
+        Observation { jobs: Arc::new(jobs), diagnosis, ..Observation::default() }
+    };
+    let mut tracker = Tracker::default();
+    for second in 0..40 {
+        tracker.observe(&observe(Recovery::Failing).symptoms(), |_, _| false, second * 1_000);
+    }
+    let mut record = tracker.unsaved().remove(0);
+    assert_eq!(observe(Recovery::Unknown).ending(&record), None);
+    assert_eq!(observe(Recovery::Observed).ending(&record), Some(Ending::Recovered));
+    assert_eq!(Observation::default().ending(&record), Some(Ending::Removed));
+    record.criteria.clear();
+    assert_eq!(observe(Recovery::Observed).ending(&record), Some(Ending::Unobserved));
+}

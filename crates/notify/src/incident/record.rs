@@ -1,6 +1,6 @@
 //! The stored form of an incident, and its retention.
 
-use crate::Finding;
+use crate::{Ending, Finding};
 use crate::text::{head, tail};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -14,6 +14,9 @@ const PAST_MAX: usize = 1_000;
 const DETAILS_MAX: usize = 12;
 const LINE_BYTES_MAX: usize = 500;
 const OUTPUT_BYTES_MAX: usize = 2_000;
+
+/// What must be observed for a harm to have recovered, by name. Only the diagnosis reads the values.
+pub type Criteria = BTreeMap<String, serde_json::Value>;
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct IncidentRecord {
@@ -31,6 +34,13 @@ pub struct IncidentRecord {
     /// Whether it stays open only because the source of its symptoms cannot be read.
     #[serde(default)]
     pub is_unknown: bool,
+    /// The criteria of each harm that has any, while it is open.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub criteria: BTreeMap<String, Criteria>,
+    /// The time of its last symptom, if no recovery has followed; Unix time, ms.
+    pub quiet_since_ms: Option<u64>,
+    /// `None` while it is open, and in the records of earlier releases.
+    pub ending: Option<Ending>,
     /// Its worst state, with the latest guess at the origin.
     pub worst: Finding,
     /// The same, as its application's team may see it.

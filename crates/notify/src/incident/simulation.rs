@@ -121,7 +121,7 @@ impl World {
         let findings = Vec::from_iter(open.into_iter().map(|one| one.finding));
         let (harms, queued) = (tracker.harms(), outbox.queued().count());
         outbox.observe(&findings, now_ms);
-        outbox.resolve(|key, _| is_blind || harms.contains(key), now_ms);
+        outbox.resolve(|key, _| is_blind || harms.contains(key), &tracker.endings, now_ms);
         for message in outbox.queued().skip(queued).filter(|one| one.kind == MessageKind::Resolved)
         {
             let key = &message.finding.key;

@@ -18,22 +18,34 @@ struct Leader {
     tracker: Tracker,
     outbox: Outbox,
     is_blind: bool,
+    ending: Option<Ending>,
 }
 
 impl Leader {
     fn new() -> Leader {
         let outbox = Outbox::new(Ledger::default(), 0);
-        Leader { tracker: Tracker::default(), outbox, is_blind: false }
+        Leader { tracker: Tracker::default(), outbox, is_blind: false, ending: Some(Ending::Recovered) }
+    }
+
+    /// Returns one that has reported a harm with a criterion, which was last seen at 99 s.
+    fn awaiting_recovery() -> Leader {
+        let mut leader = Leader { ending: None, ..Leader::new() };
+        for (seconds, usual) in [(1..50, 1), (50..100, 9)] {
+            let criteria = [("latency".to_owned(), serde_json::json!(usual))].into();
+            leader.run(seconds, &[Symptom { criteria, ..symptom("a-web", "") }]);
+        }
+        leader
     }
 
     /// Observes the symptoms once a second, and returns each message as `SECOND TITLE`.
     fn run(&mut self, seconds: Range<u64>, symptoms: &[Symptom]) -> Vec<String> {
-        let (Leader { tracker, outbox, is_blind }, mut messages) = (self, Vec::new());
+        let (Leader { tracker, outbox, is_blind, ending }, mut messages) = (self, Vec::new());
         for now_ms in seconds.map(|second| second * 1_000) {
+            tracker.review(|_| *ending);
             tracker.observe(symptoms, |_, _| *is_blind, now_ms);
             let findings = Vec::from_iter(tracker.open().into_iter().map(|one| one.finding));
             outbox.observe(&findings, now_ms);
-            outbox.resolve(|key, _| tracker.harms().contains(key), now_ms);
+            outbox.resolve(|key, _| tracker.harms().contains(key), &tracker.endings, now_ms);
             if let Some(message) = outbox.due(now_ms) {
                 messages.push(format!("{} {}", now_ms / 1_000, message.title()));
                 outbox.record(Ok(()), now_ms);
@@ -158,4 +170,51 @@ fn retention_drops_the_old_and_then_the_oldest_of_the_noisiest() {
     all.extend((0..1_000).map(|n| past("noisy", 50 * DAY_MS + n)));
     assert_eq!(expired(&all[..1_000], 99 * DAY_MS), [&all[0]; 0]);
     assert_eq!(expired(&all, 100 * DAY_MS), [&all[0], &all[2]]);
+}
+
+#[test]
+fn quiet_incident_waits_for_its_recovery_and_says_how_it_has_ended() {
+    for (ending, expected) in [
+        (None, "699 Closed after 98 s, recovery not observed: a-web"),
+        (Some(Ending::Removed), "400 Closed after 98 s, stopped or removed: a-web"),
+        (Some(Ending::Recovered), "400 Resolved after 98 s: a-web"),
+    ] {
+        let mut leader = Leader::awaiting_recovery();
+        assert_eq!(leader.run(100..400, &[]), NOTHING);
+        leader.ending = ending;
+        assert_eq!(leader.run(400..800, &[]), [expected]);
+    }
+}
+
+#[test]
+fn recovery_counts_until_the_next_symptom() {
+    for (later, messages) in [(vec![], 1), (vec![symptom("a-web", "")], 0)] {
+        let mut leader = Leader { ending: Some(Ending::Recovered), ..Leader::awaiting_recovery() };
+        leader.run(100..110, &[]);
+        leader.ending = None;
+        leader.run(110..111, &later);
+        assert_eq!(leader.run(111..400, &[]).len(), messages);
+    }
+}
+
+#[test]
+fn successors_keep_the_first_criterion_and_the_ending() {
+    let mut first = Leader::awaiting_recovery();
+    first.run(100..200, &[]);
+    let stored = serde_json::to_string(&first.tracker.unsaved()).unwrap();
+    let [mut second, mut third] = [200_000, 900_000].map(|now_ms| {
+        let outbox = Outbox::new(first.outbox.ledger().clone(), now_ms);
+        Leader { outbox, ending: None, ..Leader::new() }
+    });
+    second.tracker.adopt(serde_json::from_str(&stored).unwrap(), 200_000);
+    assert_eq!(second.run(200..700, &[]), NOTHING);
+    second.tracker.review(|record| {
+        assert_eq!(record.criteria["a-web"]["latency"], 1);
+        None
+    });
+    second.run(700..810, &[]);
+    let record = second.tracker.unsaved().remove(0);
+    assert_eq!((record.until_ms, record.ending), (Some(99_000), Some(Ending::Unobserved)));
+    third.tracker.endings.add(&record);
+    assert!(third.run(900..990, &[])[0].contains("recovery not observed"));
 }

@@ -1,12 +1,15 @@
 //! Turns each round of symptoms into incidents.
 
-use super::IncidentRecord;
+use super::record::Criteria;
+use super::{Ending, Endings, IncidentRecord};
 use crate::Finding;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use synod_base::is_planted;
 
 /// How long a harm must be absent to have ended. This bridges the gaps in a crash loop.
 pub(crate) const RESOLVE_AFTER_MS: u64 = 30_000;
+/// How long an incident without symptoms waits for its recovery to be observed.
+const CLOSE_AFTER_MS: u64 = 600_000;
 /// How long an incident takes new companions. One fault shows in some services later than in others.
 const JOIN_MS: u64 = 120_000;
 /// How long after a harm's end it parts from the others of its incident. The windows of measurements
@@ -35,6 +38,8 @@ pub struct Symptom {
     pub delay_ms: u64,
     /// How bad it is. An incident keeps the evidence of its heaviest symptom.
     pub weight: u32,
+    /// An incident keeps the first criterion of each name.
+    pub criteria: Criteria,
 }
 
 impl Symptom {
@@ -64,6 +69,7 @@ pub struct OpenIncident {
 #[derive(Default)]
 struct Sighting {
     causes: BTreeSet<String>,
+    criteria: Criteria,
     /// When it began, and when it was last seen; Unix time, ms.
     since_ms: u64,
     seen_ms: u64,
@@ -82,6 +88,8 @@ struct Tracked {
     /// The keys by which new harms may join. They are those of its first message, because a later
     /// guess must not hide a new harm behind an old message.
     links: BTreeSet<String>,
+    /// How it ends if its symptoms stay away, or `None` while it awaits a recovery.
+    ending: Option<Ending>,
     age_ms: u64,
     /// The age from which revised evidence is written.
     revision_due_ms: u64,
@@ -89,7 +97,8 @@ struct Tracked {
 
 impl Tracked {
     fn new(record: IncidentRecord, links: BTreeSet<String>) -> Tracked {
-        Tracked { record, stored: None, latest: None, links, age_ms: 0, revision_due_ms: 0 }
+        let ending = record.criteria.is_empty().then_some(Ending::Recovered);
+        Tracked { record, stored: None, latest: None, links, ending, age_ms: 0, revision_due_ms: 0 }
     }
 
     fn takes(&self, symptom: &Symptom) -> bool {
@@ -103,9 +112,19 @@ impl Tracked {
         let record = &mut self.record;
         let own = || record.harms.keys().filter_map(|key| sightings.get(key));
         record.is_unknown = own().any(|one| one.is_unknown) && !own().any(|one| one.is_seen);
+        if own().any(|one| one.is_seen) {
+            record.quiet_since_ms = None;
+        } else if own().all(|one| one.absent_ms >= RESOLVE_AFTER_MS) {
+            record.quiet_since_ms = own().map(|one| one.seen_ms).max();
+        }
         for (key, causes) in &mut record.harms {
             causes.extend(sightings.get(key).into_iter().flat_map(|one| one.causes.clone()));
         }
+        let measured = record.harms.keys().filter_map(|key| {
+            let criteria = &sightings.get(key)?.criteria;
+            (!criteria.is_empty()).then(|| (key.clone(), criteria.clone()))
+        });
+        record.criteria = measured.collect();
         // A job of another application may have taken the name.
         let is_own = |one: &&Symptom| {
             record.harms.contains_key(&one.finding.key)
@@ -131,12 +150,15 @@ impl Tracked {
     fn end(&mut self, sightings: &BTreeMap<String, Sighting>) -> Option<u64> {
         let IncidentRecord { harm, harms, former_harms, .. } = &mut self.record;
         let all = || harms.keys().filter_map(|key| sightings.get(key));
-        if all().all(|one| one.absent_ms >= RESOLVE_AFTER_MS) {
+        let may_end = self.ending.is_some()
+            || sightings.get(harm).is_none_or(|own| own.absent_ms >= CLOSE_AFTER_MS);
+        if may_end && all().all(|one| one.absent_ms >= RESOLVE_AFTER_MS) {
             return all().map(|one| one.seen_ms).max();
         }
         // The companions then get an incident of their own, whose message names them.
         let own = sightings.get(harm)?;
-        if own.absent_ms >= PART_AFTER_MS
+        if may_end
+            && own.absent_ms >= PART_AFTER_MS
             && !all().any(|one| one.is_unknown)
             && !is_planted("incidents: companions outlast their harm")
         {
@@ -152,6 +174,8 @@ impl Tracked {
     fn is_unsaved(&self) -> bool {
         self.stored.as_ref().is_none_or(|stored| {
             stored.harms != self.record.harms
+                || stored.criteria != self.record.criteria
+                || stored.quiet_since_ms != self.record.quiet_since_ms
                 || self.age_ms >= self.revision_due_ms && *stored != self.record
         })
     }
@@ -166,6 +190,7 @@ pub struct Tracker {
     /// The incidents whose end is not stored yet.
     ended: VecDeque<IncidentRecord>,
     round_ms: Option<u64>,
+    pub endings: Endings,
 }
 
 impl Tracker {
@@ -181,13 +206,25 @@ impl Tracker {
                 self.sightings.entry(key.clone()).or_insert_with(|| Sighting {
                     causes: causes.clone(),
                     since_ms: record.since_ms,
-                    seen_ms: now_ms,
+                    criteria: record.criteria.get(key).cloned().unwrap_or_default(),
+                    seen_ms: record.quiet_since_ms.unwrap_or(now_ms),
                     absent_ms: absent_ms * RESOLVE_AFTER_MS,
                     ..Sighting::default()
                 });
             }
             let stored = Some(record.clone());
             self.open.push(Tracked { stored, ..Tracked::new(record, BTreeSet::new()) });
+        }
+    }
+
+    /// Asks how each open incident would end now; `None` makes it wait. Call it before each
+    /// [`Tracker::observe`]. A recovery counts until the next symptom.
+    pub fn review(&mut self, ending: impl Fn(&IncidentRecord) -> Option<Ending>) {
+        for one in &mut self.open {
+            let own = self.sightings.get(&one.record.harm);
+            let is_absent = own.is_some_and(|own| own.absent_ms > 0);
+            let earlier = one.ending.filter(|known| is_absent && *known == Ending::Recovered);
+            one.ending = ending(&one.record).or(earlier);
         }
     }
 
@@ -206,9 +243,17 @@ impl Tracker {
             one.age_ms += step_ms;
             let Some(end_ms) = one.end(&self.sightings) else { return true };
             let until_ms = Some(end_ms.max(one.record.since_ms));
+            let record = IncidentRecord {
+                until_ms,
+                is_unknown: false,
+                criteria: BTreeMap::new(),
+                quiet_since_ms: None,
+                ending: one.ending.or(Some(Ending::Unobserved)),
+                ..one.record.clone()
+            };
+            self.endings.add(&record);
             if self.ended.len() < UNSAVED_MAX {
-                let record = one.record.clone();
-                self.ended.push_back(IncidentRecord { until_ms, is_unknown: false, ..record });
+                self.ended.push_back(record);
             }
             false
         });
@@ -240,11 +285,14 @@ impl Tracker {
         now_ms: u64,
     ) {
         let mut seen = BTreeSet::new();
-        for Symptom { finding, .. } in symptoms {
+        for Symptom { finding, criteria, .. } in symptoms {
             let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0).unwrap_or(now_ms);
             let new = || Sighting { since_ms: since_ms.min(now_ms), ..Sighting::default() };
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
+            for (name, criterion) in criteria {
+                sighting.criteria.entry(name.clone()).or_insert_with(|| criterion.clone());
+            }
             seen.insert(&finding.key);
         }
         for (key, one) in &mut self.sightings {
@@ -301,6 +349,9 @@ impl Tracker {
             since_ms: keys.iter().map(|key| self.sightings[*key].since_ms).min().unwrap_or(now_ms),
             until_ms: None,
             is_unknown: false,
+            criteria: BTreeMap::new(),
+            quiet_since_ms: None,
+            ending: None,
             worst: finding.bounded(),
             team_view: team_view.as_ref().map(Finding::bounded),
             weight: *weight,

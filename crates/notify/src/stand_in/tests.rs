@@ -133,7 +133,7 @@ impl Cluster {
             None => outbox.observe(&findings, now_ms),
         };
         if leads {
-            outbox.resolve(|_, _| false, now_ms);
+            outbox.resolve(|_, _| false, &crate::Endings::default(), now_ms);
             self.ledger = outbox.ledger().clone();
         }
         let Some(message) = outbox.due(now_ms).cloned() else { return };

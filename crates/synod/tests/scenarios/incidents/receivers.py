@@ -70,7 +70,7 @@ def unreadable_alerts() -> None:
     machine.server.append(f"--advertise-client-urls=http://{machine.address}:2399")
     machine.boot()
     # An alert that the new process missed would be resolved together with the stopped service.
-    wait_for("a true resolution", lambda: about("ended/web", "Resolved"), 90)
+    wait_for("a true resolution", lambda: about("ended/web", "stopped or removed"), 90)
     time.sleep(3 * SCALE)
     assert not about("AlwaysFires", "Resolved"), f"the alert still fires: {about('AlwaysFires', 'Resolved')}"
 

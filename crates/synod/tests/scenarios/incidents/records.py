@@ -20,8 +20,8 @@ OBSERVED_SECONDS = 70
 
 
 def deploy_logger(application: str, line: str) -> None:
-    """Deploys a worker that logs a line every 3 s while its application's file exists."""
-    script = f'while sleep 3; do if [ -e {Path.cwd()}/{application}.broken ]; then echo "$LINE" >&2; fi; done'
+    """Deploys a worker that logs every 3 s: `line` while its application's file exists, and otherwise a success."""
+    script = f'while sleep 3; do if [ -e {Path.cwd()}/{application}.broken ]; then echo "$LINE" >&2; else echo sent; fi; done'
     synod("deploy", "worker", *SMALL, f"--application={application}", "--no-port", f"--env=LINE={line}", "--command", "sh", "-c", script)
 
 

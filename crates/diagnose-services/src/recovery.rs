@@ -1,0 +1,352 @@
+//! Derives a criterion from each harm, and measures the criteria of the open incidents.
+//!
+//! **Invariants**
+//! - A measurement depends only on the stored criterion and on recent samples, and on no rule's memory.
+//! - A lack of samples is never a recovery.
+
+use crate::bursts::{Bursts, events};
+use crate::conclusion::{Harm, HarmKind};
+use crate::demand::REQUESTS_MIN;
+use crate::inspection::Inspector;
+use crate::ranking::{Reader, select};
+use crate::service_signals::{
+    ABANDONED_SIGNAL, CALLER, CLIENT_ERROR_SIGNAL, LATENCY_SIGNAL, LOG_LINES, LOGGED_ERRORS,
+    REQUESTS, SERVICE,
+};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use synod_diagnose::{Aspect, Criterion, MonitorFindings, Recovery, ServiceVerdict, Tally};
+use synod_diagnose_ranker::HOLD_MS_MAX;
+use synod_promql::{NAME, quoted};
+
+/// The longest period that is read for the present, and for the time before a harm, ms.
+const PERIOD_MS: i64 = 900_000;
+/// The latest requests are those of at least this period, ms.
+const LATEST_MS: i64 = 20_000;
+/// A harm continues for this long after a bad request, and may begin this long before it is noticed, ms.
+const LAG_MS: i64 = 45_000;
+/// A value has recovered at the first multiple of the usual one, and fails from the second on.
+const FACTORS: (f64, f64) = (2.0, 5.0);
+/// Maximum criteria that one round derives.
+const DERIVED_MAX: usize = 100;
+
+/// The requests by the time of their sample.
+type Timeline = BTreeMap<i64, Tally>;
+
+/// Returns the criteria in an incident's record. Those that this release cannot read are never met.
+pub(crate) fn decode(record: &[u8]) -> Vec<Criterion> {
+    let record: Value = serde_json::from_slice(record).unwrap_or_default();
+    let harms = record["criteria"].as_object().into_iter().flat_map(|all| all.values());
+    let criteria = harms.filter_map(Value::as_object).flat_map(|all| all.values());
+    criteria.filter_map(|one| serde_json::from_value(one.clone()).ok()).collect()
+}
+
+fn add(sum: Tally, more: &Tally) -> Tally {
+    sum.combine(*more, |sum, more| sum + more)
+}
+
+/// Returns a service's requests to each page, and under an empty name all of them.
+fn read(reader: &mut Reader<'_>, service: &str, to_ms: i64) -> BTreeMap<String, Timeline> {
+    let (mut found, none) = (BTreeMap::<String, Timeline>::new(), Tally::default());
+    let (count, time) = (Tally { requests: 1.0, ..none }, Tally { ms: 1e3, ..none });
+    let from_ms = to_ms - PERIOD_MS;
+    for (metric, unit) in [
+        (REQUESTS, count),
+        ("synod_service_request_seconds_sum", time),
+        ("synod_service_request_paths_total", count),
+        ("synod_service_request_path_seconds_total", time),
+        ("synod_service_request_path_errors_total", none),
+    ] {
+        let matchers = [(NAME, "=", metric), (SERVICE, "=", service)];
+        let all = match select(reader.source, &matchers, (from_ms, to_ms)) {
+            Ok(all) => all,
+            Err(e) => {
+                reader.problem = Some(format!("cannot read {metric}: {e}"));
+                return BTreeMap::new();
+            }
+        };
+        for series in all {
+            let is_class = |class: &str| f64::from(series.labels.get("code_class") == class);
+            let unit = Tally { failed: is_class("5xx"), refused: is_class("4xx"), ..unit };
+            let timeline = found.entry(series.labels.get("path").to_owned()).or_default();
+            for (at_ms, increase) in events(&series.samples, from_ms) {
+                let sum = timeline.entry(at_ms).or_default();
+                *sum = sum.combine(unit, |sum, unit| sum + increase * unit);
+            }
+        }
+    }
+    found
+}
+
+/// Returns the number of requests that count. A scanner's missing pages say nothing about the others.
+fn counted(aspect: Aspect, tally: &Tally) -> f64 {
+    tally.requests - if aspect == Aspect::Refusals { 0.0 } else { tally.refused }
+}
+
+fn level(aspect: Aspect, tally: &Tally) -> f64 {
+    let amount = match aspect {
+        Aspect::Latency => tally.ms / 1e3,
+        Aspect::Refusals => tally.refused,
+        _ => tally.failed,
+    };
+    amount / counted(aspect, tally).max(1.0)
+}
+
+/// Returns the highest level of a recovery, and the lowest level of a continuing harm.
+fn limits(aspect: Aspect, usual: Option<f64>) -> (f64, f64) {
+    // The cap keeps an earlier incident from making failures usual.
+    let (slack, floor, cap): (f64, f64, f64) = match aspect {
+        Aspect::Latency => (0.05, 1.0, f64::INFINITY),
+        Aspect::Refusals => (0.1, 0.5, 0.2),
+        _ => (0.01, 0.2, 0.05),
+    };
+    match usual.map(|usual| usual.min(cap)) {
+        Some(usual) => (FACTORS.0 * usual + slack, floor.max(FACTORS.1 * usual)),
+        None => (slack, f64::INFINITY),
+    }
+}
+
+fn judge_requests(criterion: &Criterion, timeline: &Timeline, now_ms: i64) -> Recovery {
+    let aspect = criterion.aspect;
+    let (good_max, bad_min) = limits(aspect, criterion.usual);
+    let mut latest = Tally::default();
+    for (at_ms, tally) in timeline.range(criterion.since_ms as i64..).rev() {
+        if *at_ms <= now_ms - LATEST_MS && counted(aspect, &latest) >= REQUESTS_MIN {
+            break;
+        }
+        latest = add(latest, tally);
+    }
+    let is_bad = |tally: &Tally| level(aspect, tally) >= bad_min;
+    let last = timeline.range(now_ms - LAG_MS..).next_back();
+    let successes = latest.requests - latest.failed - latest.refused;
+    if successes >= REQUESTS_MIN && level(aspect, &latest) <= good_max {
+        Recovery::Observed
+    } else if is_bad(&latest) && last.is_some_and(|(_, tally)| is_bad(tally)) {
+        Recovery::Failing
+    } else {
+        Recovery::Unknown
+    }
+}
+
+/// Measures a criterion.
+pub(crate) fn judge(
+    reader: &mut Reader<'_>,
+    criterion: &Criterion,
+    inspector: &Inspector,
+) -> Recovery {
+    let Criterion { service, aspect, part, .. } = criterion;
+    let (name, now_ms) = (quoted(service), reader.at_ms as i64);
+    let window = format!("[{}s]", LATEST_MS / 1_000);
+    let proof = match aspect {
+        Aspect::Failures | Aspect::Refusals | Aspect::Latency => {
+            let timeline = read(reader, service, now_ms).remove(part).unwrap_or_default();
+            return judge_requests(criterion, &timeline, now_ms);
+        }
+        Aspect::Content => {
+            return match inspector.page(service, part) {
+                page if page.served > page.blank => Recovery::Observed,
+                page if page.blank + page.refused > 0.0 => Recovery::Failing,
+                _ => Recovery::Unknown,
+            };
+        }
+        Aspect::Work => {
+            let [served, called, logged, failed] = [
+                format!(r#"{REQUESTS}{{{SERVICE}={name}, code_class=~"2xx|3xx"}}"#),
+                format!(r#"{REQUESTS}{{{CALLER}={name}, code_class=~"2xx|3xx"}}"#),
+                format!("{LOG_LINES}{{{SERVICE}={name}}}"),
+                format!("{LOGGED_ERRORS}{{{SERVICE}={name}, error={}}}", quoted(part)),
+            ]
+            .map(|counter| format!("sum(increase({counter}{window})) > 0"));
+            format!("({served} or {called} or {logged}) unless {failed}")
+        }
+        Aspect::Uptime => format!("last_over_time(synod_task_threads{{{SERVICE}={name}}}{window})"),
+    };
+    if reader.query(&proof).is_empty() { Recovery::Unknown } else { Recovery::Observed }
+}
+
+/// Returns the harm of a criterion that still fails. After a day, anything but a 5xx status may be
+/// what the owner wants.
+pub(crate) fn harm(criterion: &Criterion, now_ms: u64) -> Option<Harm> {
+    let Criterion { service, aspect, since_ms, .. } = criterion.clone();
+    let (kind, predicate) = match aspect {
+        Aspect::Failures => (HarmKind::Failures, "still fail"),
+        _ if now_ms > since_ms + HOLD_MS_MAX => return None,
+        Aspect::Refusals => (HarmKind::Failures, "still get a 4xx status"),
+        Aspect::Latency => (HarmKind::Slowness, "are still slow"),
+        Aspect::Content => (HarmKind::LostPages, "still get no content"),
+        Aspect::Work | Aspect::Uptime => return None,
+    };
+    let description = format!("the latest requests to {service} {predicate}");
+    Some(Harm { kind, service, since_ms, description })
+}
+
+/// Returns a rough criterion for each harm, and for each service that the ranker finds affected.
+pub(crate) fn outline(
+    (ranked, harms): (&[ServiceVerdict], &[Harm]),
+    bursts: &Bursts,
+    inspector: &Inspector,
+) -> Vec<Criterion> {
+    let mut found = Vec::new();
+    let mut push = |service: &str, aspect, part: Option<&String>, since_ms| {
+        let part = part.cloned().unwrap_or_default();
+        found.push(Criterion { service: service.into(), aspect, part, usual: None, since_ms });
+    };
+    for verdict in ranked {
+        for suspect in &verdict.suspects {
+            let Some(impact) = &suspect.impact else { continue };
+            let aspect = if impact.starts_with(CLIENT_ERROR_SIGNAL) {
+                Aspect::Refusals
+            } else if impact.starts_with(LATENCY_SIGNAL) || impact.starts_with(ABANDONED_SIGNAL) {
+                Aspect::Latency
+            } else {
+                Aspect::Failures
+            };
+            push(&suspect.service, aspect, None, verdict.since_ms);
+        }
+    }
+    for Harm { kind, service, since_ms, .. } in harms {
+        let burst = bursts.keys().find(|key| key.0 == *kind && key.1 == *service);
+        let (aspect, part) = match kind {
+            HarmKind::Kills | HarmKind::Restarts => (Aspect::Uptime, None),
+            HarmKind::Errors | HarmKind::Silence => (Aspect::Work, burst.map(|key| &key.2)),
+            HarmKind::Failures | HarmKind::Inquiry => (Aspect::Failures, None),
+            HarmKind::LostPages => (Aspect::Content, inspector.lost_page(service)),
+            HarmKind::Slowness => (Aspect::Latency, None),
+        };
+        push(service, aspect, part, *since_ms);
+    }
+    found
+}
+
+/// Narrows a criterion to the page that has suffered most, and adds its usual value.
+fn refine(reader: &mut Reader<'_>, rough: Criterion) -> Criterion {
+    let (aspect, began_ms) = (rough.aspect, rough.since_ms as i64 - LAG_MS);
+    if !matches!(aspect, Aspect::Failures | Aspect::Refusals | Aspect::Latency) {
+        return rough;
+    }
+    let [before, during] =
+        [began_ms, reader.at_ms as i64].map(|to_ms| read(reader, &rough.service, to_ms));
+    let usual = |page: &str| {
+        let past = before.get(page).into_iter().flat_map(|all| all.values());
+        let sum = past.fold(Tally::default(), add);
+        // A page without a past may be slow or refuse by design, but it should not fail.
+        (counted(aspect, &sum) > 0.0 || aspect == Aspect::Failures).then(|| level(aspect, &sum))
+    };
+    let pages = during.iter().filter(|(page, _)| !page.is_empty());
+    let harmed = pages.filter_map(|(page, timeline)| {
+        let sum = timeline.range(began_ms..).map(|one| one.1).fold(Tally::default(), add);
+        let usual = usual(page)?;
+        let excess = level(aspect, &sum) - limits(aspect, Some(usual)).0.max(usual);
+        (excess > 0.0).then_some((page, excess * counted(aspect, &sum).max(1.0)))
+    });
+    let part = harmed.max_by(|a, b| a.1.total_cmp(&b.1)).map_or("", |one| one.0.as_str());
+    Criterion { usual: usual(part), part: part.into(), ..rough }
+}
+
+/// Adds the criteria that no record has yet, for the services that the findings call harmed.
+pub(crate) fn propose(reader: &mut Reader<'_>, found: &mut MonitorFindings, rough: Vec<Criterion>) {
+    // A worker that has almost stopped still does a little.
+    for (one, state) in &mut found.criteria {
+        if one.aspect == Aspect::Work && found.idle.contains_key(&one.service) {
+            *state = Recovery::Unknown;
+        }
+    }
+    let count_max = found.criteria.len() + DERIVED_MAX;
+    for one in rough {
+        let mut verdicts = found.verdicts.iter().chain(&found.inquiries);
+        let mut known = found.criteria.iter().map(|(known, _)| known);
+        if verdicts.any(|verdict| verdict.harms(&one.service))
+            && !known.any(|known| known.service == one.service && known.aspect == one.aspect)
+            && found.criteria.len() < count_max
+        {
+            found.criteria.push((refine(reader, one), Recovery::Failing));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Recovery::{Failing, Observed, Unknown};
+    use synod_diagnose::{Facet, TrafficDigest};
+    use synod_promql::{Labels, Matcher, Sample, Series, SeriesSource, all_match};
+
+    const MINUTE_MS: u64 = 60_000;
+
+    /// Has one character for each minute's request to the cart: `.` works, `x` fails, `s` is slow, and
+    /// `?` is refused. The front page works in every minute.
+    struct Shop(String);
+
+    impl SeriesSource for Shop {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+            let all = [
+                ("paths", "GET /", "", ".xs? ", 1.0),
+                ("paths", "GET /cart", "", ".xs?", 1.0),
+                ("path_errors", "GET /cart", "5xx", "x", 1.0),
+                ("path_errors", "GET /cart", "4xx", "?", 1.0),
+                ("path_seconds", "GET /cart", "", "s", 9.0),
+            ];
+            let all = all.map(|(name, page, class, marks, size)| {
+                let name = format!("synod_service_request_{name}_total");
+                let labels =
+                    [(NAME, &*name), (SERVICE, "web"), ("path", page), ("code_class", class)];
+                let sample = |timestamp_ms: i64| {
+                    let past = self.0.chars().take((timestamp_ms as u64 / MINUTE_MS) as usize);
+                    let value = size * past.filter(|c| marks.contains(*c)).count() as f64;
+                    Sample { timestamp_ms, value }
+                };
+                let times = (0..=to).step_by(30_000).filter(|ms| *ms >= from);
+                Series::new(Labels::new(labels), times.map(sample).collect())
+            });
+            Ok(all.into_iter().filter(|one| all_match(matchers, &one.labels)).collect())
+        }
+    }
+
+    fn rough(aspect: Aspect, part: &str) -> Criterion {
+        let since_ms = 6 * MINUTE_MS;
+        Criterion { service: "web".into(), aspect, part: part.into(), usual: None, since_ms }
+    }
+
+    /// Stores a criterion after two of the `minutes`, and judges it at their end, as a new process would.
+    fn after(aspect: Aspect, minutes: &str) -> Recovery {
+        let shop = Shop(format!(".....{minutes}"));
+        let criterion = refine(&mut Reader::new(&shop, 7 * MINUTE_MS), rough(aspect, ""));
+        let record = serde_json::json!({ "criteria": { "job/web": { "one": criterion } } });
+        let stored = decode(record.to_string().as_bytes());
+        let mut reader = Reader::new(&shop, shop.0.len() as u64 * MINUTE_MS);
+        let found = judge(&mut reader, &stored[0], &Inspector::default());
+        assert_eq!(reader.problem, None);
+        found
+    }
+
+    #[test]
+    fn only_successes_of_the_harmed_page_are_a_recovery() {
+        for (aspect, harm) in [(Aspect::Failures, "xx"), (Aspect::Latency, "ss")] {
+            let found = ["", "       ", "????", "..", ". . . "]
+                .map(|later| after(aspect, &format!("{harm}{later}")));
+            assert_eq!(found, [Failing, Unknown, Unknown, Unknown, Observed], "{aspect:?}");
+        }
+        assert_eq!(after(Aspect::Latency, "ssxxx"), Unknown);
+        assert_eq!([Aspect::Work, Aspect::Uptime].map(|one| after(one, "  ")), [Unknown; 2]);
+    }
+
+    #[test]
+    fn long_harm_does_not_become_usual() {
+        assert_eq!(after(Aspect::Failures, &"x".repeat(600)), Failing);
+        assert_eq!(after(Aspect::Latency, &"s".repeat(600)), Failing);
+        let lasts = |aspect| harm(&rough(aspect, ""), 2 * HOLD_MS_MAX).is_some();
+        assert_eq!([Aspect::Failures, Aspect::Latency].map(lasts), [true, false]);
+    }
+
+    #[test]
+    fn lost_page_is_judged_without_its_past() {
+        let found = [(0.0, 0.0), (1.0, 1.0), (1.0, 0.0)].map(|(served, blank)| {
+            let tally = Tally { served, blank, ..Tally::default() };
+            let rows = vec![(Facet::Page, "GET /".into(), tally)];
+            let (mut inspector, shop) = (Inspector::default(), Shop(String::new()));
+            inspector.traffic.push(TrafficDigest { service: "web".into(), rows, failures: vec![] });
+            judge(&mut Reader::new(&shop, 0), &rough(Aspect::Content, "GET /"), &inspector)
+        });
+        assert_eq!(found, [Unknown, Failing, Observed]);
+    }
+}
