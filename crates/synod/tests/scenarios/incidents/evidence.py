@@ -142,7 +142,8 @@ def test() -> None:
     [machine] = start_cluster(
         1, "--jobs", "--job-offer=cores=8,memory=8GiB", is_apart=True
     )
-    start("balancer", *machine.enter, SYNOD, "proxy", f"--listen={BALANCER}")
+    # Only a public listener is probed, and only the answer to a probe is quoted.
+    start("balancer", *machine.enter, SYNOD, "proxy", f"--public-listen={BALANCER}")
     for name in names:
         flags = [f"--host={name}.example", f"--application={name}", "--memory=512MiB"]
         if name == "files":
