@@ -17,6 +17,7 @@ const SLACK_MS: u64 = 20_000;
 /// Maximum changes of one service, and how much further from the incident than the nearest they may be.
 const CHANGES_MAX: usize = 3;
 const SPREAD_MS: u64 = 60_000;
+const BLIND_SPOTS_MAX: usize = 3;
 
 /// The latest digests of the nodes and the balancers.
 #[derive(Default)]
@@ -117,6 +118,11 @@ impl Conditions {
         found.extend(answer.map(|ProbeAnswer { path, answer, .. }| {
             Evidence::quoting(Weight::Context, PAGE_SIGNAL, service, &format!("GET {path}"), answer)
         }));
+        let blind_spots = BTreeSet::from_iter(own().flat_map(|one| &one.blind_spots));
+        for spot in blind_spots.into_iter().take(BLIND_SPOTS_MAX) {
+            let line = format!("not visible in {service}: {spot}");
+            found.push(Evidence::new(Weight::Context, service, line));
+        }
         found
     }
 
@@ -161,6 +167,7 @@ mod tests {
             changes: [("/old", 780_000), ("/a", 895_000), ("/late", 950_000)].map(change).into(),
             limits: vec![ReachedLimit::Cpu { millicores: 500 }],
             locks: Vec::new(),
+            blind_spots: vec!["sessions".into()],
         };
         let digests = ["web", "web", "wiki"].map(digest).into();
         let conditions = Conditions { digests, answers: Vec::new() };
@@ -170,6 +177,7 @@ mod tests {
         let expected = [
             "a file in a volume of web (/a) was emptied 5 s before the incident",
             "an instance of web is throttled at its CPU limit of 0.50 cores",
+            "not visible in web: sessions",
         ];
         assert_eq!(verdict.evidence, expected);
         assert!(!verdict.is_probable);

@@ -55,6 +55,9 @@ pub struct ConditionDigest {
     pub limits: Vec<ReachedLimit>,
     /// The locks of processes that are not the service's.
     pub locks: Vec<FileLock>,
+    /// What the node cannot observe, each as a noun phrase with its reason.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub blind_spots: Vec<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -16,6 +16,7 @@ use synod_jobs::{Job, VolumeKey, now_ms};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Programs need inotify too, so a node takes only one in this many of its user's queues and watches.
 const INOTIFY_SHARE: usize = 4;
+const NO_QUEUE: &str = "its node has used its share of fs.inotify.max_user_instances";
 /// A volume stays watched for this long without a task, as between restarts.
 const IDLE_MS_MAX: u64 = 600_000;
 /// These keep a digest within the size of a report's comment.
@@ -90,6 +91,9 @@ fn examine(shared: &Weak<Mutex<Volumes>>) {
                 watch.descend(watches_max.saturating_sub(used + watch.watches()) / 2);
                 digest.changes.clone_from(&history.changes);
             }
+            let gap = watched.get(dir).map_or(Some(NO_QUEUE), |(watch, _)| watch.gap());
+            let describe = |reason| format!("changed files in the volume {}, because {reason}", key.0);
+            digest.blind_spots.extend(gap.map(describe));
             found.insert(key.clone(), digest);
         }
         let mut volumes = locked(&shared);
@@ -139,7 +143,8 @@ impl TaskUsage {
             let Some(watch) = &run.watch else { continue };
             pids.entry(job.clone()).or_default().extend(locked(watch).processes.keys());
             let limits = locked(&run.totals).limits.reached();
-            digests.push(ConditionDigest { job, limits, ..Default::default() });
+            let blind_spots = locked(watch).blind_spots();
+            digests.push(ConditionDigest { job, limits, blind_spots, ..Default::default() });
         }
         let Volumes { mounts, found, .. } = &mut *locked(&self.volumes);
         for ((job, key), (mount, ran_ms)) in mounts.iter_mut() {
@@ -157,7 +162,7 @@ impl TaskUsage {
             digests.push(ConditionDigest { job: job.clone(), ..digest });
         }
         mounts.retain(|_, (_, ran_ms)| now_ms < *ran_ms + IDLE_MS_MAX);
-        digests.retain(|one| one.changes.len() + one.limits.len() + one.locks.len() > 0);
+        digests.retain(|one| one.changes.len() + one.limits.len() + one.locks.len() + one.blind_spots.len() > 0);
         digests
     }
 }

@@ -85,6 +85,8 @@ pub(super) struct FileWatch {
     dirs: BTreeMap<i32, (PathBuf, u32)>,
     unwatched: VecDeque<PathBuf>,
     overflow_ms: Option<u64>,
+    /// Whether a directory was left out, for a limit or because inotify has refused it.
+    has_skipped: bool,
 }
 
 impl FileWatch {
@@ -92,11 +94,22 @@ impl FileWatch {
         let queue = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
         let unwatched = VecDeque::from([PathBuf::new()]);
         let dirs = BTreeMap::new();
-        Some(FileWatch { root: root.into(), queue, dirs, unwatched, overflow_ms: None })
+        Some(FileWatch { root: root.into(), queue, dirs, unwatched, overflow_ms: None, has_skipped: false })
     }
 
     pub fn watches(&self) -> usize {
         self.dirs.len()
+    }
+
+    /// Returns why changes may go unnoticed.
+    pub fn gap(&self) -> Option<&'static str> {
+        if self.dirs.is_empty() {
+            Some("inotify cannot watch it")
+        } else if self.has_skipped || !self.unwatched.is_empty() {
+            Some("only some of its directories are watched")
+        } else {
+            self.overflow_ms.map(|_| "inotify has lost events")
+        }
     }
 
     fn watch(&self, dir: &OwnedFd, more: WatchFlags) -> Option<i32> {
@@ -108,6 +121,8 @@ impl FileWatch {
     fn enqueue(&mut self, path: PathBuf) {
         if self.unwatched.len() < DIRS_MAX && path.as_os_str().len() <= PATH_BYTES_MAX {
             self.unwatched.push_back(path);
+        } else {
+            self.has_skipped = true;
         }
     }
 
@@ -120,7 +135,10 @@ impl FileWatch {
         {
             entries += DIR_COST;
             let Some(dir) = open_dir(&self.root, &path) else { continue };
-            let Some(id) = self.watch(&dir, WatchFlags::MODIFY) else { continue };
+            let Some(id) = self.watch(&dir, WatchFlags::MODIFY) else {
+                self.has_skipped = true;
+                continue;
+            };
             let listed = fs::read_dir(pinned(&dir)).into_iter().flatten().take(ENTRIES_MAX);
             for entry in listed.flatten() {
                 entries += 1;
@@ -206,7 +224,10 @@ mod tests {
         }
         fs::File::open(at("c")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         let mut watch = FileWatch::new(volume.path()).unwrap();
-        watch.descend(9);
+        for (spare, has_gap) in [(0, true), (1, true), (9, false)] {
+            watch.descend(spare);
+            assert_eq!(watch.gap().is_some(), has_gap);
+        }
         for (name, text) in [("a", "x"), ("sub/d", ""), ("new", ""), ("tmp", ""), ("link/x", "")] {
             fs::write(at(name), text).unwrap();
         }

@@ -4,6 +4,7 @@
 use super::holders::{self, Sighting};
 use super::{BATCH_AGE_MIN_MS, Entry, TASKS_MAX, TaskName, TaskUsage};
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::PoisonError;
 use synod_jobs::{Attempts, Hold, Job};
@@ -32,9 +33,25 @@ pub(super) struct Watch {
     pub processes: BTreeMap<i32, String>,
     first_seen_ms: BTreeMap<Sighting, u64>,
     named_ms: BTreeMap<(String, String), u64>,
+    /// The subjects of the records that the last sample could not read.
+    unreadable: BTreeMap<&'static str, io::ErrorKind>,
 }
 
 impl Watch {
+    /// Returns the rows of a container's record, and notes whether it could be read.
+    fn rows<T>(&mut self, subject: &'static str, read: Option<io::Result<Vec<T>>>) -> Vec<T> {
+        self.unreadable.remove(subject);
+        if let Some(Err(e)) = &read {
+            self.unreadable.insert(subject, e.kind());
+        }
+        read.and_then(Result::ok).unwrap_or_default()
+    }
+
+    pub fn blind_spots(&self) -> Vec<String> {
+        let all = self.unreadable.iter();
+        all.map(|(subject, e)| format!("{subject}, whose record cannot be read ({e})")).collect()
+    }
+
     /// Returns what the previous sample has seen too.
     fn lasting(&mut self, seen: Vec<Sighting>, now_ms: u64) -> Vec<Hold> {
         let (earlier, mut holds) = (std::mem::take(&mut self.first_seen_ms), Vec::new());
@@ -88,13 +105,16 @@ impl TaskUsage {
     /// Returns the outcomes of the containers' look-ups, outside connections and FastCGI calls.
     pub fn attempts(&self, now_ms: u64) -> ByTask<Attempts> {
         let due_ms = now_ms.saturating_sub(BATCH_AGE_MIN_MS);
-        self.each_recorded(due_ms, |bundle, _| bundle.map(load_attempts).unwrap_or_default())
+        self.each_recorded(due_ms, |bundle, watch| {
+            watch.rows("look-ups and outside connections", bundle.map(load_attempts))
+        })
     }
 
     /// Returns what the containers keep open in other services.
     pub fn remote_holds(&self, now_ms: u64) -> ByTask<Hold> {
         self.each_recorded(now_ms.saturating_sub(HOLDER_AGE_MIN_MS), |bundle, watch| {
-            watch.limit_names(bundle.map(load_holds).unwrap_or_default(), false, now_ms)
+            let holds = watch.rows("database sessions", bundle.map(load_holds));
+            watch.limit_names(holds, false, now_ms)
         })
     }
 
@@ -130,5 +150,17 @@ mod tests {
         };
         assert_eq!([sample([1, 2], 0), sample([3, 4], 4)], [None, None]);
         assert_eq!([sample([4, 5], 8), sample([4, 5], 12)], [Some((4, 1)), Some((4, 2))]);
+    }
+
+    #[test]
+    fn damaged_record_is_a_blind_spot_and_a_missing_one_is_not() {
+        let (mut watch, dir) = (Watch::default(), tempfile::tempdir().unwrap());
+        for (text, count) in [(None, 0), (Some("[{"), 1), (Some("[]"), 0)] {
+            if let Some(text) = text {
+                std::fs::write(dir.path().join("holds.json"), text).unwrap();
+            }
+            watch.rows("sessions", Some(load_holds(dir.path())));
+            assert_eq!(watch.blind_spots().len(), count);
+        }
     }
 }

@@ -63,17 +63,25 @@ pub fn load_statements(dir: &Path) -> Vec<StatementCalls> {
 }
 
 /// Reads the outcomes of look-ups, outside connections and FastCGI calls from a container's bundle.
-pub fn load_attempts(dir: &Path) -> Vec<Attempts> {
-    load(&dir.join(ATTEMPTS_FILE))
+pub fn load_attempts(dir: &Path) -> io::Result<Vec<Attempts>> {
+    try_load(&dir.join(ATTEMPTS_FILE))
 }
 
 /// Reads what a container keeps open in other services from its bundle.
-pub fn load_holds(dir: &Path) -> Vec<Hold> {
-    load(&dir.join(HOLDS_FILE))
+pub fn load_holds(dir: &Path) -> io::Result<Vec<Hold>> {
+    try_load(&dir.join(HOLDS_FILE))
 }
 
 fn load<T: DeserializeOwned>(file: &Path) -> Vec<T> {
-    serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default()
+    try_load(file).unwrap_or_default()
+}
+
+/// Reads a file's rows. The keeper creates the file only with the first of them.
+fn try_load<T: DeserializeOwned>(file: &Path) -> io::Result<Vec<T>> {
+    match fs::read(file) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        bytes => Ok(serde_json::from_slice(&bytes?)?),
+    }
 }
 
 /// Writes `latest` into a file, unless it equals `saved`, which is what the file holds.
