@@ -152,6 +152,10 @@ impl Audience {
         findings: &MonitorFindings,
     ) -> Diagnosis {
         let leader = [self.own_job_report(&nodes)];
+        // Only the leader reports the state of jobs and of probes.
+        let lacks_leader = jobs::leader_jobs(&nodes).is_none();
+        // A verdict has a team's part only if one of its services is a suspect.
+        let harmed = self.own_jobs.iter().find(|job| findings.verdicts.iter().any(|one| one.harms(job)));
         let has_cluster_fault = analyze_with(nodes, &[], &MonitorFindings::default())
             .incidents
             .iter()
@@ -196,6 +200,10 @@ impl Audience {
             (None, true) => "No fault is known in your services, but the cluster has one.".into(),
             (None, false) => {
                 let caveat = suffering::health_caveat(&findings).or_else(|| jobs::caveat(&leader));
+                let caveat = harmed
+                    .map(|job| format!("{job} is affected by an incident"))
+                    .or(caveat)
+                    .or_else(|| lacks_leader.then(|| "no leader has reported on your services".into()));
                 match caveat.or_else(|| sites::caveat(&leader)) {
                     Some(caveat) => format!("No fault is known, but {caveat}."),
                     None => "All is well with your services.".into(),
@@ -556,5 +564,28 @@ mod tests {
             "No fault is known, but a page of shop-web has lost its content."
         );
         assert_eq!(summary("blog-web"), "All is well with your services.");
+    }
+
+    #[test]
+    fn nothing_is_well_while_a_part_is_missing() {
+        use crate::diagnosis::tests::cluster;
+        let (none, web) = (MonitorFindings::default, || BTreeSet::from(["web".to_owned()]));
+        let mut silent_leader = cluster();
+        silent_leader[0].signals = None;
+        let verdicts = vec![ServiceVerdict { also_harmed: web(), ..ServiceVerdict::default() }];
+        let service =
+            ServiceSummary { name: "web".into(), instances: 1, healthy: 1, ..Default::default() };
+        for (nodes, findings, is_well) in [
+            (cluster(), none(), true),
+            (silent_leader, none(), false),
+            (cluster(), MonitorFindings { is_pending: true, ..none() }, false),
+            (cluster(), MonitorFindings { unrecovered: web(), ..none() }, false),
+            (cluster(), MonitorFindings { verdicts, ..none() }, false),
+        ] {
+            for audience in [team("web"), Audience::unrestricted()] {
+                let found = audience.diagnose(nodes.clone(), vec![service.clone()], findings.clone());
+                assert_eq!(found.summary.starts_with("All is well"), is_well, "{found:?}");
+            }
+        }
     }
 }

@@ -224,7 +224,7 @@ pub fn analyze_with(
     let disks = jobs::leader_jobs(&nodes).into_iter().flat_map(|jobs| &jobs.full_disks);
     incidents.extend(disks.map(crate::VolumeDisk::incident));
     incidents.extend(client_errors::incidents(&nodes));
-    let summary = summarize(&nodes, &incidents, findings);
+    let summary = summarize(&nodes, &incidents, services, findings);
     // A report shows only the first few warnings.
     let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();
     warnings.extend(harmless.into_iter().map(|slow| Warning {
@@ -262,7 +262,7 @@ pub fn analyze_with(
     }
 }
 
-fn summarize(nodes: &[Node], incidents: &[Incident], findings: &MonitorFindings) -> String {
+fn summarize(nodes: &[Node], incidents: &[Incident], services: &[ServiceSummary], findings: &MonitorFindings) -> String {
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(nodes);
     let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
@@ -272,6 +272,9 @@ fn summarize(nodes: &[Node], incidents: &[Incident], findings: &MonitorFindings)
         None if leader.is_none() => format!("No fault is known yet: {count}."),
         None => match caveat(nodes, findings) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
+            None if findings.is_pending && !services.is_empty() => {
+                format!("No fault is known, but the services have not been analyzed yet: {count}.")
+            }
             None => format!("All is well: {count}."),
         },
         Some(worst) => {
