@@ -4,7 +4,7 @@
 //! - A measurement depends only on the stored criterion and on recent samples, and on no rule's memory.
 //! - A lack of samples is never a recovery.
 
-use crate::bursts::{Bursts, events};
+use crate::bursts::{Bursts, Event, events, read_events};
 use crate::conclusion::{Harm, HarmKind};
 use crate::demand::REQUESTS_MIN;
 use crate::inspection::Inspector;
@@ -25,6 +25,9 @@ const PERIOD_MS: i64 = 900_000;
 const LATEST_MS: i64 = 20_000;
 /// A harm continues for this long after a bad request, and may begin this long before it is noticed, ms.
 const LAG_MS: i64 = 45_000;
+/// The least time for which a worker's error must stay away, and the most for any error, ms. The
+/// latter ends before a quiet incident is closed.
+const QUIET_MS: (i64, i64) = (150_000, 480_000);
 /// A value has recovered at the first multiple of the usual one, and fails from the second on.
 const FACTORS: (f64, f64) = (2.0, 5.0);
 /// Maximum criteria that one round derives.
@@ -94,15 +97,15 @@ fn level(aspect: Aspect, tally: &Tally) -> f64 {
 
 /// Returns the highest level of a recovery, and the lowest level of a continuing harm.
 fn limits(aspect: Aspect, usual: Option<f64>) -> (f64, f64) {
-    // The cap keeps an earlier incident from making failures usual.
+    // Above the cap nothing has recovered, even if an earlier incident has made that level usual.
     let (slack, floor, cap): (f64, f64, f64) = match aspect {
         Aspect::Latency => (0.05, 1.0, f64::INFINITY),
-        Aspect::Refusals => (0.1, 0.5, 0.2),
-        _ => (0.01, 0.2, 0.05),
+        Aspect::Refusals => (0.1, 0.5, 0.8),
+        _ => (0.01, 0.2, 0.5),
     };
-    match usual.map(|usual| usual.min(cap)) {
-        Some(usual) => (FACTORS.0 * usual + slack, floor.max(FACTORS.1 * usual)),
-        None => (slack, f64::INFINITY),
+    match usual {
+        Some(usual) => (cap.min(FACTORS.0 * usual + slack), floor.max(FACTORS.1 * usual)),
+        None => (floor / FACTORS.0, f64::INFINITY),
     }
 }
 
@@ -128,6 +131,37 @@ fn judge_requests(criterion: &Criterion, timeline: &Timeline, now_ms: i64) -> Re
     }
 }
 
+/// Returns the occurrences of a criterion's error, or `None` if they cannot be read.
+fn read_errors(reader: &mut Reader<'_>, criterion: &Criterion, to_ms: i64) -> Option<Vec<Event>> {
+    let (service, error) = (criterion.service.as_str(), criterion.part.as_str());
+    let matchers = [(NAME, "=", LOGGED_ERRORS), (SERVICE, "=", service), ("error", "=", error)];
+    let found = read_events(reader.source, &matchers, (to_ms - PERIOD_MS, to_ms));
+    found.map_err(|e| reader.problem = Some(format!("cannot read {LOGGED_ERRORS}: {e}"))).ok()
+}
+
+/// Returns whether a service has done something, while its error has stayed away for longer than it
+/// ever did during the incident. An error that was routine need only be as rare as it was.
+fn works(reader: &mut Reader<'_>, criterion: &Criterion) -> bool {
+    let (name, now_ms) = (quoted(&criterion.service), reader.at_ms as i64);
+    let Some(mut errors) = read_errors(reader, criterion, now_ms) else { return false };
+    errors.retain(|one| one.0 >= criterion.since_ms as i64);
+    let pause_ms = errors.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap_or(0);
+    // Between two runs of a failing task, a worker looks healthy.
+    let worker_ms = if criterion.part.is_empty() { LATEST_MS } else { QUIET_MS.0 };
+    let signs = [
+        (format!(r#"{REQUESTS}{{{SERVICE}={name}, code_class=~"2xx|3xx"}}"#), LATEST_MS),
+        (format!(r#"{REQUESTS}{{{CALLER}={name}, code_class=~"2xx|3xx"}}"#), worker_ms),
+        (format!("{LOG_LINES}{{{SERVICE}={name}}}"), worker_ms),
+    ];
+    signs.into_iter().any(|(counter, least_ms)| {
+        let quiet_s = (pause_ms * 3 / 2).clamp(least_ms, QUIET_MS.1) / 1_000;
+        let recent = errors.iter().filter(|one| one.0 > now_ms - quiet_s * 1_000);
+        let count: f64 = recent.map(|one| one.1).sum();
+        count <= FACTORS.0 * criterion.usual.unwrap_or(0.0) * quiet_s as f64
+            && !reader.query(&format!("increase({counter}[{quiet_s}s]) > 0")).is_empty()
+    })
+}
+
 /// Measures a criterion.
 pub(crate) fn judge(
     reader: &mut Reader<'_>,
@@ -135,33 +169,26 @@ pub(crate) fn judge(
     inspector: &Inspector,
 ) -> Recovery {
     let Criterion { service, aspect, part, .. } = criterion;
-    let (name, now_ms) = (quoted(service), reader.at_ms as i64);
-    let window = format!("[{}s]", LATEST_MS / 1_000);
-    let proof = match aspect {
+    let now_ms = reader.at_ms as i64;
+    match aspect {
         Aspect::Failures | Aspect::Refusals | Aspect::Latency => {
             let timeline = read(reader, service, now_ms).remove(part).unwrap_or_default();
-            return judge_requests(criterion, &timeline, now_ms);
+            judge_requests(criterion, &timeline, now_ms)
         }
-        Aspect::Content => {
-            return match inspector.page(service, part) {
-                page if page.served > page.blank => Recovery::Observed,
-                page if page.blank + page.refused > 0.0 => Recovery::Failing,
-                _ => Recovery::Unknown,
-            };
-        }
-        Aspect::Work => {
-            let [served, called, logged, failed] = [
-                format!(r#"{REQUESTS}{{{SERVICE}={name}, code_class=~"2xx|3xx"}}"#),
-                format!(r#"{REQUESTS}{{{CALLER}={name}, code_class=~"2xx|3xx"}}"#),
-                format!("{LOG_LINES}{{{SERVICE}={name}}}"),
-                format!("{LOGGED_ERRORS}{{{SERVICE}={name}, error={}}}", quoted(part)),
-            ]
-            .map(|counter| format!("sum(increase({counter}{window})) > 0"));
-            format!("({served} or {called} or {logged}) unless {failed}")
-        }
-        Aspect::Uptime => format!("last_over_time(synod_task_threads{{{SERVICE}={name}}}{window})"),
-    };
-    if reader.query(&proof).is_empty() { Recovery::Unknown } else { Recovery::Observed }
+        Aspect::Content => match inspector.page(service, part) {
+            page if page.served > page.blank => Recovery::Observed,
+            page if page.blank + page.refused > 0.0 => Recovery::Failing,
+            _ => Recovery::Unknown,
+        },
+        Aspect::Work if works(reader, criterion) => Recovery::Observed,
+        Aspect::Uptime if runs(reader, service) => Recovery::Observed,
+        Aspect::Work | Aspect::Uptime => Recovery::Unknown,
+    }
+}
+
+fn runs(reader: &mut Reader<'_>, service: &str) -> bool {
+    let threads = format!("synod_task_threads{{{SERVICE}={}}}", quoted(service));
+    !reader.query(&format!("last_over_time({threads}[{}s])", LATEST_MS / 1_000)).is_empty()
 }
 
 /// Returns the harm of a criterion that still fails. After a day, anything but a 5xx status may be
@@ -221,7 +248,13 @@ pub(crate) fn outline(
 /// Narrows a criterion to the page that has suffered most, and adds its usual value.
 fn refine(reader: &mut Reader<'_>, rough: Criterion) -> Criterion {
     let (aspect, began_ms) = (rough.aspect, rough.since_ms as i64 - LAG_MS);
-    if !matches!(aspect, Aspect::Failures | Aspect::Refusals | Aspect::Latency) {
+    if aspect == Aspect::Work {
+        let errors = read_errors(reader, &rough, began_ms).unwrap_or_default();
+        let count: f64 = errors.iter().map(|one| one.1).sum();
+        let usual = (count > 0.0).then_some(count * 1e3 / PERIOD_MS as f64);
+        return Criterion { usual, ..rough };
+    }
+    if matches!(aspect, Aspect::Content | Aspect::Uptime) {
         return rough;
     }
     let [before, during] =
@@ -328,6 +361,47 @@ mod tests {
         }
         assert_eq!(after(Aspect::Latency, "ssxxx"), Unknown);
         assert_eq!([Aspect::Work, Aspect::Uptime].map(|one| after(one, "  ")), [Unknown; 2]);
+    }
+
+    /// Logs a line every 5 s, and an error in those of these seconds that its function selects.
+    struct Worker(fn(i64) -> bool);
+
+    impl SeriesSource for Worker {
+        fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+            let all = [LOG_LINES, LOGGED_ERRORS].map(|name| {
+                let (mut samples, mut value) = (Vec::new(), 0.0);
+                for timestamp_ms in (0..=to).step_by(5_000) {
+                    value += f64::from(name == LOG_LINES || (self.0)(timestamp_ms / 1_000));
+                    samples.extend((timestamp_ms >= from).then_some(Sample { timestamp_ms, value }));
+                }
+                Series::new(Labels::new([(NAME, name), (SERVICE, "web"), ("error", "e")]), samples)
+            });
+            Ok(all.into_iter().filter(|one| all_match(matchers, &one.labels)).collect())
+        }
+    }
+
+    #[test]
+    fn worker_recovers_once_its_error_is_overdue_or_as_rare_as_before() {
+        let recovery_s = |fails: fn(i64) -> bool| {
+            let worker = Worker(fails);
+            let first = Criterion { since_ms: 1_200_000, ..rough(Aspect::Work, "e") };
+            let criterion = refine(&mut Reader::new(&worker, 1_240_000), first);
+            let mut seconds = (1_240..2_000_u64).step_by(10);
+            seconds.find(|s| works(&mut Reader::new(&worker, s * 1_000), &criterion))
+        };
+        assert_eq!(recovery_s(|s| (1_200..=1_240).contains(&s)), Some(1_390));
+        assert_eq!(recovery_s(|s| s >= 1_200 && s % 120 < 5), None);
+        assert!(recovery_s(|s| (1_200..=1_400).contains(&s) || s % 60 < 5) > Some(1_400));
+    }
+
+    #[test]
+    fn page_that_always_fails_at_times_recovers_at_that_share() {
+        let criterion = Criterion { usual: Some(0.3), ..rough(Aspect::Failures, "") };
+        let found = [30.0, 90.0].map(|failed| {
+            let tally = Tally { requests: 100.0, failed, ..Tally::default() };
+            judge_requests(&criterion, &Timeline::from([(900_000, tally)]), 900_000)
+        });
+        assert_eq!(found, [Observed, Unknown]);
     }
 
     #[test]

@@ -28,7 +28,7 @@ pub struct Criterion {
     pub aspect: Aspect,
     /// The page, or for [`Aspect::Work`] the ID of an error. It is empty for the whole service.
     pub part: String,
-    /// The value before the incident, if there were requests.
+    /// The value before the incident, if there was one. For [`Aspect::Work`], it is errors per second.
     pub usual: Option<f64>,
     /// The start of the harm; Unix time, ms.
     pub since_ms: u64,

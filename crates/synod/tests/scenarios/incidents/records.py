@@ -86,7 +86,7 @@ def test() -> None:
     [leader] = [one for one in machines if f"{one.name} leads" in synod("explain")]
     leader.crash()
     time.sleep(20)
-    assert not [one for one in chat.about("job/") if "Resolved" in one.title], chat.about("")
+    assert not [one for one in chat.about("job/") if one.title.startswith(("Resolved", "Closed"))], chat.about("")
     Path("shop.broken").unlink()
     chat.wait("job/shop-web", "Resolved", 150)
     assert {name: one["id"] for name, one in records().items()} == {name: one["id"] for name, one in before.items()}
@@ -94,7 +94,8 @@ def test() -> None:
 
     assert len(chat.about("job/mail-worker")) == 1, chat.about("")
     Path("mail.broken").unlink()
-    chat.wait("job/mail-worker", "Resolved", 120)
+    # A worker's error must stay away for 150 s.
+    chat.wait("job/mail-worker", "Resolved", 240)
     news = sorted(one.subject for one in chat.about("job/") if not one.title.startswith(("Update", "Resolved")))
     assert news == ["job/mail-worker", "job/shop-web"] and len(chat.about("job/")) <= 5, chat.about("")
 
