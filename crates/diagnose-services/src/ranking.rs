@@ -77,7 +77,9 @@ pub fn watch(
     handle: MemberHandle,
     read_jobs: fn(&MemberHandle) -> Jobs,
 ) -> FindingsFn {
-    let Some(monitor) = monitor else { return Arc::new(MonitorFindings::default) };
+    let Some(monitor) = monitor else {
+        return Arc::new(|| MonitorFindings { lacks_monitor: true, ..Default::default() });
+    };
     let latest = Arc::new(Mutex::new(MonitorFindings { is_pending: true, ..Default::default() }));
     let weak_latest = Arc::downgrade(&latest);
     tokio::spawn(async move {

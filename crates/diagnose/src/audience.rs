@@ -153,7 +153,10 @@ impl Audience {
     ) -> Diagnosis {
         let leader = [self.own_job_report(&nodes)];
         // Only the leader reports the state of jobs and of probes.
-        let lacks_leader = jobs::leader_jobs(&nodes).is_none();
+        let blind_spot = match jobs::leader_jobs(&nodes) {
+            None => Some("no leader has reported on your services"),
+            Some(_) => findings.lacks_monitor.then_some(suffering::NO_MONITOR),
+        };
         // A verdict has a team's part only if one of its services is a suspect.
         let harmed = self.own_jobs.iter().find(|job| findings.verdicts.iter().any(|one| one.harms(job)));
         let has_cluster_fault = analyze_with(nodes, &[], &MonitorFindings::default())
@@ -203,8 +206,8 @@ impl Audience {
                 let caveat = harmed
                     .map(|job| format!("{job} is affected by an incident"))
                     .or(caveat)
-                    .or_else(|| lacks_leader.then(|| "no leader has reported on your services".into()));
-                match caveat.or_else(|| sites::caveat(&leader)) {
+                    .or_else(|| sites::caveat(&leader));
+                match caveat.as_deref().or(blind_spot) {
                     Some(caveat) => format!("No fault is known, but {caveat}."),
                     None => "All is well with your services.".into(),
                 }
@@ -222,6 +225,7 @@ impl Audience {
             own_services_only: true,
             blind_to: Vec::new(),
             criteria: Vec::new(),
+            registered: Vec::new(),
         }
     }
 
@@ -579,6 +583,7 @@ mod tests {
             (cluster(), none(), true),
             (silent_leader, none(), false),
             (cluster(), MonitorFindings { is_pending: true, ..none() }, false),
+            (cluster(), MonitorFindings { lacks_monitor: true, ..none() }, false),
             (cluster(), MonitorFindings { unrecovered: web(), ..none() }, false),
             (cluster(), MonitorFindings { verdicts, ..none() }, false),
         ] {

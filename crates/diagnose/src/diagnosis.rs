@@ -163,6 +163,9 @@ pub struct Diagnosis {
     /// See [`MonitorFindings::criteria`].
     #[serde(skip)]
     pub criteria: Vec<(Criterion, Recovery)>,
+    /// The names of the services that have a registered instance.
+    #[serde(skip)]
+    pub registered: Vec<String>,
 }
 
 impl Diagnosis {
@@ -259,6 +262,7 @@ pub fn analyze_with(
         own_services_only: false,
         blind_to,
         criteria: findings.criteria.clone(),
+        registered: services.iter().filter(|one| one.instances > 0).map(|one| one.name.clone()).collect(),
     }
 }
 
@@ -267,6 +271,8 @@ fn summarize(nodes: &[Node], incidents: &[Incident], services: &[ServiceSummary]
     let leader = leader(nodes);
     let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
     let count = format!("{responding} of {} nodes answer, {leader_note}", nodes.len());
+    let may_have_services =
+        !services.is_empty() || jobs::leader_jobs(nodes).is_some_and(|jobs| jobs.nodes > 0);
     match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
@@ -274,6 +280,9 @@ fn summarize(nodes: &[Node], incidents: &[Incident], services: &[ServiceSummary]
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
             None if findings.is_pending && !services.is_empty() => {
                 format!("No fault is known, but the services have not been analyzed yet: {count}.")
+            }
+            None if findings.lacks_monitor && may_have_services => {
+                format!("No fault is known, but {}: {count}.", suffering::NO_MONITOR)
             }
             None => format!("All is well: {count}."),
         },

@@ -56,6 +56,9 @@ pub struct MonitorFindings {
     /// Whether the monitor is still starting, so that nothing has been evaluated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_pending: bool,
+    /// Whether this node runs without a monitor, and so evaluates nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_monitor: bool,
 }
 
 impl MonitorFindings {
@@ -82,7 +85,8 @@ impl MonitorFindings {
 
     /// Takes another node's verdicts if this one cannot judge, as after a restart.
     pub(crate) fn borrow_verdicts(&mut self, nodes: &[Node]) {
-        if !self.verdicts.is_empty() || !self.is_pending && self.problem.is_none() {
+        let is_blind = self.is_pending || self.lacks_monitor || self.problem.is_some();
+        if !self.verdicts.is_empty() || !is_blind {
             return;
         }
         let reports =
@@ -372,6 +376,9 @@ pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
     let lines = findings.idle.values().chain(notices).chain(&findings.anomalies);
     lines.filter(|line| !is_told(line)).map(with_hint).collect()
 }
+
+pub(crate) const NO_MONITOR: &str =
+    "this node has no monitor, so it does not see the requests and errors of services";
 
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
 pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
