@@ -16,6 +16,7 @@ use synod_jobs::{
 use synod_jobs_placement::format_bytes;
 use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Silence, Symptom};
 
+pub(crate) const CRASH_LOOP: &str = "crash loop";
 /// The number of consecutive exits that make a crash loop, as in a rollout.
 const CRASHES_MIN: u32 = 3;
 /// The least and the most time after its restart in which an instance is expected to crash again.
@@ -152,7 +153,7 @@ impl Observation {
         for record in self.running_jobs() {
             if record.job.is_service {
                 let crashes = self.crashes(record).map(|one| symptom(one, JOB_DELAY_MS));
-                symptoms.extend(crashes.map(|one| Symptom { weight: OUTAGE_WEIGHT, ..one }));
+                symptoms.extend(crashes.map(|one| Symptom { weight: OUTAGE_WEIGHT, is_outage: true, ..one }));
                 // The next deployment ends this finding, and may follow at once.
                 symptoms.extend(self.rollback(record).map(|one| symptom(one, 0)));
             } else if record.job.schedule.is_some() {
@@ -263,7 +264,7 @@ impl Observation {
                 details: vec![format!("{} ({} times in a row)", exit.describe(), exit.crashes())],
                 machine: exit.run.node.clone(),
                 output: exit.backoff.stderr.clone(),
-                ..about(&record.job, "crash loop", "keeps crashing")
+                ..about(&record.job, CRASH_LOOP, "keeps crashing")
             };
             self.suggest_rollback(&mut finding, record);
             return Some(finding);
@@ -284,17 +285,22 @@ impl Observation {
         })
     }
 
-    /// Reports a service that works, but with fewer instances than it should have.
-    fn missing_instances(&self, JobRecord { job, rollout, .. }: &JobRecord) -> Option<Finding> {
+    /// Counts the instances that run and have passed their checks, or have done their work.
+    pub fn fit_instances(&self, job: &Job) -> usize {
         let is_fit = |task: &&TaskRecord| match &task.state {
             TaskState::Ended { end, .. } => end.is_success(),
             state => matches!(state, TaskState::Running { .. }) && task.healthy_ms.is_some(),
         };
+        let tasks = (0..=job.count).filter_map(|number| self.jobs.task(&job.name, number));
+        tasks.filter(is_fit).count()
+    }
+
+    /// Reports a service that works, but with fewer instances than it should have.
+    fn missing_instances(&self, JobRecord { job, rollout, .. }: &JobRecord) -> Option<Finding> {
         if !job.is_service || rollout.in_progress {
             return None;
         }
-        let tasks = (0..=job.count).filter_map(|number| self.jobs.task(&job.name, number));
-        let (fit, desired) = (tasks.filter(is_fit).count(), self.jobs.desired_count(job));
+        let (fit, desired) = (self.fit_instances(job), self.jobs.desired_count(job));
         // A silence for a machine's maintenance covers the instances that wait for it.
         let absent = || self.jobs.nodes.keys().find(|name| !self.jobs.offers.contains_key(*name));
         (1..desired).contains(&fit).then(|| Finding {

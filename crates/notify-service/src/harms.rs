@@ -1,16 +1,16 @@
 //! Turns the diagnosis into one symptom for each harm, whichever service it blames. It does no I/O.
 
 use crate::findings::{OUTAGE_WEIGHT, Observation};
-use synod_diagnose::{Cause, Diagnosis, Incident, Recovery, is_outside};
+use synod_diagnose::{Cause, Diagnosis, Incident, is_outside};
 use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
 use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
-use synod_notify::{Ending, Finding, IncidentRecord, Symptom};
+use synod_notify::{Finding, Symptom};
 
 /// How long an incident must last, so that restarting a node wakes nobody.
 const INCIDENT_DELAY_MS: u64 = 30_000;
 /// The causes whose symptoms also cease when the service's work does. The others are states that Synod
 /// checks itself, so their absence is an observation.
-const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
+pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
 
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
@@ -131,34 +131,7 @@ impl Observation {
         is_silent || parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause))
     }
 
-    /// Returns how an incident ends if its symptoms stay away, or `None` while its criteria are not met.
-    pub(crate) fn ending(&self, incident: &IncidentRecord) -> Option<Ending> {
-        let IncidentRecord { harm, harms, criteria, worst, .. } = incident;
-        let Some(("job" | "late" | "missing" | "standby" | "unprotected" | "stranded", service)) =
-            harm.split_once('/')
-        else {
-            return Some(Ending::Recovered);
-        };
-        // A service without an application has registered itself, and has never had a job.
-        if self.record(service).map_or(!worst.application.is_empty(), |one| one.stopped) {
-            return Some(Ending::Removed);
-        }
-        let had = |cause: Cause| harms.get(harm).is_some_and(|all| all.contains(cause.as_str()));
-        let Some(criteria) = criteria.get(harm) else {
-            let is_unchecked = MEASURED.into_iter().any(had)
-                || had(Cause::SiteFails) && self.diagnosis.as_ref()?.lacks_probe(service);
-            return Some(if is_unchecked { Ending::Unobserved } else { Ending::Recovered });
-        };
-        let measured = &self.diagnosis.as_ref()?.criteria;
-        let is_met = |name: &String| {
-            measured.iter().any(|(one, state)| {
-                one.service == service && one.name() == *name && *state == Recovery::Observed
-            })
-        };
-        criteria.keys().all(is_met).then_some(Ending::Recovered)
-    }
-
-    fn record(&self, job: &str) -> Option<&JobRecord> {
+    pub(crate) fn record(&self, job: &str) -> Option<&JobRecord> {
         self.jobs.jobs.get(job).map(|stored| &stored.record)
     }
 
@@ -262,6 +235,8 @@ impl Observation {
             link: format!("job/{}", incident.node),
             delay_ms: INCIDENT_DELAY_MS + if is_deployed { HEALTHY_DEADLINE_MS } else { 0 },
             weight: 0,
+            // The pause of a release does not explain the failures of the new version.
+            is_outage: cause == Cause::ServiceDown && incident.node == service && !is_deployed,
             criteria: criteria.map(|one| (one.name(), serde_json::json!(one))).collect(),
         })
     }

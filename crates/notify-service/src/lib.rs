@@ -11,6 +11,7 @@
 //!
 //! **Must not know**: the node's settings, or how an incident is diagnosed.
 
+mod endings;
 mod errors;
 mod findings;
 mod harms;

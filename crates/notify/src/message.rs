@@ -127,10 +127,16 @@ impl Message {
         }
     }
 
-    /// Returns why it ends an incident without a recovery. Only a record can show that of a service's clients.
+    /// Returns the ending that it reports. Only a record can show the recovery of a service's clients.
+    pub(crate) fn ending(&self) -> Option<Ending> {
+        let is_measured = self.finding.cause == COMPARISON.0;
+        let unrecorded = if is_measured { Ending::Unobserved } else { Ending::Recovered };
+        (self.kind == MessageKind::Resolved).then_some(self.finding.ending.unwrap_or(unrecorded))
+    }
+
+    /// Returns why it ends an incident without a recovery.
     pub(crate) fn closing_reason(&self) -> Option<&'static str> {
-        let unrecorded = (self.finding.cause == COMPARISON.0).then_some(Ending::Unobserved);
-        self.finding.ending.or(unrecorded).filter(|_| self.kind == MessageKind::Resolved)?.reason()
+        self.ending()?.reason()
     }
 
     /// Returns whether it reports a problem, and not its end or a test.

@@ -103,6 +103,14 @@ fn with_link(mut json: Value, field: &str, link: &str) -> Value {
     json
 }
 
+/// Adds how an incident has ended, for the protocols whose status has one word for all endings.
+fn with_ending(mut json: Value, message: &Message) -> Value {
+    if let Some(ending) = message.ending() {
+        json["ending"] = json!(ending);
+    }
+    json
+}
+
 /// Uses only `text`, which is all that the compatible services have in common.
 fn slack(Content { title, body, link, .. }: &Content<'_>) -> Value {
     let text = format!("*{}*{}\n{link}", without_markdown(title), code_block(body));
@@ -187,16 +195,18 @@ fn ntfy(Content { message, title, body, link, .. }: &Content<'_>, url: &Url<'_>)
 fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url<'_>) -> Value {
     let (routing_key, finding) = (url.parameter("routing_key"), &message.finding);
     let severity = match message.kind {
-        MessageKind::Resolved => {
+        MessageKind::Resolved if message.closing_reason().is_none() => {
             return json!({ "routing_key": routing_key, "event_action": "resolve", "dedup_key": id });
         }
-        MessageKind::Test => "info",
+        MessageKind::Resolved | MessageKind::Test => "info",
         MessageKind::Firing if finding.is_event => "warning",
         MessageKind::Firing | MessageKind::Update => "critical",
     };
+    let action = if message.kind == MessageKind::Resolved { "resolve" } else { "trigger" };
+    let details = with_ending(json!({ "details": body }), message);
     let json = json!({
         "routing_key": routing_key,
-        "event_action": "trigger",
+        "event_action": action,
         "dedup_key": id,
         "payload": {
             "summary": title,
@@ -204,7 +214,7 @@ fn pagerduty(Content { message, title, body, link, id }: &Content<'_>, url: &Url
             "severity": severity,
             "class": finding.cause,
             "timestamp": format_time(message.since_ms),
-            "custom_details": { "details": body },
+            "custom_details": details,
         },
         "client": "Synod",
     });
@@ -225,7 +235,7 @@ fn webhook(Content { message, title, body, link, id }: &Content<'_>, console: &s
     if message.is_notice() {
         labels["severity"] = json!("info");
     }
-    let annotations = json!({ "summary": title, "description": body });
+    let annotations = with_ending(json!({ "summary": title, "description": body }), message);
     let alert = json!({
         "status": status, "labels": labels, "annotations": annotations,
         "startsAt": format_time(message.since_ms), "endsAt": ends_at,
@@ -304,6 +314,13 @@ mod tests {
         let mut end = message(MessageKind::Resolved, "web is slow", "");
         end.finding.cause = "clients suffer".into();
         assert_eq!(end.title(), "Closed after 5 min, recovery not observed: web is slow");
+        let (_, hook) = posts("http://hook/", &end).remove(0);
+        assert_eq!(hook["status"], "resolved");
+        assert_eq!(hook["alerts"][0]["annotations"]["ending"], "unobserved");
+        let (_, page) = posts("https://events.pagerduty.com/v2/enqueue?routing_key=k", &end).remove(0);
+        assert_eq!(page["event_action"], "resolve");
+        assert_eq!(page["payload"]["summary"], end.title());
+        assert_eq!(page["payload"]["custom_details"]["ending"], "unobserved");
         end.finding.ending = Some(crate::Ending::Recovered);
         assert_eq!(end.title(), "Resolved after 5 min: web is slow");
     }

@@ -6,7 +6,7 @@ use synod_jobs::{
     Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
 };
 use synod_kv_services::Error;
-use synod_notify::{Matchers, Receiver, Tracker};
+use synod_notify::{Ending, Matchers, Receiver, Tracker};
 
 const OOM: RunEnd = RunEnd::OutOfMemory { limit: 1 << 20 };
 const EXIT: RunEnd = RunEnd::Exited { code: 7 };
@@ -378,7 +378,6 @@ fn verdict_on_two_applications_tells_each_of_its_own_harm_and_begins_with_the_er
 #[test]
 fn incident_of_clients_has_recovered_only_once_its_criterion_is_met() {
     use synod_diagnose::{Aspect, Criterion, Recovery};
-    use synod_notify::Ending;
     let observe = |state| {
         let (service, part) = ("shop-web".to_owned(), String::new());
         let one = Criterion { service, aspect: Aspect::Failures, part, usual: None, since_ms: 0 };
@@ -398,4 +397,31 @@ fn incident_of_clients_has_recovered_only_once_its_criterion_is_met() {
     assert_eq!(Observation::default().ending(&record), Some(Ending::Removed));
     record.criteria.clear();
     assert_eq!(observe(Recovery::Observed).ending(&record), Some(Ending::Unobserved));
+}
+
+/// Returns how the incident of a harm with these causes would end.
+fn ending(observation: &Observation, key: &str, causes: &[&str]) -> Option<Ending> {
+    let finding = |cause: &&str| Finding { key: key.into(), cause: (*cause).into(), ..Finding::default() };
+    let symptoms = Vec::from_iter(causes.iter().map(finding).map(|one| symptom(one, 0)));
+    let mut tracker = Tracker::default();
+    tracker.observe(&symptoms, |_, _| false, 1);
+    observation.ending(&tracker.unsaved()[0])
+}
+
+#[test]
+fn subject_that_no_longer_exists_has_not_recovered() {
+    let empty = Observation { diagnosis: diagnosis(Vec::new()), ..Observation::default() };
+    for key in ["job/db", "volume/data/0", "certificate/shop.example", "node/n4"] {
+        assert_eq!(ending(&empty, key, &["service down"]), Some(Ending::Removed), "{key}");
+    }
+}
+
+#[test]
+fn service_that_was_down_recovers_with_an_instance_and_needs_no_request() {
+    let mut jobs = JobSnapshot::default();
+    add_exits(&mut jobs, "shop", &EXIT, &[1, 2, 3]);
+    let diagnosis = diagnosis(Vec::new()).map(|all| Diagnosis { registered: vec!["db".into()], ..all });
+    let now = Observation { jobs: Arc::new(jobs), diagnosis, ..Observation::default() };
+    assert_eq!(ending(&now, "job/shop-web", &[CRASH_LOOP]), None);
+    assert_eq!(ending(&now, "job/db", &["service down", "clients suffer"]), Some(Ending::Recovered));
 }

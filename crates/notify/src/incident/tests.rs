@@ -218,3 +218,16 @@ fn successors_keep_the_first_criterion_and_the_ending() {
     third.tracker.endings.add(&record);
     assert!(third.run(900..990, &[])[0].contains("recovery not observed"));
 }
+
+#[test]
+fn only_harm_that_precedes_or_outlasts_an_outage_has_criteria() {
+    for (down_s, end_s, has_criteria) in [(20, 250, false), (100, 250, true), (20, 400, true)] {
+        let criteria = [("failures".to_owned(), serde_json::json!(0))].into();
+        let failures = [Symptom { criteria, ..symptom("a-web", "") }];
+        let mut leader = Leader::new();
+        leader.run(1..down_s, &failures);
+        leader.run(down_s..200, &[Symptom { is_outage: true, ..symptom("a-web", "") }]);
+        leader.run(200..end_s, &failures);
+        assert_eq!(leader.tracker.unsaved()[0].criteria.contains_key("a-web"), has_criteria);
+    }
+}

@@ -15,6 +15,8 @@ const JOIN_MS: u64 = 120_000;
 /// How long after a harm's end it parts from the others of its incident. The windows of measurements
 /// make the harms of one fault end up to this far apart.
 const PART_AFTER_MS: u64 = 120_000;
+/// A harm that began at most this long before an outage was noticed is that outage.
+const OUTAGE_LAG_MS: u64 = 60_000;
 /// The most time that one round counts for, so that neither a pause nor a step of the clock ends a harm.
 const ROUND_MS_MAX: u64 = 5_000;
 /// The least time between two writes of revised evidence. It grows with the incident's age.
@@ -40,6 +42,8 @@ pub struct Symptom {
     pub weight: u32,
     /// An incident keeps the first criterion of each name.
     pub criteria: Criteria,
+    /// Whether its service crashes or cannot be reached. What fails because of that needs no criteria.
+    pub is_outage: bool,
 }
 
 impl Symptom {
@@ -70,6 +74,8 @@ pub struct OpenIncident {
 struct Sighting {
     causes: BTreeSet<String>,
     criteria: Criteria,
+    /// Until when an outage explains its measurements; Unix time, ms.
+    explained_until_ms: u64,
     /// When it began, and when it was last seen; Unix time, ms.
     since_ms: u64,
     seen_ms: u64,
@@ -285,13 +291,20 @@ impl Tracker {
         now_ms: u64,
     ) {
         let mut seen = BTreeSet::new();
-        for Symptom { finding, criteria, .. } in symptoms {
+        for Symptom { finding, criteria, is_outage, .. } in symptoms {
             let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0).unwrap_or(now_ms);
             let new = || Sighting { since_ms: since_ms.min(now_ms), ..Sighting::default() };
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
-            for (name, criterion) in criteria {
-                sighting.criteria.entry(name.clone()).or_insert_with(|| criterion.clone());
+            if *is_outage {
+                sighting.explained_until_ms = now_ms + PART_AFTER_MS;
+                if now_ms < sighting.since_ms + OUTAGE_LAG_MS {
+                    sighting.criteria.clear();
+                }
+            } else if now_ms >= sighting.explained_until_ms {
+                for (name, criterion) in criteria {
+                    sighting.criteria.entry(name.clone()).or_insert_with(|| criterion.clone());
+                }
             }
             seen.insert(&finding.key);
         }

@@ -53,11 +53,16 @@ def releases_are_as_told(world: World) -> None:
 
 
 def chat_falls_quiet(world: World) -> None:
-    """While all works, the chat's problems are resolved, and it gets no new ones."""
-    if not eventually(lambda: not world.chat.open, 240):
-        for message in world.chat.problems():
-            world.report(f"noise: all works, but this stays open ({message.cause}): {message.title}")
-        world.chat.open.clear()
+    """While all works, the chat's problems end or only await proof of their recovery, and it gets no new ones."""
+
+    def noise() -> set[str]:
+        subjects = set(world.chat.open)
+        return subjects - world.awaiting_recovery() if subjects else subjects
+
+    if not eventually(lambda: not noise(), 240):
+        for subject in noise():
+            if message := world.chat.open.pop(subject, None):
+                world.report(f"noise: all works, but this stays open ({message.cause}): {message.title}")
     last_failure = max((visitor.last_failure for visitor in world.visitors), default=0)
     for message in world.chat.history:
         if not world.is_fault and message.cause != NOTICE and message.received > max(world.began, last_failure + 90 * SCALE):

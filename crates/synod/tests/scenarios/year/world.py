@@ -72,7 +72,17 @@ class World:
         except AssertionError:
             return False
         causes = {incident["cause"] for incident in diagnosis["incidents"]}
-        return causes <= HOST_LOAD if causes else bool(diagnosis["summary"].startswith("All is well"))
+        # An earlier incident that awaits its recovery reports no present fault.
+        is_calm = any(words in diagnosis["summary"] for words in ("All is well", "has not been seen to recover"))
+        return causes <= HOST_LOAD if causes else is_calm
+
+    def awaiting_recovery(self) -> set[str]:
+        """Returns the harms of the incidents that have no symptom, and say that no recovery was observed."""
+        try:
+            incidents = [one for one in self.cluster.query("incidents") if one["state"] == "unknown"]
+        except AssertionError:
+            return set()
+        return {harm for one in incidents if "recovery not observed" in one.get("state_note", "") for harm in one["harms"]}
 
     def watch(self) -> None:
         """Reads the chat, and samples the diagnosis during long outages."""

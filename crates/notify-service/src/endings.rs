@@ -1,0 +1,72 @@
+//! Decides how an incident ends once its symptoms have ceased. It does no I/O.
+
+use crate::findings::{CRASH_LOOP, Observation};
+use crate::harms::MEASURED;
+use synod_diagnose::{Cause, Recovery};
+use synod_jobs::volume_label;
+use synod_notify::{Ending, IncidentRecord};
+
+/// The causes that come from the health checks of registered instances.
+const CHECKED: [Cause; 3] = [Cause::ServiceDown, Cause::BadVersion, Cause::CheckFlaps];
+
+impl Observation {
+    /// Returns how an incident ends if its symptoms stay away, or `None` while that is not known.
+    pub(crate) fn ending(&self, incident: &IncidentRecord) -> Option<Ending> {
+        // A service without an application has registered itself, and has never had a job.
+        let is_wanted = |job: &str| match self.record(job) {
+            Some(record) => !record.stopped && record.job.count > 0,
+            None => incident.worst.application.is_empty(),
+        };
+        let (kind, name) = incident.harm.split_once('/').unwrap_or_default();
+        let exists = match kind {
+            "job" | "late" | "missing" | "standby" | "unprotected" | "stranded" | "unfinished" => {
+                is_wanted(name)
+            }
+            "volume" => {
+                is_wanted(&incident.worst.service)
+                    && self.jobs.volumes.keys().any(|key| volume_label(key) == name)
+            }
+            "certificate" => self.certificates.iter().any(|(host, _)| host == name),
+            "node" => {
+                self.jobs.nodes.contains_key(name)
+                    || self.diagnosis.as_ref()?.nodes.iter().any(|node| node.name == name)
+            }
+            _ => true,
+        };
+        match kind {
+            _ if !exists => Some(Ending::Removed),
+            "job" | "missing" => self.service_ending(incident, name),
+            _ => Some(Ending::Recovered),
+        }
+    }
+
+    fn service_ending(&self, incident: &IncidentRecord, service: &str) -> Option<Ending> {
+        let IncidentRecord { harm, harms, criteria, .. } = incident;
+        let (causes, diagnosis) = (harms.get(harm)?, self.diagnosis.as_ref());
+        let had = |cause: Cause| causes.contains(cause.as_str());
+        let was_down = had(Cause::ServiceDown) || causes.contains(CRASH_LOOP);
+        // An instance that is still starting has no symptom either.
+        let needs_instance = was_down || harm.starts_with("missing/");
+        match self.record(service) {
+            Some(record) if needs_instance && self.fit_instances(&record.job) == 0 => return None,
+            None if CHECKED.into_iter().any(had)
+                && diagnosis?.registered.iter().all(|name| name != service) =>
+            {
+                return Some(Ending::Removed);
+            }
+            _ => {}
+        }
+        let Some(criteria) = criteria.get(harm) else {
+            let is_unchecked = MEASURED.into_iter().any(had)
+                || had(Cause::SiteFails) && diagnosis?.lacks_probe(service);
+            return Some(if is_unchecked && !was_down { Ending::Unobserved } else { Ending::Recovered });
+        };
+        let measured = &diagnosis?.criteria;
+        let is_met = |name: &String| {
+            measured.iter().any(|(one, state)| {
+                one.service == service && one.name() == *name && *state == Recovery::Observed
+            })
+        };
+        criteria.keys().all(is_met).then_some(Ending::Recovered)
+    }
+}
