@@ -2,6 +2,7 @@
 
 use crate::cause::Cause;
 use crate::quotes::QuotedError;
+use crate::recovery::{Criterion, Recovery};
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict};
 use crate::timeline::ChangeEvent;
@@ -159,6 +160,19 @@ pub struct Diagnosis {
     /// The causes whose signals could not be read, so that their absence means nothing.
     #[serde(skip)]
     pub blind_to: Vec<Cause>,
+    /// See [`MonitorFindings::criteria`].
+    #[serde(skip)]
+    pub criteria: Vec<(Criterion, Recovery)>,
+    /// The names of the services that have a registered instance.
+    #[serde(skip)]
+    pub registered: Vec<String>,
+}
+
+impl Diagnosis {
+    /// Returns whether no probe reaches a service, so that none can fail.
+    pub fn lacks_probe(&self, service: &str) -> bool {
+        sites::leader_sites(&self.nodes).is_none_or(|all| !all.probed_services.contains(service))
+    }
 }
 
 /// Diagnoses a cluster from its members' signals and its registered services.
@@ -213,7 +227,7 @@ pub fn analyze_with(
     let disks = jobs::leader_jobs(&nodes).into_iter().flat_map(|jobs| &jobs.full_disks);
     incidents.extend(disks.map(crate::VolumeDisk::incident));
     incidents.extend(client_errors::incidents(&nodes));
-    let summary = summarize(&nodes, &incidents, findings);
+    let summary = summarize(&nodes, &incidents, services, findings);
     // A report shows only the first few warnings.
     let mut warnings = [jobs::volume_warnings(&nodes), warnings(&nodes)].concat();
     warnings.extend(harmless.into_iter().map(|slow| Warning {
@@ -247,19 +261,29 @@ pub fn analyze_with(
         nodes,
         own_services_only: false,
         blind_to,
+        criteria: findings.criteria.clone(),
+        registered: services.iter().filter(|one| one.instances > 0).map(|one| one.name.clone()).collect(),
     }
 }
 
-fn summarize(nodes: &[Node], incidents: &[Incident], findings: &MonitorFindings) -> String {
+fn summarize(nodes: &[Node], incidents: &[Incident], services: &[ServiceSummary], findings: &MonitorFindings) -> String {
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(nodes);
     let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));
     let count = format!("{responding} of {} nodes answer, {leader_note}", nodes.len());
+    let may_have_services =
+        !services.is_empty() || jobs::leader_jobs(nodes).is_some_and(|jobs| jobs.nodes > 0);
     match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
         None => match caveat(nodes, findings) {
             Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
+            None if findings.is_pending && !services.is_empty() => {
+                format!("No fault is known, but the services have not been analyzed yet: {count}.")
+            }
+            None if findings.lacks_monitor && may_have_services => {
+                format!("No fault is known, but {}: {count}.", suffering::NO_MONITOR)
+            }
             None => format!("All is well: {count}."),
         },
         Some(worst) => {

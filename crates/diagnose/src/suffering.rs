@@ -7,6 +7,7 @@
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, IncidentContext, Warning};
 use crate::quotes::{self, QuotedError};
+use crate::recovery::{Criterion, Recovery};
 use crate::recurrence::{self, Fingerprint, KnownIncident};
 use crate::services;
 use crate::signals::{Node, ServiceSummary};
@@ -40,6 +41,12 @@ pub struct MonitorFindings {
     /// Describes each worker that has almost stopped, and may or may not have work.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub idle: BTreeMap<String, String>,
+    /// The criteria of the open incidents and of the new harms.
+    #[serde(skip)]
+    pub criteria: Vec<(Criterion, Recovery)>,
+    /// The services of open incidents that have not been seen to recover.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub unrecovered: BTreeSet<String>,
     /// The known calls from affected services, as pairs of caller and callee.
     pub calls: Vec<(String, String)>,
     /// The names of the firing alerts.
@@ -49,6 +56,9 @@ pub struct MonitorFindings {
     /// Whether the monitor is still starting, so that nothing has been evaluated.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_pending: bool,
+    /// Whether this node runs without a monitor, and so evaluates nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_monitor: bool,
 }
 
 impl MonitorFindings {
@@ -75,7 +85,8 @@ impl MonitorFindings {
 
     /// Takes another node's verdicts if this one cannot judge, as after a restart.
     pub(crate) fn borrow_verdicts(&mut self, nodes: &[Node]) {
-        if !self.verdicts.is_empty() || !self.is_pending && self.problem.is_none() {
+        let is_blind = self.is_pending || self.lacks_monitor || self.problem.is_some();
+        if !self.verdicts.is_empty() || !is_blind {
             return;
         }
         let reports =
@@ -164,6 +175,10 @@ impl ServiceVerdict {
     /// Returns whether a service is the origin or is affected.
     pub fn involves(&self, service: &str) -> bool {
         self.origin == service || self.affected.iter().any(|name| name == service)
+    }
+
+    pub fn harms(&self, service: &str) -> bool {
+        self.affected.iter().chain(&self.also_harmed).any(|name| name == service)
     }
 
     /// Makes the summary name a place where the problem may begin, without calling that probable.
@@ -362,10 +377,16 @@ pub(crate) fn anomalies(findings: &MonitorFindings) -> Vec<String> {
     lines.filter(|line| !is_told(line)).map(with_hint).collect()
 }
 
+pub(crate) const NO_MONITOR: &str =
+    "this node has no monitor, so it does not see the requests and errors of services";
+
 /// Returns why the cluster cannot be declared healthy, although there is no incident.
 pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
     Some(match &findings.alerts[..] {
         [] if findings.problem.is_some() => "not all services can be analyzed".into(),
+        [] if !findings.unrecovered.is_empty() => {
+            format!("{} has not been seen to recover from its incident", findings.unrecovered.first()?)
+        }
         [] if findings.idle.is_empty() => {
             format!("a page of {} has lost its content", findings.lost_pages.first()?)
         }

@@ -8,6 +8,9 @@ use synod_notify::{Finding, Symptom};
 
 /// How long an incident must last, so that restarting a node wakes nobody.
 const INCIDENT_DELAY_MS: u64 = 30_000;
+/// The causes whose symptoms also cease when the service's work does. The others are states that Synod
+/// checks itself, so their absence is an observation.
+pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
 
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
@@ -78,7 +81,7 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
     let link = if is_part { format!("{cause}/") } else { String::new() };
     let remedy = "tell the cluster's operator".to_owned();
     let team_view = is_total(incident).then(|| Finding { remedy, ..finding.clone() });
-    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1 })
+    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {
@@ -128,7 +131,7 @@ impl Observation {
         is_silent || parse(cause).is_some_and(|cause| diagnosis.blind_to.contains(&cause))
     }
 
-    fn record(&self, job: &str) -> Option<&JobRecord> {
+    pub(crate) fn record(&self, job: &str) -> Option<&JobRecord> {
         self.jobs.jobs.get(job).map(|stored| &stored.record)
     }
 
@@ -224,12 +227,17 @@ impl Observation {
         let is_deployed = !is_release
             && involved
                 .any(|one| one.rollout.in_progress || cause == Cause::SiteFails && is_new(one));
+        let criteria = self.diagnosis.iter().flat_map(|all| &all.criteria).map(|(one, _)| one);
+        let criteria = criteria.filter(|one| one.service == service && MEASURED.contains(&cause));
         Some(Symptom {
             finding: complete(describe_for(incident, service)),
             team_view: application.map(|name| complete(self.team_finding(name, cause, service))),
             link: format!("job/{}", incident.node),
             delay_ms: INCIDENT_DELAY_MS + if is_deployed { HEALTHY_DEADLINE_MS } else { 0 },
             weight: 0,
+            // The pause of a release does not explain the failures of the new version.
+            is_outage: cause == Cause::ServiceDown && incident.node == service && !is_deployed,
+            criteria: criteria.map(|one| (one.name(), serde_json::json!(one))).collect(),
         })
     }
 }

@@ -20,8 +20,8 @@ OBSERVED_SECONDS = 70
 
 
 def deploy_logger(application: str, line: str) -> None:
-    """Deploys a worker that logs a line every 3 s while its application's file exists."""
-    script = f'while sleep 3; do if [ -e {Path.cwd()}/{application}.broken ]; then echo "$LINE" >&2; fi; done'
+    """Deploys a worker that logs every 3 s: `line` while its application's file exists, and otherwise a success."""
+    script = f'while sleep 3; do if [ -e {Path.cwd()}/{application}.broken ]; then echo "$LINE" >&2; else echo sent; fi; done'
     synod("deploy", "worker", *SMALL, f"--application={application}", "--no-port", f"--env=LINE={line}", "--command", "sh", "-c", script)
 
 
@@ -86,7 +86,7 @@ def test() -> None:
     [leader] = [one for one in machines if f"{one.name} leads" in synod("explain")]
     leader.crash()
     time.sleep(20)
-    assert not [one for one in chat.about("job/") if "Resolved" in one.title], chat.about("")
+    assert not [one for one in chat.about("job/") if one.title.startswith(("Resolved", "Closed"))], chat.about("")
     Path("shop.broken").unlink()
     chat.wait("job/shop-web", "Resolved", 150)
     assert {name: one["id"] for name, one in records().items()} == {name: one["id"] for name, one in before.items()}
@@ -94,7 +94,8 @@ def test() -> None:
 
     assert len(chat.about("job/mail-worker")) == 1, chat.about("")
     Path("mail.broken").unlink()
-    chat.wait("job/mail-worker", "Resolved", 120)
+    # A worker's error must stay away for 150 s.
+    chat.wait("job/mail-worker", "Resolved", 240)
     news = sorted(one.subject for one in chat.about("job/") if not one.title.startswith(("Update", "Resolved")))
     assert news == ["job/mail-worker", "job/shop-web"] and len(chat.about("job/")) <= 5, chat.about("")
 
