@@ -227,7 +227,7 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
         debian(&dir, name, version)?;
     }
     consul_clients(&dir)?;
-    rust(root, &dir)?;
+    rust(root, &dir, &[])?;
     Ok(dir)
 }
 
@@ -361,14 +361,22 @@ fn maven(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
     std::fs::rename(&pom, &stamp).map_err(io_error)
 }
 
-/// Builds the test program that uses the `etcd-client` crate.
-fn rust(root: &Path, dir: &Path) -> Result<(), String> {
+/// Builds the optimised load generator that uses the `etcd-client` crate, and returns its path.
+pub fn etcd_client_load(root: &Path) -> Result<PathBuf, String> {
+    let dir = create_dir(root)?;
+    rust(root, &dir, &["--release", "--bin", "load"])?;
+    Ok(dir.join("rust/release/load"))
+}
+
+/// Builds the programs that use the `etcd-client` crate, with further flags for cargo.
+fn rust(root: &Path, dir: &Path, flags: &[&str]) -> Result<(), String> {
     let protox = protox(dir)?;
     let built = Command::new("cargo")
         .args(["build", "--locked", "--quiet", "--manifest-path"])
         .arg(root.join("peers/rust/Cargo.toml"))
         .arg("--target-dir")
         .arg(dir.join("rust"))
+        .args(flags)
         .env("PROTOC", &protox)
         .status()
         .map_err(|e| format!("cannot run cargo: {e}"))?;

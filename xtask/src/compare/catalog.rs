@@ -19,12 +19,13 @@ enum Runner {
 type Benchmark = (&'static str, &'static str, Runner);
 
 const SECONDS: &str = "[--seconds S]";
+const ETCD: &str = "[--short] [--seconds S]";
 const RESTIC: &str = "[--nodes N --keys N --objects N --mib N --runs N --seconds S]";
 const SCHEDULER: &str = "[--workers N --tasks N --deploys N --placements N]";
 
 /// Each of these writes the section of the same name on the performance page.
 const BENCHMARKS: &[Benchmark] = &[
-    ("etcd", "keys vs. etcd, also with TLS and users", WithArgs(SECONDS, etcd::etcd)),
+    ("etcd", "keys vs. etcd, also with TLS and users", WithArgs(ETCD, etcd::etcd)),
     ("etcd-extras", "restarts and failovers", Plain(etcd_extras::etcd_extras)),
     ("many-keys", "ten million keys vs. etcd", WithArgs(SECONDS, many_keys::many_keys)),
     ("deletion", "deleting a million keys vs. etcd", Plain(deletion::deletion)),

@@ -1,33 +1,61 @@
 //! Compares Synod's rates and latencies with etcd's, without and with TLS and users.
 
-use super::servers::{PORTS, Side, fresh_dir};
-use super::{Sample, bench, build, describe_machine, load, mean, publish, ratio, seconds};
+use super::servers::{PORTS, Side, endpoints, fresh_dir};
+use super::{
+    Sample, bench, build, describe_machine, load, mean, measure, publish, ratio, report_of,
+};
 use crate::peers;
+use Workload::{Bench, EtcdClient};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const NODES: usize = 3;
-/// The default duration of a row, which keeps the whole table under five minutes.
+/// The default duration of a row, in the whole table and with `--short`.
 const SECONDS: &str = "3";
+const SHORT_SECONDS: &str = "9";
 
-/// A table row: its name and the arguments of `synod tool bench`.
-type Row = (&'static str, &'static str);
+const HEADER: &str = "| workload | Synod ops/s | etcd ops/s | ratio (spread) | p99 ms: Synod, etcd | \
+    p99 ratio | server CPU ms per request: Synod, etcd | ratio of requests per server CPU s |\n\
+    |---|---|---|---|---|---|---|---|\n";
 
+#[derive(Clone, Copy)]
+enum Workload {
+    /// The arguments of `synod tool bench`.
+    Bench(&'static str),
+    /// The operation and the number of clients of `peers/rust/src/bin/load.rs`.
+    EtcdClient(&'static str, &'static str),
+}
+
+/// A table row, with its name.
+type Row = (&'static str, Workload);
+
+const GET: Row = ("linearizable get, 256 clients", Bench("get --filled --clients 256"));
+const PUT: Row = ("put, 256 clients", Bench("put --clients 256"));
+const CRATE_GET: Row = ("`etcd-client`: linearizable get, 256 clients", EtcdClient("get", "256"));
+const CRATE_PUT: Row = ("`etcd-client`: put, 256 clients", EtcdClient("put", "256"));
+
+const SHORT_ROWS: [Row; 4] = [GET, CRATE_GET, PUT, CRATE_PUT];
+const CRATE_ROWS: [Row; 4] = [
+    ("`etcd-client`: linearizable get, 64 clients", EtcdClient("get", "64")),
+    CRATE_GET,
+    ("`etcd-client`: put, 64 clients", EtcdClient("put", "64")),
+    CRATE_PUT,
+];
 const PLAIN_ROWS: [Row; 8] = [
-    ("linearizable get, 64 clients", "get --filled"),
-    ("linearizable get, 256 clients", "get --filled --clients 256"),
-    ("range of 100 keys, 16 clients", "range --filled --clients 16"),
-    ("put, 64 clients", "put"),
-    ("put, 256 clients", "put --clients 256"),
-    ("lease grant and revoke, 64 clients", "lease"),
-    ("watch events, 100 watchers per put", "watch"),
-    ("lock and unlock, 64 clients on one lock", "lock --keys 1"),
+    ("linearizable get, 64 clients", Bench("get --filled")),
+    GET,
+    ("range of 100 keys, 16 clients", Bench("range --filled --clients 16")),
+    ("put, 64 clients", Bench("put")),
+    PUT,
+    ("lease grant and revoke, 64 clients", Bench("lease")),
+    ("watch events, 100 watchers per put", Bench("watch")),
+    ("lock and unlock, 64 clients on one lock", Bench("lock --keys 1")),
 ];
 const SECURE_ROWS: [Row; 4] = [
-    ("TLS and users: linearizable get, 64 clients", "get --filled"),
-    ("TLS and users: linearizable get, 256 clients", "get --filled --clients 256"),
-    ("TLS and users: put, 64 clients", "put"),
-    ("TLS and users: put, 256 clients", "put --clients 256"),
+    ("TLS and users: linearizable get, 64 clients", Bench("get --filled")),
+    ("TLS and users: linearizable get, 256 clients", Bench("get --filled --clients 256")),
+    ("TLS and users: put, 64 clients", Bench("put")),
+    ("TLS and users: put, 256 clients", Bench("put --clients 256")),
 ];
 
 /// The etcdctl commands that create the load's user. It is not root, so its rights are checked.
@@ -82,6 +110,7 @@ impl Security {
 struct Comparison<'a> {
     root: &'a Path,
     synod: &'a Path,
+    etcd_client: PathBuf,
     sides: [Side; 2],
     seconds: &'a str,
 }
@@ -102,8 +131,14 @@ impl Comparison<'_> {
         };
         bench(self.synod, &args("batch --fill --clients 4 --keys 100"), NODES)?;
         let mut samples = Vec::new();
-        for &(name, line) in rows {
-            let sample = load(self.synod, &args(line), NODES, self.seconds, &servers)?;
+        for &(name, workload) in rows {
+            let sample = match workload {
+                Bench(line) => load(self.synod, &args(line), NODES, self.seconds, &servers)?,
+                EtcdClient(operation, clients) => measure(&servers, self.seconds, |seconds| {
+                    let mut command = Command::new(&self.etcd_client);
+                    report_of(command.args([operation, clients, seconds]).arg(endpoints(NODES)))
+                })?,
+            };
             if sample.failed > 0.0 || sample.per_second <= 0.0 {
                 return Err(format!("{name}: {} requests failed", sample.failed));
             }
@@ -121,7 +156,7 @@ impl Comparison<'_> {
             samples.iter_mut().zip(run).for_each(|(row, sample)| row[which].push(sample));
         }
         let rows = rows.iter().zip(&samples);
-        let lines: String = rows.map(|((name, _), row)| table_row(name, row)).collect();
+        let lines: String = rows.map(|((name, _), row)| row_with_cpu_ratio(name, row)).collect();
         eprint!("{lines}");
         Ok(lines)
     }
@@ -141,29 +176,48 @@ pub(super) fn table_row(name: &str, [own, peer]: &[Vec<Sample>; 2]) -> String {
     )
 }
 
-/// `cargo xtask compare etcd [--seconds S]`.
+/// Adds the ratio that does not depend on how much of the cores the load generator takes.
+fn row_with_cpu_ratio(name: &str, row: &[Vec<Sample>; 2]) -> String {
+    let cpu = |side: usize| mean(&row[side], |s| s.cpu_s_per_1000);
+    format!("{} {:.2} |\n", table_row(name, row).trim_end(), cpu(1) / cpu(0))
+}
+
+/// `cargo xtask compare etcd [--short] [--seconds S]`. The short table is only printed.
 pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
-    let seconds = if args.is_empty() { SECONDS } else { seconds(args)? };
+    let (is_short, seconds) = match *args {
+        [] => (false, SECONDS),
+        ["--short"] => (true, SHORT_SECONDS),
+        ["--seconds", s] => (false, s),
+        ["--short", "--seconds", s] | ["--seconds", s, "--short"] => (true, s),
+        _ => return Err("this benchmark takes only the options --short and --seconds S".into()),
+    };
     let (etcd, synod) = (peers::newest_etcd_server(root)?, build(root)?);
-    let security = Security::create(root, &synod)?;
+    let etcd_client = peers::etcd_client_load(root)?;
     let sides = [Side::Synod(synod.clone(), "raft"), Side::Etcd(etcd)];
-    let comparison = Comparison { root, synod: &synod, sides, seconds };
+    let comparison = Comparison { root, synod: &synod, etcd_client, sides, seconds };
+    eprint!("Machine: {}.\n\n{HEADER}", describe_machine());
+    if is_short {
+        return comparison.table(&SHORT_ROWS, None).map(drop);
+    }
+    let security = Security::create(root, &synod)?;
     let mut text = format!(
         "Machine: {}.\n\n\
          - The peer is etcd {}. Each cluster has three nodes and holds 10,000 keys of 256 bytes. The load \
          generator is `synod tool bench`.\n\
+         - In the `etcd-client` rows, the load comes from that crate instead. Its clients are tasks on one \
+         thread, and share one connection to each node.\n\
+         - The load generator shares the cores with the servers. The CPU columns count only the three servers.\n\
          - A run measures the rows in order on one cluster, each for {seconds} s after a warm-up. Each \
          product runs twice, in the order A B B A.\n\
          - Both products sync their logs to disk before they acknowledge a write.\n\
          - In the \"TLS and users\" rows, all connections use TLS. Clients log in with a password, as a user \
          who can read and write one prefix.\n\n\
-         | workload | Synod ops/s | etcd ops/s | ratio (spread) | p99 ms: Synod, etcd | p99 ratio | server \
-         CPU s per 1,000 requests: Synod, etcd |\n\
-         |---|---|---|---|---|---|---|\n",
+         {HEADER}",
         describe_machine(),
         peers::NEWEST_ETCD
     );
     text += &comparison.table(&PLAIN_ROWS, None)?;
+    text += &comparison.table(&CRATE_ROWS, None)?;
     text += &comparison.table(&SECURE_ROWS, Some(&security))?;
     publish(root, "etcd", &text)
 }

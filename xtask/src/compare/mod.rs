@@ -43,7 +43,7 @@ use std::time::Duration;
 
 const PAGE: &str = "docs/internals/performance.md";
 
-/// The result of one `synod tool bench` run.
+/// The result of one run of a load generator.
 #[derive(Default)]
 struct Sample {
     per_second: f64,
@@ -94,19 +94,19 @@ fn binary_path(root: &Path) -> std::path::PathBuf {
 }
 
 fn bench(synod: &Path, args: &[&str], nodes: usize) -> Result<serde_json::Value, String> {
-    let out = Command::new(synod)
-        .arg("bench")
-        .args(args)
-        .args(["--output", "json", "--endpoints"])
-        .arg(endpoints(nodes))
-        .output()
-        .map_err(|e| e.to_string())?;
-    let text = String::from_utf8_lossy(&out.stdout);
-    let line = text.lines().last().and_then(|l| serde_json::from_str(l).ok());
-    line.ok_or_else(|| format!("{args:?}: {}", String::from_utf8_lossy(&out.stderr)))
+    let flags = ["--output", "json", "--endpoints"];
+    report_of(Command::new(synod).arg("bench").args(args).args(flags).arg(endpoints(nodes)))
 }
 
-/// Measures one run after a warm-up run.
+/// Runs a load generator, and parses the last line of its output.
+fn report_of(command: &mut Command) -> Result<serde_json::Value, String> {
+    let out = command.output().map_err(|e| format!("{command:?}: {e}"))?;
+    let text = String::from_utf8_lossy(&out.stdout);
+    let line = text.lines().last().and_then(|l| serde_json::from_str(l).ok());
+    line.ok_or_else(|| format!("{command:?}: {}", String::from_utf8_lossy(&out.stderr)))
+}
+
+/// Measures a workload of `synod tool bench`.
 fn load(
     synod: &Path,
     args: &[&str],
@@ -117,10 +117,21 @@ fn load(
     // Disable the built-in warm-up so that it does not add to the CPU time. The keys that a read
     // load writes first still count, equally on all sides.
     let warm: &[&str] = if args == ["watch"] { &[] } else { &["--warmup", "0"] };
-    bench(synod, &[args, &["--seconds", "1"], warm].concat(), nodes)?;
+    measure(servers, seconds, |seconds| {
+        bench(synod, &[args, &["--seconds", seconds], warm].concat(), nodes)
+    })
+}
+
+/// Measures one run after a warm-up run. `generate` sends requests for the given seconds.
+fn measure(
+    servers: &Servers,
+    seconds: &str,
+    generate: impl Fn(&str) -> Result<serde_json::Value, String>,
+) -> Result<Sample, String> {
+    generate("1")?;
     let before = servers.cpu();
     let (segments, switches) = (servers::tcp_segments(), servers.context_switches());
-    let line = bench(synod, &[args, &["--seconds", seconds], warm].concat(), nodes)?;
+    let line = generate(seconds)?;
     let number = |name: &str| line[name].as_f64().unwrap_or(0.0);
     let (cpu, requests) = (servers.cpu() - before, number("ok").max(1.0));
     Ok(Sample {
