@@ -74,7 +74,7 @@ pub(super) fn print_banner(
     }
     print_line(&format!("  data, logs    {}", args.data_dir.display()));
     let synod = this_program();
-    let examples = ["put greeting hello", "watch greeting --from 1", "status"];
+    let examples = ["put greeting hello", "keyspace watch greeting --from 1", "status"];
     let mut hints: Vec<String> =
         examples.iter().map(|examples| format!("{synod} {examples}")).collect();
     if let Some(export) = cluster.export {
