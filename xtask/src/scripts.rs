@@ -78,6 +78,7 @@ fn extract_programs(root: &Path) -> std::io::Result<tempfile::TempDir> {
 
 /// Runs all linters and type checkers.
 pub fn check(root: &Path) -> Result<(), String> {
+    run(root, "python3", &["-B", "xtask/tests/manual/check.py"])?;
     let tools = root.join("target/lint");
     std::fs::create_dir_all(&tools).map_err(|e| format!("{}: {e}", tools.display()))?;
     let pages = tools.join(JS_TOOLS.join("-"));

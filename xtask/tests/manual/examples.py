@@ -6,8 +6,20 @@ import re
 import shlex
 import textwrap
 from dataclasses import dataclass, field
+from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[3]
+STAGES = ROOT / "xtask/tests/manual/stages"
+
+#: The default action for a block in each language, unless the stage overrides it.
+CHECKS = {
+    "python": "python example.python",
+    "toml": "synod server --config example.toml --print-config",
+    "yaml": "synod tool config check example.yaml",
+    "hcl": "cp example.hcl job.hcl && synod job plan job.hcl",
+}
 #: The directives that a stage can apply to an example, as `## WORDS: TEXT THAT IS IN THE EXAMPLE`.
+#: A `$` after the text says that the example ends there.
 DIRECTIVES = {
     "before": "the lines below run before the first such example",
     "after": "the lines below run after the first such example",
@@ -30,6 +42,9 @@ class Directive:
     text: str
     script: str
     used: bool = False
+
+    def matches(self, example: str) -> bool:
+        return example.endswith(self.text[:-1]) if self.text.endswith("$") else self.text in example
 
 
 @dataclass
@@ -60,7 +75,7 @@ class Stage:
     def says(self, kind: str, text: str) -> Directive | None:
         for one in self.directives:
             is_spent = one.used and kind in ("before", "after")
-            if one.kind == kind and one.text in text and not is_spent:
+            if one.kind == kind and one.matches(text) and not is_spent:
                 one.used = True
                 return one
         return None
@@ -103,6 +118,20 @@ def blocks(page: str, stage: Stage) -> list[list[Example]]:
         else:
             found.append(_commands(line, text))
     return found
+
+
+def stage_file(page: Path) -> Path:
+    return STAGES / page.relative_to(ROOT).with_suffix(".sh").as_posix().removeprefix("docs/")
+
+
+def stage_of(page: Path) -> Stage:
+    file = stage_file(page)
+    return Stage(file.read_text() if file.exists() else "")
+
+
+def pages_with_examples() -> list[Path]:
+    pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [page for page in pages if blocks(page.read_text(), stage_of(page))]
 
 
 def is_in(shown: str, output: str) -> bool:

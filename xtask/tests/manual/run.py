@@ -24,10 +24,9 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from examples import Example, Stage, blocks, is_in
+from examples import CHECKS, ROOT, Example, blocks, is_in, pages_with_examples, stage_of
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[2]
 PEERS = ROOT / "target/peers"
 TIME_SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
 
@@ -38,31 +37,12 @@ OUTPUT_WITHIN = 40.0 * TIME_SCALE
 STOP_WITHIN = 30.0 * TIME_SCALE
 WITH_LONG = os.environ.get("TEST_LONG") == "1"
 PAGES_AT_ONCE = 1 if WITH_LONG else 2
-#: The pages of `docs/use` whose features are used through Compose files and commands only.
-WITHOUT_PYTHON = {
-    "access-log",
-    "failover",
-    "network",
-    "point-in-time",
-    "ports",
-    "releases",
-    "route-options",
-    "standby",
-    "volumes",
-}
 #: A stage ends with this code if the machine lacks a program, as in automake's tests.
 SKIPPED = 77
 #: The system directories that examples write to.
 LAYERED = ("etc", "srv", "usr", "var")
 #: The variables that locate cargo's files.
 RUST = ("PATH", "HOME", "CARGO_HOME", "CARGO_TARGET_DIR", "RUSTUP_HOME")
-#: The default action for a block in each language, unless the stage overrides it.
-CHECKS = {
-    "python": "python example.python",
-    "toml": "synod server --config example.toml --print-config",
-    "yaml": "synod config check example.yaml",
-    "hcl": "cp example.hcl job.hcl && synod job plan job.hcl",
-}
 
 
 class Failed(Exception):
@@ -123,6 +103,8 @@ class Page:
         self.stage = stage_of(page)
         self.blocks = blocks(page.read_text(), self.stage)
         self.counts: Counter[str] = Counter()
+        #: Output that differs from the page. The later examples can still run.
+        self.differences: list[str] = []
 
     def must(self, script: str, within: float = COMMAND_WITHIN) -> None:
         if not self.terminal.run(script, within):
@@ -188,6 +170,7 @@ class Page:
             raise Failed(f"this {'succeeds' if succeeded else 'fails'}: {text}")
         if re.search(r" &( \w+=\$!)?$", text):
             self.wait_for(shown, since)
+            return []
         return shown
 
     def block(self, example: Example, since: int) -> None:
@@ -212,7 +195,11 @@ class Page:
             lines = self.terminal.printed(since).splitlines()
             for line in re.findall(r"print\(.*\)  # (.*)", example.text):
                 if line not in lines:
-                    raise Failed(f"it does not print {line}")
+                    self.differs(line, since)
+
+    def differs(self, line: str, since: int) -> None:
+        printed = self.terminal.printed(since)[-1000:]
+        self.differences.append(f"the page shows: {line}\n--- but the block printed\n{printed}")
 
     def wait_for(self, lines: list[str], since: int) -> None:
         until = time.monotonic() + OUTPUT_WITHIN
@@ -220,14 +207,9 @@ class Page:
             at_home = line.replace("/home/you", str(self.terminal.folder))
             while not is_in(at_home, self.terminal.printed(since)):
                 if time.monotonic() > until:
-                    raise Failed(f"the page shows what is not printed: {line}")
+                    self.differs(line, since)
+                    return
                 time.sleep(0.05)
-
-
-def stage_of(page: Path) -> Stage:
-    name = page.relative_to(ROOT).with_suffix(".sh").as_posix().removeprefix("docs/")
-    file = HERE / "stages" / name
-    return Stage(file.read_text() if file.exists() else "")
 
 
 def make_machine() -> None:
@@ -263,11 +245,14 @@ def inside(release: str, page: Path) -> None:
         try:
             played.play()
         except Failed as why:
-            sys.exit(f"{why}\n--- the end of the screen\n{terminal.printed()[-2000:]}")
+            failure = f"{why}\n--- the end of the screen\n{terminal.printed()[-2000:]}"
+            sys.exit("\n".join([*played.differences, failure]))
         finally:
             # Processes that do not stop gracefully die with the namespace.
             with contextlib.suppress(Failed, BrokenPipeError):
                 terminal.run("stop_all", STOP_WITHIN)
+        if played.differences:
+            sys.exit("\n".join(played.differences))
         print(", ".join(f"{count} {what}" for what, count in sorted(played.counts.items())))
 
 
@@ -284,23 +269,19 @@ def main(release: str, words: list[str]) -> None:
         own = [sys.executable, "-B", __file__, "--inside", release, str(page)]
         group = f"synod-manual-{os.getpid()}-{pages.index(page)}"
         command = ["env", f"CGROUP={group}", *apart, "sh", "-c", '"$@"; exit $?', "sh", *own]
+        started = time.monotonic()
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         remove_control_groups(group)
         verdict = {0: "ok", SKIPPED: "skipped"}.get(done.returncode, "FAILED")
-        print(
-            f"{verdict} {page.relative_to(ROOT)}: {(done.stdout + done.stderr).strip()}", flush=True
-        )
+        seconds, output = time.monotonic() - started, (done.stdout + done.stderr).strip()
+        print(f"{verdict} {page.relative_to(ROOT)} ({seconds:.0f} s): {output}", flush=True)
         # The test runner reports such lines, and `cargo xtask test --all` fails on them.
         reasons = re.findall(r"\d+ skipped \(.*?\)", done.stdout)
         for reason in [done.stdout.strip()] if done.returncode == SKIPPED else reasons:
             print(f"SKIPPED: {page.relative_to(ROOT)}: {reason}", flush=True)
         return verdict != "FAILED"
 
-    pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    for page in sorted((ROOT / "docs/use").glob("*.md")):
-        if "```python" not in page.read_text() and page.stem not in WITHOUT_PYTHON:
-            sys.exit(f"{page.relative_to(ROOT)} shows no example in Python")
-    pages = [page for page in pages if blocks(page.read_text(), stage_of(page))]
+    pages = pages_with_examples()
     chosen = [page for page in pages if is_chosen(str(page.relative_to(ROOT)), words)]
     with ThreadPoolExecutor(PAGES_AT_ONCE) as pool:
         verdicts = list(pool.map(play, chosen))

@@ -24,8 +24,8 @@ tests:
         exp_alerts: [{exp_labels: {job: shop, severity: page}, exp_annotations: {summary: "shop: only 2 up"}}]
 FILE
 up --nodes 1 -- --monitor-rules own.yml
-eventually 'synod alerts | grep FewNodes'
-eventually 'synod rules list | grep "ok .*SynodNodeDown"'
+eventually 'synod monitor alerts | grep FewNodes'
+eventually 'synod monitor rules list | grep "ok .*SynodNodeDown"'
 ## varies: synod monitor alerts
 ## before: synod server
 stop_all
@@ -33,4 +33,4 @@ mkdir rules
 cp own.yml rules
 ## background: synod server
 ## after: synod server
-eventually 'synod rules list | grep FewNodes'
+eventually 'synod monitor rules list | grep FewNodes'

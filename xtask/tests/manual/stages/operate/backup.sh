@@ -1,5 +1,5 @@
 boot_with_package
-synod cluster-file cluster.pem
+synod admin cluster-file cluster.pem
 export SYNOD_CLUSTER_FILE=~/cluster.pem SYNOD_ENDPOINTS=10.0.0.1:2379
 service_settings 1 n1=https://10.0.0.1:2380
 systemctl start synod

@@ -1,4 +1,4 @@
-## background: synod demo
+## background: synod demo$
 ## after: synod demo
 patience=100 eventually "grep -q 'Ctrl-C stops the demo' ~/.screen"
 ## after: synod demo break payment

@@ -4,7 +4,7 @@ cp "$RELEASE"/*.whl .
 ## before: cargo install
 with_rust
 ## after: cargo install
-installed/bin/synod version
+installed/bin/synod --version
 ## needs: docker
 ls "$RELEASE"/synod-image-*.tar &>/dev/null || echo 'no static program for the image'
 docker compose version &>/dev/null || echo 'this machine has no docker compose'

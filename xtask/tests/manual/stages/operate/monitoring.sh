@@ -1,8 +1,8 @@
 needs jq
 up
-eventually "test \$(synod query node_status | wc -l) = 3"
-eventually "synod query 'rate(process_cpu_seconds_total{node=\"n1\"}[10s])' | grep n1"
-eventually "test \$(synod targets | grep -c '^up') = 3"
+eventually "test \$(synod monitor query node_status | wc -l) = 3"
+eventually "synod monitor query 'rate(process_cpu_seconds_total{node=\"n1\"}[10s])' | grep n1"
+eventually "test \$(synod monitor targets | grep -c '^up') = 3"
 ## varies: --range 10s
 ## varies: top --once
 ## before: grep 4bf92f35

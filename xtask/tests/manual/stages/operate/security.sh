@@ -7,7 +7,7 @@ eventually synod status --ready
 ## before: synod user add root
 # Without a cluster file, and with the certificate of the page's own example.
 stop $node_1
-synod certificate n1 --hosts 10.0.0.1
+synod admin certificate n1 --hosts 10.0.0.1
 unset SYNOD_CLUSTER_FILE
 export SYNOD_CACERT=ca.pem
 synod server --data-dir plain --listen-client-urls https://10.0.0.1:2379 --cert-file n1.pem --key-file n1.key 2>n1.log &

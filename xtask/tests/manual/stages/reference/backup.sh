@@ -1,4 +1,4 @@
-synod cluster-file cluster.pem
+synod admin cluster-file cluster.pem
 export SYNOD_CLUSTER_FILE=~/cluster.pem SYNOD_ENDPOINTS=10.0.0.1:2379
 node 1 --data-dir original
 eventually synod put greeting hello
@@ -15,14 +15,14 @@ eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep later'
 stop_all
 unset SYNOD_CLUSTER_FILE
 node 1 --data-dir without-users
-eventually synod cell create events --prefix /registry/events/
+eventually synod keyspace cell create events --prefix /registry/events/
 synod put /registry/events/a 1
 ## before: make-mirror
 stop_all
-synod snapshot restore events.db --name n9 --initial-cluster n9=http://10.0.0.9:2380
+synod keyspace snapshot restore events.db --name n9 --initial-cluster n9=http://10.0.0.9:2380
 node 9
 node 1
-eventually synod cell create events --prefix /registry/events/
+eventually synod keyspace cell create events --prefix /registry/events/
 eventually synod status --ready --endpoints 10.0.0.9:2379
 ## background: make-mirror
 ## after: make-mirror

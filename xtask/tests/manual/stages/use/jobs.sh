@@ -21,7 +21,7 @@ takes_jobs 1
 takes_jobs 2
 ## before: role add worker
 stop_all
-synod cluster-file cluster.pem
+synod admin cluster-file cluster.pem
 export SYNOD_CLUSTER_FILE=~/cluster.pem SYNOD_ENDPOINTS=10.0.0.1:2379
 node 1 --data-dir secure
 eventually synod status --ready
@@ -33,7 +33,7 @@ takes_jobs 1
 ## before: systemctl enable
 boot_with_package
 install -D -o synod-worker -m 400 -t /etc/synod/worker ca.pem worker.pem worker.key
-sed -i 's/^#SYNOD/SYNOD/; s/=w1/=w2/; s/127.0.0.1:2379/10.0.0.1:2379/; s/=auto/=10.0.0.11:2377/' /etc/synod/worker.env
+sed -i '/SYNOD_JOIN/!s/^#SYNOD/SYNOD/; s/=w1/=w2/; s/127.0.0.1:2379/10.0.0.1:2379/; s/=auto/=10.0.0.11:2377/' /etc/synod/worker.env
 ## after: systemctl enable
 takes_jobs 2
 synod job drain w1

@@ -15,7 +15,7 @@ for machine in 1 2; do /usr/local/bin/once-a-day backup /usr/local/bin/backup.sh
 test "$(cat /srv/backups)" = saved
 ## before: [Service]
 boot_with_package
-synod cluster-file /etc/synod/cluster.pem
+synod admin cluster-file /etc/synod/cluster.pem
 SYNOD_CLUSTER_FILE=/etc/synod/cluster.pem node 1
 eventually synod status --ready --endpoints 10.0.0.1:2379 --cluster-file /etc/synod/cluster.pem
 ## file /etc/systemd/system/backup.service: [Service]
