@@ -13,6 +13,7 @@ use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
+use synod_proxy::console_records::{HOST_KEY, check_route};
 use synod_proxy::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
 use synod_proxy::{ROUTES, RouteTarget, route_key};
 
@@ -38,6 +39,22 @@ pub(crate) fn stored_routes(
         }
     }
     Ok(routes)
+}
+
+/// Returns the console's host name, if it has one.
+pub(crate) fn console_host(replica: &Replica) -> Result<Option<String>, JobError> {
+    let stored = replica.get(HOST_KEY.as_bytes())?;
+    Ok(stored.map(|entry| String::from_utf8_lossy(&entry.value).into_owned()))
+}
+
+/// Checks that changes leave the console's host alone.
+fn check_console(
+    replica: &Replica,
+    changes: &BTreeMap<String, Option<RouteTarget>>,
+) -> Result<(), JobError> {
+    let Some(host) = console_host(replica)? else { return Ok(()) };
+    let mut claims = changes.iter().filter(|(route, target)| target.is_some() || **route == host);
+    claims.try_for_each(|(route, _)| check_route(&host, route)).map_err(JobError::Invalid)
 }
 
 /// Returns the application that has a service, or for which its name is reserved.
@@ -102,6 +119,7 @@ pub(crate) fn check_release(
             PAGES_BYTES_MAX >> 10
         )));
     }
+    check_console(replica, &changes)?;
     check_changes(routes, &changes).map_err(JobError::Invalid)
 }
 
@@ -245,6 +263,7 @@ impl JobApi {
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let changes = changes.clone();
             let fits = self.with_state(caller, move |replica, _| {
+                check_console(replica, &changes)?;
                 check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)?;
                 Ok(replica.revision)
             });

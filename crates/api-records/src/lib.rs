@@ -4,6 +4,7 @@
 //!
 //! **Must not know**: any server.
 
+pub mod console;
 pub mod dashboard;
 pub mod dashboard_store;
 pub mod routes;

@@ -9,7 +9,7 @@ use crate::{BackupError, ProgressFn, Repository, Result};
 use serde_json::Value;
 use std::path::PathBuf;
 use synod_kv_coordination::{
-    ACME_PAUSED, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, JOBS_CONFINED, SERVICES,
+    ACME_PAUSED, CONSOLE_SESSIONS, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, JOBS_CONFINED, SERVICES,
     keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
@@ -85,6 +85,8 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     for prefix in [ROOT, JOBS_CONFINED, ACME_PAUSED, dns::STATE, dns::BALANCER_ROOT] {
         editor.delete_prefix(prefix.as_bytes())?;
     }
+    // A session may have been ended since the backup.
+    editor.delete_prefix(CONSOLE_SESSIONS.as_bytes())?;
     editor.revoke_leases(prefix_range(JOBS.as_bytes()))?;
     for record in editor.pairs(prefix_range(JOB_RECORDS.as_bytes()))? {
         let job = String::from_utf8_lossy(&record.key[JOB_RECORDS.len()..]);

@@ -43,6 +43,14 @@ impl Client {
         Err(Error::other(failure))
     }
 
+    /// Returns this client's credentials, and its endpoints beginning with the one in use.
+    #[doc(hidden)]
+    pub fn http_endpoints(&self) -> (Access, Vec<String>) {
+        let (first, count) = (self.endpoints.current().0, self.endpoints.count());
+        let names = (first..count).chain(0..first).map(|one| self.endpoints.name(one).to_owned());
+        (self.endpoints.access.clone(), names.collect())
+    }
+
     /// Returns the file with the CAs that this client trusts.
     pub fn ca_file(&self) -> Option<&std::path::Path> {
         self.endpoints.access.ca_file()

@@ -1,6 +1,8 @@
 // @ts-check
 // Requests to the node's HTTP API.
 
+import { confirm_link, has_link, show_instructions } from "./sign_in.js";
+
 const TIMEOUT_MS = 10_000;
 /** Maximum number of cached responses. */
 const CACHE_MAX = 1000;
@@ -13,6 +15,7 @@ const PERMISSIONS = [
   ["/synod/job", "READ on the prefix synod/job/, or a grant of the job's application"],
   ["/synod/applications", "READ on the prefix synod/job/, or a grant of an application"],
   ["/synod/services", "READ on the prefix synod/service/, or a grant of an application"],
+  ["/synod/console", "a valid user"],
   ["/synod/consul", "READ on the prefix synod/service/"],
   ["/synod/zookeeper", "READ on the prefix synod/zookeeper/"],
   ["/synod/node/log", "the root role"],
@@ -37,9 +40,38 @@ function permission_for(path, body) {
 /** @param {string} permission */
 export const permission_error = (permission) => new Error(`You need a permission to see this: ${permission}.`);
 
-/** Makes the browser ask for a password if the cluster has users. There is no timeout, which would close the prompt. */
+/** @type {{user?: string | null, session?: string, console_url?: string}} */
+let login = {};
+let is_logged_in = false;
+
+/** The user, once `log_in` has resolved. `public_host`: whether this page is on the console's host. `url`: the console's address for sharing. */
+export function identity() {
+  const { user = null, session = null, console_url = location.origin + location.pathname } = login;
+  return { user, session, public_host: session !== null, url: console_url };
+}
+
+/** There is no timeout, which would close the browser's prompt for a password. */
+const fetch_login = () => fetch("/synod/login", { headers: { "synod-console": "1" } }).catch(() => null);
+
+/** Only the public host refuses a request by HTTPS without asking for a password. @param {Response | null} response */
+const is_signed_out = (response) => response?.status === 401 && location.protocol === "https:" && !response.headers.has("www-authenticate");
+
+/** Resolves once the user is signed in. A node asks for a password if the cluster has users, and the public host shows its sign-in screen. */
 export async function log_in() {
-  await fetch("/synod/login").catch(() => {});
+  addEventListener("hashchange", () => has_link() && location.reload());
+  const response = await fetch_login();
+  if (response?.ok) login = await response.json().catch(() => ({}));
+  if (has_link()) {
+    await confirm_link((body) => fetch_json("/synod/console/sign-in", body), error_message, identity().user);
+  } else if (is_signed_out(response)) {
+    show_instructions();
+    // Another tab may sign in.
+    for (const kind of ["focus", "visibilitychange", "storage"]) addEventListener(kind, () => void fetch_login().then((now) => now?.ok && location.reload()));
+  } else {
+    is_logged_in = true;
+    return;
+  }
+  await new Promise(() => {});
 }
 
 /**
@@ -51,6 +83,7 @@ export async function fetch_text(path, how = {}) {
   const response = await fetch(path, { ...how, headers: { ...how.headers, "synod-console": "1" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const text = await response.text();
   if (response.ok) return text;
+  if (is_logged_in && is_signed_out(response) && is_signed_out(await fetch_login())) location.reload();
   const permission = response.status === 403 && !text.startsWith("cross-origin") && permission_for(path, how.body);
   if (permission) throw permission_error(permission);
   let why = text.trim();

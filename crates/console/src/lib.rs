@@ -8,6 +8,7 @@
 //! **Must not know**: how signals are collected, or how the diagnosis reaches a verdict.
 
 pub mod actions;
+pub mod host;
 mod instances;
 mod pages;
 mod viewer;
@@ -67,16 +68,6 @@ pub fn add_routes(router: &mut Router, recording: &Recording, viewers: &Viewers)
         json(&view.recording.changes(&view.caller.identity, &view.audience))
     });
     instances::route(router, viewers);
-    // The console requests this first, so that the browser asks for the password only once.
-    router.route(
-        "/synod/login",
-        |_| RequiredAccess::User,
-        |_: Request, caller: Caller| {
-            std::future::ready(json(
-                &serde_json::json!({"user": caller.identity.user().map(|name| &**name)}),
-            ))
-        },
-    );
     let shared_recording = recording.clone();
     let writes = move |_: Request, _: Caller| {
         std::future::ready(json(&shared_recording.members().local_writes()))

@@ -400,7 +400,8 @@ async fn serve_connection(
     let Listener { router, streams, tls, served_paths: serves, .. } = listener;
     let certificate = peer
         .serial()
-        .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
+        .map(|serial| ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms))
+        .map(|certificate| Arc::new(certificate.expiring(peer.expires_ms)));
     let revocation = certificate.as_ref().and_then(|cert| router.guard.revocation(cert));
     let caller = Caller {
         address,

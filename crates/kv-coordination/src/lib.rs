@@ -52,7 +52,7 @@ pub use auth::reserved_keys::{
     is_reserved, reserved_overlap, split_around_keyring,
 };
 pub use auth::reserved_keys::{
-    CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS,
+    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS,
     covers_secret, is_secret,
 };
 pub use auth::workers::{

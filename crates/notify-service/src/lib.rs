@@ -45,6 +45,9 @@ pub type BodyFuture = Pin<Box<dyn Future<Output = Option<Bytes>> + Send>>;
 /// Returns the diagnosis for an audience, or `None` if this node has no current signals.
 pub type DiagnoseFn = Box<dyn Fn(&Audience) -> Option<Diagnosis> + Send + Sync>;
 
+/// Returns the URL of the console, if a browser can open it.
+pub type ConsoleUrlFn = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+
 /// The names of the receivers that keep failing, while this node leads.
 #[derive(Clone, Default)]
 pub struct FailingReceivers(Arc<Mutex<Vec<String>>>);
@@ -61,8 +64,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The sources of findings, and the address that messages link to.
 pub struct Config {
-    /// The URL of this node's console, if a browser can open it.
-    pub console_url: Option<String>,
+    pub console_url: ConsoleUrlFn,
     /// Reads the jobs from this node's replica.
     pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
     /// Reads whether the cluster rehearses a restore, and so must send nothing.

@@ -23,7 +23,13 @@ impl Round {
     /// Like [`Round::lead`] without a quorum: nothing ends, and only what is seen now counts.
     pub fn stand_in(tracker: &mut Tracker, observation: Observation) -> Round {
         tracker.observe(&observation.live_symptoms(), |_, _| true, observation.now_ms);
-        let incidents = tracker.open().into_iter().filter(|one| one.is_seen).collect();
+        let mut incidents = Vec::from_iter(tracker.open().into_iter().filter(|one| one.is_seen));
+        // A new incident cannot be stored now, so its own page would be empty.
+        for OpenIncident { finding, team_view, .. } in &mut incidents {
+            for view in team_view.iter_mut().chain([finding]) {
+                view.page = "incidents".into();
+            }
+        }
         Round { incidents, harms: tracker.harms(), observation }
     }
 

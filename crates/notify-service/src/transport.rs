@@ -1,7 +1,7 @@
 //! Delivers messages with the monitor's HTTP client or by mail, and counts the results.
 
-use crate::lock;
 use crate::store::StoredReceiver;
+use crate::{ConsoleUrlFn, lock};
 use http::{Request, header};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
@@ -34,7 +34,7 @@ pub const METRICS: &[Family] = &[
 type Counts = [u64; 4];
 
 pub(crate) struct Transport {
-    console_url: Option<String>,
+    console_url: ConsoleUrlFn,
     /// Created on first use, because it loads the system's certificates.
     client: OnceLock<Result<Client, String>>,
     /// By the labels of the receiver.
@@ -47,13 +47,14 @@ fn labels(name: &str, receiver: &Receiver) -> String {
 }
 
 impl Transport {
-    pub fn new(console_url: Option<String>) -> Transport {
+    pub fn new(console_url: ConsoleUrlFn) -> Transport {
         Transport { console_url, client: OnceLock::new(), counts: Mutex::default() }
     }
 
     /// Makes one attempt to deliver a message. A heartbeat gets its usual request instead.
     pub async fn send(&self, receiver: &Receiver, message: &Message) -> Result<(), Failure> {
-        let console = self.console_url.as_deref();
+        let console = (self.console_url)();
+        let console = console.as_deref();
         let attempt = async {
             match receiver.format {
                 Format::Mail => return crate::mail::send(receiver, message, console).await,

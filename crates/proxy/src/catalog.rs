@@ -2,10 +2,13 @@
 
 use crate::access_log::AccessLog;
 use crate::acme::Certificates;
+use crate::console::Console;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
+use crate::fields::Name;
 use crate::gate::Gate;
 use crate::listen::Audience;
+use crate::message::Request;
 use crate::metrics::FrontendCounters;
 use crate::request_series::RequestSeries;
 use crate::route::{RouteMatch, route, without_port};
@@ -73,6 +76,7 @@ pub struct Catalog {
     /// The public ports that could not be opened again, with the reasons.
     pub(crate) lost_ports: watch::Sender<BTreeMap<u16, String>>,
     pub(crate) certificates: Arc<Certificates>,
+    pub(crate) console: Console,
     pub(crate) requests: Arc<RequestSeries>,
     pub(crate) callers: Callers,
     relays: Arc<RelayAccess>,
@@ -144,6 +148,7 @@ impl Catalog {
             refusal: watch::Sender::default(),
             lost_ports: watch::Sender::default(),
             certificates: Arc::default(),
+            console: Console::default(),
             relays: Arc::default(),
             services: RwLock::default(),
             capitalized: RwLock::default(),
@@ -160,6 +165,7 @@ impl Catalog {
     /// Follows the registry for as long as the future is polled. The last table stays in use while
     /// the cluster is unreachable or has no quorum.
     pub async fn follow(&self, client: &Client) {
+        self.console.nodes.set_client(client);
         tokio::select! {
             () = self.watch(client) => {}
             () = self.watch_routes(client) => {}
@@ -454,6 +460,14 @@ impl Catalog {
 
     pub(crate) fn rules(&self) -> Arc<RouteTable> {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the console's host, if a request is for it.
+    pub(crate) fn console_host(&self, request: &Request) -> Option<String> {
+        let rules = self.rules.read().unwrap_or_else(PoisonError::into_inner);
+        let host = rules.console_host.as_ref()?;
+        let named = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
+        without_port(named).trim_end_matches('.').eq_ignore_ascii_case(host).then(|| host.clone())
     }
 
     /// Returns the routes, once they have been read.

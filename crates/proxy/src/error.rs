@@ -103,6 +103,11 @@ impl ProxyError {
         ProxyError::new(StatusCode::FORBIDDEN, "http_request_denied", message)
     }
 
+    /// A request for the console's host has failed. The visitor sees the reason.
+    pub fn console(status: StatusCode, reason: &str) -> ProxyError {
+        ProxyError::new(status, "", reason.into())
+    }
+
     pub fn unauthorized() -> ProxyError {
         let message = "the route needs the name and the password of one of its users".into();
         let error = ProxyError::new(StatusCode::UNAUTHORIZED, "http_request_denied", message);

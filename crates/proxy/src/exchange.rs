@@ -3,6 +3,7 @@
 use crate::access_log::AccessEntry;
 use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
 use crate::catalog::{Catalog, RegistryState, Resolved};
+use crate::console;
 use crate::downstream::ClientConnection;
 use crate::error::ProxyError;
 use crate::fields::Name;
@@ -42,6 +43,13 @@ pub(crate) async fn exchange(
     {
         return answer;
     }
+    if client.audience == Audience::Public
+        && let Some(host) = catalog.console_host(&request)
+    {
+        // Boxed so that other requests do not pay for this future.
+        return Box::pin(console::serve(catalog, client, host, request, body)).await;
+    }
+    console::remove_cookie(&mut request.fields);
     let grpc = headers::is_grpc(&request);
     let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
     let trace = &mut active_trace.trace;
@@ -134,7 +142,7 @@ fn intercept(
 }
 
 /// Returns whether this proxy, or a trusted one in front, has received the request over TLS.
-fn is_secure(client: &ClientConnection, request: &Request) -> bool {
+pub(crate) fn is_secure(client: &ClientConnection, request: &Request) -> bool {
     client.scheme == "https"
         || (client.trusted_proxy.is_some() && forwarding::was_secure(&request.fields) == Some(true))
 }

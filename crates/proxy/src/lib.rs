@@ -19,6 +19,7 @@ mod acme;
 mod admin;
 mod body;
 mod catalog;
+mod console;
 mod dns;
 mod downstream;
 mod error;
@@ -69,5 +70,5 @@ pub use route_table::{
     NO_PROBE, ROUTES, RouteKind, RouteOptions, RouteTarget, check_restrictions, route_key,
 };
 pub use settings::{HashBy, Settings, Timeouts};
-pub use synod_api_records::routes;
+pub use synod_api_records::{console as console_records, routes};
 pub use traffic::Traffic;

@@ -22,7 +22,7 @@ pub async fn announce_presence(catalog: &Catalog, client: &Client, presence: Opt
     }
     let mut was_denied = false;
     loop {
-        let Err(error @ Error::Refused(_)) = announce(client, presence).await else {
+        let Err(error @ Error::Refused(_)) = announce(catalog, client, presence).await else {
             sleep(RETRY_DELAY).await;
             continue;
         };
@@ -33,11 +33,14 @@ pub async fn announce_presence(catalog: &Catalog, client: &Client, presence: Opt
     }
 }
 
-async fn announce(client: &Client, presence: &Presence) -> Result<(), Error> {
+async fn announce(catalog: &Catalog, client: &Client, presence: &Presence) -> Result<(), Error> {
     let options = SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("dns presence") };
     let session = client.open_session(options).await?;
     let key = format!("{}{:x}", keys::PRESENCES, session.id());
     client.put(&key, serde_json::json!(presence).to_string(), session.id()).await?;
-    session.over().await;
+    tokio::select! {
+        _ = session.over() => {}
+        () = crate::console::report(catalog, client, session.id()) => {}
+    }
     Ok(())
 }

@@ -50,6 +50,7 @@ pub(crate) struct RouteTable {
     hosts: BTreeSet<String>,
     has_wildcards: bool,
     pub grants: HostGrants,
+    pub console_host: Option<String>,
     pub has_tls_routes: bool,
     /// The ports of the TCP routes.
     pub ports: BTreeSet<u16>,
@@ -66,7 +67,14 @@ impl RouteTable {
             let Some(pattern) = key.strip_prefix(ROUTES) else { continue };
             let parsed = serde_json::from_slice::<RouteTarget>(value).ok();
             let parsed = parsed.filter(|target| target.validate(pattern).is_ok());
-            bad.extend(parsed.is_none().then(|| key.to_string()));
+            if value == synod_api_records::console::ROUTE_VALUE {
+                // A later copy of the value must not take the console from its host.
+                if table.console_host.as_ref().is_none_or(|host| revision < table.rules[host].revision) {
+                    table.console_host = Some(pattern.to_owned());
+                }
+            } else if parsed.is_none() {
+                bad.push(key.to_string());
+            }
             table.has_wildcards |= host_of(pattern).starts_with("*.");
             match RouteKind::of(pattern) {
                 RouteKind::Http => table.hosts.extend(pattern.split('/').next().map(str::to_owned)),
@@ -145,6 +153,9 @@ impl RouteTable {
 
     /// Returns the route of a TLS connection that asks for `name`, in lower case.
     pub fn find_tls(&self, name: &str) -> Option<&Rule> {
+        if self.console_host.as_deref() == Some(name) {
+            return None;
+        }
         self.rules.get(&format!("tls:{name}")).or_else(|| {
             let wildcard = self.wildcard_for(name).unwrap_or_else(|| ANY_HOST.to_owned());
             self.rules
@@ -251,6 +262,7 @@ mod tests {
             ("*", r#"{"service":"default","options":{"is_default":true}}"#),
             ("tls:*", r#"{"service":"default","options":{"passthrough":true}}"#),
             ("*.a.test", r#"{"service":"shop"}"#),
+            ("console.a.test", r#"{"console":true}"#),
             ("routed.a.test/x", r#"{"service":"blog"}"#),
         ];
         let set = set.map(|(pattern, value)| (format!("{ROUTES}{pattern}"), value));
@@ -280,6 +292,8 @@ mod tests {
         let foreign = ["x", "own", "routed", "granted"]
             .map(|label| rules.foreign_hosts().contains(&format!("{label}.a.test")));
         assert_eq!(foreign, [false, false, true, true]);
+        let console = rules.console_host.as_deref().unwrap();
+        assert!(rules.find_tls(console).is_none() && rules.foreign_hosts().contains(console));
         assert_eq!(rules.probe_host("*.a.test"), "synod-probe.a.test");
     }
 

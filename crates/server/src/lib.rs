@@ -77,6 +77,7 @@ pub const METRICS: [&[Family]; 17] = [
     synod_api_zookeeper::METRICS,
     synod_api_consul::METRICS,
     synod_join::routes::METRICS,
+    synod_console::host::METRICS,
     synod_public_dns_service::METRICS,
     synod_notify_service::METRICS,
     synod_notify_service::INCIDENT_METRICS,

@@ -335,6 +335,7 @@ async fn start_apis(
     let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);
     synod_console::add_routes(&mut router, &recording, &viewers);
+    let console_host = synod_console::host::ConsoleHost::route(&mut router, keyspace, clients);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();
     router.register_metrics(move |page| load.write_metrics(page));
@@ -363,6 +364,7 @@ async fn start_apis(
     actions.connect(serving.in_process());
     job_api.connect(serving.in_process());
     scanner.connect(serving.in_process());
+    console_host.connect(serving.in_process());
     listeners::log_listeners(settings, &all_listeners, handle.published().users().enabled);
     Ok((serving, recording))
 }

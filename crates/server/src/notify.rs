@@ -2,6 +2,8 @@
 
 use crate::alerts::ALERTS_PATH;
 use crate::settings::{Settings, split_list};
+use std::sync::Arc;
+use synod_console::host::public_url;
 use synod_diagnose_collector::{FetchFn, Recording};
 use synod_diagnose_services::ranking::recent_errors;
 use synod_http::Router;
@@ -27,8 +29,9 @@ pub(crate) fn start(
         .all(|f| f.as_os_str().is_empty());
     warn_about_chat_urls(settings.monitor_webhooks.value());
     let recording = recording.clone();
+    let (own_console, shared) = (is_open.then(|| format!("{own_url}/console")), keyspace.clone());
     let config = Config {
-        console_url: is_open.then(|| format!("{own_url}/console")),
+        console_url: Arc::new(move || public_url(&shared).or_else(|| own_console.clone())),
         jobs: synod_api_jobs::status::read_production,
         is_rehearsal: synod_backup_service::status::is_rehearsal,
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),

@@ -213,6 +213,11 @@ impl Tls {
         }
     }
 
+    /// Returns whether the revocation list has a serial number, as [`PeerCertificate::serial`] spells it.
+    pub fn has_revoked(&self, serial: &str) -> bool {
+        self.current().revoked.iter().any(|listed| crate::serial::hex(listed) == serial)
+    }
+
     /// Performs the client handshake with `host`, a DNS name or IP address.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.current();

@@ -32,6 +32,8 @@ pub struct PeerCertificate {
     /// The leaf certificate's issue time or, if unknown, the start of its validity, in Unix
     /// milliseconds.
     pub issued_ms: u64,
+    /// The end of its validity, in the same unit.
+    pub expires_ms: u64,
     serials: Vec<Serial>,
 }
 
@@ -51,11 +53,13 @@ impl PeerCertificate {
             let valid_from = leaf.validity().not_before.timestamp().max(0) as u64 * 1_000;
             crate::serial::issued_ms(leaf.raw_serial()).unwrap_or(valid_from)
         });
+        let expires_s = leaf.as_ref().map_or(0, |leaf| leaf.validity().not_after.timestamp());
+        let expires_ms = expires_s.max(0) as u64 * 1_000;
         let subject = leaf.as_ref().map(|leaf| crate::subject::rfc2253(leaf.subject()).into());
         let name = leaf
             .and_then(|leaf| Some(leaf.subject().iter_common_name().next()?.as_str().ok()?.into()));
         let serials = chain.iter().filter_map(parse_x509).map(|c| serial(c.raw_serial()));
-        PeerCertificate { name, subject, issued_ms, serials: serials.collect() }
+        PeerCertificate { name, subject, issued_ms, expires_ms, serials: serials.collect() }
     }
 
     /// Reads the chain in a PEM file, without verifying it.

@@ -5,7 +5,7 @@
 use super::files;
 use crate::access::{Permissions, granted_hosts};
 use crate::replica::Replica;
-use crate::routes::{owner_of, stored_routes};
+use crate::routes::{console_host, owner_of, stored_routes};
 use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use synod_kv_state::{AuthStore, Command, Outcome};
 use synod_proxy::OwnCertificate;
 use synod_proxy::routes::{
     CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants,
-    host_of,
+    host_of, wildcard_of,
 };
 
 /// A checked change of a host's certificate.
@@ -77,6 +77,10 @@ pub(super) fn take(
 fn route_owners(replica: &Replica, users: &AuthStore, host: &str) -> Result<Vec<String>, JobError> {
     let permissions = Permissions { users, principal: &Principal::Member };
     let mut owners = Vec::new();
+    if console_host(replica)?.as_deref() == Some(host) {
+        // No application's name has a space.
+        owners.push("the console".to_owned());
+    }
     for prefix in [host.to_owned(), format!("tls:{host}")] {
         for (route, target) in stored_routes(replica, &prefix)? {
             if host_of(&route) == host {
@@ -158,6 +162,11 @@ fn check_right(
         && permissions.has_permission(&txn::single_key(format!("{CERTIFICATES}{host}")), Write)
     {
         return Ok(());
+    }
+    if console_host(replica)?.is_some_and(|one| one == host || wildcard_of(&one).as_deref() == Some(host)) {
+        return Err(JobError::Denied(format!(
+            "a certificate for {host:?} covers the console's host, so only an administrator can change it"
+        )));
     }
     let is_own = permissions.has_host(application, host)
         && route_owners(replica, permissions.users, host)?.iter().all(|one| one == application);

@@ -119,7 +119,11 @@ pub(super) async fn finish(
             read(keyspace, replica, application)?.is_some_and(|own| own.value.is_empty());
         unused.extend(is_directory.then(|| application.to_owned()));
     }
-    for host in &chores.retired_hosts {
+    let mut retired_hosts = chores.retired_hosts.clone();
+    if let Some(host) = crate::routes::console_host(replica)? {
+        retired_hosts.remove(&host);
+    }
+    for host in &retired_hosts {
         let key = format!("{CERTIFICATES}{host}");
         let Some(record) = replica.get(key.as_bytes())? else { continue };
         let unchanged = txn::mod_revision_eq(key.clone(), record.modified);
@@ -127,7 +131,7 @@ pub(super) async fn finish(
             Command::Txn(txn::change_if(vec![unchanged], vec![txn::delete(txn::single_key(key))]));
         keyspace.commit_if_permitted(&removal, |_| Ok(())).await.map_err(job_error)?;
     }
-    unused.extend(chores.retired_hosts.iter().map(|host| synod_proxy::certificate_file(host)));
+    unused.extend(retired_hosts.iter().map(|host| synod_proxy::certificate_file(host)));
     for path in unused {
         delete(keyspace, replica, path).await?;
     }

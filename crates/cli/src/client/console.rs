@@ -3,6 +3,9 @@
 //! The browser gets no credential of the cluster, and need not trust the cluster's CA. A link that
 //! works once gives it a cookie, which is worthless when this process ends.
 
+mod host;
+mod sign_in;
+
 use super::{ConnectArgs, DIAL_TIMEOUT, unreachable_message};
 use crate::CliResult;
 use bytes::Bytes;
@@ -41,6 +44,8 @@ type Reply = Response<Either<Full<Bytes>, Incoming>>;
 /// Arguments of `synod console`.
 #[derive(Args)]
 pub struct ConsoleArgs {
+    #[command(subcommand)]
+    command: Option<sign_in::ConsoleCommand>,
     /// Page to open, as a notification names it, such as jobs/shop-web
     page: Option<String>,
     /// Loopback address for the browser [default: a random one, because browsers send cookies to all
@@ -181,6 +186,12 @@ fn open_browser(link: &str) {
 
 impl ConsoleArgs {
     pub(crate) async fn run(self) -> CliResult {
+        if let Some(command) = self.command {
+            if self.page.is_some() || self.listen.is_some() {
+                return Err("a page or --listen cannot stand before a subcommand".into());
+            }
+            return command.run(&self.connect).await;
+        }
         let [a, b, c, ..] = random()?.to_le_bytes().map(|byte| byte.clamp(1, 254));
         let address = self.listen.unwrap_or((Ipv4Addr::new(127, a, b, c), 0).into());
         if !address.ip().is_loopback() {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use synod_api_records::console;
 use synod_api_records::routes::{
     CHANGE_ATTEMPTS_MAX, NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget,
     certificate_key, check_changes, host_of, route_key,
@@ -81,7 +82,7 @@ fn parse_probe(text: &str) -> Result<String, String> {
 
 /// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
 /// has options. For a team, the job API checks that, unless the route `is_plain`.
-async fn check_balancers(client: &Client, is_plain: bool) -> CliResult {
+pub(super) async fn check_balancers(client: &Client, is_plain: bool) -> CliResult {
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
         Err(error) if is_denied(&error) && !is_plain => return Ok(()),
@@ -176,6 +177,8 @@ impl RouteCommand {
 /// Points a route to `service`. Fails if it points to another service.
 pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
     let stored = get(client, &route_key(route)?).await?;
+    // Storing the route fails with a better message.
+    let stored = stored.filter(|value| *value != console::ROUTE_VALUE);
     let stored = stored.map(|stored| serde_json::from_slice::<RouteTarget>(&stored)).transpose();
     match stored.map_err(|e| format!("{route} has a route that cannot be read: {e}"))? {
         Some(stored) if stored.service == service => Ok(()),
@@ -231,6 +234,12 @@ async fn store(client: &Client, changes: &RouteChanges) -> CliResult {
 
 /// Checks the changes against the stored routes, unless they only start or end maintenance.
 fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> CliResult {
+    for (key, _) in stored.iter().filter(|(_, one)| one.value == console::ROUTE_VALUE) {
+        let host = String::from_utf8_lossy(&key[ROUTES.len()..]);
+        let mut claims = changes.targets.iter().filter(|(route, to)| to.is_some() || **route == host);
+        let checked = claims.try_for_each(|(route, _)| console::check_route(&host, route));
+        checked.map_err(|reason| reason + "; see `synod console host --help`")?;
+    }
     let routes = BTreeMap::from_iter(stored.iter().filter_map(|(key, one)| parse(key, &one.value)));
     let lasting = |to: &RouteTarget| {
         (to.service.clone(), RouteOptions { maintenance_s: None, ..to.options.clone() })
@@ -386,7 +395,8 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         };
         [route, service, description]
     };
-    connect.print_list(routes.iter().map(parse_route), json, ["ROUTE", "SERVICE", "NOTES"], row);
+    let routes = routes.iter().filter(|(_, value)| *value != console::ROUTE_VALUE);
+    connect.print_list(routes.map(parse_route), json, ["ROUTE", "SERVICE", "NOTES"], row);
 }
 
 #[cfg(test)]

@@ -131,6 +131,7 @@ impl UserId {
 pub struct ClientCertificate {
     name: Option<Arc<str>>,
     issued_ms: u64,
+    expires_ms: u64,
     revocation: Arc<str>,
     deletion_prefix: String,
 }
@@ -144,9 +145,23 @@ impl ClientCertificate {
         ClientCertificate {
             name,
             issued_ms,
+            expires_ms: u64::MAX,
             revocation: format!("{REVOKED_PREFIX}{serial}").into(),
             deletion_prefix: deletions,
         }
+    }
+
+    /// Sets the end of the certificate's validity, in Unix time.
+    pub fn expiring(self, expires_ms: u64) -> ClientCertificate {
+        ClientCertificate { expires_ms, ..self }
+    }
+
+    pub fn expires_ms(&self) -> u64 {
+        self.expires_ms
+    }
+
+    pub fn serial(&self) -> &str {
+        &self.revocation[REVOKED_PREFIX.len()..]
     }
 
     /// Returns the certificate's common name.

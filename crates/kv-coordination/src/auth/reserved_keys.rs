@@ -69,6 +69,8 @@ const RESERVED: [(&str, KeyOwner); 31] = [
 
 /// The encrypted keys with which secrets are sealed.
 pub const KEYRING: &str = "synod/keyring";
+/// The prefix of the console's sign-in links and sessions.
+pub const CONSOLE_SESSIONS: &str = "synod/keyring/console/session/";
 
 /// The prefix of the keys of Consul's clients.
 pub const CONSUL_KEYS: &str = "synod/consul/kv/";
@@ -89,12 +91,13 @@ pub const S3_USERS: &str = "synod/s3/_user/";
 
 /// Returns whether the key's value is one of Synod's own secrets.
 pub fn is_secret(key: &[u8]) -> bool {
-    key == S3_ACCESS.as_bytes() || key == S3_SECRET.as_bytes()
+    key == S3_ACCESS.as_bytes() || key == S3_SECRET.as_bytes() || key.starts_with(CONSOLE_SESSIONS.as_bytes())
 }
 
 /// Returns whether the range includes a key whose value is a secret.
 pub fn covers_secret(range: &KeyRange) -> bool {
     [S3_ACCESS, S3_SECRET].into_iter().any(|key| range.overlaps(&crate::txn::single_key(key)))
+        || range.overlaps(&prefix_range(CONSOLE_SESSIONS.as_bytes()))
 }
 
 /// Returns the prefixes in which a deleted range must not start. Files are checked separately.

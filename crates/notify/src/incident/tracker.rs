@@ -315,6 +315,7 @@ impl Tracker {
             let own = || record.harms.keys().filter_map(|key| self.sightings.get(key));
             let complete = |finding: &Finding| Finding {
                 key: record.harm.clone(),
+                page: format!("incidents/{}", record.id),
                 companions: record
                     .harms
                     .keys()

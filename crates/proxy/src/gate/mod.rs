@@ -6,6 +6,7 @@ mod passwords;
 mod rate;
 
 pub(crate) use encoder::Compressed;
+pub(crate) use rate::RateLimiter;
 
 use crate::body::ResponseBody;
 use crate::error::ProxyError;
@@ -17,7 +18,6 @@ use encoder::Coding;
 use http::header::AUTHORIZATION;
 use ipnet::IpNet;
 use passwords::Passwords;
-use rate::RateLimiter;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -18,7 +18,7 @@ pub(super) fn client_id(address: IpAddr) -> IpAddr {
     }
 }
 
-pub(super) struct RateLimiter {
+pub(crate) struct RateLimiter {
     period: Duration,
     /// The part of the period that one request uses.
     cost: Duration,

@@ -16,7 +16,7 @@ use synod_supervisor::printable;
 const PEM_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Args)]
-pub(super) struct OwnCertificateArgs {
+pub(crate) struct OwnCertificateArgs {
     /// Serve the host with your own certificate, followed by its chain (PEM)
     #[arg(long, requires = "certificate_key", conflicts_with = "certificate", value_name = "FILE")]
     certificate_file: Option<PathBuf>,
@@ -26,6 +26,10 @@ pub(super) struct OwnCertificateArgs {
 }
 
 impl OwnCertificateArgs {
+    pub fn is_given(&self) -> bool {
+        self.certificate_file.is_some()
+    }
+
     /// Has the cluster check the files, if there are any, and returns the request that stores them.
     pub async fn check(
         &self,
@@ -50,7 +54,7 @@ impl OwnCertificateArgs {
 }
 
 /// Sends the user's own certificate, and returns the cluster's notices.
-pub(super) async fn upload(
+pub(crate) async fn upload(
     client: &Client,
     request: &CertificateRequest,
 ) -> CliResult<Vec<String>> {
@@ -109,7 +113,7 @@ pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
 }
 
 /// Deletes the certificate of a route's host, with its private key.
-pub(super) async fn remove(client: &Client, route: &str, service: &str) -> CliResult {
+pub(crate) async fn remove(client: &Client, route: &str, service: &str) -> CliResult {
     let key = certificate_key(route)?;
     let file = certificate_file(&key[CERTIFICATES.len()..]);
     let removal = async {

@@ -27,7 +27,7 @@ pub(super) struct StoredRoute {
 
 impl StoredRoute {
     fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
-        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
+        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read, or is the console's host"));
         decode(&entry.value).ok_or_else(unreadable)
     }
 

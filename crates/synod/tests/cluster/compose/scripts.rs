@@ -471,6 +471,13 @@ fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
 }
 
 #[test]
+fn console_host_serves_only_sessions_that_a_link_has_begun() {
+    require_program("openssl", "apt-get install openssl");
+    require_program("curl", "apt-get install curl");
+    run("teams.console_host", &["deb/pebble"], &[]);
+}
+
+#[test]
 fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
     run("teams.limits", &["deb/busybox-static"], &[]);
 }

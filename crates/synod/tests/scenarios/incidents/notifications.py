@@ -191,7 +191,7 @@ def crash(machines: list[Machine]) -> Machine:
     assert "404" in receivers()["gone"]["error"]
     synod("notify", "remove", "gone")
     refused("no receiver", "notify", "remove", "gone")
-    [sender] = [one for one in machines if f"//{one.address}:2379/console#jobs/shop-web" in message]
+    [sender] = [one for one in machines if f"//{one.address}:2379/console#incidents/" in message]
     metrics = get(f"{sender.address}:2379", "/metrics")
     assert 'synod_notifications_failed_total{receiver="shop",format="slack"} 1\n' in metrics
     assert 'synod_notifications_sent_total{receiver="shop",format="slack"} ' in metrics

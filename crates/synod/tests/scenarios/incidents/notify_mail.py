@@ -157,7 +157,7 @@ def test() -> None:
     assert time.time() * 1000 >= short["until_ms"] and not about("shop/report")
     assert short["id"] not in synod("silence", "list")
     body = text_of(failed)
-    assert OUTPUT in body and body.rstrip().endswith("\nhttps://ops.example.com/console#jobs/blog-report"), body
+    assert OUTPUT in body and body.split()[-1].startswith("https://ops.example.com/console#incidents/"), body
     assert 'synod_notifications_silenced_total{receiver="mail",format="mail"} 2\n' in get("127.0.0.1:2379", "/metrics")
     synod("silence", "remove", held["id"])
     wait_for("the end of the long silence", lambda: about("shop/report failed"))
