@@ -5,11 +5,10 @@
 
 use crate::routes::{certificate_key, host_of, wildcard_of};
 use serde::{Deserialize, Serialize};
+pub use synod_kv_coordination::CONSOLE_ROUTE as ROUTE_VALUE;
 
 /// The key of the host name. No client can write below the keyring.
 pub const HOST_KEY: &str = "synod/keyring/console/host";
-/// The value of the host's route. It is no `RouteTarget`, so nothing takes it for a route to a service.
-pub const ROUTE_VALUE: &[u8] = br#"{"console":true}"#;
 /// The key prefix of each [`BalancerReport`]. The name of the balancer's presence follows.
 pub const REPORTS: &str = "synod/acme/dns/console/";
 

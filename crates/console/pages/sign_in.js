@@ -38,7 +38,7 @@ function open_page(page) {
 function show(...parts) {
   document.getElementById("sign-in")?.remove();
   element("page").hidden = true;
-  element("page").after(make_with("main", { id: "sign-in" }, make("div.title", make("h1", "Sign in")), section("", ...parts)));
+  element("page").after(make_with("main.stack", { id: "sign-in" }, make("div.title", make("h1", "Sign in")), section("", ...parts)));
   document.title = "Sign in · Synod";
 }
 

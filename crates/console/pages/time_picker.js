@@ -1,7 +1,7 @@
 // @ts-check
 // The time control. The time is in the URL, as `at` and `range`, and each change is an entry in the browser's history.
 
-import { fetch_json } from "./api.js";
+import { fetch_json, identity } from "./api.js";
 import { element, format_time, make, make_with } from "./base.js";
 import { svg } from "./graph.js";
 import { patch } from "./patch.js";
@@ -158,7 +158,7 @@ function apply_period(event) {
 
 async function copy_link() {
   const { end_ms, range_s } = current();
-  link.value = location.origin + location.pathname + fragment_with(end_ms, range_s);
+  link.value = identity().url + fragment_with(end_ms, range_s);
   open_sheet(shared);
   link.focus();
   link.select();

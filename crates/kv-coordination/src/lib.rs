@@ -86,7 +86,7 @@ pub use lock::queue::{
 pub use lock::sequencer::{BadSequencer, Mode, Sequencer};
 pub use lock::token_tracker::Newest;
 pub use lock::txns::{
-    ACME_PAUSED, EnqueueResult, JOB_LEADER_LOCK, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
+    ACME_PAUSED, CONSOLE_ROUTE, EnqueueResult, JOB_LEADER_LOCK, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
     JOBS_CONFINED, JOBS_HEADER, QueueEntry, RELEASES, RESOURCE_GRANTS, RESOURCE_REQUESTS, ROUTES,
     SESSIONS, claim_key, enqueue, fence, fenced, leave, mark_held, parse_enqueue_result,
     parse_resource_request_id, resign, resource_request_id, resume, session_key, withdraw,

@@ -462,10 +462,10 @@ impl Catalog {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the console's host, if a request is for it.
-    pub(crate) fn console_host(&self, request: &Request) -> Option<String> {
+    /// Returns the console's host, if a request to a public listener is for it.
+    pub(crate) fn console_host(&self, audience: Audience, request: &Request) -> Option<String> {
         let rules = self.rules.read().unwrap_or_else(PoisonError::into_inner);
-        let host = rules.console_host.as_ref()?;
+        let host = rules.console_host.as_ref().filter(|_| audience == Audience::Public)?;
         let named = request.authority.as_deref().or_else(|| request.fields.text(Name::Host))?;
         without_port(named).trim_end_matches('.').eq_ignore_ascii_case(host).then(|| host.clone())
     }

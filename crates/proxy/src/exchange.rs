@@ -38,18 +38,13 @@ pub(crate) async fn exchange(
     interim_to: Option<&Connection>,
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
-    if client.audience == Audience::Public
-        && let Some(answer) = intercept(catalog, client, &request)
-    {
+    if let Some(answer) = intercept(catalog, client, &request) {
         return answer;
     }
-    if client.audience == Audience::Public
-        && let Some(host) = catalog.console_host(&request)
-    {
+    if let Some(host) = catalog.console_host(client.audience, &request) {
         // Boxed so that other requests do not pay for this future.
         return Box::pin(console::serve(catalog, client, host, request, body)).await;
     }
-    console::remove_cookie(&mut request.fields);
     let grpc = headers::is_grpc(&request);
     let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
     let trace = &mut active_trace.trace;
@@ -132,6 +127,9 @@ fn intercept(
     client: &ClientConnection,
     request: &Request,
 ) -> Option<(Response, ResponseBody)> {
+    if client.audience != Audience::Public {
+        return None;
+    }
     let (response, mut body) =
         catalog.certificates.intercept(request, is_secure(client, request))?;
     catalog.frontend.responses.add(response.status);
@@ -175,6 +173,7 @@ async fn resolve_service(
 ) -> Result<Resolved, ProxyError> {
     headers::validate(request)?;
     headers::apply_max_forwards(request)?;
+    console::remove_cookie(&mut request.fields);
     let (host, path) = (request.fields.text(Name::Host), request.path());
     match audience {
         Audience::Internal => find_service(catalog, host, path).await,

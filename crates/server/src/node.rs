@@ -291,15 +291,7 @@ async fn start_apis(
     }
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
-    synod_backup_service::endpoint::route(&mut router, keyspace);
-    synod_backup_service::wal_archive::route(
-        &mut router,
-        crate::backup::config(settings),
-        keyspace,
-    );
-    let backups = BackupStatus::new(&crate::backup::config(settings), handle);
-    router.register_metrics(move |page| backups.write_metrics(page));
-    router.register_metrics(synod_backup_service::operations::write_metrics);
+    route_backups(&mut router, context);
     router.register_metrics(synod_public_dns_service::write_metrics);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
@@ -367,6 +359,19 @@ async fn start_apis(
     console_host.connect(serving.in_process());
     listeners::log_listeners(settings, &all_listeners, handle.published().users().enabled);
     Ok((serving, recording))
+}
+
+fn route_backups(router: &mut Router, context: ApiContext<'_>) {
+    let ApiContext { settings, handle, keyspace, .. } = context;
+    synod_backup_service::endpoint::route(router, keyspace);
+    synod_backup_service::wal_archive::route(
+        router,
+        crate::backup::config(settings),
+        keyspace,
+    );
+    let backups = BackupStatus::new(&crate::backup::config(settings), handle);
+    router.register_metrics(move |page| backups.write_metrics(page));
+    router.register_metrics(synod_backup_service::operations::write_metrics);
 }
 
 /// Returns the cluster file, if clients that it signs are accepted as users.

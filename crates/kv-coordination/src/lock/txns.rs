@@ -34,6 +34,8 @@ pub const JOB_TARGETS: &str = "synod/job/target/";
 pub const RELEASES: &str = "synod/release/";
 /// The key prefix of the balancers' routes, followed by `HOST/PATH`.
 pub const ROUTES: &str = "synod/route/";
+/// The value of the route for the console's host. It names no service, so no request is forwarded by it.
+pub const CONSOLE_ROUTE: &[u8] = br#"{"console":true}"#;
 /// Exists in a rehearsal of a restore, and tells the workers that no task may call anything outside.
 pub const JOBS_CONFINED: &str = "synod/job/confined";
 /// Exists in a rehearsal of a restore, and tells the balancers to call no certificate authority.

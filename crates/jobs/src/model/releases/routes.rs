@@ -9,7 +9,7 @@ use crate::model::state::records::{decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
-use synod_kv_coordination::ROUTES;
+use synod_kv_coordination::{CONSOLE_ROUTE, ROUTES};
 
 /// The options that keep clients out.
 const RESTRICTIONS: [&str; 2] = ["allow", "basic_auth"];
@@ -27,7 +27,7 @@ pub(super) struct StoredRoute {
 
 impl StoredRoute {
     fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
-        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read, or is the console's host"));
+        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
         decode(&entry.value).ok_or_else(unreadable)
     }
 
@@ -126,6 +126,12 @@ impl Cluster<'_> {
         let dropped = target.routes.keys().filter(|route| !content.routes.contains_key(*route));
         for route in content.routes.keys().chain(dropped) {
             let entry = read_key(self.read, &format!("{ROUTES}{route}"))?;
+            if entry.as_ref().is_some_and(|entry| entry.value == CONSOLE_ROUTE) {
+                if content.routes.contains_key(route) {
+                    return Err(JobError::Invalid(format!("{route} is the console's host")));
+                }
+                continue;
+            }
             let old = entry.as_ref().map(|entry| StoredRoute::read(route, entry)).transpose()?;
             let from = old.as_ref().map(|old| old.service.clone());
             let update =

@@ -101,5 +101,6 @@ def start_console(*node_options: str) -> ssl.SSLContext:
             synod("role", "grant-permission", "edge", access, f"synod/{prefix}", "--prefix")
     start_balancer(BALANCER, balancer)
     wait_for("the DNS server", lambda: point(HOST, BALANCER))
-    assert synod("console", "host", HOST).strip() == f"https://{HOST}/console"
+    url = wait_for("the console", lambda: synod("console", "host", HOST, "--wait=60s"))
+    assert url.strip() == f"https://{HOST}/console"
     return tls

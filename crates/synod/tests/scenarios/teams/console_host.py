@@ -9,7 +9,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 from typing import Any
 
 from scenarios.harness.base import LOGS, SYNOD, main, run, start, start_cluster, synod, wait_for
@@ -214,7 +213,7 @@ def outage() -> None:
     enable_passwords()
     refuses("still waits for: a balancer", "console", "host", HOST, "--wait=1s", *files)
     start_balancer("127.0.1.2")
-    synod("console", "host", HOST)
+    wait_for("the console", lambda: synod("console", "host", HOST, "--wait=20s"))
     phone = Visitor(ssl.create_default_context(cafile="own.pem"), "127.0.1.2")
     assert phone.ask("/synod/login", authorization="Basic cm9vdDpyb290").status == 401
     phone.redeem(new_link()).json()
