@@ -1,6 +1,7 @@
 //! Reads the jobs and the routes in a backup.
 
 use crate::CliResult;
+use synod_api_records::console::ROUTE_VALUE;
 use synod_api_records::routes::ROUTES;
 use synod_backup::{Manifest, Repository, read_keys};
 use synod_client::Entry;
@@ -25,7 +26,7 @@ impl Saved {
                     let (created, modified) = (pair.create_revision, pair.mod_revision);
                     let entry = Entry { value: pair.value, created, modified, session: pair.lease };
                     entries.insert(pair.key, entry);
-                } else if pair.key.starts_with(ROUTES.as_bytes()) {
+                } else if pair.key.starts_with(ROUTES.as_bytes()) && pair.value != ROUTE_VALUE {
                     routes.push(pair);
                 }
             }
