@@ -3,6 +3,7 @@
 use crate::access_log::AccessEntry;
 use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
 use crate::catalog::{Catalog, RegistryState, Resolved};
+use crate::console;
 use crate::downstream::ClientConnection;
 use crate::error::ProxyError;
 use crate::fields::Name;
@@ -37,10 +38,12 @@ pub(crate) async fn exchange(
     interim_to: Option<&Connection>,
 ) -> (Response, ResponseBody) {
     catalog.frontend.requests.inc();
-    if client.audience == Audience::Public
-        && let Some(answer) = intercept(catalog, client, &request)
-    {
+    if let Some(answer) = intercept(catalog, client, &request) {
         return answer;
+    }
+    if let Some(host) = catalog.console_host(client.audience, &request) {
+        // Boxed so that other requests do not pay for this future.
+        return Box::pin(console::serve(catalog, client, host, request, body)).await;
     }
     let grpc = headers::is_grpc(&request);
     let mut active_trace = catalog.traces.begin(start_trace(catalog, &mut request));
@@ -124,6 +127,9 @@ fn intercept(
     client: &ClientConnection,
     request: &Request,
 ) -> Option<(Response, ResponseBody)> {
+    if client.audience != Audience::Public {
+        return None;
+    }
     let (response, mut body) =
         catalog.certificates.intercept(request, is_secure(client, request))?;
     catalog.frontend.responses.add(response.status);
@@ -134,7 +140,7 @@ fn intercept(
 }
 
 /// Returns whether this proxy, or a trusted one in front, has received the request over TLS.
-fn is_secure(client: &ClientConnection, request: &Request) -> bool {
+pub(crate) fn is_secure(client: &ClientConnection, request: &Request) -> bool {
     client.scheme == "https"
         || (client.trusted_proxy.is_some() && forwarding::was_secure(&request.fields) == Some(true))
 }
@@ -167,6 +173,7 @@ async fn resolve_service(
 ) -> Result<Resolved, ProxyError> {
     headers::validate(request)?;
     headers::apply_max_forwards(request)?;
+    console::remove_cookie(&mut request.fields);
     let (host, path) = (request.fields.text(Name::Host), request.path());
     match audience {
         Audience::Internal => find_service(catalog, host, path).await,

@@ -291,15 +291,7 @@ async fn start_apis(
     }
     objects.route(&mut router);
     crate::zones::start(&mut router, keyspace, objects, settings);
-    synod_backup_service::endpoint::route(&mut router, keyspace);
-    synod_backup_service::wal_archive::route(
-        &mut router,
-        crate::backup::config(settings),
-        keyspace,
-    );
-    let backups = BackupStatus::new(&crate::backup::config(settings), handle);
-    router.register_metrics(move |page| backups.write_metrics(page));
-    router.register_metrics(synod_backup_service::operations::write_metrics);
+    route_backups(&mut router, context);
     router.register_metrics(synod_public_dns_service::write_metrics);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
@@ -335,6 +327,7 @@ async fn start_apis(
     let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);
     synod_console::add_routes(&mut router, &recording, &viewers);
+    let console_host = synod_console::host::ConsoleHost::route(&mut router, keyspace, clients);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();
     router.register_metrics(move |page| load.write_metrics(page));
@@ -363,8 +356,22 @@ async fn start_apis(
     actions.connect(serving.in_process());
     job_api.connect(serving.in_process());
     scanner.connect(serving.in_process());
+    console_host.connect(serving.in_process());
     listeners::log_listeners(settings, &all_listeners, handle.published().users().enabled);
     Ok((serving, recording))
+}
+
+fn route_backups(router: &mut Router, context: ApiContext<'_>) {
+    let ApiContext { settings, handle, keyspace, .. } = context;
+    synod_backup_service::endpoint::route(router, keyspace);
+    synod_backup_service::wal_archive::route(
+        router,
+        crate::backup::config(settings),
+        keyspace,
+    );
+    let backups = BackupStatus::new(&crate::backup::config(settings), handle);
+    router.register_metrics(move |page| backups.write_metrics(page));
+    router.register_metrics(synod_backup_service::operations::write_metrics);
 }
 
 /// Returns the cluster file, if clients that it signs are accepted as users.

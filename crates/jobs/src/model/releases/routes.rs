@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition, Entry};
-use synod_kv_coordination::ROUTES;
+use synod_kv_coordination::{CONSOLE_ROUTE, ROUTES};
 
 /// The options that keep clients out.
 const RESTRICTIONS: [&str; 2] = ["allow", "basic_auth"];
@@ -127,6 +127,12 @@ impl Cluster<'_> {
         let dropped = target.routes.keys().filter(|route| !content.routes.contains_key(*route));
         for route in content.routes.keys().chain(dropped) {
             let entry = read_key(self.read, &format!("{ROUTES}{route}"))?;
+            if entry.as_ref().is_some_and(|entry| entry.value == CONSOLE_ROUTE) {
+                if content.routes.contains_key(route) {
+                    return Err(JobError::Invalid(format!("{route} is the console's host")));
+                }
+                continue;
+            }
             let old = entry.as_ref().map(|entry| StoredRoute::read(route, entry)).transpose()?;
             let from = old.as_ref().map(|old| old.service.clone());
             let update =
