@@ -49,6 +49,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-jobs-placement", 1, &[]),
     ("synod-jobs-images", 4, &["synod-client", "synod-s3-client"]),
     ("synod-jobs-containers", 4, &["synod-client", "synod-jobs-images"]),
+    ("synod-changes", 4, &["synod-api-records", "synod-client", "synod-compose", "synod-jobs"]),
     ("synod-compose", 4, &["synod-jobs"]),
     ("synod-jobs", 4, &["synod-client", "synod-jobs-images", "synod-s3-client"]),
     (
@@ -66,6 +67,8 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
         "synod-api-jobs",
         4,
         &[
+            "synod-backup",
+            "synod-changes",
             "synod-client",
             "synod-console",
             "synod-proxy",
@@ -86,7 +89,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     (
         "synod-console",
         4,
-        &["synod-api-records", "synod-client", "synod-diagnose-collector", "synod-jobs"],
+        &["synod-api-records", "synod-changes", "synod-client", "synod-diagnose-collector", "synod-jobs"],
     ),
     ("synod-notify", 1, &[]),
     ("synod-notify-service", 4, &["synod-jobs", "synod-monitor"]),

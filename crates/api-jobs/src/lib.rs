@@ -86,6 +86,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
     let archive = log_archive::start(router, keyspace, config);
     log_view::route(router, log_search::Searcher::new(keyspace, access, archive));
     overview::route(router, keyspace);
+    overview::details::route(router, &api);
     exec::route_tickets(router, keyspace);
     api
 }

@@ -1,14 +1,20 @@
 //! `/synod/applications`: the applications that a caller may see, from this node's replica.
 
+pub(crate) mod details;
+mod protection;
+mod state;
+
 use crate::access::Permissions;
 use crate::output;
+use crate::replica::Replica;
 use crate::routes::service_of;
 use crate::status::read_production;
 use http::StatusCode;
 use serde_json::{Value, json};
 use synod_console::query_param;
 use synod_http::{Caller, Request, Router, respond};
-use synod_jobs::{ApplicationOverview, Visibility};
+use synod_jobs::model::releases::Cluster;
+use synod_jobs::{ApplicationOverview, Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, ResourcePolicy, check_access, prefix_range};
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyPermission, KeyValue};
@@ -47,10 +53,13 @@ fn report(
     let permissions = Permissions { users: &users, principal: &caller.identity };
     // Without a leader, no record says that a machine has died.
     let is_stale = keyspace.handle().leader().is_none();
+    let replica = Replica::from_keyspace(keyspace);
+    let cluster = Cluster { jobs: &view, read: replica.reader(), now_ms: now_ms() };
     let describe = |visibility: Visibility<'_>| {
         let is_wanted = |it: &str| name.is_none_or(|name| name == it) && visibility.includes(it);
         let all = view.application_overviews(is_wanted, name.is_some()).into_iter();
-        Ok(Value::from_iter(all.map(|it| {
+        Ok(Value::from_iter(all.map(|mut it| {
+            cluster.offer_rollback(&mut it);
             let sees_routes =
                 reads_routes || permissions.has_application(&it.name, KeyPermission::Read);
             let mut value = with_routes(&it, if sees_routes { &routes } else { &[] });

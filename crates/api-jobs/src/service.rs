@@ -52,7 +52,7 @@ pub(super) fn parse<T: DeserializeOwned>(request: Value) -> Result<T, JobError> 
     serde_json::from_value(request).map_err(|e| JobError::Invalid(format!("invalid request: {e}")))
 }
 
-fn error_response(error: &JobError) -> Response<Body> {
+pub(super) fn error_response(error: &JobError) -> Response<Body> {
     if let JobError::Cluster(synod_client::Error::Unavailable(reason)) = error {
         return respond(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("{reason}\n"));
     }

@@ -66,7 +66,7 @@ function ask(texts, inputs, submit) {
       dispatchEvent(new Event("loaded"));
     };
     submit((name) => String(new FormData(form).get(name) ?? "").trim()).then(done, (error) => {
-      element("outcome").replaceChildren(escape_bidi(`✕ ${error_message(error)}`));
+      element("outcome").replaceChildren(bad(error_message(error)));
       confirm.disabled = false;
     });
   };

@@ -114,6 +114,17 @@ impl Viewers {
         Viewer { audience: Audience { sees_cluster, reads_all_jobs, own_jobs }, reads_all_series }
     }
 
+    /// Returns the application of a job.
+    pub(crate) async fn application_of(&self, job: String) -> Option<String> {
+        self.with_owners(move |owners| Some(owners.by_job.get(&job)?.1.clone())).await?
+    }
+
+    /// Returns the applications that have a job.
+    pub(crate) async fn applications(&self) -> BTreeSet<String> {
+        let all = |owners: &Owners| BTreeSet::from_iter(owners.by_job.values().map(|it| it.1.clone()));
+        self.with_owners(all).await.unwrap_or_default()
+    }
+
     /// Returns the jobs of a job's application, which are none if the job does not exist. Returns
     /// `None` for a job without an application, which only an administrator can submit.
     pub async fn application_jobs(&self, job: String) -> Option<BTreeSet<String>> {

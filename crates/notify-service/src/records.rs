@@ -220,10 +220,13 @@ impl Service {
         request: Request,
         caller: &Caller,
     ) -> std::result::Result<Value, Refusal> {
+        let query = request.uri().query().unwrap_or_default();
+        let given = |name: &str| {
+            query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+        };
+        let id = given("id");
         let number = |name: &str, default: u64| {
-            let mut pairs = request.uri().query().unwrap_or_default().split('&');
-            let given = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-            given
+            given(name)
                 .map_or(Ok(default), str::parse)
                 .map_err(|_| invalid(format!("{name} is not a number")))
         };
@@ -235,6 +238,7 @@ impl Service {
         let failed =
             |e: tokio::task::JoinError| Refusal(StatusCode::SERVICE_UNAVAILABLE, e.to_string());
         let mut records = tokio::task::spawn_blocking(read).await.map_err(failed)??;
+        records.retain(|one| id.is_none_or(|id| one.id == id));
         // An incident that ends between the two reads is in both.
         records.sort_by_key(|one| {
             (std::cmp::Reverse(one.since_ms), one.id.clone(), one.until_ms.is_none())

@@ -21,7 +21,7 @@ pub const SILENCE_ADD_PATH: &str = "/synod/silences/add";
 /// Takes an [`IdRequest`].
 pub const SILENCE_REMOVE_PATH: &str = "/synod/silences/remove";
 /// `GET` returns the [`IncidentInfo`]s that the caller may see, newest first. With `?since=MS`, it
-/// leaves out those that had ended before that time.
+/// leaves out those that had ended before that time. With `?id=ID`, it returns at most that one.
 pub const INCIDENTS_PATH: &str = "/synod/incident-records";
 /// `GET` returns the [`ErrorInfo`]s that the caller may see.
 pub const ERRORS_PATH: &str = "/synod/error-records";

@@ -45,7 +45,7 @@ fn now_s() -> i64 {
 }
 
 /// Decodes a host's record. An unreadable one may be that of a user's certificate, which must stay.
-pub(super) fn read_record(key: &str, value: &[u8]) -> Result<CertificateRecord, JobError> {
+pub(crate) fn read_record(key: &str, value: &[u8]) -> Result<CertificateRecord, JobError> {
     decode(value).ok_or_else(|| {
         JobError::Invalid(format!(
             "the certificate's record {key:?} is damaged, or needs a newer release: finish the upgrade, or ask an administrator to delete that key"

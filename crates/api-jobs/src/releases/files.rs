@@ -29,7 +29,7 @@ pub(super) fn read(
 }
 
 /// Lists the files in one of an application's directories.
-fn list(replica: &Replica, directory: &str) -> Result<Vec<String>, JobError> {
+pub(crate) fn list(replica: &Replica, directory: &str) -> Result<Vec<String>, JobError> {
     let level = format!("{FILES}node/{:02}/", directory.split('/').count() + 1);
     let range = prefix_range(format!("{level}{directory}/").as_bytes());
     let keys = replica.reader()(range.key, range.end, 0)?.into_keys();

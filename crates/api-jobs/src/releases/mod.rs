@@ -3,7 +3,7 @@
 
 mod authority;
 pub(crate) mod certificates;
-mod files;
+pub(crate) mod files;
 mod leader;
 
 pub(crate) use leader::Releaser;
@@ -226,7 +226,7 @@ impl JobApi {
     }
 }
 
-fn list(
+pub(crate) fn list(
     replica: &Replica,
     request: &ReleasesRequest,
     visibility: Visibility<'_>,

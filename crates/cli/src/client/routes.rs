@@ -9,15 +9,13 @@ use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::routes::{
-    CHANGE_ATTEMPTS_MAX, NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget,
-    certificate_key, check_changes, host_of, route_key,
+    NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes,
+    host_of, route_key,
 };
-use synod_client::{Change, Client, Condition, Entry, Error};
-use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
-use synod_jobs::api::RouteRequest;
-use synod_jobs::{JobClient, JobError};
+pub(crate) use synod_changes::routes::is_denied;
+use synod_changes::routes::{check_balancers, list, store, visible_routes};
+use synod_client::Client;
 use synod_supervisor::note;
 
 /// Arguments of `synod route`.
@@ -79,30 +77,6 @@ fn parse_probe(text: &str) -> Result<String, String> {
     }
 }
 
-/// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
-/// has options. For a team, the job API checks that, unless the route `is_plain`.
-async fn check_balancers(client: &Client, is_plain: bool) -> CliResult {
-    let entries = match client.read_all(BALANCER_REPORTS).await {
-        Ok((_, entries)) => entries,
-        Err(error) if is_denied(&error) && !is_plain => return Ok(()),
-        Err(error) if is_denied(&error) => {
-            note(
-                "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
-            );
-            return Ok(());
-        }
-        Err(error) => return Err(error.to_string()),
-    };
-    let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
-    let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
-    let reason = "a balancer runs an older release, which would stop serving a route with --probe or other options: upgrade it first";
-    entries
-        .values()
-        .all(|entry| probing.contains(&entry.session))
-        .then_some(())
-        .ok_or(reason.into())
-}
-
 impl RouteArgs {
     pub(crate) async fn run(self) -> CliResult {
         let client = self.connect.client().await?;
@@ -133,8 +107,10 @@ impl RouteCommand {
                     (own.check(client, route, service).await?, options.all_paths);
                 let options = options.apply(route, seen.clone())?;
                 let is_plain = options.is_empty() && !route.starts_with("*.");
-                if probe.is_some() || !is_plain {
-                    check_balancers(client, is_plain).await?;
+                if (probe.is_some() || !is_plain) && !check_balancers(client).await? && is_plain {
+                    note(
+                        "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
+                    );
                 }
                 let target = RouteTarget {
                     service: service.clone(),
@@ -219,109 +195,6 @@ async fn set(
     store(client, &changes).await
 }
 
-/// Stores the changes. For a team, the job API does that.
-async fn store(client: &Client, changes: &RouteChanges) -> CliResult {
-    for _ in 0..CHANGE_ATTEMPTS_MAX {
-        if try_store(client, changes).await? {
-            return Ok(());
-        }
-    }
-    Err("a route was changed concurrently; try again".into())
-}
-
-/// Checks the changes against the stored routes, unless they only start or end maintenance.
-fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> CliResult {
-    let routes = BTreeMap::from_iter(stored.iter().filter_map(|(key, one)| parse(key, &one.value)));
-    let lasting = |to: &RouteTarget| {
-        (to.service.clone(), RouteOptions { maintenance_s: None, ..to.options.clone() })
-    };
-    let mut targets = changes.targets.clone();
-    targets.retain(|route, to| to.as_ref().map(lasting) != routes.get(route).map(lasting));
-    check_changes(routes, &targets)
-}
-
-/// Returns false if any route was written between the check and the commit.
-async fn try_store(client: &Client, changes: &RouteChanges) -> CliResult<bool> {
-    let stored = match client.read_all(ROUTES).await {
-        Err(error) if is_denied(&error) => None,
-        read => Some(read.map_err(|e| e.to_string())?),
-    };
-    let (mut conditions, mut writes) = (Vec::new(), Vec::new());
-    for (route, target) in &changes.targets {
-        let key = format!("{ROUTES}{route}");
-        if let Some(entry) = stored.as_ref().map(|(_, all)| all.get(key.as_bytes())) {
-            changes.check_unchanged(route, entry.map(|one| &one.value[..]))?;
-            conditions.push(Condition::Modified(key.clone(), entry.map_or(0, |one| one.modified)));
-        }
-        writes.push(match target {
-            Some(target) => {
-                Change::Put(key, serde_json::to_vec(target).map_err(|e| e.to_string())?.into(), 0)
-            }
-            None => Change::Delete(key),
-        });
-    }
-    let written = match &stored {
-        Some((revision, all)) => {
-            check_fit(all, changes)?;
-            client.write_if_unwritten((ROUTES, *revision), conditions, writes).await
-        }
-        None => client.write_if(conditions, writes, None).await,
-    };
-    let denial = match written {
-        Ok(revision) => return Ok(revision.is_some()),
-        Err(error) if is_denied(&error) => error,
-        Err(error) => return Err(error.to_string()),
-    };
-    let jobs = JobClient::new(client.clone());
-    let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
-    // Release 0.3 changes only one route at a time.
-    if let (Ok(None), [(route, target)]) = (&result, &Vec::from_iter(&changes.targets)[..]) {
-        let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
-        result = jobs.call_once("route", &json!(request)).await;
-    }
-    result.map_err(|e| e.to_string())?.map(|_| true).ok_or_else(|| denial.to_string())
-}
-
-/// Returns whether the user's roles deny a request.
-pub(crate) fn is_denied(error: &Error) -> bool {
-    matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
-}
-
-/// Returns the key and the value of each route that the user may see.
-async fn list(client: &Client) -> CliResult<Vec<(Bytes, Bytes)>> {
-    try_list(client).await?
-}
-
-/// Like [`list`], with a denial as the inner error.
-async fn try_list(client: &Client) -> CliResult<CliResult<Vec<(Bytes, Bytes)>>> {
-    let error = match client.list(ROUTES).await {
-        Err(error) if is_denied(&error) => error,
-        all => return all.map(Ok).map_err(|e| e.to_string()),
-    };
-    let visible_routes =
-        JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
-    let visible_routes = match visible_routes {
-        Ok(Some(routes)) => routes,
-        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.to_string())),
-        Err(other) => return Err(other.to_string()),
-    };
-    let pair = |(route, target): (&String, &Value)| {
-        (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
-    };
-    Ok(Ok(visible_routes["routes"].as_object().into_iter().flatten().map(pair).collect()))
-}
-
-/// Returns the valid routes that the user may list. A user who may only write single routes has none.
-async fn visible_routes(client: &Client) -> CliResult<BTreeMap<String, RouteTarget>> {
-    let listed = try_list(client).await?.unwrap_or_default();
-    Ok(listed.iter().filter_map(|(key, value)| parse(key, value)).collect())
-}
-
-fn parse(key: &[u8], value: &[u8]) -> Option<(String, RouteTarget)> {
-    let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-    Some((name, serde_json::from_slice(value).ok()?))
-}
-
 /// Returns a route's target, if it is valid and the user may see it.
 async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
     let key = route_key(route)?;
@@ -387,29 +260,4 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
         [route, service, description]
     };
     connect.print_list(routes.iter().map(parse_route), json, ["ROUTE", "SERVICE", "NOTES"], row);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn change_is_checked_against_a_route_that_has_arrived_meanwhile() {
-        let open = RouteTarget { service: "web".into(), ..RouteTarget::default() };
-        let (mut closed, mut paused) = (open.clone(), open.clone());
-        closed.options.allow.push("10.0.0.0/8".into());
-        paused.options.maintenance_s = Some(60);
-        let targets = [("a.test".to_owned(), Some(paused))].into();
-        let (changes, mut stored) =
-            (RouteChanges { targets, ..Default::default() }, BTreeMap::new());
-        let mut fits_after = |route: &str, target: &RouteTarget| {
-            let value = json!(target).to_string().into();
-            let entry = Entry { value, created: 1, modified: 1, session: 0 };
-            stored.insert(Bytes::from(format!("{ROUTES}{route}")), entry);
-            check_fit(&stored, &changes).is_ok()
-        };
-        assert!(fits_after("b.test", &closed));
-        assert!(!fits_after("a.test/admin", &closed));
-        assert!(fits_after("a.test", &open), "maintenance works despite an old conflict");
-    }
 }

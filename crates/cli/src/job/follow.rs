@@ -8,7 +8,7 @@ use crate::client::ConnectArgs;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_jobs::model::releases::{
-    Action, Intent, Plan, ReleaseKind, Run, RunId, RunKind, RunState, Step, StepState, Target,
+    Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target,
 };
 use synod_jobs::{JobClient, JobSnapshot, Scope, now_ms};
 use synod_supervisor::{note, printable, scoped};
@@ -28,16 +28,6 @@ pub(super) fn print_notices(plan: &Plan) {
 /// Prints the state of a job that has no instances to report.
 pub(super) fn print_state(connect: &ConnectArgs, job: &str, state: &str) {
     connect.print(json!({ "job": job, "state": state }), format!("{job}: {state}"));
-}
-
-pub(super) fn describe_kind(kind: &ReleaseKind) -> String {
-    match kind {
-        ReleaseKind::Deployment => "deployment".into(),
-        ReleaseKind::Rollback(Some(number)) => format!("rollback to {number}"),
-        ReleaseKind::Rollback(None) => "rollback".into(),
-        ReleaseKind::Variables(job) => format!("variables of {job}"),
-        ReleaseKind::Observed => "found running".into(),
-    }
 }
 
 /// Describes an application's newest release, unless it has succeeded.

@@ -6,12 +6,11 @@ use crate::client::output::format_timestamp;
 use crate::client::{ConnectArgs, table};
 use clap::Args;
 use serde::Serialize;
-use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 use synod_jobs::model::volumes::operations::{
-    Kind, Line, Operation, OperationQuery, OperationRequest, State,
+    Kind, Line, Operation, OperationQuery, State,
 };
-use synod_jobs::{DEFAULT_APPLICATION, JobClient, JobError};
+use synod_jobs::{JobClient, JobError};
 use synod_supervisor::{line, note, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,14 +28,9 @@ pub async fn run_in_cluster(
     (kind, application): (Kind, Option<&str>),
     options: &impl Serialize,
 ) -> CliResult<bool> {
-    let id = format!("{:012x}", RandomState::new().hash_one(()) >> 16);
-    let request = OperationRequest {
-        id: id.clone(),
-        kind,
-        application: application.filter(|name| *name != DEFAULT_APPLICATION).map(Into::into),
-        options: serde_json::to_value(options).map_err(|e| e.to_string())?,
-        json: connect.is_json(),
-    };
+    let options = serde_json::to_value(options).map_err(|e| e.to_string())?;
+    let request = synod_changes::operation_request(kind, application, options, connect.is_json());
+    let id = request.id.clone();
     let advice = || synod_advice::backup_operation(&id);
     let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
     match connect.await_quorum(jobs.call("operate", &request, None)).await.map_err(unknown)? {

@@ -205,7 +205,7 @@ fn dashboards_are_imported_exported_and_removed_with_key_permissions() {
         http_with(&at, "POST", path, &headers, "").0
     };
     // `bob:bob` and `ann:ann`.
-    assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [409, 200]);
+    assert_eq!([save("Ym9iOmJvYg=="), save("YW5uOmFubg==")], [403, 200]);
     let listed = run_as("bob", &["list", "--output", "json"]).expect("bob may list");
     let first = parse(listed.lines().next().unwrap());
     assert!(first["name"] == "all-panels" && first["panels"] == 11, "{listed}");

@@ -10,7 +10,7 @@ use synod_backup::Manifest;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::wait_for_services;
 use synod_jobs::model::volumes::operations::Kind;
-use synod_jobs::{Job, JobSnapshot, VolumeKey, VolumeRecord, volume_label};
+use synod_jobs::{Job, JobSnapshot, VolumeKey, volume_label};
 use synod_supervisor::line;
 
 /// No quota counts orphans, so a team's restores must not pile them up.
@@ -30,17 +30,6 @@ fn changed(key: &VolumeKey) -> String {
     )
 }
 
-/// Returns the records of a volume, or of all replicas of its database.
-fn records<'a>(view: &'a JobSnapshot, key: &VolumeKey) -> Vec<&'a VolumeRecord> {
-    let keys =
-        view.database_with(&key.0).map_or(vec![key.clone()], |job| job.replica_keys().collect());
-    keys.iter().filter_map(|key| Some(&view.volumes.get(key)?.record)).collect()
-}
-
-fn newest_ms(view: &JobSnapshot, key: &VolumeKey) -> Option<u64> {
-    records(view, key).iter().map(|record| record.created_ms).max()
-}
-
 impl RestoreArgs {
     /// Lets the cluster restore from its own target, and restores from any other here.
     pub(crate) fn submit(mut self, connect: &ConnectArgs) -> CliResult {
@@ -48,7 +37,7 @@ impl RestoreArgs {
             let jobs = Jobs::connect(connect)?;
             let view = jobs.volumes()?;
             let key = parse_key(&view, &self.volume)?;
-            self.seen_ms = newest_ms(&view, &key);
+            self.seen_ms = view.newest_replica_ms(&key);
             if jobs.submit((Kind::VolumeRestore, owner_of(&view, &key.0)), &self)? {
                 return Ok(());
             }
@@ -98,13 +87,13 @@ impl RestoreArgs {
         let key = parse_key(&view, &self.volume)?;
         // Clients may have written since an earlier attempt switched, so nothing is replaced twice.
         let is_beside = self.time.is_some() && !self.replace;
-        if !is_beside && newest_ms(&view, &key) != self.seen_ms {
+        if !is_beside && view.newest_replica_ms(&key) != self.seen_ms {
             if !is_repeated {
                 return Err(changed(&key));
             }
             self.replace = false;
             self.is_resumed = self.time.is_some();
-            let records = records(&view, &key);
+            let records = view.replica_records(&key);
             if !self.is_resumed
                 && !view.pending_loads.contains_key(&key)
                 && !records.iter().any(|it| it.is_unconfirmed)

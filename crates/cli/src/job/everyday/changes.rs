@@ -2,7 +2,7 @@
 //!
 //! Each command checks all of its arguments before it changes anything.
 
-use super::target::{Finder, FoundJob, Intent, ProjectArgs, label, short_name};
+use super::target::{Finder, FoundJob, Intent, ProjectArgs, short_name};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::deploy::{self, POLL_INTERVAL};
@@ -13,8 +13,9 @@ use crate::job::with_timeout;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod_changes::lifecycle;
 use synod_jobs::model::releases;
-use synod_jobs::{DEFAULT_APPLICATION, Job, JobChange, JobClient, JobSnapshot, TaskState, now_ms};
+use synod_jobs::{DEFAULT_APPLICATION, JobChange, JobClient, JobSnapshot, TaskState, now_ms};
 use synod_supervisor::note;
 
 /// Arguments of the commands that take any number of services.
@@ -169,10 +170,8 @@ pub(super) async fn restart(args: ServicesArgs) -> CliResult {
         }
         return Ok(());
     }
-    // Restarting an application must not rerun its migrations, or revive what somebody has stopped.
-    let is_running_service = |job: &FoundJob| {
-        job.spec().is_service && !job.record().stopped && !job.view.is_finished(job.spec())
-    };
+    let is_running_service =
+        |job: &FoundJob| lifecycle::restarts_with_application(&job.view, job.record());
     let jobs = find_jobs(&finder, &args.targets, "restart", is_running_service).await?;
     if jobs.is_empty() {
         return Err("no service is running: `synod start` starts the stopped ones".into());
@@ -229,10 +228,8 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
     let successor =
         |job: &FoundJob| view.successor_of(&job.name).filter(|_| is_in_file(job) != Some(true));
     let is_implied = |job: &FoundJob| {
-        let target = job.view.targets.get(job.application());
-        let is_dropped = target.is_some_and(|target| target.record.has_dropped(&job.name));
-        let is_orphan = is_in_file(job)
-            .map_or_else(|| is_dropped || successor(job).is_some(), |is_in| !is_in || is_dropped);
+        let is_orphan =
+            lifecycle::is_orphan(&job.view, job.spec(), is_in_file(job), successor(job).is_some());
         if is_lasting(job) && is_orphan && job.record().stopped {
             let name = short_name(job.spec());
             note(&format!(
@@ -240,8 +237,7 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
                 synod_advice::start(job.target())
             ));
         }
-        // A seed that has done its work runs again only if it is named.
-        is_lasting(job) && !is_orphan && !job.view.is_finished(job.spec())
+        !is_orphan && lifecycle::starts_with_application(&job.view, job.spec())
     };
     let jobs = find_jobs(&finder, &args.targets, "start", is_implied).await?;
     if let Some(job) = jobs.iter().find(|job| !is_lasting(job)) {
@@ -251,16 +247,9 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
             synod_advice::restart(job.target())
         ));
     }
+    let names = Vec::from_iter(jobs.iter().map(|job| job.name.clone()));
     for job in &jobs {
-        let is_starting = |name: &str| jobs.iter().any(|other| other.name == name);
-        if let Some((other, volume)) = successor(job)
-            && (!other.stopped || is_starting(&other.job.name))
-        {
-            let (name, other) = (job.label(), label(&other.job));
-            return Err(format!(
-                "{other} has taken over volume {volume} from {name}. Stop it first, or deploy a Compose file that has both"
-            ));
-        }
+        lifecycle::check_successor(job.spec(), successor(job), &names)?;
     }
     if jobs.is_empty() {
         return Err("there is no service to start: `synod deploy` creates one".into());
@@ -276,25 +265,14 @@ pub(super) async fn start(args: ServicesArgs) -> CliResult {
 /// Submits a service or a schedule if it is stopped. Returns the version of a service.
 async fn start_job(finder: &Finder, job: &FoundJob) -> CliResult<Option<u64>> {
     let Finder { connect, jobs, .. } = finder;
-    let is_stopped = job.record().stopped;
-    if is_stopped {
+    if job.record().stopped {
         wait_stopped(connect, jobs, &job.name).await?;
     }
-    if !job.spec().is_service {
-        if is_stopped {
-            with_timeout(connect, jobs.submit(job.spec())).await?;
-        }
+    let version = with_timeout(connect, lifecycle::start(jobs, &job.view, job.record())).await?;
+    if version.is_none() {
         print_state(connect, &job.name, "scheduled");
-        return Ok(None);
     }
-    let has_exited = !is_stopped
-        && (0..job.spec().count).any(|number| job.view.final_end(job.record(), number).is_some());
-    if !is_stopped && !has_exited {
-        return Ok(Some(job.record().rollout.version));
-    }
-    let unchanged =
-        |current: Option<&Job>| current.cloned().ok_or_else(|| deploy::not_a_service(&job.name));
-    with_timeout(connect, jobs.deploy(&job.name, has_exited, unchanged)).await.map(Some)
+    Ok(version)
 }
 
 /// Finds the one service that `word` names, which must not be stopped.

@@ -1,18 +1,19 @@
 //! `synod release` and `synod env`: an application's releases, without its checkout.
 
 use super::changes::find_running_service;
-use super::releases::{differences, parse_version, print_differences};
+use super::releases::{parse_version, print_differences};
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::follow::{describe_kind, print_notices};
+use crate::job::follow::print_notices;
 use crate::job::log_search::format_time;
 use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use synod_changes::differences::{compare, describe_kind};
+use synod_jobs::Scope;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs::model::releases::{self, Content};
-use synod_jobs::{Job, Scope};
+use synod_jobs::model::releases;
 use synod_supervisor::{line, note, printable};
 
 /// The subcommands of `synod release`.
@@ -120,34 +121,6 @@ async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
         });
     }
     Ok(())
-}
-
-/// Returns each setting that differs between two releases, with its old and new value.
-fn compare(old: &Content<Job>, new: &Content<Job>, show_values: bool) -> Vec<(String, [Value; 2])> {
-    let mut found = Vec::new();
-    let names =
-        |content: &Content<Job>| Vec::from_iter(content.services.iter().map(|one| one.job.clone()));
-    for job in BTreeSet::from_iter([names(old), names(new)].concat()) {
-        match [old, new].map(|content| content.service(&job)) {
-            [Some(old), Some(new)] => {
-                let mut settings = differences(&old.spec, &new.spec, show_values);
-                let [from, to] = [old, new]
-                    .map(|one| json!(Vec::from_iter(one.depends_on.iter().map(|on| &on.job))));
-                settings.extend((from != to).then(|| ("depends_on".into(), [from, to])));
-                for (setting, values) in settings {
-                    found.push((format!("{job}: {setting}"), values));
-                }
-            }
-            sides => {
-                found.push((job, sides.map(|side| side.map_or("absent", |_| "present").into())))
-            }
-        }
-    }
-    for route in BTreeSet::from_iter(old.routes.keys().chain(new.routes.keys())) {
-        let sides = [old, new].map(|content| json!(content.routes.get(route)));
-        found.extend((sides[0] != sides[1]).then(|| (format!("route {route}"), sides)));
-    }
-    found
 }
 
 async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult {

@@ -7,13 +7,10 @@ use crate::client::ConnectArgs;
 use crate::job::log_search::format_time;
 use clap::Args;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat;
-use synod_jobs::{Job, Release};
+use synod_changes::differences::{HIDDEN, differences};
+use synod_jobs::Release;
 use synod_supervisor::note;
-
-/// Replaces the value of a variable, which may be a password.
-const HIDDEN: &str = "(hidden)";
 
 /// Arguments of `synod releases`.
 #[derive(Args)]
@@ -33,43 +30,6 @@ pub struct ReleasesArgs {
 pub(super) fn parse_version(text: &str) -> CliResult<u64> {
     let number = text.strip_prefix('v').unwrap_or(text).parse();
     number.map_err(|_| "expected a version from `synod releases`, after the service's name".into())
-}
-
-/// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
-fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
-    let child =
-        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-    match value {
-        Value::Object(fields) => {
-            fields.into_iter().for_each(|(name, value)| flatten(child(&name), value, leaves));
-        }
-        Value::Array(items) if items.iter().any(Value::is_object) => {
-            for (index, item) in items.into_iter().enumerate() {
-                let name = item["path"].as_str().or(item["name"].as_str());
-                flatten(child(&name.map_or(index.to_string(), str::to_owned)), item, leaves);
-            }
-        }
-        leaf => drop(leaves.insert(path, leaf)),
-    }
-}
-
-/// Returns each setting that differs, with its old and new value.
-pub(super) fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
-    let sides = [old, new].map(|job| {
-        let mut leaves = BTreeMap::new();
-        flatten(String::new(), json!(job), &mut leaves);
-        leaves
-    });
-    let mut paths: BTreeSet<&String> = sides.iter().flat_map(BTreeMap::keys).collect();
-    paths.retain(|path| sides[0].get(*path) != sides[1].get(*path));
-    let shown = |side: &BTreeMap<String, Value>, path: &String| match side.get(path) {
-        Some(_) if path.starts_with("env.") && !show_values => HIDDEN.into(),
-        value => value.cloned().unwrap_or_default(),
-    };
-    paths
-        .into_iter()
-        .map(|path| (path.clone(), sides.each_ref().map(|side| shown(side, path))))
-        .collect()
 }
 
 /// Prints the differences between the two sides of `subject`. Each line of JSON begins like `head`.

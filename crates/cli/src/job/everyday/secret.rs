@@ -11,15 +11,13 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Read;
 use synod_base::decode_text;
+use synod_changes::secrets::{self, VALUE_BYTES_MAX, check_name, check_removal, uses};
 use synod_client::{Session, SessionOptions};
 use synod_compose::read_secrets;
-use synod_jobs::Job;
-use synod_jobs::model::releases::{secret_file, version_directory};
+use synod_jobs::model::releases::secret_file;
 use synod_jobs_placement::validate_name;
 use synod_supervisor::note;
 
-/// The size limit of the cluster's files, bytes.
-const VALUE_BYTES_MAX: u64 = 256 << 10;
 const USAGE: &str = "expected NAME=VALUE, or NAME with the value on stdin, or NAME FILE";
 
 /// The subcommands of `synod secret`.
@@ -71,11 +69,6 @@ fn read_value(path: &str) -> CliResult<Vec<u8>> {
     }
 }
 
-fn check_name(name: &str) -> CliResult {
-    let rule = "a secret's name has up to 100 letters, digits, '.', '_' and '-'";
-    validate_name("secret", name).map_err(|_| rule.to_owned())
-}
-
 fn read_values(
     mut words: Vec<String>,
     from_file: Option<String>,
@@ -99,11 +92,6 @@ fn read_values(
         _ => return Err(USAGE.into()),
     };
     Ok(vec![(words.swap_remove(0), value)])
-}
-
-fn uses(job: &Job, file: &str) -> bool {
-    let mounted = job.isolation.iter().flat_map(|isolation| isolation.container.files());
-    job.env_from.values().chain(mounted).any(|name| name == file)
 }
 
 /// The secrets of one application.
@@ -220,15 +208,7 @@ impl Secrets {
     }
 
     async fn names(&self) -> CliResult<Vec<String>> {
-        self.children(secret_file(&self.application, "").trim_end_matches('/')).await
-    }
-
-    async fn children(&self, dir: &str) -> CliResult<Vec<String>> {
-        let files = self.session.files();
-        if self.call(files.get(dir)).await?.is_none() {
-            return Ok(Vec::new());
-        }
-        Ok(self.call(files.list(dir)).await?.into_iter().map(|child| child.name).collect())
+        self.call(secrets::names(self.session.files(), &self.application)).await
     }
 
     async fn list(&self) -> CliResult {
@@ -249,31 +229,11 @@ impl Secrets {
     async fn remove(&self, names: &[String], force: bool) -> CliResult {
         let existing = self.names().await?;
         for name in names {
-            check_name(name)?;
-            if !existing.contains(name) {
-                return Err(format!(
-                    "{} has no secret {name}; see `synod secret list`",
-                    self.application
-                ));
-            }
-            let users = self.users(name).join(", ");
-            if !users.is_empty() && !force {
-                return Err(format!(
-                    "{users} could not start again without {name}: deploy without it first, or pass --force"
-                ));
-            }
-        }
-        let directory = version_directory(&self.application);
-        for version in self.children(&directory).await? {
-            if version.rsplit_once('.').is_some_and(|(name, _)| names.iter().any(|one| one == name))
-            {
-                self.call(self.session.files().delete(&format!("{directory}/{version}"), 0))
-                    .await?;
-            }
+            let users = if force { Vec::new() } else { self.users(name) };
+            check_removal(&self.application, name, &existing, &users)?;
         }
         for name in names {
-            self.call(self.session.files().delete(&secret_file(&self.application, name), 0))
-                .await?;
+            self.call(secrets::remove(self.session.files(), &self.application, name)).await?;
             self.print(name, "removed");
         }
         Ok(())

@@ -13,8 +13,9 @@ use clap::Args;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
+pub(super) use synod_changes::{label, short_name};
 use synod_compose::Project;
-use synod_jobs::{DEFAULT_APPLICATION, Job, JobClient, JobRecord, JobSnapshot, qualified_name};
+use synod_jobs::{Job, JobClient, JobRecord, JobSnapshot, qualified_name};
 use synod_supervisor::note;
 
 /// Maximum names in an error message.
@@ -108,21 +109,6 @@ impl FoundJob {
 
     pub fn has_ended(&self) -> bool {
         self.view.has_ended(self.record())
-    }
-}
-
-/// Returns a job's name without its application.
-pub(super) fn short_name(job: &Job) -> &str {
-    let application = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
-    let short = application.and_then(|name| job.name.strip_prefix(name)?.strip_prefix('-'));
-    short.unwrap_or(&job.name)
-}
-
-/// Returns `APPLICATION/SERVICE`, or only the name of a job without an application.
-pub(super) fn label(job: &Job) -> String {
-    match job.application_name() {
-        DEFAULT_APPLICATION => job.name.clone(),
-        application => format!("{application}/{}", short_name(job)),
     }
 }
 

@@ -105,7 +105,7 @@ impl JobSnapshot {
     }
 
     /// Returns how far a job has come that runs to completion.
-    pub(super) fn completion_progress(&self, record: &JobRecord) -> Progress {
+    pub fn completion_progress(&self, record: &JobRecord) -> Progress {
         let name = &record.job.name;
         if !self.has_ended(record) {
             return Progress::Pending;

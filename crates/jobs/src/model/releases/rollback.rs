@@ -1,11 +1,49 @@
 //! Builds the release that returns an application to an earlier one.
 
 use super::plan::runs_the_same;
-use super::record::{size_of, sized};
+use super::record::{guarded, size_of, sized};
+use super::secrets::Versions;
 use super::submit::{Draft, Wanted};
-use super::{Content, Outcome, Release, ReleaseKind, RunState};
-use crate::{Job, JobError, JobRecord, last_change};
+use super::{
+    Archive, Cluster, Content, Outcome, Release, ReleaseKind, RunState, Submission, Unrestricted,
+};
+use crate::{ApplicationOverview, Job, JobError, JobRecord, last_change};
 use std::collections::BTreeSet;
+
+impl Cluster<'_> {
+    /// Adds the release that a rollback returns to by default. Nothing is offered after a rollback,
+    /// unless that has not succeeded, or if the releases cannot be read.
+    pub fn offer_rollback(&self, overview: &mut ApplicationOverview) {
+        let application = overview.name.as_str();
+        let Some(stored) = self.jobs.targets.get(application) else { return };
+        let Some(run) = &stored.record.release else { return };
+        overview.newest_release = Some(run.number());
+        let archive = Archive { read: self.read, application };
+        let draft = Draft {
+            cluster: *self,
+            archive,
+            authority: &Unrestricted,
+            versions: Versions { read: &|_: &str| Ok(None), next: 0, is_supported: true, writes: Vec::new() },
+            id: 0,
+            target: stored.record.clone(),
+            latest: archive.whole_release(run.number()).ok(),
+            submission: Submission::default(),
+            txn: guarded(application, Some(stored)),
+        };
+        let has_succeeded = run.state == RunState::Succeeded;
+        overview.rollback_release = match (&draft.latest, draft.has_drifted()) {
+            (_, Ok(true)) => return,
+            (Some(latest), Ok(false)) => match latest.kind {
+                ReleaseKind::Rollback(to) => to.filter(|_| !has_succeeded && !run.state.is_active()),
+                _ => draft.release_before(latest, has_succeeded).ok(),
+            },
+            _ => None,
+        };
+        if overview.rollback_release.is_none() {
+            overview.rollback.clear();
+        }
+    }
+}
 
 impl Draft<'_> {
     /// Returns `None` if the application has been rolled back already.

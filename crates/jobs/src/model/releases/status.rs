@@ -2,7 +2,7 @@
 
 use super::record::fingerprint;
 use super::{Action, Progress, Run, RunState, Step, StepState};
-use crate::{JobRecord, JobSnapshot};
+use crate::JobSnapshot;
 use serde::Serialize;
 
 /// A release that has changed some jobs, and has then failed or was cancelled.
@@ -131,20 +131,6 @@ impl JobSnapshot {
         let is_running = self.jobs_of(application).any(|one| one.job.is_lasting() && !one.stopped);
         let is_mixed = !release.changed.is_empty() || !release.migrations.is_empty();
         (is_outstanding && is_running && is_mixed).then_some(release)
-    }
-
-    /// Returns the release before an application's newest, unless that is a rollback, or the service
-    /// that was changed last has been changed in another way.
-    pub(crate) fn release_before(
-        &self,
-        application: &str,
-        last: Option<&JobRecord>,
-    ) -> Option<u64> {
-        let target = &self.targets.get(application)?.record;
-        let (run, origin) = (target.release.as_ref()?, last?.rollout.origin.as_ref()?);
-        let is_undone = origin.batch != run.id || origin.is_revert;
-        let whole = target.earlier.iter().find(|one| one.state == RunState::Succeeded);
-        whole.filter(|_| run.state != RunState::Succeeded || !is_undone).map(|one| one.number)
     }
 
     /// Lists the applications that a release has left between two versions.

@@ -70,7 +70,7 @@ impl JobSnapshot {
     }
 
     /// Fails if a job that cannot be read may belong to an application. Only its name can tell.
-    pub(crate) fn check_jobs_readable(&self, application: &str) -> Result<(), String> {
+    pub fn check_jobs_readable(&self, application: &str) -> Result<(), String> {
         let may_belong =
             |job: &str| application == DEFAULT_APPLICATION || is_named_after(application, job);
         self.check_records(|key| matches!(key, Key::Job(job) if may_belong(job)))

@@ -19,8 +19,10 @@ pub struct ApplicationOverview {
     pub parts: Vec<Part>,
     /// The services of the last change, each with the version before it.
     pub rollback: Vec<(String, u64)>,
-    /// The release that undoes the last change, if a release has made that.
+    /// The release that undoes the last change, if a release has made that. It is set by
+    /// [`crate::model::releases::Cluster::offer_rollback`], like the next field.
     pub rollback_release: Option<u64>,
+    pub newest_release: Option<u64>,
     pub releases: Vec<Release>,
     pub volumes: Vec<Volume>,
 }
@@ -39,8 +41,10 @@ pub struct Part {
     pub unhealthy: Option<String>,
     pub version: u64,
     pub is_deploying: bool,
-    /// The version that a rollback returns to.
+    /// The version that a rollback returns to, unless the last change was a rollback.
     pub previous_version: Option<u64>,
+    /// The fewest and the most instances of a service that autoscales.
+    pub scaling: Option<(u32, u32)>,
     /// The latest crash of the current version.
     pub crash: Option<Crash>,
     pub cron: Option<String>,
@@ -164,7 +168,8 @@ impl JobSnapshot {
             unhealthy: tasks().map(|task| task.health_error.clone()).find(|it| !it.is_empty()),
             version: rollout.version,
             is_deploying: rollout.in_progress,
-            previous_version: rollout.previous_version().filter(|_| !record.stopped),
+            previous_version: rollout.previous_version().filter(|_| !record.stopped && !rollout.has_returned()),
+            scaling: job.scaling.as_ref().map(|scaling| (scaling.min, scaling.max)),
             crash: crashes.max_by_key(|crash| crash.at_ms),
             runs: if with_details { self.earlier_runs(record) } else { Vec::new() },
             ..part
@@ -217,9 +222,11 @@ impl JobSnapshot {
             ApplicationOverview {
                 name: name.to_owned(),
                 parts: listed.map(|record| self.part(record, with_details)).collect(),
-                rollback_release: self.release_before(name, changed.first().map(|it| **it)),
+                rollback_release: None,
+                newest_release: None,
                 rollback: changed
                     .into_iter()
+                    .filter(|it| !it.rollout.has_returned())
                     .filter_map(|it| Some((it.job.name.clone(), it.rollout.previous_version()?)))
                     .collect(),
                 releases: services.flat_map(|record| record.releases()).collect(),

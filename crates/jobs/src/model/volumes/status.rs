@@ -1,7 +1,7 @@
 //! The sizes of volumes, and the volumes that a node has taken down with it.
 
 use crate::model::state::keys;
-use crate::{JobSnapshot, VolumeId, VolumeKey};
+use crate::{JobSnapshot, VolumeId, VolumeKey, VolumeRecord};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -42,6 +42,18 @@ pub struct LostVolume {
 }
 
 impl JobSnapshot {
+    /// Returns the record of a volume, or those of all replicas of its database.
+    pub fn replica_records(&self, key: &VolumeKey) -> Vec<&VolumeRecord> {
+        let database = self.database_with(&key.0);
+        let keys = database.map_or(vec![key.clone()], |job| job.replica_keys().collect());
+        keys.iter().filter_map(|key| Some(&self.volumes.get(key)?.record)).collect()
+    }
+
+    /// Returns when the newest of those was created. A move or a restore changes that.
+    pub fn newest_replica_ms(&self, key: &VolumeKey) -> Option<u64> {
+        self.replica_records(key).iter().map(|record| record.created_ms).max()
+    }
+
     /// Returns the space that a volume takes, if its node is up and has measured it.
     pub fn volume_bytes(&self, key: &VolumeKey) -> Option<u64> {
         let record = &self.volumes.get(key)?.record;

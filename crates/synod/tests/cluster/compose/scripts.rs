@@ -471,6 +471,11 @@ fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
 }
 
 #[test]
+fn only_the_owning_team_takes_each_action_of_the_console() {
+    run("teams.console_actions", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
     run("teams.limits", &["deb/busybox-static"], &[]);
 }

@@ -148,7 +148,7 @@ def teams_see_only_their_own() -> None:
             text = fetch("ann", f"/synod/{path}?{query}")[1]
             assert secret not in text and '"blog' not in text.replace('job "blog-web"', ""), (path, query, text)
         assert fetch("mon", f"/synod/{path}")[0] == 403
-    assert fetch("bob", "/synod/action/rollback?name=shop-web:2", "POST")[0] == 409
+    assert fetch("bob", "/synod/action/rollback?name=shop-web:2", "POST")[0] == 403
     own, other = (json.loads(fetch(user, "/synod/job/lines?job=" + job)[1])["entries"][0]["run"] for user, job in (("ann", "shop-web"), ("bob", "blog-web")))
     ticket = fetch("ann", f"/synod/job/ticket?task={own}")[1]
     statuses = [fetch("", f"/synod/job/output?task={run}&ticket={shown}")[0] for run, shown in ((own, ticket), (other, ticket), (own, "x"), (own, ""))]

@@ -145,7 +145,7 @@ def buttons_work_on_own_jobs() -> None:
     def press(action: str, name: str) -> int:
         return fetch("bob", f"/synod/action/{action}", method="POST", name=name, count="2")[0]
 
-    assert [press(action, "shop-web") for action in ("scale", "restart", "revert", "stop")] == [409] * 4
+    assert [press(action, "shop-web") for action in ("scale", "restart", "revert", "stop")] == [403] * 4
     assert press("drain", "n0") == 403
     assert [press(action, "blog-web") for action in ("scale", "stop")] == [200] * 2
     assert json.loads(get("ann", "/synod/jobs", job="shop-web"))["state"] == "runs"

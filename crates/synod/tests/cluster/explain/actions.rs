@@ -52,14 +52,13 @@ fn console_actions_require_authorization() {
     // A cross-origin page cannot send the action header.
     assert_eq!(act("stop?name=web", &[ROOT, "Origin: http://other.example\r\n"]).0, 400);
     let (status, reason) = act("stop?name=web", &[BOB, MARK]);
-    assert!(status == 409 && reason.contains("permission denied"), "{status} {reason}");
+    assert!(status == 403 && reason.contains("You may not"), "{status} {reason}");
     assert_eq!(act(&format!("lead?name=n{next}"), &[ANN, MARK]).0, 403);
     assert_eq!(act("stop?name=none", &[ANN, MARK]).0, 409);
     assert_eq!(act("burn?name=web", &[ROOT, MARK]).0, 404);
     assert_eq!(jobs("")["states"]["runs"], 1);
 
-    let act_ok =
-        |action: &str| assert_eq!(act(action, &[ANN, MARK]), (200, "{}\n".into()), "{action}");
+    let act_ok = |action: &str| assert_eq!(act(action, &[ANN, MARK]).0, 200, "{action}");
     act_ok("restart?name=web");
     assert_eq!(jobs("job=web")["rollout"]["version"], 2);
     act_ok("drain?name=n1");
@@ -107,7 +106,7 @@ fn restart_reruns_both_running_and_finished_jobs() {
     assert!(run(&at, &args).status.success());
     until("its first run", || count() == 1);
     let restarted = http_with(&at, "POST", "/synod/action/restart?name=sum", MARK, "");
-    assert_eq!(restarted, (200, "{}\n".into()));
+    assert!(restarted.0 == 200 && restarted.1.contains("sum:finished"), "{restarted:?}");
     let is_done = || http(&at, "GET", "/synod/jobs?job=sum", "").1.contains("\"state\":\"done\"");
     until("its second run", || count() == 2 && is_done());
     assert_eq!(run_json(&at, &["job", "restart", "sum"])["job"], "sum");

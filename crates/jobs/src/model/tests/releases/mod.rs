@@ -70,6 +70,21 @@ fn rollback_returns_services_schedules_and_routes_and_is_not_undone_by_a_second(
 }
 
 #[test]
+fn overview_never_offers_the_release_that_was_rolled_back() {
+    let offered = |world: &World| {
+        let mut overview = world.view.application_overviews(|name| name == SHOP, false).remove(0);
+        world.with_cluster(|cluster| cluster.offer_rollback(&mut overview));
+        (overview.newest_release, overview.rollback_release, overview.rollback.is_empty())
+    };
+    let mut world = deployed(&[file(1), file(2)]);
+    assert_eq!(offered(&world), (Some(2), Some(1), false));
+    world.submit(ROLLBACK);
+    assert_eq!(offered(&world), (Some(3), None, true));
+    world.settle();
+    assert_eq!(offered(&world), (Some(3), None, true));
+}
+
+#[test]
 fn failed_release_is_reported_until_a_rollback_to_the_last_good_one() {
     let mut world = deployed(&[file(1), file(3), File { broken: "web", ..file(4) }]);
     let release = world.view.unfinished_release(SHOP, world.now).unwrap();

@@ -1,0 +1,85 @@
+//! Reports how well an application's volumes are protected: by backups, their trials, and standbys.
+
+use crate::replica::Replica;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use synod_backup::trials::{TRIALS_KEY, Trials};
+use synod_jobs::{
+    JobError, JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, VolumeProtection,
+    VolumeRecord, now_ms, volume_label,
+};
+
+/// The cluster's records of backups. Each is `None` if it cannot be read.
+struct Backups {
+    copies: Option<VolumeCopies>,
+    trials: Option<Trials>,
+}
+
+fn read<T: DeserializeOwned + Default>(replica: &Replica, key: &str) -> Option<T> {
+    match replica.get(key.as_bytes()).ok()? {
+        Some(entry) => serde_json::from_slice(&entry.value).ok(),
+        None => Some(T::default()),
+    }
+}
+
+impl Backups {
+    fn describe(&self, key: &VolumeKey, record: &VolumeRecord) -> Value {
+        // The records go by name, and a backup of a deleted namesake protects nothing.
+        let has_past = record.moved_from_ms.is_some() || !record.loaded_from.is_empty();
+        let (label, since_ms) = (volume_label(key), if has_past { 0 } else { record.created_ms });
+        let backup_ms = self.copies.as_ref().and_then(|copies| copies.get(&label));
+        let backup_ms = backup_ms.filter(|ms| **ms >= since_ms);
+        let trials = self.trials.iter().flat_map(|trials| &trials.volumes);
+        let own = trials.filter(|one| one.volume == label || one.volume == key.0);
+        let last = own.map(|one| &one.last).filter(|trial| trial.began_ms >= since_ms);
+        let worst = last.max_by_key(|trial| trial.outcome);
+        let trial = worst.map(|trial| json!({ "outcome": trial.outcome, "at_ms": trial.began_ms }));
+        let unknown =
+            [self.copies.is_none().then_some("backup"), self.trials.is_none().then_some("trial")];
+        let unknown = Vec::from_iter(unknown.into_iter().flatten());
+        json!({ "name": label, "backup_ms": backup_ms, "trial": trial, "unknown": unknown })
+    }
+}
+
+pub(super) fn report(
+    replica: &Replica,
+    view: &JobSnapshot,
+    application: &str,
+) -> Result<Value, JobError> {
+    // The error could name another application's volume.
+    let unreadable = |_| JobError::Invalid("the record of a volume cannot be read".into());
+    view.check_all_volumes_readable().map_err(unreadable)?;
+    let backups =
+        Backups { copies: read(replica, VOLUME_COPIES_KEY), trials: read(replica, TRIALS_KEY) };
+    let jobs = Vec::from_iter(view.jobs_of(application).map(|record| &record.job));
+    let (methods, standbys) = (VolumeProtection::list(&jobs), view.standby_statuses(now_ms()));
+    let own = view.volumes.iter().filter(|(_, it)| it.record.application_name() == application);
+    Ok(Value::from_iter(own.map(|(key, stored)| {
+        let method = methods.iter().find(|one| one.volume == key.0).cloned();
+        let (method, warnings) = method.map(|one| (one.backup, one.warnings)).unwrap_or_default();
+        let mut volume = backups.describe(key, &stored.record);
+        volume["method"] = method.into();
+        volume["warnings"] = warnings.into();
+        volume["standby"] = json!(standbys.get(key));
+        volume
+    })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_record_is_unknown_and_a_namesakes_backup_is_none() {
+        let backups = Backups { copies: Some([("data/0".to_owned(), 50)].into()), trials: None };
+        let describe = |created_ms, moved_from_ms| {
+            let record = VolumeRecord { created_ms, moved_from_ms, ..VolumeRecord::default() };
+            backups.describe(&("data".to_owned(), 0), &record)
+        };
+        let expected =
+            json!({ "name": "data/0", "backup_ms": 50, "trial": null, "unknown": ["trial"] });
+        assert_eq!(describe(10, None), expected);
+        assert_eq!(describe(90, Some(10)), expected);
+        assert!(describe(90, None)["backup_ms"].is_null());
+    }
+}

@@ -1,0 +1,147 @@
+//! `/synod/applications/state`: what the console's actions change, from this node's replica.
+//!
+//! **Invariants**
+//! - It has no value of a variable or a secret.
+//! - A list that cannot or may not be read is `null`, with its reason in `unknown`.
+
+use super::protection;
+use crate::access::Permissions;
+use crate::releases::{self, certificates::read_record, files};
+use crate::replica::Replica;
+use crate::routes::stored_routes;
+use serde_json::{Value, json};
+use synod_changes::differences::describe_kind;
+use synod_changes::progress::Report;
+use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs::model::releases::secret_file;
+use synod_jobs::model::volumes::operations::Operation;
+use synod_jobs::{JobError, JobSnapshot, Scope, Visibility};
+use synod_kv_coordination::file::FilePath;
+use synod_kv_coordination::{key_of_file, prefix_range};
+use synod_kv_state::KeyPermission::{Read, Write};
+use synod_proxy::routes::{ROUTES, RouteKind, certificate_key, host_of};
+
+/// An application that the caller may see.
+struct Reader<'a> {
+    replica: &'a Replica,
+    permissions: Permissions<'a>,
+    view: &'a JobSnapshot,
+    name: &'a str,
+}
+
+impl Reader<'_> {
+    fn has_certificate(&self, host: &str) -> Result<bool, JobError> {
+        let wildcard = format!("*.{}", host.split_once('.').unwrap_or_default().1);
+        for key in [certificate_key(host), certificate_key(&wildcard)].into_iter().flatten() {
+            if let Some(entry) = self.replica.get(key.as_bytes())?
+                && read_record(&key, &entry.value)?.generation != 0
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn url(&self, route: &str) -> Result<Option<String>, JobError> {
+        Ok(match RouteKind::of(route) {
+            RouteKind::Tls(host) if !host.starts_with('*') => Some(format!("https://{host}")),
+            RouteKind::Http if !route.starts_with('*') => {
+                let scheme = if self.has_certificate(host_of(route))? { "https" } else { "http" };
+                Some(format!("{scheme}://{route}"))
+            }
+            _ => None,
+        })
+    }
+
+    fn addresses(&self) -> Result<Value, JobError> {
+        let (permissions, all) = (self.permissions, prefix_range(ROUTES.as_bytes()));
+        if !permissions.has_application(self.name, Read) && !permissions.has_permission(&all, Read) {
+            return Err(JobError::Denied("none of your roles may read the routes".into()));
+        }
+        let mut routes = stored_routes(self.replica, "")?;
+        routes.retain(|_, to| self.view.jobs_of(self.name).any(|one| one.job.name == to.service));
+        let mut addresses = Vec::new();
+        for (route, target) in routes {
+            let (url, is_http) = (self.url(&route)?, RouteKind::of(&route) == RouteKind::Http);
+            let may_change = permissions.has_host(self.name, host_of(&route))
+                || permissions.has_permission(&all, Write);
+            addresses.push(json!({
+                "route": route, "service": target.service, "url": url, "is_http": is_http,
+                "is_in_maintenance": target.options.maintenance_s.is_some(), "may_change": may_change,
+            }));
+        }
+        Ok(addresses.into())
+    }
+
+    fn releases(&self) -> Result<Value, JobError> {
+        let request =
+            ReleasesRequest { application: self.name.into(), number: None, with_source: false };
+        let statuses = releases::list(self.replica, &request, Visibility::All)?.into_iter();
+        Ok(Value::from_iter(statuses.map(|ReleaseStatus { release, outcome, .. }| {
+            json!({
+                "number": release.number, "kind": describe_kind(&release.kind), "state": outcome.state,
+                "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
+                "commit": release.commit,
+            })
+        })))
+    }
+
+    fn secrets(&self) -> Result<Value, JobError> {
+        let prefix = secret_file(self.name, "");
+        let directory = prefix.trim_end_matches('/');
+        let may_read = |path: FilePath| self.permissions.has_permission(&key_of_file(&path), Read);
+        if !directory.parse::<FilePath>().is_ok_and(may_read) {
+            return Err(JobError::Denied("none of your roles may list these secrets".into()));
+        }
+        let files = files::list(self.replica, directory)?;
+        let names = files.iter().filter_map(|file| file.strip_prefix(&prefix));
+        Ok(Value::from_iter(names.map(|name| {
+            let users = synod_changes::secrets::users(self.view, self.name, name);
+            json!({ "name": name, "used_by": users })
+        })))
+    }
+}
+
+/// Describes an application. `operations` are all that the caller may see. Blocks.
+pub(super) fn report(
+    replica: &Replica,
+    permissions: Permissions<'_>,
+    name: &str,
+    operations: Result<Vec<Operation>, JobError>,
+    has_backups: bool,
+) -> Result<Value, JobError> {
+    if !permissions.with_visibility(|visibility| Ok(visibility.includes(name)))? {
+        return Err(JobError::Denied(format!("none of your roles may see application {name:?}")));
+    }
+    let view = replica.view(&Scope::Application(name.into()), Visibility::All)?.without_trials();
+    let reader = Reader { replica, permissions, view: &view, name };
+    let target = view.targets.get(name).map(|stored| &stored.record);
+    let progress = target.and_then(|target| target.release.as_ref()).map(Report::of_run);
+    let operation = target.and_then(|target| target.operation.as_ref()).map(Report::of_run);
+    let lasting = view.jobs_of(name).map(|record| &record.job).filter(|job| job.is_lasting());
+    let variables =
+        lasting.map(|job| json!({ "job": job.name, "names": Vec::from_iter(job.env.keys()) }));
+    let mut state = json!({
+        "name": name, "unknown": {}, "progress": progress, "operation": operation,
+        "variables": Vec::from_iter(variables), "has_backups": has_backups,
+    });
+    let operations = operations.map(|mut all| {
+        all.retain(|one| one.request.application.as_deref() == Some(name));
+        json!(all)
+    });
+    for (field, list) in [
+        ("addresses", reader.addresses()),
+        ("releases", reader.releases()),
+        ("secrets", reader.secrets()),
+        ("volumes", protection::report(replica, &view, name)),
+        ("operations", operations),
+    ] {
+        match &list {
+            Err(JobError::Denied(reason)) => state["unknown"][field] = json!(reason),
+            Err(error) => state["unknown"][field] = error.to_string().into(),
+            Ok(_) => {}
+        }
+        state[field] = list.unwrap_or_default();
+    }
+    Ok(state)
+}

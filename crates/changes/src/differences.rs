@@ -1,0 +1,84 @@
+//! Describes releases, and what differs between two of them.
+
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs::Job;
+use synod_jobs::model::releases::{Content, ReleaseKind};
+
+/// Replaces the value of a variable, which may be a password.
+pub const HIDDEN: &str = "(hidden)";
+
+pub fn describe_kind(kind: &ReleaseKind) -> String {
+    match kind {
+        ReleaseKind::Deployment => "deployment".into(),
+        ReleaseKind::Rollback(Some(number)) => format!("rollback to {number}"),
+        ReleaseKind::Rollback(None) => "rollback".into(),
+        ReleaseKind::Variables(job) => format!("variables of {job}"),
+        ReleaseKind::Observed => "found running".into(),
+    }
+}
+
+/// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
+fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
+    let child =
+        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
+    match value {
+        Value::Object(fields) => {
+            fields.into_iter().for_each(|(name, value)| flatten(child(&name), value, leaves));
+        }
+        Value::Array(items) if items.iter().any(Value::is_object) => {
+            for (index, item) in items.into_iter().enumerate() {
+                let name = item["path"].as_str().or(item["name"].as_str());
+                flatten(child(&name.map_or(index.to_string(), str::to_owned)), item, leaves);
+            }
+        }
+        leaf => drop(leaves.insert(path, leaf)),
+    }
+}
+
+/// Returns each setting that differs, with its old and new value.
+pub fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
+    let sides = [old, new].map(|job| {
+        let mut leaves = BTreeMap::new();
+        flatten(String::new(), json!(job), &mut leaves);
+        leaves
+    });
+    let mut paths: BTreeSet<&String> = sides.iter().flat_map(BTreeMap::keys).collect();
+    paths.retain(|path| sides[0].get(*path) != sides[1].get(*path));
+    let shown = |side: &BTreeMap<String, Value>, path: &String| match side.get(path) {
+        Some(_) if path.starts_with("env.") && !show_values => HIDDEN.into(),
+        value => value.cloned().unwrap_or_default(),
+    };
+    paths
+        .into_iter()
+        .map(|path| (path.clone(), sides.each_ref().map(|side| shown(side, path))))
+        .collect()
+}
+
+/// Returns each setting that differs between two releases, with its old and new value.
+pub fn compare(old: &Content<Job>, new: &Content<Job>, show_values: bool) -> Vec<(String, [Value; 2])> {
+    let mut found = Vec::new();
+    let names =
+        |content: &Content<Job>| Vec::from_iter(content.services.iter().map(|one| one.job.clone()));
+    for job in BTreeSet::from_iter([names(old), names(new)].concat()) {
+        match [old, new].map(|content| content.service(&job)) {
+            [Some(old), Some(new)] => {
+                let mut settings = differences(&old.spec, &new.spec, show_values);
+                let [from, to] = [old, new]
+                    .map(|one| json!(Vec::from_iter(one.depends_on.iter().map(|on| &on.job))));
+                settings.extend((from != to).then(|| ("depends_on".into(), [from, to])));
+                for (setting, values) in settings {
+                    found.push((format!("{job}: {setting}"), values));
+                }
+            }
+            sides => {
+                found.push((job, sides.map(|side| side.map_or("absent", |_| "present").into())))
+            }
+        }
+    }
+    for route in BTreeSet::from_iter(old.routes.keys().chain(new.routes.keys())) {
+        let sides = [old, new].map(|content| json!(content.routes.get(route)));
+        found.extend((sides[0] != sides[1]).then(|| (format!("route {route}"), sides)));
+    }
+    found
+}

@@ -1,0 +1,44 @@
+//! The everyday changes of applications, made through a client with its user's rights.
+//!
+//! **Why a crate**: a command and its button in the console must do the same.
+//!
+//! **Must not know**: terminals, or any server.
+
+pub mod differences;
+pub mod lifecycle;
+pub mod progress;
+pub mod routes;
+pub mod scaling;
+pub mod secrets;
+
+use serde_json::Value;
+use std::hash::{BuildHasher, RandomState};
+use synod_jobs::model::volumes::operations::{Kind, OperationRequest};
+use synod_jobs::{DEFAULT_APPLICATION, Job};
+
+/// Returns a job's name without its application.
+pub fn short_name(job: &Job) -> &str {
+    let application = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
+    let short = application.and_then(|name| job.name.strip_prefix(name)?.strip_prefix('-'));
+    short.unwrap_or(&job.name)
+}
+
+/// Returns `APPLICATION/SERVICE`, or only the name of a job without an application.
+pub fn label(job: &Job) -> String {
+    match job.application_name() {
+        DEFAULT_APPLICATION => job.name.clone(),
+        application => format!("{application}/{}", short_name(job)),
+    }
+}
+
+/// Returns the request for a backup, a move or a restore, with a new ID.
+pub fn operation_request(
+    kind: Kind,
+    application: Option<&str>,
+    options: Value,
+    json: bool,
+) -> OperationRequest {
+    let id = format!("{:012x}", RandomState::new().hash_one(()) >> 16);
+    let application = application.filter(|name| *name != DEFAULT_APPLICATION).map(Into::into);
+    OperationRequest { id, kind, application, options, json }
+}

@@ -1,0 +1,108 @@
+//! Reports the progress of any stored work in one form.
+//!
+//! **Invariant**: work is done only if its record says that it has succeeded.
+
+use serde::Serialize;
+use synod_jobs::model::releases::{Action, Outcome, Progress, Run, RunState};
+use synod_jobs::model::volumes::operations::{self, Line, Operation};
+use synod_jobs::{JobRecord, JobSnapshot};
+
+/// The worse states sort last.
+#[derive(Serialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    Done,
+    Running,
+    Failed,
+}
+
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub struct Report {
+    pub title: String,
+    pub state: State,
+    /// The steps, or the output.
+    pub lines: Vec<String>,
+    /// Why the work has failed.
+    pub error: String,
+}
+
+impl Report {
+    fn of_state(title: String, state: RunState, reason: &str) -> Report {
+        let (state, error) = match state {
+            RunState::Running | RunState::Finishing => (State::Running, String::new()),
+            RunState::Succeeded => (State::Done, String::new()),
+            RunState::Failed => (State::Failed, format!("{title} has failed: {reason}")),
+            ended => (State::Failed, format!("{title} was {} {reason}", ended.name())),
+        };
+        Report { title, state, lines: Vec::new(), error }
+    }
+
+    /// Describes a release, or the start, stop or restart of an application.
+    pub fn of_run(run: &Run) -> Report {
+        let failure = run.failures().next().filter(|_| run.state == RunState::Failed);
+        let reason = failure.map_or(&run.error, |(_, failure)| &failure.reason);
+        let steps = run.steps.iter().filter(|one| one.action != Action::Unchanged);
+        let lines = steps.map(|one| format!("{} ({}) {}", one.job, one.action.name(), one.state));
+        let report = Report::of_state(run.kind.to_string(), run.state, reason);
+        Report { lines: lines.collect(), ..report }
+    }
+
+    /// Describes a release whose steps are no longer kept.
+    pub fn of_outcome(outcome: &Outcome) -> Report {
+        Report::of_state(format!("release {}", outcome.number), outcome.state, &outcome.error)
+    }
+
+    pub fn of_operation(Operation { request, status, .. }: &Operation) -> Report {
+        let (state, error) = match status.state {
+            operations::State::Queued | operations::State::Running => (State::Running, None),
+            operations::State::Succeeded => (State::Done, None),
+            operations::State::Cancelled => (State::Failed, Some("it was cancelled".to_owned())),
+            _ => (State::Failed, status.error.clone()),
+        };
+        let lines = status.output.lines.iter().map(|(Line::Stdout(text) | Line::Stderr(text))| {
+            text.strip_prefix("synod: ").unwrap_or(text).to_owned()
+        });
+        let error = error.unwrap_or_default();
+        Report { title: request.title(), state, lines: lines.collect(), error }
+    }
+
+    /// Describes the change of one job.
+    pub fn of_job(view: &JobSnapshot, record: &JobRecord, progress: Progress) -> Report {
+        let (title, [waiting, running, ..]) = (record.job.name.clone(), view.task_counts(record));
+        let mut lines = vec![format!("{title}: {running} running, {waiting} pending")];
+        let (state, error) = match progress {
+            Progress::Pending | Progress::Usable => (State::Running, String::new()),
+            Progress::Complete => (State::Done, String::new()),
+            Progress::Failed(failure) => {
+                lines.extend(failure.stderr.lines().map(str::to_owned));
+                (State::Failed, failure.reason)
+            }
+        };
+        Report { title, state, lines, error }
+    }
+
+    /// Combines the parts of one change. The worst decides.
+    pub fn and(self, other: Report) -> Report {
+        let lines = [&self.lines[..], &other.lines[..]].concat();
+        let worst = if other.state > self.state { other } else { self };
+        Report { lines, ..worst }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_work_whose_parts_have_all_succeeded_is_done() {
+        let report = |state| Report::of_state("release 2".into(), state, "by release 3");
+        let beside_success = |state| report(RunState::Succeeded).and(report(state));
+        assert_eq!(beside_success(RunState::Succeeded).state, State::Done);
+        assert_eq!(beside_success(RunState::Finishing).state, State::Running);
+        assert_eq!(beside_success(RunState::Cancelled).state, State::Failed);
+        let error = beside_success(RunState::Superseded).error;
+        assert_eq!(error, "release 2 was superseded by release 3");
+        let unreadable = Operation::decode(operations::ENDED, b"", b"{");
+        assert_eq!(Report::of_operation(&unreadable).state, State::Failed);
+    }
+}

@@ -1,0 +1,270 @@
+// @ts-check
+// The dialog of an action: what will happen, the same as a command, and then the progress.
+
+import { error_message, fetch_json, fetch_text } from "./api.js";
+import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
+import { may } from "./rights.js";
+
+/**
+ * An input of the dialog: the parameter's name, its label, and its attributes or its options. With `rows`, it has several lines.
+ * @typedef {[string, string, Record<string, string> | [string, string][]]} Input
+ * @typedef {Record<string, string> & {name: string}} Params
+ * @typedef {import("./base.js").Part} Part
+ * @typedef {import("./action_state.js").Progress} Progress
+ */
+
+/**
+ * The response to an action. `follow`: the query for its progress, unless it is complete.
+ * @typedef {{follow?: Record<string, string>, notices?: string[]}} Receipt
+ */
+
+/**
+ * Each function gets the button's parameters, with the values of the inputs.
+ * @typedef {object} Action
+ * @property {string} label
+ * @property {(params: Params) => string} question
+ * @property {string} effect
+ * @property {(params: Params) => string[][]} commands the words after `synod`
+ * @property {(params: Params) => Input[] | Promise<Input[]>} [inputs]
+ * @property {(params: Params) => Promise<Part>} [preview] is loaded again when another option is chosen
+ * @property {boolean} [needs_preview] whether the user must see the preview before confirming
+ * @property {boolean} [is_dangerous]
+ * @property {string} [right] the action whose right it needs, if not its own
+ * @property {(params: Params, subject: string) => Promise<Receipt>} [send]
+ * @property {(params: Params) => string} [destination] the page that shows the result, for which the dialog closes itself
+ */
+
+const POLL_MS = 1000;
+/** How long "Done" is shown before a dialog closes itself. */
+const DONE_SHOWN_MS = 1500;
+/** Failures in a row to read the progress, after which the outcome counts as unknown. */
+const READ_FAILURES_MAX = 30;
+
+/** @type {Map<string, Action>} */
+const ACTIONS = new Map();
+const dialog = /** @type {HTMLDialogElement} */ (element("question"));
+const form = /** @type {HTMLFormElement} */ (element("answer"));
+const confirm = /** @type {HTMLButtonElement} */ (element("do"));
+/** Ends when the dialog closes, so that late responses do not reach the next one. */
+let showing = new AbortController();
+
+/** @param {Record<string, Action>} actions */
+export function define(actions) {
+  for (const [name, action] of Object.entries(actions)) ACTIONS.set(name, action);
+}
+
+/**
+ * Returns the button of an action, or "" if the user may not take it.
+ * @param {string} action
+ * @param {string} name its subject
+ * @param {Record<string, string>} params further arguments, the initial values of inputs, and the subject's `application`
+ * @param {string} [label]
+ */
+export function button(action, name, params = {}, label) {
+  const spec = ACTIONS.get(action);
+  if (!spec || !may(spec.right ?? action, params["application"])) return "";
+  const data = { "data-action": action, "data-name": name, "data-params": JSON.stringify(params) };
+  return make_with("button", { type: "button", "aria-haspopup": "dialog", ...data }, `${label ?? spec.label}…`);
+}
+
+/**
+ * Sends an action. Its `value` travels in the body, because URLs are logged.
+ * @param {string} action
+ * @param {Record<string, string>} params
+ * @returns {Promise<Receipt>}
+ */
+export async function send(action, { value, ...params }) {
+  const how = { method: "POST", headers: { "synod-action": "1" }, body: JSON.stringify({ value }) };
+  return JSON.parse(await fetch_text(`/synod/action/${action}?${new URLSearchParams(params)}`, how));
+}
+
+/** @param {number} ms */
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/**
+ * Reads the progress of some work until it has ended, and throws unless it has succeeded.
+ * @param {Record<string, string>} query
+ * @param {(progress: Progress) => void} [report]
+ */
+export async function follow(query, report) {
+  const { signal } = showing;
+  for (let failures = 0; dialog.open; await sleep(POLL_MS)) {
+    /** @type {Progress | undefined} */
+    const progress = await fetch_json(`/synod/applications/progress?${new URLSearchParams(query)}`).catch((error) => {
+      if (++failures > READ_FAILURES_MAX) throw new Error(`The outcome is unknown: ${error_message(error)}`);
+    });
+    signal.throwIfAborted();
+    if (!progress) continue;
+    failures = 0;
+    report?.(progress);
+    if (progress.state === "failed") throw new Error(progress.error);
+    if (progress.state === "done") return progress;
+  }
+  throw new Error("The dialog was closed.");
+}
+
+/** @param {string} word */
+const shell_quote = (word) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
+
+/**
+ * @param {Input} input
+ * @param {Params} initial
+ */
+function draw_input([name, label, details], initial) {
+  if (Array.isArray(details)) return make("label", label, make_with("select", { name }, ...details.map(([value, text]) => make_with("option", { value }, text))));
+  const plain = { name, autocomplete: "off", autocapitalize: "off", autocorrect: "off", spellcheck: "false", ...details };
+  return make("label", label, details["rows"] ? make_with("textarea", plain) : make_with("input", { value: initial[name] ?? "", ...plain }));
+}
+
+/**
+ * Replaces an element's content if it differs, because a screen reader announces each change.
+ * @param {string} id
+ * @param {...Part} parts
+ */
+function put(id, ...parts) {
+  const next = make("div", ...parts);
+  if (element(id).textContent !== next.textContent) element(id).replaceChildren(...next.childNodes);
+}
+
+/** Empties the dialog, which the silences use too. An input may hold a secret. */
+function reset() {
+  showing.abort();
+  for (const id of ["inputs", "preview", "command", "permission", "outcome"]) element(id).replaceChildren();
+  put("cancel", "Cancel");
+  confirm.hidden = false;
+  form.oninput = null;
+}
+
+/**
+ * Shows the dialog without inputs.
+ * @param {string} question
+ * @param {string} effect
+ */
+function show(question, effect) {
+  reset();
+  showing = new AbortController();
+  put("prompt", abbreviate(question));
+  put("effect", effect);
+  confirm.disabled = true;
+  dialog.showModal();
+  element("cancel").focus();
+  return showing.signal;
+}
+
+/** @param {string[][]} commands */
+function show_commands(commands) {
+  const lines = commands.map((words) => make("div", make("code", ["synod", ...words].map(shell_quote).join(" "))));
+  put("command", lines.length ? make("span.quiet", "The same as a command:") : "", ...lines);
+}
+
+/**
+ * Turns the dialog into a report, and returns once the work has succeeded.
+ * @param {Receipt} receipt
+ */
+async function show_progress({ follow: query, notices = [] }) {
+  const notes = () => notices.map((notice) => make("p", sentence(notice)));
+  element("inputs").replaceChildren();
+  put("cancel", "Close");
+  element("cancel").focus();
+  confirm.hidden = true;
+  put("preview", ...notes());
+  put("outcome", "In progress. It goes on if you close this dialog.");
+  if (query) await follow(query, ({ lines }) => put("preview", ...notes(), make("ul.steps", ...lines.map((line) => make("li", line)))));
+  put("outcome", good("Done"));
+  dispatchEvent(new Event("loaded"));
+}
+
+/** Returns the function that shows an error, while its dialog is open. @param {AbortSignal} signal */
+const complain = (signal) => (/** @type {unknown} */ error) => {
+  if (!signal.aborted) put("outcome", bad(error_message(error)));
+};
+
+/**
+ * @param {Promise<Receipt>} response
+ * @param {Action} spec
+ * @param {Params} params
+ * @param {AbortSignal} signal
+ */
+async function carry_out(response, spec, params, signal) {
+  confirm.disabled = true;
+  const receipt = await response.finally(() => {
+    if (!signal.aborted) confirm.disabled = false;
+  });
+  signal.throwIfAborted();
+  await show_progress(receipt);
+  if (receipt.follow || receipt.notices?.length) {
+    if (!spec.destination) return;
+    await sleep(DONE_SHOWN_MS);
+    signal.throwIfAborted();
+  }
+  dialog.close();
+  if (spec.destination) location.hash = spec.destination(params);
+}
+
+/**
+ * @param {string} action
+ * @param {Action} spec
+ * @param {Params} initial
+ * @param {AbortSignal} signal
+ */
+async function ask(action, spec, initial, signal) {
+  const params = () => ({ ...initial, ...Object.fromEntries([...new FormData(form)].map(([key, value]) => [key, String(value)])) });
+  let previews = 0;
+  const preview = async () => {
+    const turn = ++previews;
+    confirm.disabled = Boolean(spec.needs_preview);
+    put("preview", spec.preview ? quiet("Finding out what would change…") : "");
+    const [result] = await Promise.allSettled([spec.preview?.(params()) ?? ""]);
+    if (signal.aborted || turn !== previews || confirm.hidden) return;
+    put("preview", result.status === "fulfilled" ? result.value : bad(error_message(result.reason)));
+    if (spec.needs_preview) confirm.disabled = result.status !== "fulfilled";
+  };
+  confirm.textContent = escape_bidi(spec.label);
+  if (spec.label.startsWith("Cancel")) put("cancel", "Close");
+  confirm.classList.toggle("danger", Boolean(spec.is_dangerous));
+  form.oninput = ({ target }) => {
+    show_commands(spec.commands(params()));
+    if (target instanceof HTMLSelectElement) void preview();
+  };
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    const response = spec.send?.(params(), initial.name) ?? send(action, params());
+    carry_out(response, spec, params(), signal).catch(complain(signal));
+  };
+  put("outcome", "Loading…");
+  const inputs = (await spec.inputs?.(initial)) ?? [];
+  signal.throwIfAborted();
+  put("outcome");
+  element("inputs").replaceChildren(...inputs.map((input) => draw_input(input, initial)));
+  /** @type {HTMLElement | null} */ (element("inputs").querySelector("input, textarea, select"))?.focus();
+  show_commands(spec.commands(params()));
+  await preview();
+}
+
+/**
+ * Returns a button that only shows the progress of some work.
+ * @param {string} title
+ * @param {Record<string, string>} query
+ * @param {string[]} command
+ */
+export const progress_button = (title, query, command) =>
+  make_with("button", { type: "button", "aria-haspopup": "dialog", "data-follow": JSON.stringify({ title, query, command }) }, "Follow…");
+
+element("cancel").addEventListener("click", () => dialog.close());
+dialog.addEventListener("close", () => {
+  if (!dialog.open) reset();
+});
+element("page").addEventListener("click", ({ target }) => {
+  const { action = "", name = "", params = "{}", follow: followed } = target instanceof HTMLElement ? target.dataset : {};
+  const spec = ACTIONS.get(action);
+  if (spec) {
+    const initial = { ...JSON.parse(params), name };
+    const signal = show(spec.question(initial), spec.effect);
+    ask(action, spec, initial, signal).catch(complain(signal));
+  } else if (followed) {
+    const { title, query, command } = JSON.parse(followed);
+    const signal = show(title, "");
+    show_commands([command]);
+    show_progress({ follow: query }).catch(complain(signal));
+  }
+});

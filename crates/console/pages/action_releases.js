@@ -1,0 +1,101 @@
+// @ts-check
+// Buttons that follow, cancel and roll back a release, and the differences between releases.
+
+import { button, define, progress_button } from "./action_dialog.js";
+import { target_of } from "./action_services.js";
+import { fetch_diff } from "./action_state.js";
+import { abbreviate, address, make, quiet } from "./base.js";
+
+/**
+ * `newest_release`: the number to which a rollback is pinned.
+ * @typedef {import("./parts.js").Application & {newest_release?: number | null}} Application
+ * @typedef {import("./action_state.js").ApplicationState} ApplicationState
+ * @typedef {import("./action_state.js").Difference} Difference
+ */
+
+const DATA_STAYS = "Data in volumes and databases is not rolled back.";
+
+/** Describes a difference in one line, such as "shop-web: variable MODE changed". @param {Difference} difference */
+export function describe_difference({ setting, old, new: next }) {
+  const verb = old === null || old === "absent" ? "added" : next === null || next === "absent" ? "removed" : "changed";
+  const [subject, path] = setting.split(": ");
+  if (!path) return `${subject} ${verb}`;
+  if (path.startsWith("env.")) return `${subject}: variable ${path.slice("env.".length)} ${verb}`;
+  const [, mount, kind] = path.match(/\.mounts\.(.*)\.source\.(file|content)\./i) ?? [];
+  if (mount) return `${subject}: ${kind?.toLowerCase() === "file" ? "secret" : "file"} ${mount} ${verb}`;
+  const [from, to] = [old, next].map((value) => abbreviate(value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value)));
+  return `${subject}: ${path === "image.name" ? "image" : path === "count" ? "instances" : path} ${from} → ${to}`;
+}
+
+/** @param {Difference[]} differences */
+export const draw_diff = (differences) => (differences.length ? make("ul.steps", ...[...new Set(differences.map(describe_difference))].map((line) => make("li", line))) : quiet("No setting differs."));
+
+/** Splits `NAME:NUMBER,…`. @param {string} steps */
+const goals_of = (steps) => steps.split(",").map((step) => ({ name: step.replace(/:\d+$/, ""), number: step.replace(/.*:/, "") }));
+
+/** The pages of an incident, a service and a job show the recovery themselves. @param {import("./action_dialog.js").Params} params */
+const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(location.hash) ? location.hash.replace(/\?.*/, "") : address("applications", application));
+
+define({
+  rollback: {
+    label: "Roll back",
+    question: ({ name }) => `Roll back ${goals_of(name).map((goal) => `${goal.name} to version ${goal.number}`).join(", and ")}?`,
+    effect: `The earlier version is rolled out one instance at a time. ${DATA_STAYS}`,
+    commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", target_of({ ...params, name }), "--to", number]),
+    destination,
+  },
+  "rollback-release": {
+    label: "Roll back",
+    question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
+    effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. ${DATA_STAYS}`,
+    commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
+    preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number))),
+    destination,
+  },
+  "cancel-release": {
+    label: "Cancel release",
+    question: ({ name, seen }) => `Cancel release ${seen} of ${name}?`,
+    effect: "It takes no further step, and is not rolled back. Updates that have begun go on, so services may be left with mixed versions.",
+    is_dangerous: true,
+    commands: ({ name }) => [["release", "cancel", "-p", name]],
+  },
+});
+
+/**
+ * Undoes the last change of the application, or the last version of one part. After a rollback, there is no such button.
+ * @param {Application} application
+ * @param {import("./parts.js").Part} [part]
+ */
+export function rollback_button({ name, parts, rollback, rollback_release, newest_release }, part) {
+  if (!part && rollback_release) return button("rollback-release", `${name}:${rollback_release}`, { application: name, seen: String(newest_release) });
+  if (part) return part.previous_version ? version_button(name, part, part.previous_version) : "";
+  const seen = rollback.map(([job]) => parts.find((one) => one.job === job)?.version).join(",");
+  return rollback.length ? button("rollback", rollback.map((step) => step.join(":")).join(","), { application: name, seen }) : "";
+}
+
+/**
+ * Returns one service to a version that the user has chosen.
+ * @param {string} application
+ * @param {import("./parts.js").Part} part
+ * @param {number} version
+ */
+export const version_button = (application, part, version) => button("rollback", `${part.job}:${version}`, { application, seen: String(part.version) });
+
+/**
+ * Returns the application to a release that the user has chosen, if that has succeeded and is not the newest.
+ * @param {ApplicationState} state
+ * @param {import("./action_state.js").StoredRelease} release
+ */
+export function release_button({ name, releases }, { number, state }) {
+  const seen = releases?.[0]?.number;
+  return state === "succeeded" && number !== seen ? button("rollback-release", `${name}:${number}`, { application: name, seen: String(seen) }, `Roll back to ${number}`) : "";
+}
+
+/** Cancels the newest release, while it runs. @param {ApplicationState} state */
+export const cancel_button = ({ name, releases }) => (releases?.[0]?.state === "running" ? button("cancel-release", name, { application: name, seen: String(releases[0].number) }) : "");
+
+/** Shows the progress of the newest release, while it runs. @param {ApplicationState} state */
+export function follow_button({ name, releases, progress }) {
+  const release = String(releases?.[0]?.number);
+  return releases && progress?.state === "running" ? progress_button(`Release ${release} of ${name}`, { name, release }, ["release", "follow", "-p", name]) : "";
+}

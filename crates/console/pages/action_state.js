@@ -1,0 +1,87 @@
+// @ts-check
+// What actions change: addresses, releases, variables, secrets, backups and ignored errors.
+
+import { cached, fetch_json } from "./api.js";
+
+/**
+ * `url` is null for a wildcard or a TCP port. Only a route with `is_http` can be in maintenance.
+ * @typedef {{route: string, service: string, url: string | null, is_http: boolean, is_in_maintenance: boolean, may_change: boolean}} Address
+ */
+
+/**
+ * `kind`: such as "deployment", "rollback to 3" or "variables of shop-web".
+ * @typedef {"running" | "finishing" | "succeeded" | "failed" | "cancelled" | "superseded"} RunState
+ * @typedef {{number: number, kind: string, state: RunState, error: string, user: string | null, at_ms: number,
+ *   commit: string | null}} StoredRelease
+ */
+
+/**
+ * How far some work has come. `title`: such as "release 4" or "the restart". `lines`: one for each step.
+ * @typedef {{title: string, state: "running" | "done" | "failed", lines: string[], error: string}} Progress
+ */
+
+/**
+ * `setting`: such as "shop-web: env.MODE" or "shop-web: image.name". The value of a variable is "(hidden)", and an absent one null.
+ * @typedef {{setting: string, old: unknown, new: unknown}} Difference
+ */
+
+/**
+ * `name`: `NAME/NUMBER`, as in the application's `volumes`. `method`: such as "backups copy its files", or empty if no service
+ * mounts it. `backup_ms`, `trial` and `standby` are null if there is none, unless `unknown` names them: "backup" or "trial".
+ * @typedef {{name: string, method: string, warnings: string[], unknown: string[], backup_ms: number | null,
+ *   trial: {outcome: "passed" | "partial" | "untested" | "blocked" | "failed", at_ms: number} | null,
+ *   standby: {node: string | null, copied_ms: number | null, age_ms: number | null, is_current: boolean, problem: string | null} | null}} Protection
+ */
+
+/**
+ * The response of `/synod/applications/state`. A list is null if it cannot or may not be read, and `unknown` then has the reason
+ * under the list's name. Releases come newest first, and operations oldest first. `progress`: of the newest release.
+ * `operation`: the last start, stop or restart. `has_backups`: whether this node has a target for backups.
+ * Stopped services are among the `parts` of `/synod/applications`.
+ * @typedef {{name: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
+ *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[]}[],
+ *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean,
+ *   operations: import("./operations.js").Operation[] | null}} ApplicationState
+ */
+
+/**
+ * `service`: the job. `output`: the exception, or the last lines of stderr.
+ * @typedef {{service: string, id: string, state: "new" | "returned" | "ignored" | "ongoing", first_ms: number}} ErrorRecord
+ * @typedef {{id: string, state: "open" | "resolved" | "lapsed" | "event" | "unknown", since_ms: number, until_ms: number | null,
+ *   harms: string[], cause: string, application: string, service: string, machine: string, origin: string, title: string,
+ *   details: string[], output: string, remedy: string}} Incident
+ */
+
+const REFRESH_MS = 2000;
+const DIFF_REFRESH_MS = 60_000;
+
+/**
+ * @param {string} name
+ * @returns {Promise<ApplicationState>}
+ */
+export const fetch_state = (name) => fetch_json(`/synod/applications/state?${new URLSearchParams({ name })}`);
+
+/** @param {string} name */
+export const state_of = (name) => cached(`state of ${name}`, REFRESH_MS, () => fetch_state(name));
+
+/**
+ * Compares two releases of an application.
+ * @param {string} name
+ * @param {number} from
+ * @param {number} to
+ * @returns {Promise<Difference[]>}
+ */
+export const fetch_diff = (name, from, to) => fetch_json(`/synod/applications/diff?${new URLSearchParams({ name, from: String(from), to: String(to) })}`);
+
+/** @type {(name: string, from: number, to: number) => {value?: Difference[], why?: string}} */
+export const diff_of = (name, from, to) => cached(`diff ${name} ${from} ${to}`, DIFF_REFRESH_MS, () => fetch_diff(name, from, to));
+
+/** @returns {{value?: ErrorRecord[], why?: string}} */
+export const error_records = () => cached("error records", REFRESH_MS, () => fetch_json("/synod/error-records"));
+
+/**
+ * Returns nothing if the incident has expired, or the user may not see it.
+ * @param {string} id
+ * @returns {Promise<Incident | undefined>}
+ */
+export const fetch_incident = async (id) => (await fetch_json(`/synod/incident-records?${new URLSearchParams({ id })}`))[0];

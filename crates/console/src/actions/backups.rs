@@ -1,0 +1,53 @@
+//! Submits an application's backups and restores, which a node then runs as commands.
+
+use super::call::{Call, Outcome, Receipt, Refusal};
+use serde_json::{Value, json};
+use synod_jobs::model::volumes::operations::Kind;
+use synod_jobs::{DEFAULT_APPLICATION, JobSnapshot, VolumeKey, volume_label};
+
+async fn submit(call: &Call, kind: Kind, options: Value) -> Outcome {
+    let is_json = kind == Kind::VolumeBackups;
+    let request = synod_changes::operation_request(kind, Some(&call.name), options, is_json);
+    match call.jobs.call::<bool>("operate", &request, None).await? {
+        Some(true) => Ok(Receipt::following(json!({ "operation": request.id }))),
+        _ => Err(Refusal::conflict(
+            "nothing was done: the cluster has no target for backups, or refuses writes",
+        )),
+    }
+}
+
+pub(super) async fn create(call: Call) -> Outcome {
+    if call.name == DEFAULT_APPLICATION {
+        return Err(Refusal::conflict("only the cluster's backups have the jobs without an application"));
+    }
+    submit(&call, Kind::BackupCreate, Value::Null).await
+}
+
+/// Returns the application's volume that the parameter `volume` names, as `NAME/NUMBER`.
+fn volume_of(call: &Call, view: &JobSnapshot) -> Result<VolumeKey, Refusal> {
+    let label = call.required("volume")?;
+    let own = view.volumes.iter().filter(|(_, it)| it.record.application_name() == call.name);
+    let found = own.map(|(key, _)| key).find(|key| volume_label(key) == label).cloned();
+    found.ok_or_else(|| Refusal::conflict(format!("{} has no volume {label:?}", call.name)))
+}
+
+/// Each line of the operation's output is a copy of the volume, as JSON.
+pub(super) async fn list(call: Call) -> Outcome {
+    let key = volume_of(&call, &call.view(&call.name).await?)?;
+    let options = json!({ "volume": volume_label(&key) });
+    submit(&call, Kind::VolumeBackups, options).await
+}
+
+/// Replaces a volume's data with that of the parameter `backup`.
+pub(super) async fn restore(call: Call, dry_run: bool) -> Outcome {
+    if !dry_run && call.query.get("confirm") != Some(&call.name) {
+        return Err(Refusal::invalid("nothing was changed: confirm with the application's name"));
+    }
+    let view = call.view(&call.name).await?;
+    let (key, backup) = (volume_of(&call, &view)?, call.required("backup")?);
+    let options = json!({
+        "volume": volume_label(&key), "selection": { "backup": backup }, "replace": true,
+        "seen_ms": view.newest_replica_ms(&key), "dry_run": dry_run,
+    });
+    submit(&call, Kind::VolumeRestore, options).await
+}

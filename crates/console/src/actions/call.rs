@@ -1,0 +1,143 @@
+//! The request of an action, and its response.
+
+use super::ConsoleActions;
+use http::StatusCode;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::str::FromStr;
+use synod_jobs::model::releases::{Intent, RunKind};
+use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, Scope};
+
+pub(super) type Outcome = Result<Receipt, Refusal>;
+
+pub(super) struct Call {
+    pub node: ConsoleActions,
+    /// A client with the caller's rights.
+    pub jobs: JobClient,
+    /// The action's subject.
+    pub name: String,
+    pub query: BTreeMap<String, String>,
+    pub value: Option<String>,
+}
+
+/// The response to an action that the cluster has accepted.
+#[derive(Serialize, Default)]
+pub(super) struct Receipt {
+    /// The query for `/synod/applications/progress`, unless the action is complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub follow: Option<Value>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
+}
+
+impl Receipt {
+    pub fn following(query: Value) -> Receipt {
+        Receipt { follow: Some(query), notices: Vec::new() }
+    }
+
+    /// `goal` is a service's version, `stopped` or `finished`.
+    pub fn for_job(job: &str, goal: impl Display) -> Receipt {
+        Receipt::following(json!({ "jobs": format!("{job}:{goal}") }))
+    }
+
+    pub fn for_release(application: &str, number: u64) -> Receipt {
+        Receipt::following(json!({ "name": application, "release": number.to_string() }))
+    }
+}
+
+/// A status, and the reason for it.
+#[derive(PartialEq, Debug)]
+pub(super) struct Refusal(pub StatusCode, pub String);
+
+impl Refusal {
+    pub fn invalid(reason: impl Into<String>) -> Refusal {
+        Refusal(StatusCode::BAD_REQUEST, reason.into())
+    }
+
+    pub fn conflict(reason: impl Into<String>) -> Refusal {
+        Refusal(StatusCode::CONFLICT, reason.into())
+    }
+
+    pub fn denied(reason: &str) -> Refusal {
+        Refusal(StatusCode::FORBIDDEN, format!("You may not do this: {reason}."))
+    }
+}
+
+/// The functions that commands share report a denial only in their text.
+impl From<String> for Refusal {
+    fn from(reason: String) -> Refusal {
+        match reason.split_once("permission denied") {
+            Some((_, rest)) => {
+                Refusal::denied(rest.strip_prefix(": ").unwrap_or("none of your roles allows it"))
+            }
+            None => Refusal::conflict(reason),
+        }
+    }
+}
+
+impl From<JobError> for Refusal {
+    fn from(error: JobError) -> Refusal {
+        error.to_string().into()
+    }
+}
+
+impl From<synod_client::Error> for Refusal {
+    fn from(error: synod_client::Error) -> Refusal {
+        error.to_string().into()
+    }
+}
+
+impl Call {
+    pub fn optional<T: FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
+        let parse = |text: &String| {
+            text.parse::<T>().map_err(|_| Refusal::invalid(format!("invalid {name} {text:?}")))
+        };
+        self.query.get(name).map(parse).transpose()
+    }
+
+    pub fn required(&self, name: &str) -> Result<String, Refusal> {
+        let missing = || Refusal::invalid(format!("the query parameter `{name}` is missing"));
+        self.query.get(name).filter(|text| !text.is_empty()).cloned().ok_or_else(missing)
+    }
+
+    pub async fn record(&self, job: &str) -> Result<JobRecord, JobError> {
+        let stored = self.jobs.for_job(job).view().await?.jobs.remove(job);
+        stored.map(|stored| stored.record).ok_or_else(|| JobError::NotFound(job.into()))
+    }
+
+    /// Reads an application's jobs and volumes, without those that test a backup.
+    pub async fn view(&self, application: &str) -> Result<JobSnapshot, Refusal> {
+        let view = self.jobs.scoped(Scope::Application(application.into())).view().await?;
+        view.check_jobs_readable(application)?;
+        Ok(view.without_trials())
+    }
+
+    /// Submits work for a whole application.
+    pub async fn submit(&self, application: &str, intent: Intent) -> Outcome {
+        if application == synod_jobs::DEFAULT_APPLICATION {
+            return Err(Refusal::conflict("the jobs without an application have no releases"));
+        }
+        let plan = self.jobs.release(application, intent, false).await?;
+        let plan = plan.ok_or_else(|| Refusal::conflict("this node is too old to keep releases"))?;
+        let receipt = plan.run.map(|run| match run.kind {
+            RunKind::Release(number) => Receipt::for_release(application, number),
+            _ => Receipt::following(json!({ "name": application, "run": run.id.to_string() })),
+        });
+        Ok(Receipt { notices: plan.notices, ..receipt.unwrap_or_default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn denial_becomes_a_plain_sentence() {
+        let of_keys = Refusal::from("etcdserver: permission denied".to_owned());
+        assert_eq!(of_keys, Refusal::denied("none of your roles allows it"));
+        assert_eq!(Refusal::from(JobError::Denied("no host".into())), Refusal::denied("no host"));
+        assert_eq!(Refusal::from(JobError::NotFound("web".into())).0, StatusCode::CONFLICT);
+    }
+}

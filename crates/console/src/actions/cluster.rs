@@ -1,0 +1,41 @@
+//! The actions that concern no application.
+
+use super::ACTION_TIMEOUT;
+use super::call::{Call, Outcome, Receipt, Refusal};
+use crate::dashboard_store;
+use serde_json::json;
+use synod_jobs::Drain;
+
+pub(super) async fn drain(call: Call, is_on: bool) -> Outcome {
+    call.jobs.drain(&call.name, is_on.then(Drain::default)).await?;
+    Ok(Receipt::default())
+}
+
+pub(super) async fn save_panel(call: Call) -> Outcome {
+    let [title, query, unit] =
+        ["title", "query", "unit"].map(|name| call.query.get(name).cloned().unwrap_or_default());
+    dashboard_store::add_panel(&call.jobs.client(), &call.name, &title, &query, &unit).await?;
+    Ok(Receipt::default())
+}
+
+/// Forwards a leadership transfer to the leader, since the browser reaches only this node.
+pub(super) async fn transfer_leadership(Call { node, name, .. }: Call) -> Outcome {
+    let handle = node.viewers.handle();
+    let members = handle.published().members().clone();
+    let to = members.values().find(|member| member.name == name);
+    let to = to.ok_or_else(|| format!("member {name:?} not found"))?;
+    let leader = handle.leader().and_then(|id| members.get(&id));
+    let url = leader.and_then(|leader| leader.client_urls.first());
+    let url = url.ok_or_else(|| Refusal::conflict("there is no leader"))?;
+    let url = format!("{}/v3/maintenance/transfer-leadership", url.trim_end_matches('/'));
+    let body = json!({"targetID": to.id.0.to_string()}).to_string();
+    let request = http::Request::post(url).body(body.into()).map_err(|e| e.to_string())?;
+    let response = (node.members)(request, ACTION_TIMEOUT).await;
+    let response = response.map_err(|e| format!("the leader is not responding: {e}"))?;
+    if response.status().is_success() {
+        return Ok(Receipt::default());
+    }
+    let reply: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    let reason = reply["message"].as_str().unwrap_or("no reason given");
+    Err(Refusal::conflict(format!("the leader refused the request: {reason}")))
+}

@@ -1,0 +1,93 @@
+//! Rolls back and cancels. The parameter `seen` has the release, or the versions, that the user saw,
+//! so that a stale page does not undo a newer change.
+
+use super::call::{Call, Outcome, Receipt, Refusal};
+use serde_json::json;
+use synod_jobs::JobRecord;
+use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs::model::releases::{Intent, ReleaseKind, RunState};
+
+fn parse_goal(text: &str) -> Option<(&str, u64)> {
+    let (name, number) = text.rsplit_once(':')?;
+    Some((name, number.parse().ok()?))
+}
+
+fn outdated(name: &str, noun: &str, number: u64) -> Refusal {
+    Refusal::conflict(format!(
+        "nothing was changed, because {name} has moved on to {noun} {number}: look at that first"
+    ))
+}
+
+async fn newest(call: &Call, application: &str) -> Result<ReleaseStatus, Refusal> {
+    let request =
+        ReleasesRequest { application: application.into(), number: None, with_source: false };
+    let newest = call.jobs.releases(&request).await?.into_iter().next();
+    newest.ok_or_else(|| Refusal::conflict(format!("{application} has no releases")))
+}
+
+/// Returns an application to a release. The name is `APPLICATION:RELEASE`.
+pub(super) async fn roll_back(call: Call) -> Outcome {
+    let (application, to) = parse_goal(&call.name)
+        .ok_or_else(|| Refusal::invalid("expected name=APPLICATION:RELEASE"))?;
+    let seen = call.optional::<u64>("seen")?;
+    let release = newest(&call, application).await?.release;
+    if seen.is_none_or(|seen| seen == release.number) {
+        call.submit(application, Intent::Rollback { to: Some(to), keep_secrets: false }).await
+    } else if release.kind == ReleaseKind::Rollback(Some(to)) {
+        Ok(Receipt::for_release(application, release.number))
+    } else {
+        Err(outdated(application, "release", release.number))
+    }
+}
+
+pub(super) async fn cancel(call: Call) -> Outcome {
+    let seen = call.optional::<u64>("seen")?;
+    let outcome = newest(&call, &call.name).await?.outcome;
+    let number = outcome.number;
+    match outcome.state {
+        _ if seen.is_some_and(|seen| seen != number) => Err(outdated(&call.name, "release", number)),
+        RunState::Running => call.submit(&call.name, Intent::Cancel).await,
+        RunState::Cancelled => Ok(Receipt::default()),
+        _ => Err(format!("release {number} has no steps left to cancel").into()),
+    }
+}
+
+/// Returns one service to the parameter `version`, or to its previous one.
+pub(super) async fn revert(call: Call) -> Outcome {
+    let to = call.optional::<u64>("version")?;
+    Ok(Receipt::for_job(&call.name, call.jobs.revert(&call.name, to).await?))
+}
+
+/// Returns whether a service has the settings of one of its versions.
+fn runs_version(record: &JobRecord, version: u64) -> bool {
+    record.versions().iter().any(|(number, spec, _)| {
+        *number == version && record.changed_fields(&spec.with_size_of(&record.job)).is_empty()
+    })
+}
+
+/// Returns services to earlier versions, as one change. The name is `JOB:VERSION,…`.
+pub(super) async fn roll_back_services(call: Call) -> Outcome {
+    let (mut seen, mut steps) = (call.query.get("seen").map(|text| text.split(',')), Vec::new());
+    for goal in call.name.split(',') {
+        let (job, to) = parse_goal(goal)
+            .ok_or_else(|| Refusal::invalid("expected name=JOB:VERSION, or several with commas"))?;
+        let record = call.record(job).await?;
+        let (version, is_done) = (record.rollout.version, runs_version(&record, to));
+        let is_seen =
+            seen.as_mut().is_none_or(|seen| seen.next() == Some(version.to_string().as_str()));
+        if !is_seen && !is_done {
+            return Err(outdated(job, "version", version));
+        }
+        steps.push((job, to, is_done.then_some(version)));
+    }
+    let (jobs, mut done, mut goals) = (call.jobs.as_one_batch(), String::new(), Vec::new());
+    for (job, to, reached) in steps {
+        let version = match reached {
+            Some(version) => version,
+            None => jobs.revert(job, Some(to)).await.map_err(|e| format!("{done}{job}: {e}"))?,
+        };
+        done += &format!("{job} was rolled back; ");
+        goals.push(format!("{job}:{version}"));
+    }
+    Ok(Receipt::following(json!({ "jobs": goals.join(",") })))
+}
