@@ -2,11 +2,12 @@
 // The log viewer: `#logs/APPLICATION`. Its parameters are `job`, `instance`, `find`, `regex`, `errors`, `paused`, and `from`, which is
 // `before.POSITION`, `start.POSITION` or `line.POSITION`. The nodes search, and the page holds one screenful.
 
+import { rollback_button } from "./action_releases.js";
 import { plain } from "./ansi.js";
 import { error_message } from "./api.js";
 import { address, bad, comma_list, element, format_time, link_to, make, make_with, plural, quiet, search, title } from "./base.js";
 import { draw_entries, draw_warnings, fetch_lines, parse_run, period_of, position_of } from "./log_lines.js";
-import { all_applications, application_of, rollback_button, short_name } from "./parts.js";
+import { all_applications, application_of, short_name } from "./parts.js";
 
 /**
  * @typedef {import("./base.js").Route} Route

@@ -1,7 +1,6 @@
 // @ts-check
 // The parts of applications (services, workers, schedules and batch jobs), and their states.
 
-import { button } from "./actions.js";
 import { cached, fetch_json } from "./api.js";
 import { bad, duration, format_time, good, link_to, make, table, warn } from "./base.js";
 import { SERVICE_CAUSES, current_diagnosis } from "./diagnosis.js";
@@ -92,17 +91,6 @@ function recorded_state(part) {
  * @param {Part} part
  */
 export const link_to_part = (application, part) => link_to(kind_of(part) === "service" ? "services" : "jobs", part.job, short_name(application, part.job));
-
-/**
- * The button that undoes the last version of one part, or else the last change of the application.
- * @param {Application} application
- * @param {Part} [part]
- */
-export function rollback_button({ name, rollback, rollback_release }, part) {
-  if (!part && rollback_release) return button("rollback-release", `${name}:${rollback_release}`);
-  const steps = !part ? rollback : part.previous_version ? [[part.job, part.previous_version]] : [];
-  return steps.length ? button("rollback", steps.map((step) => step.join(":")).join(",")) : "";
-}
 
 /** The runs of a schedule, each with its log. @param {Run[]} runs */
 export function runs_table(runs) {
