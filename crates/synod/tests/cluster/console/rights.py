@@ -141,7 +141,9 @@ def scale_own_service(browser: Browser) -> None:
     browser.open("#jobs/shop-web")
     browser.click("[data-action=scale]")
     browser.fill("#inputs input", "2")
+    browser.expect("#command", "synod scale shop/web=2")
     browser.click("#do")
+    browser.expect("#outcome", "Done")
     wait_for("the second instance", lambda: len(browser.texts('td[data-head="Health"]')) == 2)
 
 
