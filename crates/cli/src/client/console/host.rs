@@ -3,7 +3,7 @@
 use super::sign_in::ConsoleApi;
 use crate::CliResult;
 use crate::client::routes::certificates::{self, OwnCertificateArgs};
-use crate::client::routes::check_balancers;
+use synod_changes::routes::check_balancers;
 use crate::client::{ConnectArgs, dns};
 use clap::Args;
 use serde_json::json;
@@ -103,7 +103,7 @@ impl HostArgs {
 
     async fn set(&self, api: &ConsoleApi<'_>, client: &Client, host: &str) -> CliResult {
         // An older balancer would give the host's visitors to a route for any host.
-        check_balancers(client, false).await?;
+        check_balancers(client).await?;
         let own = self.own.check(client, host, "").await?;
         store(api, client, Some(host)).await?;
         if let Some(request) = own {

@@ -478,6 +478,11 @@ fn console_host_serves_only_sessions_that_a_link_has_begun() {
 }
 
 #[test]
+fn only_the_owning_team_takes_each_action_of_the_console() {
+    run("teams.console_actions", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn team_gets_no_more_logs_images_or_space_than_it_was_given() {
     run("teams.limits", &["deb/busybox-static"], &[]);
 }
