@@ -98,10 +98,8 @@ fn lines(lines: Vec<LogLine>) -> Value {
 fn first_version(view: &JobSnapshot, group: &ErrorGroup) -> Option<(u64, bool)> {
     let (job, task) = parse_run(&group.first_run)?;
     let record = &view.jobs.get(job).filter(|stored| stored.record.job.is_service)?.record;
-    let was_deployed = |at_ms: u64| at_ms <= group.first_ms;
-    let mut versions = record.versions().into_iter();
-    let by_time = versions.find(|(.., origin)| origin.is_some_and(|it| was_deployed(it.at_ms)));
-    let version = view.version_of_run(job, task, &group.first_run).or(by_time.map(|it| it.0))?;
+    let by_time = || record.version_at(group.first_ms);
+    let version = view.version_of_run(job, task, &group.first_run).or_else(by_time)?;
     Some((version, version == record.rollout.newest_version()))
 }
 
@@ -118,10 +116,12 @@ fn errors(view: &JobSnapshot, lines: Vec<LogLine>, since_ms: u64) -> Value {
         let version = first_version(view, &group);
         let is_new = group.first_ms >= since_ms && version.is_none_or(|(_, is_newest)| is_newest);
         let ErrorGroup { service, id, count, first_ms, last_ms, last_position, latest, .. } = group;
+        let run = last_position.run();
+        let last_version = parse_run(run).and_then(|(job, task)| view.version_of_run(job, task, run));
         groups.push(json!({
             "job": service, "id": id, "count": count, "first_ms": first_ms, "last_ms": last_ms,
             "first_version": version.map(|it| it.0), "is_new": is_new, "line": last_position.to_string(),
-            "message": latest.message, "location": latest.location,
+            "message": latest.message, "location": latest.location, "last_version": last_version,
         }));
     }
     groups.sort_by_key(|group| group["is_new"] == false);

@@ -2,32 +2,24 @@
 // The timeline: incidents next to changes.
 
 import { cached, fetch_json } from "./api.js";
-import { bad, definitions, duration, format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
+import { format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
 import { describe_change, incident_item, past } from "./diagnosis.js";
+import { incident_status, one_incident } from "./incident.js";
 import { operations } from "./operations.js";
+import { pill } from "./service_health.js";
 
 /** Number of incidents that each list shows in full. The others get one line with a link. */
 const IN_FULL = 10;
 
 const RECORDS_MAX = 50;
-const RECORDS_REFRESH_MS = 30_000;
+const RECORDS_REFRESH_MS = 10_000;
 
-/**
- * @typedef {{id: string, state: string, since_ms: number, until_ms: number | null, origin: string, title: string,
- *   details: string[], output: string, remedy: string}} StoredIncident
- */
+/** @typedef {import("./action_state.js").Incident} StoredIncident */
 
 /** @param {StoredIncident} record */
-function record_item({ id, state, since_ms, until_ms, origin, title: what, details, output }) {
-  const lasted = until_ms && state !== "event" ? ` after ${duration(until_ms - since_ms)}` : "";
-  const facts = definitions([
-    ["Origin", origin],
-    ["Worst", details.length ? make("span", ...details.map((line) => make("div", line))) : ""],
-    ["Stderr", output ? make("pre", output) : ""],
-    ["Command", make("code", `synod incidents ${id}`)],
-  ]);
-  const summary = make("summary", until_ms ? what : bad(what), make("span.quiet", ` (${state}${lasted})`));
-  return /** @type {[string, Node]} */ ([format_time(since_ms), make("details", summary, facts)]);
+function record_item(record) {
+  const { word, state } = incident_status(record);
+  return /** @type {[string, Node]} */ ([format_time(record.since_ms), make("span", pill(state, word), " ", link_to("incidents", record.id, record.title, { at: "" }))]);
 }
 
 /** Lists the cluster's records, which outlast this node's own history. @param {string} find */
@@ -44,6 +36,7 @@ export const incidents = {
   every_ms: 2000,
   past: true,
   async show(route) {
+    if (route.subject) return one_incident(route);
     const [all, find] = [past(route), (route.params.get("find") ?? "").toLowerCase()];
     const fits = (/** @type {{what: string, also?: string[]}} */ { what, also = [] }) => [what, ...also].some((text) => text.toLowerCase().includes(find));
     const [wrong, made] = [all.incidents.filter(fits), all.changes.filter(fits)];

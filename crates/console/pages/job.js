@@ -1,15 +1,14 @@
 // @ts-check
-// The detail page of a job.
+// The page of a batch job or a schedule, and the sections about tasks that a service's page has too.
 
-import { button } from "./actions.js";
+import { button } from "./action_dialog.js";
+import { run_button, start_button } from "./action_services.js";
 import { plain } from "./ansi.js";
 import { fetch_json } from "./api.js";
 import { PAGE_SIZE, bad, comma_list, definitions, duration, format_time, good, link_to, make, paginate, section, table, title, warn } from "./base.js";
-import { SERVICE_CAUSES, current_diagnosis, history_section, incidents_section } from "./diagnosis.js";
-import { errors_section } from "./errors.js";
-import { charts } from "./graph.js";
+import { latest_errors } from "./errors.js";
 import { latest_output, logs_during } from "./log_lines.js";
-import { application_of, part_state, rollback_button, runs_table } from "./parts.js";
+import { part_state, runs_table } from "./parts.js";
 
 /**
  * @typedef {{before?: {node: string, at_ms: number, words: string}[], healthy_ms?: number, unwell?: string,
@@ -62,69 +61,61 @@ export function about_job({ job, rollout, submitted_ms, open_requests }) {
     ["Rolled back", rollout?.failed ? bad(`version ${rollout.failed.version}: ${rollout.failed.why}`) : ""],
     ["Queue", job.queue ?? ""],
     ["Since", format_time(submitted_ms)],
-    ["See", job.stays ? make("span.buttons", link_to("services", job.name, "Service"), link_to("jobs", job.name, "Job")) : ""],
   ]);
+}
+
+/** @type {(job: string) => Promise<Detail>} */
+export const fetch_job = (job) => fetch_json(`/synod/jobs?${new URLSearchParams({ job })}`);
+
+/** @param {Detail} found */
+export const pending_section = ({ why }) => why && section("Why it is pending", make("pre", why));
+
+/**
+ * @param {import("./base.js").Route} route
+ * @param {Detail} found
+ */
+export function tasks_section(route, found) {
+  const [tasks, pages] = paginate(route, found.tasks.map((task, number) => ({ number, ...task })));
+  const rows = tasks.map((task) => [String(task.number), task.words, health(task), task.last_words ? make("pre.last-words", task.last_words.split("\n").map(plain).join("\n")) : ""]);
+  return section(found.job.stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last output"], rows, "It has no tasks."), pages);
 }
 
 /**
- * Graphs of a service's instance count and load.
- * @param {import("./base.js").Route} route
+ * @param {Detail} found
+ * @param {import("./parts.js").Part} [part]
  */
-function history(route) {
-  const of = `{service=${JSON.stringify(route.subject)}}`;
-  return charts(route, [
-    ["Instances", `max by (state) (synod_service_instances${of})`, "count"],
-    ["Requests in flight at all balancers", `max(synod_service_open_requests${of})`, "count"],
-  ]);
-}
-
-/** The buttons that change a running service. @param {Detail} found */
-export function service_buttons({ job: { name, count, scaling, stays }, rollout, state }) {
-  if (!stays || !["runs", "waits"].includes(state)) return [];
-  const earlier = [...(rollout?.open && rollout.before ? [rollout.before] : []), ...(rollout?.past ?? [])];
-  const scale = button("scale", name, scaling ? { min: String(scaling.min), max: String(scaling.max) } : { count: String(count) });
-  const application = application_of({ job: name }).value;
-  const part = application?.parts.find(({ job }) => job === name);
-  const revert = earlier.length > 1 ? button("revert", name, { versions: earlier.map(({ number }) => number).join(",") }) : "";
-  return [link_to("logs", "", "Logs", { job: name }), scale, button("restart", name), revert, application && part ? rollback_button(application, part) : ""];
-}
-
-/** @param {import("./base.js").Route} route */
-export async function one_job(route) {
-  // Commands and messages write APPLICATION/SERVICE.
-  const name = route.subject.replace("/", "-");
-  /** @type {Detail} */
-  const found = await fetch_json(`/synod/jobs?${new URLSearchParams({ job: name })}`);
-  const { stays } = found.job;
-  const [tasks, pages] = paginate(route, found.tasks.map((task, number) => ({ number, ...task })));
-  const rows = tasks.map((task) => [String(task.number), task.words, health(task), task.last_words ? make("pre.last-words", task.last_words.split("\n").map(plain).join("\n")) : ""]);
+export function earlier_runs(found, part) {
+  const { name } = found.job;
   const ends = found.tasks.flatMap((task, number) => (task.before ?? []).map((run) => ({ number, ...run })));
   const latest = ends.sort((one, other) => other.at_ms - one.at_ms).slice(0, PAGE_SIZE);
-  const application = application_of({ job: name }).value;
-  const part = application?.parts.find(({ job }) => job === name);
   const ended = latest.map(({ at_ms, number, node, words }) => {
     const run = part?.runs.find((one) => one.ended_ms === at_ms && one.run?.startsWith(`${name}.${number}.`))?.run;
     const log = logs_during("Log", { job: name, instance: run ?? `${name}.${number}` }, at_ms - RUN_SHOWN_MS, at_ms);
     return [format_time(at_ms), String(number), link_to("nodes", node), words, log];
   });
-  const past = (found.rollout?.past ?? []).map(({ number, job }) => [String(number), program(job)]);
-  const is_active = ["runs", "waits", "scheduled"].includes(found.state);
-  const is_schedule = found.state === "scheduled" || part?.kind === "schedule";
+  return ended.length ? section("Earlier runs", table(["When", "Number", "Node", "Result", ""], ended, "")) : "";
+}
+
+/**
+ * @param {import("./base.js").Route} route
+ * @param {import("./parts.js").Application} [application]
+ * @param {import("./parts.js").Part} [part] missing for the run of a schedule, and for an old job
+ */
+export async function one_job(route, application, part) {
+  const [name, params] = [route.subject, { application: application?.name ?? "" }];
+  const found = await fetch_job(name);
+  const is_schedule = application && part?.kind === "schedule";
   const owner = application ? make("span", "in ", link_to("applications", application.name)) : "";
-  const matches = (/** @type {import("./diagnosis.js").Incident} */ { cause, node }) => SERVICE_CAUSES.includes(cause) && node === name;
   const state = part ? part_state(part) : state_of(found.state, found.tasks.filter((task) => task.unwell).length, found.tasks.length);
-  const before = stays ? history_section(route, ["deployment", "rollback"], matches) : "";
+  const buttons = is_schedule ? [run_button(application, part), start_button(application, part)] : [button("rerun", name, params)];
   return [
-    title(name, comma_list([state, owner].filter(Boolean)), ...(stays ? service_buttons(found) : found.state === "scheduled" ? [] : [button("rerun", name)]), is_active ? button("stop", name) : ""),
-    errors_section(route, { job: name }),
-    stays ? incidents_section((current_diagnosis().value?.incidents ?? []).filter(matches)) : "",
-    is_schedule ? section(`Runs${part?.next_ms ? `; the next is at ${format_time(part.next_ms)}` : ""}`, runs_table(part?.runs ?? [])) : "",
+    title(name, comma_list([state, owner].filter(Boolean)), ...buttons, ["runs", "waits", "scheduled"].includes(found.state) ? button("stop", name, params) : ""),
+    application ? latest_errors({ route, application, part }, name) : "",
+    is_schedule ? section(`Runs${part.next_ms ? `; the next is at ${format_time(part.next_ms)}` : ""}`, runs_table(part.runs)) : "",
     latest_output(route, name),
-    found.why && section("Why it is pending", make("pre", found.why)),
-    before ? make("div.halves", section("", about_job(found)), before) : section("", about_job(found)),
-    is_schedule ? "" : section(stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last output"], rows, "It has no tasks."), pages),
-    stays ? history(route) : "",
-    ended.length ? section("Earlier runs", table(["When", "Number", "Node", "Result", ""], ended, "")) : "",
-    past.length ? section("Earlier versions", table(["Version", "Command"], past, "")) : "",
+    pending_section(found),
+    section("", about_job(found)),
+    is_schedule ? "" : tasks_section(route, found),
+    earlier_runs(found, part),
   ];
 }

@@ -4,7 +4,8 @@
 import { fetch_json } from "./api.js";
 import { choice, format_time, link_to, make, paginate, plural, quiet, search, section, table, title } from "./base.js";
 import { charts } from "./graph.js";
-import { one_job, state_of } from "./job.js";
+import { state_of } from "./job.js";
+import { one_service } from "./service.js";
 import { machines } from "./workers.js";
 
 /**
@@ -42,7 +43,7 @@ export const jobs = {
   title: "Jobs",
   every_ms: 2000,
   async show(route) {
-    if (route.subject) return one_job(route);
+    if (route.subject) return one_service(route);
     const [find, state] = [route.params.get("find") ?? "", route.params.get("state") ?? ""];
     /** @type {Report} */
     const found = await fetch_json(`/synod/jobs?${new URLSearchParams({ find, state })}`);

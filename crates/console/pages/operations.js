@@ -13,8 +13,14 @@ const SHOWN_MAX = 20;
  */
 
 /** @param {Operation} operation */
-function operation_item({ request, user, submitted_ms, status }) {
-  const what = `${request.kind.replace("_", " ")} ${request.options?.volume ?? request.application ?? ""}`;
+export const operation_name = ({ request }) => `${request.kind.replace("_", " ")} ${request.options?.volume ?? request.application ?? ""}`;
+
+/** @param {Operation} operation */
+export const is_unfinished = ({ status }) => ["pending", "running"].includes(status.state);
+
+/** @param {Operation} operation */
+function operation_item(operation) {
+  const [{ request, user, submitted_ms, status }, what] = [operation, operation_name(operation)];
   const facts = definitions([
     ["User", user ?? ""],
     ["Node", status.node],
@@ -28,6 +34,11 @@ function operation_item({ request, user, submitted_ms, status }) {
 export function operations() {
   /** @type {() => Promise<Operation[]>} */
   const get = () => fetch_json("/synod/v1/job/operations", {});
-  const latest = (cached("operations", REFRESH_MS, get).value ?? []).slice(-SHOWN_MAX).reverse();
+  return operations_section(cached("operations", REFRESH_MS, get).value ?? []);
+}
+
+/** @param {Operation[]} all oldest first */
+export function operations_section(all) {
+  const latest = all.slice(-SHOWN_MAX).reverse();
   return latest.length ? section("Backups, moves and restores", timed_list(latest.map(operation_item), "")) : "";
 }

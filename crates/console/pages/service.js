@@ -1,174 +1,118 @@
 // @ts-check
-// The detail pages of a service and of an instance.
+// The page of a service.
 
-import { cached, fetch_json } from "./api.js";
-import { abbreviate, bad, comma_list, definitions, format_time, good, link_to, make, paginate, quiet, section, table, timed_list, title, warn } from "./base.js";
+import { error_message } from "./api.js";
+import { logs_tab, scope_of, tabbed_page } from "./application_page.js";
+import { overview_tiles } from "./application_tiles.js";
+import { comma_list, make, section, title } from "./base.js";
 import { SERVICE_CAUSES, current_diagnosis, history_section, incidents_section } from "./diagnosis.js";
-import { errors_section } from "./errors.js";
-import { UNITS, lanes } from "./graph.js";
-import { about_job, service_buttons } from "./job.js";
+import { errors_tab, latest_errors } from "./errors.js";
+import { charts } from "./graph.js";
+import { incident_notices } from "./incident.js";
+import { about_job, earlier_runs, fetch_job, one_job, pending_section, tasks_section } from "./job.js";
 import { latest_output } from "./log_lines.js";
-import { application_of, part_state } from "./parts.js";
+import { fetch_application } from "./parts.js";
+import { is_service, part_health } from "./service_health.js";
+import { all_instances, calls_section, instances_of, one_instance, registry_sections, state } from "./service_registry.js";
 import { statements_section } from "./statements.js";
+import { data_tab } from "./tab_data.js";
+import { releases_tab } from "./tab_releases.js";
+import { settings_tab } from "./tab_settings.js";
 import { with_requests } from "./traffic.js";
-import { error_cell, usage_charts, usage_of, usage_table } from "./usage.js";
+import { usage_charts, usage_of, usage_table } from "./usage.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
- * @typedef {{service: string, instance: string, session: string, address?: string, mode?: string, health?: string,
- *   why?: string, active?: boolean, silent?: string, since_ms?: string, version?: string, weight?: number,
- *   needs?: string[], tags?: string[]}} Instance
- * @typedef {{at_ms: number, state: string, why: string}} Transition
+ * @typedef {import("./application_page.js").Scope} Scope
  */
-
-const REFRESH_MS = 3000;
-/** Maximum lanes in a chart, and lines in a list of transitions. */
-const SHOWN = 20;
-/** @type {Record<string, string>} */
-const KINDS = { healthy: "good", failing: "bad", "not checked": "quiet" };
-
-/**
- * Returns the registered instances of a service, or of all that the user may see.
- * @param {string} service
- * @returns {Promise<Instance[]>}
- */
-export const instances_of = (service) => fetch_json(`/synod/services?${new URLSearchParams({ service })}`);
-
-/** @param {Instance} one */
-export const fails = (one) => Boolean(one.silent) || one.health === "FAILING";
-
-/** @param {Instance} one */
-function health(one) {
-  if (fails(one)) return bad(one.silent ? `silent: ${one.silent}` : `failing${one.why ? `: ${one.why}` : ""}`);
-  return one.health === "HEALTHY" ? good("healthy") : "not checked";
-}
-
-/** @param {Instance[]} all */
-export function state(all) {
-  const [failing, healthy] = [all.filter(fails).length, all.filter((one) => one.health === "HEALTHY" && !fails(one)).length];
-  if (!all.length) return bad("no instance");
-  return (healthy === all.length ? good : healthy || !failing ? warn : bad)(`${healthy} of ${all.length} healthy`);
-}
-
-/** @param {(string | undefined)[]} all */
-export const unique = (all) => [...new Set(all.flatMap((one) => (one ? [one] : [])))].sort();
-
-/**
- * @param {string[]} names
- * @param {(name: string) => import("./base.js").Part} link
- */
-const links = (names, link = (name) => link_to("services", name)) =>
-  comma_list([...names.slice(0, SHOWN).map(link), ...(names.length > SHOWN ? [`${names.length - SHOWN} more`] : [])]);
-
-/**
- * A link to a service, with its state if it is in trouble.
- * @param {string} name
- * @param {Instance[] | undefined} all of all services, once they are known
- */
-function link_with_trouble(name, all) {
-  const its = all?.filter(({ service }) => service === name);
-  return its?.some(fails) ? make("span", link_to("services", name), " (", state(its), ")") : link_to("services", name);
-}
-
-/**
- * The health check history of a service's instances, as this node observed it.
- * @param {Route} route
- * @param {string} instance empty: all
- */
-function checks(route, instance) {
-  const service = route.subject;
-  /** @type {{value?: Record<string, Transition[]>, why?: string}} */
-  const { value, why } = cached(`checks ${service}`, REFRESH_MS, () => fetch_json(`/synod/checks?${new URLSearchParams({ service })}`));
-  const all = Object.entries(value ?? {}).filter(([name]) => !instance || name === instance);
-  if (!all.length) return [section("Health over time", quiet(why ?? "No checks observed yet.")), ""];
-  const spans = (/** @type {Transition[]} */ transitions) =>
-    transitions.flatMap((transition, i) => {
-      const kind = KINDS[transition.state];
-      return kind ? [{ from_ms: transition.at_ms, until_ms: transitions[i + 1]?.at_ms ?? Date.now(), kind, words: `${transition.state} ${transition.why}` }] : [];
-    });
-  const transitions = all.flatMap(([name, its]) => its.map((transition) => ({ name, ...transition }))).sort((a, b) => b.at_ms - a.at_ms);
-  const words = (/** @type {Transition & {name: string}} */ transition) => abbreviate(`${transition.name} is ${transition.state}${transition.why && `: ${transition.why}`}`);
-  const chart = lanes(route, all.slice(0, SHOWN).map(([name, its]) => [link_to("services", service, name, { instance: name }), spans(its)]));
-  return [
-    section("Health over time", chart, make("p.legend", good("healthy"), bad("failing"))),
-    section("Health check results", make("div.scrolls", timed_list(transitions.slice(0, SHOWN).map((transition) => [format_time(transition.at_ms), words(transition)]), ""))),
-  ];
-}
-
-/**
- * @param {Route} route
- * @param {string} name
- * @param {Instance | undefined} one
- */
-function one_instance(route, name, one) {
-  const [chart = "", results = ""] = checks(route, name);
-  const session = BigInt(one?.session ?? 0).toString(16);
-  const about = definitions([
-    ["Service", link_to("services", route.subject)],
-    ["Role", !one ? "" : `${one.active ? "active" : "passive"} since ${format_time(Number(one.since_ms ?? 0))}`],
-    ["Address", one?.address ?? ""],
-    ["Release", one?.version ?? ""],
-    ["Weight", String(one?.weight ?? "")],
-    ["Tags", (one?.tags ?? []).join(", ")],
-    ["Needs", links(one?.needs ?? [])],
-    ["Session", one ? link_to("sessions", "", session, { find: session }) : ""],
-  ]);
-  return [title(name, one ? health(one) : bad("not registered")), make("div.halves", section("", about), results), usage_charts(route, name), chart];
-}
-
-/** Returns the registered instances of all services, once they have loaded. */
-export const all_instances = () => cached("services", REFRESH_MS, () => instances_of(""));
-
-/** The requests between a service and others. @param {Route} route */
-function calls_section(route) {
-  const end = (/** @type {string} */ name) => (name === route.subject ? name : link_to("services", name));
-  const rows = (usage_of(route).value?.calls ?? []).map(({ caller, service, requests_per_second, error_share }) => {
-    return [make("span", end(caller), " → ", end(service)), UNITS.count(+requests_per_second.toFixed(2)), error_cell(error_share)];
-  });
-  return rows.length ? section("Calls", make("div.scrolls", table(["Call", "Requests/s", "Errors"], rows, ""))) : "";
-}
 
 /** @param {Route} route */
-export async function one_service(route) {
-  const [name, instance] = [route.subject, route.params.get("instance")];
-  const all = await instances_of(name);
-  if (instance) return one_instance(route, instance, all.find((one) => one.instance === instance));
-  const others = all_instances();
-  /** @type {import("./job.js").Detail | undefined} */
-  const job = cached(`deployed ${name}`, REFRESH_MS, () => fetch_json(`/synod/jobs?${new URLSearchParams({ job: name })}`)).value;
-  const needed = unique((others.value ?? []).filter(({ needs = [] }) => needs.includes(name)).map(({ service }) => service));
-  const about = definitions([
-    ["Mode", !all.length ? "" : all[0]?.mode === "ACTIVE_ACTIVE" ? "all healthy instances are active" : "one instance is active"],
-    ["Releases", job ? "" : unique(all.map(({ version }) => version)).join(", ")],
-    ["Needs", links(unique(all.flatMap(({ needs = [] }) => needs)), (other) => link_with_trouble(other, others.value))],
-    ["Needed by", links(needed)],
-  ]);
-  const [shown, pages] = paginate(route, all);
-  const rows = shown.map((one) => {
-    const link = link_to("services", name, one.instance, { instance: one.instance });
-    return [link, health(one), one.active ? "★ active" : "passive", one.version ?? "", one.address ?? "", format_time(Number(one.since_ms ?? 0))];
-  });
-  const matches = (/** @type {import("./diagnosis.js").IncidentRecord} */ { cause, node }) => SERVICE_CAUSES.includes(cause) && node === name;
-  const [chart = "", results = ""] = checks(route, "");
-  const [usage, slow] = usage_table(route, all.map((one) => one.instance));
+const registered = ({ subject }) => (all_instances().value ?? []).filter(({ service }) => service === subject);
+
+/** @param {Route} route */
+const usage = (route) => usage_table(route, registered(route).map(({ instance }) => instance));
+
+/** @param {Route} route */
+const history = (route) => history_section(route, ["service", "deployment", "rollback"], ({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === route.subject);
+
+/**
+ * @param {Scope} scope
+ * @param {import("./parts.js").Part} part
+ */
+async function overview_tab(scope, part) {
+  const { route, application } = scope;
+  const [found, health, [instances, slow]] = [await fetch_job(part.job), part_health(application, part), usage(route)];
+  const is_slow = Boolean(slow) && health.word === "Healthy";
+  return [
+    incident_notices(scope),
+    overview_tiles(scope, is_slow ? { word: "Degraded", detail: `${health.detail}, but not all are fast` } : health),
+    pending_section(found),
+    slow && instances,
+    latest_errors(scope),
+    tasks_section(route, found),
+    latest_output(route, part.job),
+  ];
+}
+
+/** @param {Scope} scope */
+const metrics_tab = ({ route }) => [usage(route)[0], usage_charts(route, ""), calls_section(route), statements_section(route)];
+
+/** @type {(scope: Scope) => Promise<import("./base.js").Part[]>} */
+async function instances_tab({ route, part }) {
+  const [found, of] = [await fetch_job(route.subject), `{service=${JSON.stringify(route.subject)}}`];
+  return [
+    make("div.halves", section("", about_job(found)), history(route)),
+    ...registry_sections(route, registered(route)),
+    charts(route, [["Instances", `max by (state) (synod_service_instances${of})`, "count"], ["Requests in flight at all balancers", `max(synod_service_open_requests${of})`, "count"]]),
+    earlier_runs(found, part),
+  ];
+}
+
+/** The page of a program that Synod does not run, and knows only from the registry or from traces. @param {Route} route */
+async function outside_service(route) {
+  const name = route.subject;
+  const [all, [instances, slow]] = [await instances_of(name), usage(route)];
   const { incidents = [], verdicts = [] } = current_diagnosis().value ?? {};
   const origins = [name, ...verdicts.filter(({ suffering }) => suffering.includes(name)).map(({ origin }) => origin)];
-  const is_traced = !all.length && !job && Boolean(usage_of(route).value?.instances.length);
-  const application = job && application_of({ job: name }).value;
-  const part = application?.parts.find((one) => one.job === name);
-  const condition = is_traced ? "not registered" : part && !all.length ? part_state(part) : with_requests(name, state(all));
-  const owner = application ? make("span", "in ", link_to("applications", application.name)) : "";
+  const is_traced = !all.length && Boolean(usage_of(route).value?.instances.length);
   return [
-    title(name, comma_list([condition, slow, owner].filter(Boolean)), ...(job ? service_buttons(job) : [])),
+    title(name, comma_list([is_traced ? "not registered" : with_requests(name, state(all)), slow].filter(Boolean))),
     incidents_section(incidents.filter(({ cause, node }) => SERVICE_CAUSES.includes(cause) && origins.includes(node))),
-    usage,
-    job ? errors_section(route, { job: name }) : "",
-    job ? make("div.heading.bare", make("h2", "Graphs"), link_to("logs", "", "Logs of this period", { job: name })) : "",
+    instances,
     usage_charts(route, ""),
+    calls_section(route),
     statements_section(route),
-    job ? latest_output(route, name) : "",
-    make("div.halves", make("div.stack", all.length || job ? section("", job ? about_job(job) : "", about) : "", calls_section(route)), history_section(route, ["service", "deployment", "rollback"], matches)),
-    all.length ? section("Registered instances", table(["Instance", "Health", "Role", "Release", "Address", "Since"], rows, ""), pages) : "",
-    results ? make("div.halves", chart, results) : "",
+    history(route),
+    ...registry_sections(route, all),
   ];
+}
+
+/**
+ * Shows what `#services/NAME` or `#jobs/NAME` names: a service, one of its instances, or another job.
+ * @param {Route} given
+ * @returns {Promise<import("./base.js").Part[]>}
+ */
+export async function one_service(given) {
+  const is_job = given.page === "jobs";
+  // Commands and messages write APPLICATION/SERVICE.
+  const route = { ...given, subject: given.subject.replace("/", "-") };
+  const instance = !route.params.has("tab") && route.params.get("instance");
+  if (instance) return one_instance(given, instance, (await instances_of(given.subject)).find((one) => one.instance === instance));
+  const application = await fetch_application({ job: route.subject }).catch((error) => {
+    // A reader of the registry needs no right to jobs.
+    if (is_job || !error_message(error).startsWith("You need a permission")) throw error;
+    return undefined;
+  });
+  const part = application?.parts.find(({ job }) => job === route.subject);
+  if (!application || !part || !is_service(part)) return is_job || application ? one_job(route, application, part) : outside_service(given);
+  return tabbed_page(scope_of(route, application, part), [
+    ["Overview", (scope) => overview_tab(scope, part)],
+    ["Errors", errors_tab],
+    ["Logs", logs_tab],
+    ["Releases", releases_tab],
+    ["Settings", settings_tab],
+    ["Data", data_tab],
+    ["Metrics", metrics_tab],
+    ["Instances", instances_tab],
+  ]);
 }

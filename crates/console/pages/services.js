@@ -5,8 +5,9 @@ import { bad, choice, link_to, make, paginate, plural, quiet, search, section, s
 import { SERVICE_CAUSES, current_diagnosis, incidents_section } from "./diagnosis.js";
 import { UNITS } from "./graph.js";
 import { headline_of } from "./now.js";
-import { all_instances, fails, one_service, state, unique } from "./service.js";
+import { one_service } from "./service.js";
 import { ERRORS_HIGH, service_map } from "./service_map.js";
+import { all_instances, fails, state, unique } from "./service_registry.js";
 import { current_traffic, requests_of } from "./traffic.js";
 import { error_cell } from "./usage.js";
 
@@ -14,7 +15,7 @@ import { error_cell } from "./usage.js";
  * @typedef {import("./base.js").Route} Route
  * @typedef {import("./service_map.js").Call} Call
  * `trouble`: 0 if it is healthy, 1 if it is degraded, 2 if it is down or the origin of an incident.
- * @typedef {{name: string, instances: import("./service.js").Instance[], rate?: number, errors?: number, p99?: number,
+ * @typedef {{name: string, instances: import("./service_registry.js").Instance[], rate?: number, errors?: number, p99?: number,
  *   trouble: number, problem: string}} Service
  */
 

@@ -189,6 +189,11 @@ pub struct Position {
 }
 
 impl Position {
+    /// Returns the name of the run that wrote the line.
+    pub fn run(&self) -> &str {
+        &self.run
+    }
+
     fn key(&self) -> Key<'_> {
         (self.time_ms, &self.run, self.stream, self.offset)
     }

@@ -1,0 +1,89 @@
+// @ts-check
+// The tab Data: volumes, how well each is protected, and the latest backups and restores.
+
+import { backup_button, restore_button } from "./action_backups.js";
+import { heading, missing, row, rows } from "./application_page.js";
+import { bad, duration, make, quiet, section, sentence, size, warn } from "./base.js";
+import { operations_section } from "./operations.js";
+import { short_name } from "./parts.js";
+import { label } from "./service_health.js";
+
+/**
+ * @typedef {import("./application_page.js").Scope} Scope
+ * @typedef {import("./action_state.js").Protection} Protection
+ * @typedef {{value: string, note: string, state?: "good" | "warn" | "bad"}} Summary
+ */
+
+/** The share of its limit at which a volume is highlighted. */
+const VOLUME_HIGH = 0.85;
+/** A nightly backup that is older has been missed. */
+const BACKUP_OLD_MS = 26 * 3_600_000;
+
+/** @param {number} ms */
+const ago = (ms) => `${duration(Date.now() - ms)} ago`;
+
+/** @param {Scope} scope */
+const volumes_of = ({ application, part }) => application.volumes.filter(({ jobs }) => !part || jobs.includes(part.job));
+
+/** @type {(scope: Scope, name: string) => Protection | undefined} */
+const protection_of = ({ state }, name) => state?.volumes?.find((one) => one.name === name);
+
+/**
+ * Only a recent backup, of a volume that a trial has restored, counts as good.
+ * @param {Protection | undefined} protection
+ * @returns {Summary}
+ */
+export function judge(protection) {
+  if (!protection || protection.unknown.includes("backup")) return { value: "Unknown", note: "backups cannot be read", state: "warn" };
+  const { backup_ms, trial, standby, unknown, warnings } = protection;
+  if (!backup_ms) return { value: "No backup", note: standby?.is_current ? "only a standby copy" : "nothing to restore from", state: "bad" };
+  if (trial?.outcome === "failed") return { value: "Test failed", note: `a restore failed ${ago(trial.at_ms)}`, state: "bad" };
+  if (Date.now() - backup_ms > BACKUP_OLD_MS) return { value: "Old backup", note: ago(backup_ms), state: "warn" };
+  const untested = unknown.includes("trial") ? "restore test unknown" : trial?.outcome === "partial" ? "restore partly tested" : "restore not tested";
+  const doubt = trial?.outcome !== "passed" ? untested : standby && !standby.is_current ? "standby is behind" : warnings.length ? "with a warning" : "";
+  return { value: "Backed up", note: `${ago(backup_ms)}, ${doubt || "restore tested"}`, state: doubt ? "warn" : "good" };
+}
+
+/** Describes the volume that is protected worst. @param {Scope} scope @returns {Summary} */
+export function data_summary(scope) {
+  const protections = volumes_of(scope).map(({ name }) => protection_of(scope, name));
+  if (protections.length && !scope.state && !scope.why) return { value: "…", note: "" };
+  const all = protections.sort((a, b) => (a?.backup_ms ?? 0) - (b?.backup_ms ?? 0)).map(judge);
+  return all.find(({ state }) => state === "bad") ?? all.find(({ state }) => state === "warn") ?? all[0] ?? { value: "No volumes", note: "nothing to back up" };
+}
+
+/** @param {NonNullable<Protection["standby"]>} standby */
+function describe_standby({ node, copied_ms, is_current, problem }) {
+  const words = [`Standby${node ? ` on ${node}` : ""}`, copied_ms ? `copied ${ago(copied_ms)}` : "no copy yet", problem].filter(Boolean).join(", ");
+  return is_current ? words : warn(words);
+}
+
+/**
+ * @param {Scope} scope
+ * @param {import("./parts.js").Volume} volume
+ */
+function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
+  const protection = protection_of(scope, name);
+  const { value, note, state } = judge(protection);
+  const used = `${bytes === null ? "Unknown size" : size(bytes)}${limit ? ` of ${size(limit)}` : ""}`;
+  const users = jobs.length ? `, used by ${jobs.map((job) => short_name(scope.application.name, job)).join(", ")}` : ", not in use";
+  const notes = [
+    scope.state?.volumes ? label(state, `${value}: ${note}`) : "",
+    make("span", bytes && limit && bytes >= VOLUME_HIGH * limit ? warn(used) : used, " on ", is_node_up ? node : bad(`${node}, which is down`), users),
+    protection?.method ? sentence(protection.method) : "",
+    protection?.standby ? describe_standby(protection.standby) : "",
+    ...(protection?.warnings ?? []).map(warn),
+  ];
+  return row(name, notes, scope.state ? restore_button(scope.state, name) : "");
+}
+
+/** @param {Scope} scope */
+export function data_tab(scope) {
+  const [{ state }, volumes] = [scope, volumes_of(scope)];
+  if (!volumes.length) return [section("Volumes", quiet("There are no volumes. Files in a container are lost when it is replaced."))];
+  const no_target = state && !state.has_backups ? make("p", warn("This node has no target for backups, so it can neither back up nor restore.")) : "";
+  return [
+    make("section.volumes", heading("Volumes", state ? backup_button(state) : ""), state?.volumes ? "" : missing(scope, "volumes"), no_target, rows(volumes.map((one) => volume_row(scope, one)))),
+    state?.operations ? operations_section(state.operations) : section("Backups, moves and restores", missing(scope, "operations")),
+  ];
+}
