@@ -9,6 +9,7 @@ import threading
 import time
 import urllib.request
 from pathlib import Path
+from typing import Any
 
 from browser import NODE, Browser, synod, wait_for
 from shop import deploy_arguments, start_load
@@ -58,7 +59,12 @@ def map_leads_to_the_service(page: Browser) -> None:
 
 
 def slow_instance_is_obvious(page: Browser) -> None:
-    page.expect(".title", "1 slow instance")
+    page.expect(".usage .slow")
+    page.expect("[data-tile=Health]:is([data-state=warn], [data-state=bad])")
+    page.expect(".logs .entry", "shop 2.0 is listening")
+    page.check_layouts("service")
+    page.click("[data-tile=Latency]")
+    page.expect(".charts")
     first = page.expect(".usage tbody tr:first-child", "times slower")
     assert first.startswith("0@") and len(page.texts(".usage .slow")) == 1, first
     for width in (390, 1440):
@@ -72,24 +78,57 @@ def slow_instance_is_obvious(page: Browser) -> None:
     assert colors[0] != colors[1] == colors[2], colors
     page.fill("#range", "300")
     page.expect(".charts .release", "v2")
-    page.expect(".logs .entry", "shop 2.0 is listening")
     page.expect("td", "shop → cart")
-    page.check_layouts("service")
+    page.check_layouts("service-metrics")
 
 
-def buttons_scale_and_revert(page: Browser) -> None:
+def confirm(page: Browser) -> None:
+    page.click("#do:enabled")
+    done = "!document.querySelector('#question').open || document.querySelector('#outcome').textContent.includes('Done')"
+    wait_for("the end of the action", lambda: page.run(done), 90, lambda: page.expect("#question"))
+    page.click("#cancel")
+
+
+def buttons_scale_and_roll_back(page: Browser) -> None:
+    page.open("#jobs/shop?range=300")
     page.click("[data-action=scale]")
     page.fill("#inputs [name=count]", "2")
-    page.click("#do")
-    page.expect(".title", "2 of 2 healthy")
+    confirm(page)
+    page.expect("[data-tile=Health]", "2 of 2 healthy")
     page.click("[data-action=rollback]")
     page.expect("#prompt", "shop to version 1")
-    page.click("#do")
+    confirm(page)
     page.expect(".logs .entry:last-child", "shop 1.0 is listening")
-    page.expect(".charts .release", "v3")
-    page.click("[data-action=revert]")
-    assert page.texts("#inputs option") == ["2", "1"]
-    page.click("#cancel")
+    page.expect("[data-tile=Release]", "Version 3")
+    assert not page.texts("[data-action=rollback]"), "the page offers the version that was just undone"
+    page.click("[data-tile=Release]")
+    for version in (1, 2):
+        page.expect(f".releases [data-name='shop:{version}']")
+
+
+def stopped_service_stays_and_starts(page: Browser) -> None:
+    synod("job", "stop", "cart")
+    page.open("")
+    page.expect(".parts li:has([href='#services/cart'])", "stopped")
+    page.click(".card h2 a")
+    page.click("[data-action=start][data-name=cart]")
+    confirm(page)
+    page.expect(".rows li:has([data-action=scale][data-name=cart])")
+
+
+def good_news_needs_evidence(page: Browser) -> None:
+    def call(module: str, function: str, *arguments: object) -> Any:
+        return page.run(f"import('/console/{module}.js').then((it) => it.{function}(...{json.dumps(arguments)}))")
+
+    assert call("service_health", "quiet_since", [10, 15, 20], [25, 30]) == 20
+    for failures, successes in ([10, 15, 20], []), ([10, 80, 150], [200]), ([], [30]):
+        assert call("service_health", "quiet_since", failures, successes) is None, (failures, successes)
+    now_ms = time.time() * 1000
+    tested = {"backup_ms": now_ms, "trial": {"outcome": "passed", "at_ms": now_ms}, "unknown": [], "warnings": []}
+    changes: list[dict[str, object]] = [{}, {"trial": None}, {"backup_ms": 1}, {"backup_ms": None, "unknown": ["backup"]}, {"backup_ms": None}]
+    assert [call("tab_data", "judge", {**tested, **change})["state"] for change in changes] == ["good", "warn", "warn", "warn", "bad"]
+    tags = "['https://a.example', 'javascript:1', null].map((url) => it.address_link({route: 'a', url}).tagName)"
+    assert page.run(f"import('/console/application_page.js').then((it) => {tags})") == ["A", "SPAN", "SPAN"]
 
 
 def query_is_saved_as_a_panel(page: Browser) -> None:
@@ -111,7 +150,7 @@ def query_is_saved_as_a_panel(page: Browser) -> None:
 def every_page_loads(page: Browser) -> None:
     links = page.run("[...document.querySelectorAll('nav a')].map((link) => link.hash)")
     internals = ["#services", "#jobs", "#cells", "#keys", "#sessions", "#objects", "#zookeeper", "#consul"]
-    for link in [*links, *internals, "#jobs/shop", "#nodes/n0", "#services/mailer"]:
+    for link in [*links, *internals, "#jobs/shop", "#nodes/n0", "#services/mailer", "#incidents/none"]:
         page.open(link)
         page.expect("#page h1")
 
@@ -128,6 +167,8 @@ deploy("shop", 3, "2.0", "cart", "stock")
 with Browser() as browser:
     map_leads_to_the_service(browser)
     slow_instance_is_obvious(browser)
-    buttons_scale_and_revert(browser)
+    buttons_scale_and_roll_back(browser)
+    good_news_needs_evidence(browser)
     query_is_saved_as_a_panel(browser)
     every_page_loads(browser)
+    stopped_service_stays_and_starts(browser)

@@ -81,54 +81,88 @@ def first_page_lists_everything(page: Browser) -> None:
 
 def chat_leads_to_the_exception_and_the_rollback(page: Browser) -> None:
     def links() -> list[str]:
-        return [text.split()[-1] for text in messages if text.endswith("shop-web")]
+        records = json.loads(fetch("ann", "/synod/incident-records")[1])
+        ids = tuple(one["id"] for one in records if one["service"] == "shop-web" and one["state"] == "open")
+        return [text.split()[-1] for text in messages if text.endswith(ids)]
 
     [link, *_] = wait_for("the message", links, 180, lambda: f"{messages} {synod('explain', ROOT, check=False)}")
-    assert link.startswith(f"{NODE}/console#"), link
+    assert link.startswith(f"{NODE}/console#incidents/"), link
     look_around(page)
     page.open(link.removeprefix(f"{NODE}/console"))
-    page.expect(".errors li:first-child", EXCEPTION)
-    page.expect(".title", "of requests fail")
-    page.check_layouts("job")
-    page.click(".errors li:first-child a")
-    trace = page.expect(".entry.selected", EXCEPTION)
+    page.expect(".incident-status", "Ongoing")
+    trace = page.expect(".trace", EXCEPTION)
     assert "Traceback" in trace and "in price_of" in trace, trace
-    wait_for("the trace on the screen", lambda: page.run("((box) => box.top > 0 && box.bottom < innerHeight)(document.querySelector('.selected').getBoundingClientRect())"))
-    page.expect("[data-action=rollback]")
-    page.check_layouts("exception")
+    page.expect(".releases li", "web v2")
+    page.check_layouts("incident")
+    expect_on_first_screen(page, "[data-action=rollback]", ".errors a")
     page.click("[data-action=rollback]")
     page.expect("#prompt", "Roll back shop-web to version 1?")
-    page.click("#do")
-    page.expect(".title", "deploying version 3")
-    wait_for("the end of the rollout", lambda: '"version":3' in (text := synod("releases", "shop/web", "-o", "json", ANN)) and "deploying" not in text, 90)
+    page.click("#do:enabled")
+    page.expect(".in-progress", "version 3 of web")
+    assert "no failed request since" in page.expect(".incident-status", "Recovering", 90)
+    page.expect("#question:not([open])", seconds=60)
     assert [get(balancer, "shop-web") for _ in range(10)] == [200] * 10
+    assert not page.texts("[data-action=rollback]"), "the page offers the bad version"
+    page.check_layouts("recovering")
+    page.expect(".incident-status", "Resolved", 180)
+    assert link not in links() and page.run("location.href") == link
+    page.open("#services/shop-web?tab=errors")
+    error = page.expect(".errors li", EXCEPTION)
+    assert "first in version 2" in error and "in version 3" not in error and not error.startswith("new"), error
+
+
+def expect_on_first_screen(page: Browser, *selectors: str) -> None:
+    page.resize(390, 844)
+    for selector in selectors:
+        page.expect(selector)
+        bottom = page.run(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().bottom + scrollY")
+        assert bottom <= 844, f"{selector} ends at {bottom} pixels"
+
+
+def open_tab(page: Browser, name: str) -> None:
+    page.click(f".tabs a[href*='tab={name}']")
+    page.expect(f".tabs a[href*='tab={name}'][aria-current]")
 
 
 def look_around(page: Browser) -> None:
     page.open("")
     page.expect(".card.ill", "the last run failed with exit code 1")
-    page.expect(".incidents > li", "shop-web")
-    assert len(page.texts(".incidents > li")) == 1, page.texts(".incidents > li")
+    page.expect(".open-incidents a", "shop-web")
     page.check_layouts("applications")
     page.click(".card h2 a")
+    page.expect("[data-tile=Health]", "Failing")
+    page.expect(".open-incidents")
+    expect_on_first_screen(page, ".title a[href*='//shop.example']", "[data-tile=Errors][data-state=bad] path[d^=M]", "[data-tile=Data]")
+    page.check_layouts("application")
+    open_tab(page, "errors")
     new = page.expect(".errors li", EXCEPTION)
     old = page.expect(".errors li", "the cache is cold")
     assert new.startswith("new") and "first in version 2" in new and "storefront.py" in new, new
     assert not old.startswith("new") and "first in version 1" in old and page.texts(".errors li")[-1] == old, old
     listed = {json.loads(line)["id"] for line in synod("errors", "shop", "-o", "json", ANN).splitlines()}
     assert listed == {group["id"] for group in json.loads(fetch("ann", "/synod/job/errors?application=shop")[1])["errors"]}
-    assert "ann" in page.expect(".releases tr", "web v2")
-    page.expect("td", "shop.example")
-    page.check_layouts("application")
+    for tab, selector, text in (
+        ("releases", ".releases li", "by ann"),
+        ("settings", ".rows li", "shop.example"),
+        ("data", "section", "no volumes"),
+        ("metrics", ".legend", "web"),
+        ("logs", ".viewport .source", "web/"),
+        ("schedules", ".schedules button", "Run now"),
+    ):
+        open_tab(page, tab)
+        page.expect(selector, text)
     page.click(".schedules tbody tr:last-child td:last-child a")
     page.expect(".viewport .entry.error", "the warehouse does not answer")
     page.open("#jobs/shop-report")
     page.expect("td", "failed with exit code 1")
     page.check_layouts("schedule")
     page.open("#services/shop-web")
-    page.expect(".title", "of requests fail, although 2 of 2 healthy")
+    page.expect("[data-tile=Health]", "of requests fail, although 2 of 2 healthy")
     page.expect(".errors", EXCEPTION)
     page.check_layouts("failing-service")
+    page.click(".errors li:first-child a")
+    assert "in price_of" in page.expect(".entry.selected", EXCEPTION)
+    wait_for("the trace on the screen", lambda: page.run("((box) => box.top > 0 && box.bottom < innerHeight)(document.querySelector('.selected').getBoundingClientRect())"))
     page.open("#incidents")
     page.expect("section:has(.incidents)", "Ongoing incidents")
     assert len(page.texts(".incidents > li")) == 1, page.texts(".incidents > li")
@@ -159,8 +193,9 @@ def administrator_sees_machines_and_only_what_users_did(page: Browser) -> None:
     synod("deploy", "store", "--application=shop", "--no-port", "--volume=data", "--detach", ROOT, *PROGRAM, "store")
     synod("deploy", "importer", "--application=shop", "--no-port", "--detach", ROOT, *PROGRAM, "report")
     page.open("#applications/shop")
-    page.expect("td", "keeps crashing: failed with exit code 1")
-    page.expect("td[data-head=Volume]", "data/0")
+    page.expect(".rows li", "keeps crashing: failed with exit code 1")
+    page.click("[data-tile=Data]:is([data-state=warn], [data-state=bad])")
+    page.expect(".volumes li", "data/0")
     wait_for("archived lines", lambda: "listening" in fetch("root", "/synod/job/archive?job=shop-web")[1])
     changes = fetch("root", "/synod/changes")[1]
     assert "shop-web" in changes and "synod-logs" not in changes and "shop-report." not in changes, changes
