@@ -16,7 +16,7 @@ const SHOWN_MAX = 20;
 export const operation_name = ({ request }) => `${request.kind.replace("_", " ")} ${request.options?.volume ?? request.application ?? ""}`;
 
 /** @param {Operation} operation */
-export const is_unfinished = ({ status }) => ["pending", "running"].includes(status.state);
+export const is_unfinished = ({ status }) => ["queued", "running"].includes(status.state);
 
 /** @param {Operation} operation */
 function operation_item(operation) {
