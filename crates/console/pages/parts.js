@@ -1,9 +1,9 @@
 // @ts-check
-// The parts of applications (services, workers, schedules and batch jobs), and their states.
+// The parts of applications (services, workers, schedules and batch jobs), their states, and the tabs and tiles of their pages.
 
 import { button } from "./actions.js";
 import { cached, fetch_json } from "./api.js";
-import { bad, duration, format_time, good, link_to, make, table, warn } from "./base.js";
+import { bad, duration, format_time, good, link_to, make, make_with, table, warn } from "./base.js";
 import { SERVICE_CAUSES, current_diagnosis } from "./diagnosis.js";
 import { logs_during } from "./log_lines.js";
 import { requests_of, with_requests } from "./traffic.js";
@@ -112,3 +112,37 @@ export function runs_table(runs) {
   });
   return table(["Started", "Result", "Took", ""], rows, "It has not run yet.");
 }
+
+/**
+ * Links that set the parameter `tab`, and keep only the time. The first tab is open unless the URL names another.
+ * @param {import("./base.js").Route} route
+ * @param {[string, string][]} all names and their titles
+ */
+export function tabs(route, all) {
+  const [open] = all.find(([name]) => name === route.params.get("tab")) ?? all[0] ?? [];
+  const links = all.map(([name, text]) => {
+    const link = link_to(route.page, route.subject, text, { tab: name });
+    if (name === open) link.setAttribute("aria-current", "page");
+    return link;
+  });
+  return make_with("nav.tabs", { "aria-label": "Tabs" }, ...links);
+}
+
+/**
+ * One figure. With `href` the whole tile is a link, so nothing in it may be one. `graph` fills its lower edge.
+ * @typedef {{title: string, value: string | Node, note?: string | Node | undefined, state?: "good" | "warn" | "bad" | undefined,
+ *   href?: string | undefined, graph?: string | Node | undefined}} Tile
+ */
+
+/** The symbol of a tile's state, and its name for screen readers. @type {Record<"good" | "warn" | "bad", [string, string]>} */
+const TILE_MARKS = { good: ["✓", "Fine"], warn: ["!", "Warning"], bad: ["✕", "Failing"] };
+
+/** @param {Tile} tile */
+function tile({ title, value, note, state, href, graph }) {
+  const mark = state ? make_with(`span.tile-mark.${state}`, { role: "img", "aria-label": TILE_MARKS[state][1] }, TILE_MARKS[state][0]) : "";
+  const inside = [make("div.tile-title", title, mark), make("div.tile-value", value), note ? make("div.tile-note", note) : "", graph ? make("div.tile-graph", graph) : ""];
+  return make_with(href ? "a.tile" : "div.tile", { "data-tile": title, ...(state && { "data-state": state }), ...(href && { href }) }, ...inside);
+}
+
+/** A grid of the figures that matter most. @param {Tile[]} all */
+export const tiles = (all) => make("div.tiles", ...all.map(tile));
