@@ -72,6 +72,8 @@ const DEBIAN: [(&str, &str); 6] = [
 ];
 /// The judge of Compose files, from conda-forge.
 const DOCKER_COMPOSE: &str = "docker-compose=5.5.1";
+/// The judge of the console's accessibility, from npm.
+const AXE: &str = "axe-core@4.14.1";
 /// The Go module of the OCI distribution specification's conformance suite.
 const OCI_CONFORMANCE: &str =
     "github.com/opencontainers/distribution-spec/conformance@v0.0.0-20260831232431-97274622c111";
@@ -298,6 +300,18 @@ fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
     std::fs::write(&stamp, expected).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
 }
 
+/// Installs a package of npm into `NAME/node_modules`, unless it is up to date.
+fn npm(dir: &Path, name: &str, package: &str) -> Result<(), String> {
+    let stamp = dir.join(format!("{name}.txt"));
+    if std::fs::read_to_string(&stamp).is_ok_and(|have| have == package) {
+        return Ok(());
+    }
+    eprintln!("fetching from npm into target/peers/{name}: {package}");
+    let install = ["install", "--no-audit", "--no-fund", "--ignore-scripts", "--silent"];
+    run(dir, "npm", &[&install[..], &["--prefix", name, package]].concat())?;
+    std::fs::write(&stamp, package).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
+}
+
 /// Fetches a Debian package if it is missing, and returns the path of the program of the same name.
 pub fn debian_program(root: &Path, name: &str, version: &str) -> Result<PathBuf, String> {
     let dir = create_dir(root)?;
@@ -320,10 +334,13 @@ pub fn docker(root: &Path) -> Result<(), String> {
         .chain(&SSH)
         .chain(&DNS)
         .try_for_each(|(name, version)| debian(&dir, name, version))?;
-    // Without micromamba or Go, the tests that need these are skipped.
+    // Without micromamba, npm or Go, the tests that need these are skipped.
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
     if has("micromamba") {
         conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
+    }
+    if has("npm") {
+        npm(&dir, "axe", AXE)?;
     }
     let programs = dir.join("go");
     if has("go") && !programs.join("conformance").exists() {

@@ -1,6 +1,7 @@
 // @ts-check
 // Routing and refresh. The page, time and search are all in the URL, so that views can be shared.
 
+import { account } from "./account.js";
 import { alerts } from "./alerts.js";
 import { error_message, log_in } from "./api.js";
 import { applications } from "./applications.js";
@@ -13,10 +14,10 @@ import { jobs } from "./jobs.js";
 import { keys } from "./keys.js";
 import { logs } from "./logs.js";
 import { machines } from "./machines.js";
-import { navigation } from "./navigation.js";
+import { show_navigation } from "./navigation.js";
 import { now } from "./now.js";
 import { objects } from "./objects.js";
-import { patch } from "./patch.js";
+import { mark_scrolling, patch } from "./patch.js";
 import { query } from "./query.js";
 import { services } from "./services.js";
 import { sessions } from "./sessions.js";
@@ -26,8 +27,10 @@ import { zookeeper } from "./zookeeper.js";
 /** @type {Record<string, import("./base.js").Page>} */
 const PAGES = {
   ...{ applications, logs, dashboards, query, alerts, incidents, machines, nodes: machines, workers: machines },
-  ...{ now, services, jobs, cells, keys, sessions, zookeeper, consul, objects },
+  ...{ now, services, jobs, cells, keys, sessions, zookeeper, consul, objects, account },
 };
+/** The pages on which nothing depends on the time. */
+const TIMELESS = ["account", "zookeeper", "consul"];
 /** Debounce time for keystrokes and for background responses. */
 const DEBOUNCE_MS = 150;
 
@@ -53,7 +56,8 @@ function route() {
 
 function show_frame() {
   const { page, subject } = route();
-  patch(element("pages"), navigation(PAGES, route()));
+  show_navigation(PAGES, route());
+  for (const id of ["time", "clock"]) element(id).hidden = TIMELESS.includes(page);
   document.title = `${escape_bidi(subject) || PAGES[page]?.title} · Synod`;
   show_time(Boolean(PAGES[page]?.past));
 }
@@ -76,9 +80,9 @@ async function show() {
   const page = PAGES[here.page] ?? applications;
   clearTimeout(timer);
   due = Infinity;
+  await logged_in;
   show_frame();
   if (shown_ms && document.hidden) return;
-  await logged_in;
   const begun = performance.now();
   const parts = await page.show(here).catch(error_message);
   if (mine !== turn) return;
@@ -86,8 +90,12 @@ async function show() {
   if (typeof parts !== "string") {
     // Empty parts keep their position, so that the others are patched rather than replaced.
     patch(root, make("div", ...parts.map((part) => part || document.createComment(""))));
+    if (!shown_ms) reveal_tab();
+    mark_scrolling(root);
     shown_ms = Date.now();
-  } else if (!is_old) {
+  } else if (is_old) {
+    root.querySelector(".waits")?.remove();
+  } else {
     patch(root, make("div", section("", bad(parts))));
   }
   root.classList.toggle("old", is_old);
@@ -103,9 +111,31 @@ function set(words) {
   show_in(DEBOUNCE_MS);
 }
 
+/** A node in trouble may take seconds, and an empty page looks broken. */
+const waiting = () => make("p.quiet.waits", "Waiting for the node to answer…");
+
+/** Scrolls the row of tabs so that the open one is in its middle. */
+function reveal_tab() {
+  const tab = root.querySelector(".tabs [aria-current]");
+  if (tab instanceof HTMLElement) tab.parentElement?.scrollTo(tab.offsetLeft - (tab.parentElement.clientWidth - tab.offsetWidth) / 2, 0);
+}
+
+/** Keeps the title and the tabs, and replaces what is below them. @param {Element} tabs */
+function open_tab(tabs) {
+  const links = [...tabs.querySelectorAll("a")];
+  const open = links.find(({ hash }) => new URLSearchParams(hash.split("?")[1]).get("tab") === route().params.get("tab")) ?? links[0];
+  for (const link of links) link.ariaCurrent = link === open ? "page" : null;
+  // Patching would carry typed text and open details over to the other tab.
+  while (tabs.nextSibling) tabs.nextSibling.remove();
+  tabs.after(waiting());
+  reveal_tab();
+  scrollTo(0, 0);
+  void show();
+}
+
 function open_page() {
-  // A node in trouble may take seconds, and an empty page looks broken.
-  [root, shown_ms] = [make("div", make("p.quiet.waits", "Waiting for the node to answer…")), 0];
+  [root, shown_ms] = [make("div", waiting()), 0];
+  element("age").textContent = "";
   element("page").replaceChildren(root);
   scrollTo(0, 0);
   void show();
@@ -117,7 +147,7 @@ for (const kind of ["input", "submit"]) {
     if (!(event.target instanceof Element && event.target.closest(".search"))) return;
     // A form with a button applies only on submit.
     if (kind === "input" && root.querySelector(".search button")) return;
-    set({ find: root.querySelector("input")?.value ?? "", from: "" });
+    set({ find: event.target.closest(".search")?.querySelector("input")?.value ?? "", from: "" });
   });
 }
 // A control with `data-param` sets that URL parameter to its value.
@@ -128,7 +158,9 @@ for (const [kind, selector] of Object.entries({ click: "button[data-param]", cha
   });
 }
 addEventListener("hashchange", (event) => {
-  if (!is_time_change(event)) return open_page();
+  const tabs = root.querySelector(":scope > .tabs");
+  const is_same_page = event.oldURL.split("?")[0] === event.newURL.split("?")[0];
+  if (!is_time_change(event)) return tabs && is_same_page ? open_tab(tabs) : open_page();
   // What is shown belongs to another time, so an error must replace it.
   shown_ms = 0;
   void show();
@@ -136,10 +168,11 @@ addEventListener("hashchange", (event) => {
 // A stream of responses must not keep postponing the refresh.
 addEventListener("loaded", () => due > performance.now() + DEBOUNCE_MS && show_in(DEBOUNCE_MS));
 addEventListener("resize", () => show_in(DEBOUNCE_MS));
+for (const kind of ["resize", "toggle"]) addEventListener(kind, () => mark_scrolling(root), { capture: true });
 document.addEventListener("visibilitychange", () => show_in(0));
 addEventListener("keydown", (event) => {
   const field = root.querySelector("input");
-  if (event.key !== "/" || !field || event.target instanceof HTMLInputElement) return;
+  if (event.key !== "/" || !field || (event.target instanceof Element && event.target.closest("input, textarea, dialog"))) return;
   event.preventDefault();
   field.focus();
 });

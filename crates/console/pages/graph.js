@@ -2,7 +2,7 @@
 // Charts of series and states over time.
 
 import { cached, fetch_query } from "./api.js";
-import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size, styled } from "./base.js";
+import { abbreviate, escape_bidi, format_time, link_to, make, make_with, quiet, size, styled } from "./base.js";
 
 /**
  * @typedef {import("./base.js").Route} Route
@@ -11,7 +11,7 @@ import { abbreviate, escape_bidi, format_time, link_to, make, quiet, size, style
  * `color`: its index in the palette. `negative`: whether it is mirrored at the axis.
  * @typedef {{metric: Record<string, string>, points: [number, number][], color?: number, stack?: Stack,
  *   filled?: boolean, negative?: boolean}} Line
- * @typedef {{at_ms: number, label: string, words: string}} Mark an event, drawn as a vertical line
+ * @typedef {{at_ms: number, label: string, words: string}} Mark an event, drawn as a notch above the graph
  * `base`: 1024 for bytes. `min`, `max`: fixed ends of the axis. `flat_max`: its end if all values are 0.
  * `limits`: horizontal lines.
  * @typedef {{base?: number, min?: number, max?: number, flat_max?: number, limits?: {from: number, color: string}[], marks?: Mark[],
@@ -28,8 +28,8 @@ const COLUMNS = 45;
 const GRAPHS_EVERY_MS = 10_000;
 /** Maximum lines in a graph. */
 export const LINES = 20;
-/** Marks that are closer than this share of the width have only one label. */
-const LABEL_GAP = 0.08;
+/** Marks that are closer than these shares of the width are drawn as one, or have only one label. */
+const [MARK_GAP, LABEL_GAP] = [0.03, 0.25];
 
 const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const MINUTE = new Intl.DateTimeFormat([], { hourCycle: "h23", hour: "2-digit", minute: "2-digit" });
@@ -70,7 +70,7 @@ export function svg(name, attributes, ...inside) {
  * @param {Node[]} inside
  */
 const stretched_svg = (kind, label, inside) =>
-  svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: "img", "aria-label": label }, ...inside);
+  svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", class: kind, role: kind === "lane" ? "group" : "img", "aria-label": label }, ...inside);
 
 /**
  * @param {number} from_ms
@@ -177,12 +177,21 @@ function tooltips({ lines, from, to }, unit, name_of) {
  */
 function draw_marks(marks, from, to) {
   const placed = marks.map((mark) => ({ ...mark, left: (mark.at_ms / 1000 - from) / (to - from) })).filter(({ left }) => left >= 0 && left <= 1);
-  return placed.sort((a, b) => a.left - b.left).map(({ label, words, left, at_ms }, i) => {
-    const has_room = (placed[i + 1]?.left ?? Infinity) - left >= LABEL_GAP;
-    const mark = make("span.release", has_room ? make("span", label) : "");
-    mark.title = escape_bidi(`${format_time(at_ms)} ${words}`);
-    return styled(mark, { left: `${(100 * left).toFixed(1)}%` });
-  });
+  /** @type {HTMLElement[]} */
+  const drawn = [];
+  let [last_mark, last_label] = [Infinity, Infinity];
+  // The latest comes first, so that it always has its label.
+  for (const { label, words, left, at_ms } of placed.sort((a, b) => b.left - a.left)) {
+    const tooltip = escape_bidi(`${format_time(at_ms)} ${words}`);
+    if (drawn[0] && last_mark - left < MARK_GAP) {
+      drawn[0].title += `\n${tooltip}`;
+      continue;
+    }
+    const has_room = last_label - left >= LABEL_GAP;
+    [last_mark, last_label] = [left, has_room ? left : last_label];
+    drawn.unshift(styled(make_with("span.release", { title: tooltip }, has_room ? make("span", label) : ""), { left: `${(100 * left).toFixed(1)}%` }));
+  }
+  return drawn;
 }
 
 /**
@@ -316,7 +325,7 @@ export function lanes({ at, range_s }, all) {
   const span = (/** @type {Span} */ { from_ms: begin, until_ms, kind, words, href }) => {
     const where = { x: x(begin), width: Math.max(0.5, x(until_ms) - x(begin)), height: HEIGHT, class: kind };
     const made = svg("rect", where, svg("title", {}, `${format_time(begin)} ${words}`));
-    return href ? svg("a", { href, tabindex: -1 }, made) : made;
+    return href ? svg("a", { href, tabindex: -1, "aria-label": `${format_time(begin)} ${words}` }, made) : made;
   };
   const rows = all.flatMap(([name, spans]) => {
     const within = spans.filter((one) => one.until_ms >= from_ms && one.from_ms <= to_ms);

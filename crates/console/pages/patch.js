@@ -1,6 +1,20 @@
 // @ts-check
 // Updates the DOM to match a new tree. Only differences are touched, which preserves focus, selection, scrolling and open `details`.
 
+/** Attributes that a shown element gets from the user, or from `mark_scrolling`. */
+const KEPT = ["open"];
+const KEPT_IF_SCROLLING = [...KEPT, "data-scrolls", "tabindex"];
+
+/** Lets the keyboard reach the parts that scroll, which Safari does not do by itself. @param {Element} root */
+export function mark_scrolling(root) {
+  const parts = [...root.querySelectorAll(":is(.wide, .scrolls, .contents, .legend, pre):not([tabindex]), [data-scrolls]")];
+  const scrolling = new Set(parts.filter((part) => part.scrollHeight > part.clientHeight + 1 || part.scrollWidth > part.clientWidth + 1));
+  for (const part of parts) {
+    if (part.toggleAttribute("data-scrolls", scrolling.has(part))) part.setAttribute("tabindex", "0");
+    else part.removeAttribute("tabindex");
+  }
+}
+
 /**
  * Removes the children whose `data-key` is gone, so that the others stay in place when a list moves on.
  * @param {Element} shown
@@ -17,7 +31,8 @@ function keep_by_key(shown, wanted) {
  */
 export function patch(shown, wanted) {
   if (wanted.hasAttribute("data-keyed")) keep_by_key(shown, wanted);
-  for (const name of shown.getAttributeNames()) if (!wanted.hasAttribute(name) && name !== "open") shown.removeAttribute(name);
+  const kept = shown.hasAttribute("data-scrolls") && !wanted.hasAttribute("tabindex") ? KEPT_IF_SCROLLING : KEPT;
+  for (const name of shown.getAttributeNames()) if (!wanted.hasAttribute(name) && !kept.includes(name)) shown.removeAttribute(name);
   for (const { name, value } of wanted.attributes) {
     if (shown.getAttribute(name) === value) continue;
     // The console's policy forbids setting `style` as an attribute.

@@ -4,6 +4,7 @@
 import { fetch_json } from "./api.js";
 import { element, format_time, make, make_with } from "./base.js";
 import { svg } from "./graph.js";
+import { icon } from "./icons.js";
 import { patch } from "./patch.js";
 import { on_zoom } from "./zoom.js";
 
@@ -26,6 +27,8 @@ const control = (id, label, icon) => make_with("button", { id, type: "button", t
 /** @type {(id: string, attributes: Record<string, string>) => HTMLInputElement} */
 const input = (id, attributes) => /** @type {HTMLInputElement} */ (make_with("input", { id, ...attributes }));
 
+/** On a small screen, this button in the header names the range, and unfolds the control. */
+const [clock, clock_words] = [element("clock"), make("span")];
 const RANGE_ATTRIBUTES = { id: "range", "aria-label": "Time range" };
 const range = /** @type {HTMLSelectElement} */ (make_with("select", RANGE_ATTRIBUTES));
 const magnifier = svg("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("circle", { cx: 7, cy: 7, r: 5.3 }), svg("path", { d: "M4.7 7h4.6M11 11l4 4" }));
@@ -104,6 +107,10 @@ export function show_time(past) {
   if (moment.textContent !== label) moment.textContent = label;
   // A control that goes away must not take the focus with it.
   if (at === null && [live, later].some((one) => one === document.activeElement)) range.focus();
+  // Nobody should take the past for the present, so the control unfolds.
+  if (at !== null && !clock.matches(".past")) clock.ariaExpanded = "true";
+  clock.classList.toggle("past", at !== null);
+  patch(clock_words, make("span", at === null ? words_for(range_s) : "Past"));
   live.hidden = at === null;
   later.toggleAttribute("disabled", at === null);
 }
@@ -180,7 +187,14 @@ function move(shift, widens = false) {
 }
 
 element("time").append(make("span.steps", earlier, range, wider, later), moment, live, share, period, shared);
+clock.append(icon("clock"), clock_words);
 open_sheet();
+clock.addEventListener("click", () => {
+  clock.ariaExpanded = String(clock.ariaExpanded !== "true");
+  // The control stays unfolded while it has the focus.
+  clock.focus();
+  if (clock.ariaExpanded === "true") scrollTo(0, 0);
+});
 range.addEventListener("change", () => go(current().at, Number(range.value)));
 earlier.addEventListener("click", () => move(-0.5));
 later.addEventListener("click", () => move(0.5));

@@ -9,21 +9,8 @@ pub(crate) const CONSOLE_PATH: &str = "/console";
 /// The header that marks the requests of the console's pages.
 const CONSOLE_HEADER: &str = "synod-console";
 
-macro_rules! files {
-    ($($name:literal)*) => { &[$(($name, include_bytes!(concat!("../pages/", $name)))),*] };
-}
-
-const FILES: &[(&str, &[u8])] = files! {
-    "actions.js" "alerts.js" "ansi.js" "api.js" "application.js" "applications.js" "base.js"
-    "cells.js" "completion.js" "console.css" "console.js" "consul.js" "dashboard_dialogs.js"
-    "dashboard_store.js" "dashboards.js" "diagnosis.js" "errors.js" "fields.js" "frames.js"
-    "grafana.js" "graph.js" "graphs.css" "incidents.js" "index.html" "job.js" "jobs.js" "keys.js"
-    "log_lines.js" "logs.js" "machines.js" "navigation.js" "nodes.js" "now.js" "objects.js"
-    "operations.js" "panel_graph.js" "panel_table.js" "panels.js" "parts.js" "patch.js" "pattern_worker.js"
-    "patterns.js" "query.js" "service.js" "service_map.js" "services.js" "sessions.js" "silences.js"
-    "statements.js" "time_picker.js" "traffic.js" "transformations.js" "units.js" "usage.js"
-    "variables.js" "workers.js" "zookeeper.js" "zoom.js"
-};
+/// The names and contents of the files in `pages`, as the build script lists them.
+const FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Serves a static file under [`CONSOLE_PATH`].
 pub(crate) async fn serve(request: Request, _: Caller) -> Response<Body> {

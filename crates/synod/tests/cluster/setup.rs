@@ -58,6 +58,23 @@ fn public_dns_follows_the_machines() {
     run_on_machines("machines.public_dns", &needs);
 }
 
+fn use_console(phases: &[&str]) {
+    require_program("chromium", "apt-get install chromium");
+    require_program("openssl", "apt-get install openssl");
+    let phases: Vec<String> = phases.iter().map(|phase| phase.to_string()).collect();
+    run_case_on_machines("console", &["deb/pebble", "axe"], &phases);
+}
+
+#[test]
+fn console_rolls_back_in_five_taps_and_fits_every_screen() {
+    use_console(&["taps", "screens"]);
+}
+
+#[test]
+fn public_console_refuses_each_action_to_all_but_its_owner() {
+    use_console(&["matrix"]);
+}
+
 #[test]
 fn reboots_under_traffic_lose_nothing() {
     run_on_machines("machines.reboot", &[]);

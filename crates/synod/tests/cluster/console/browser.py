@@ -1,7 +1,7 @@
 """Drives Chromium through its DevTools pipe, and runs commands, for the console's tests.
 
 `SYNOD` names the binary and `SYNOD_ENDPOINTS` the node. With `SYNOD_SCREENSHOTS`, pages are also
-saved to that directory."""
+saved to that directory. With `SYNOD_PAGES`, the console's files come from that directory instead of the binary."""
 
 import base64
 import fcntl
@@ -10,13 +10,18 @@ import os
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import urlsplit
 
 T = TypeVar("T")
 TIME_SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))
-NODE = "http://" + os.environ["SYNOD_ENDPOINTS"].removeprefix("http://")
+NODE = "http://" + os.environ.get("SYNOD_ENDPOINTS", "").removeprefix("http://")
+PAGES, SCREENSHOTS = (Path(os.environ[name]).resolve() if os.environ.get(name) else None for name in ("SYNOD_PAGES", "SYNOD_SCREENSHOTS"))
+MEDIA_TYPES = {".js": "text/javascript", ".css": "text/css"}
+#: The document is replaced only after the node has answered, so that the node's policy applies to it.
+PAGE_PATTERNS = [{"resourceType": "Document", "requestStage": "Response"}, *({"urlPattern": f"*/console/*{suffix}"} for suffix in MEDIA_TYPES)]
 FLAGS = [
     "--headless",
     "--remote-debugging-pipe",
@@ -53,10 +58,10 @@ def wait_for(
 class Browser:
     """One tab. Uncaught exceptions and policy violations in a page fail the test."""
 
-    def __init__(self, home: Path | None = None, password: tuple[str, str] | None = None) -> None:
+    def __init__(self, home: Path | None = None, password: tuple[str, str] | None = None, flags: Sequence[str] = ()) -> None:
         """`home` has the certificate store. `password` is the name and password to type when asked."""
         self.env = {**os.environ, "HOME": str(home)} if home else None
-        self.password, self.prompts = password, 0
+        self.password, self.prompts, self.flags = password, 0, flags
 
     def __enter__(self) -> "Browser":
         self.profile = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
@@ -69,7 +74,7 @@ class Browser:
         ends = [fcntl.fcntl(end, fcntl.F_DUPFD, 10) for end in (their_input, their_output)]
         # Chromium expects the pipes as descriptors 3 and 4.
         script = f'exec chromium "$@" 3<&{ends[0]} 4>&{ends[1]}'
-        command = ["bash", "-c", script, "chromium", *FLAGS, f"--user-data-dir={self.profile.name}"]
+        command = ["bash", "-c", script, "chromium", *FLAGS, *self.flags, f"--user-data-dir={self.profile.name}"]
         self.process = subprocess.Popen(command, pass_fds=ends, stderr=subprocess.DEVNULL, env=self.env)
         for end in (their_input, their_output, *ends):
             os.close(end)
@@ -80,8 +85,8 @@ class Browser:
         self.session = self.call("Target.attachToTarget", **target, flatten=True)
         for domain in ("Runtime", "Log"):
             self.call(f"{domain}.enable")
-        if self.password:
-            self.call("Fetch.enable", handleAuthRequests=True, patterns=[{"urlPattern": "*/synod/login"}])
+        if patterns := ([{"urlPattern": "*/synod/login"}] if self.password else []) + (PAGE_PATTERNS if PAGES else []):
+            self.call("Fetch.enable", handleAuthRequests=bool(self.password), patterns=patterns)
         self.resize(1440, 900)
         return self
 
@@ -97,9 +102,28 @@ class Browser:
         self.output.flush()
         return self.calls
 
-    def answer_prompt(self, event: str | None, params: dict[str, Any]) -> None:
-        if event == "Fetch.requestPaused":
-            self.send("Fetch.continueRequest", requestId=params["requestId"])
+    def resume(self, paused: dict[str, Any]) -> None:
+        """Answers a request with a file of `PAGES`, or lets it pass."""
+        path = Path(urlsplit(paused["request"]["url"]).path)
+        if PAGES and path == Path("/console") and paused.get("responseStatusCode") == 200:
+            file = PAGES / "index.html"
+            headers = [one for one in paused["responseHeaders"] if one["name"].lower() not in ("content-length", "content-encoding", "etag")]
+        elif PAGES and path.suffix in MEDIA_TYPES and (file := PAGES / path.name).exists():
+            headers = [{"name": "content-type", "value": f"{MEDIA_TYPES[path.suffix]}; charset=utf-8"}]
+        else:
+            self.send("Fetch.continueRequest", requestId=paused["requestId"])
+            return
+        body = base64.b64encode(file.read_bytes()).decode()
+        self.send("Fetch.fulfillRequest", requestId=paused["requestId"], responseCode=200, responseHeaders=headers, body=body)
+
+    def on_error(self, details: dict[str, Any]) -> None:
+        raise AssertionError(details)
+
+    def on_event(self, event: str | None, params: dict[str, Any]) -> None:
+        if event == "Runtime.exceptionThrown" or params.get("entry", {}).get("source") == "security":
+            self.on_error(params)
+        elif event == "Fetch.requestPaused":
+            self.resume(params)
         elif event == "Fetch.authRequired" and self.password:
             self.prompts += 1
             answer = {"response": "ProvideCredentials", "username": self.password[0], "password": self.password[1]}
@@ -114,9 +138,7 @@ class Browser:
                 self.buffer += chunk
             text, self.buffer = self.buffer.split(b"\0", 1)
             reply = json.loads(text)
-            source = reply.get("params", {}).get("entry", {}).get("source")
-            assert reply.get("method") != "Runtime.exceptionThrown" and source != "security", reply
-            self.answer_prompt(reply.get("method"), reply.get("params", {}))
+            self.on_event(reply.get("method"), reply.get("params", {}))
             if reply.get("id") == number:
                 assert "error" not in reply, reply
                 return reply["result"]
@@ -160,17 +182,22 @@ class Browser:
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.call("Emulation.setDeviceMetricsOverride", **size)
 
+    def use_scheme(self, scheme: str) -> None:
+        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+
+    def save_screenshot(self, name: str) -> None:
+        if SCREENSHOTS:
+            SCREENSHOTS.mkdir(parents=True, exist_ok=True)
+            (SCREENSHOTS / f"{name}.png").write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+
     def check_layouts(self, name: str) -> None:
         """Checks that the page fits a phone and a desktop, and saves screenshots if asked to."""
         for width in (390, 1440):
             self.resize(width, 900)
             self.run("new Promise((done) => setTimeout(done, 500))")
             assert self.run("document.documentElement.scrollWidth") <= width, f"{name} at {width}"
-            directory = os.environ.get("SYNOD_SCREENSHOTS")
-            for scheme in ("dark", "light") if directory else ():
-                feature = {"name": "prefers-color-scheme", "value": scheme}
-                self.call("Emulation.setEmulatedMedia", features=[feature])
+            for scheme in ("dark", "light") if SCREENSHOTS else ():
+                self.use_scheme(scheme)
                 self.resize(width, min(2400, self.run("document.documentElement.scrollHeight")))
-                image = base64.b64decode(self.call("Page.captureScreenshot")["data"])
-                Path(str(directory), f"{name}-{width}-{scheme}.png").write_bytes(image)
+                self.save_screenshot(f"{name}-{width}-{scheme}")
         self.resize(1440, 900)

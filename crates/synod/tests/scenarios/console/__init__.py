@@ -1,0 +1,1 @@
+"""The console on its public host, in a real browser."""
