@@ -97,7 +97,7 @@ async function diagnosis({ at }) {
 /** Returns the latest diagnosis, once it has loaded. */
 export const current_diagnosis = () => cached("diagnosis", REFRESH_MS, () => diagnosis({ at: null }));
 
-/** Like `diagnosis`, but fails for a caller who sees only the services of an application. @param {Route} route */
+/** Like `diagnosis`, but fails for a caller who sees only the services of an application. @param {Pick<Route, "at">} route */
 export async function cluster_diagnosis(route) {
   const found = await diagnosis(route);
   if (found.own_services_only) throw permission_error("READ on synod/api/metrics");

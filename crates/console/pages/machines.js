@@ -9,7 +9,7 @@ import { graphs_of, nodes_table, one_node } from "./nodes.js";
 import { workers_parts } from "./workers.js";
 
 /** @returns {Promise<import("./jobs.js").Report>} */
-async function job_report() {
+export async function job_report() {
   const report = await fetch_json("/synod/jobs");
   if (report.own_jobs_only) throw permission_error("READ on the prefix synod/job/");
   return report;
