@@ -89,7 +89,13 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     (
         "synod-console",
         4,
-        &["synod-api-records", "synod-changes", "synod-client", "synod-diagnose-collector", "synod-jobs"],
+        &[
+            "synod-api-records",
+            "synod-changes",
+            "synod-client",
+            "synod-diagnose-collector",
+            "synod-jobs",
+        ],
     ),
     ("synod-notify", 1, &[]),
     ("synod-notify-service", 4, &["synod-jobs", "synod-monitor"]),

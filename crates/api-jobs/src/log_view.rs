@@ -117,7 +117,8 @@ fn errors(view: &JobSnapshot, lines: Vec<LogLine>, since_ms: u64) -> Value {
         let is_new = group.first_ms >= since_ms && version.is_none_or(|(_, is_newest)| is_newest);
         let ErrorGroup { service, id, count, first_ms, last_ms, last_position, latest, .. } = group;
         let run = last_position.run();
-        let last_version = parse_run(run).and_then(|(job, task)| view.version_of_run(job, task, run));
+        let last_version =
+            parse_run(run).and_then(|(job, task)| view.version_of_run(job, task, run));
         groups.push(json!({
             "job": service, "id": id, "count": count, "first_ms": first_ms, "last_ms": last_ms,
             "first_version": version.map(|it| it.0), "is_new": is_new, "line": last_position.to_string(),

@@ -9,8 +9,8 @@ use crate::{BackupError, ProgressFn, Repository, Result};
 use serde_json::Value;
 use std::path::PathBuf;
 use synod_kv_coordination::{
-    ACME_PAUSED, CONSOLE_SESSIONS, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS, JOBS_CONFINED, SERVICES,
-    keys_of_service, prefix_range,
+    ACME_PAUSED, CONSOLE_SESSIONS, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
+    JOBS_CONFINED, SERVICES, keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_public_dns::keys as dns;

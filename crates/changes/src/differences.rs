@@ -56,7 +56,11 @@ pub fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Val
 }
 
 /// Returns each setting that differs between two releases, with its old and new value.
-pub fn compare(old: &Content<Job>, new: &Content<Job>, show_values: bool) -> Vec<(String, [Value; 2])> {
+pub fn compare(
+    old: &Content<Job>,
+    new: &Content<Job>,
+    show_values: bool,
+) -> Vec<(String, [Value; 2])> {
     let mut found = Vec::new();
     let names =
         |content: &Content<Job>| Vec::from_iter(content.services.iter().map(|one| one.job.clone()));

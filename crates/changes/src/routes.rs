@@ -85,7 +85,8 @@ pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String
 fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<(), String> {
     for (key, _) in stored.iter().filter(|(_, one)| one.value == console::ROUTE_VALUE) {
         let host = String::from_utf8_lossy(&key[ROUTES.len()..]);
-        let mut claims = changes.targets.iter().filter(|(route, to)| to.is_some() || **route == host);
+        let mut claims =
+            changes.targets.iter().filter(|(route, to)| to.is_some() || **route == host);
         let checked = claims.try_for_each(|(route, _)| console::check_route(&host, route));
         checked.map_err(|reason| reason + "; see `synod console host --help`")?;
     }

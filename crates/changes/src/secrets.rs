@@ -3,8 +3,8 @@
 //! **Invariant**: no error quotes a value, or an invalid name, which may be a value.
 
 use synod_client::{Error, Files};
-use synod_jobs::{Job, JobSnapshot};
 use synod_jobs::model::releases::{secret_file, version_directory};
+use synod_jobs::{Job, JobSnapshot};
 use synod_jobs_placement::validate_name;
 
 /// The size limit of the cluster's files, bytes.

@@ -121,7 +121,8 @@ impl Viewers {
 
     /// Returns the applications that have a job.
     pub(crate) async fn applications(&self) -> BTreeSet<String> {
-        let all = |owners: &Owners| BTreeSet::from_iter(owners.by_job.values().map(|it| it.1.clone()));
+        let all =
+            |owners: &Owners| BTreeSet::from_iter(owners.by_job.values().map(|it| it.1.clone()));
         self.with_owners(all).await.unwrap_or_default()
     }
 

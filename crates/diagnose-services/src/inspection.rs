@@ -213,7 +213,8 @@ impl Inspector {
     /// Returns the latest requests to a page at all balancers.
     pub fn page(&self, service: &str, page: &str) -> Tally {
         let own = self.traffic.iter().filter(|one| one.service == service);
-        let rows = own.flat_map(|one| &one.rows).filter(|row| row.0 == Facet::Page && row.1 == page);
+        let rows =
+            own.flat_map(|one| &one.rows).filter(|row| row.0 == Facet::Page && row.1 == page);
         rows.fold(Tally::default(), |sum, row| sum.combine(row.2, |sum, more| sum + more))
     }
 

@@ -117,7 +117,9 @@ impl LostPages {
     /// Returns the front page if it is lost, or else the lost page with the most requests.
     pub fn foremost(&self) -> Option<&String> {
         let pages = self.pages.iter().filter(|(_, loss)| loss.answer != Answer::Redirect);
-        Some(pages.max_by_key(|(page, loss)| (page.as_str() == FRONT_PAGE, loss.requests as u64))?.0)
+        Some(
+            pages.max_by_key(|(page, loss)| (page.as_str() == FRONT_PAGE, loss.requests as u64))?.0,
+        )
     }
 
     /// Returns for how long the site has been lost: its front page, or several pages while none works.

@@ -12,8 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_diagnose::{
-    Criterion, IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings, NOTES_MAX,
-    OPEN_INCIDENTS, PROBE_REPORTS, ProbeReport, Recovery, ServiceVerdict,
+    Criterion, IGNORED_ERRORS, INCIDENT_NOTES, IncidentMemory, KnownIncident, MonitorFindings,
+    NOTES_MAX, OPEN_INCIDENTS, PROBE_REPORTS, ProbeReport, Recovery, ServiceVerdict,
 };
 use synod_diagnose_ranker::{
     CallGraph, Observation, PAST_ROUNDS, ROUND_MS, SERIES_MAX, Suspect, Tracker, Verdict,

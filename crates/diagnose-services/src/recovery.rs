@@ -372,7 +372,8 @@ mod tests {
                 let (mut samples, mut value) = (Vec::new(), 0.0);
                 for timestamp_ms in (0..=to).step_by(5_000) {
                     value += f64::from(name == LOG_LINES || (self.0)(timestamp_ms / 1_000));
-                    samples.extend((timestamp_ms >= from).then_some(Sample { timestamp_ms, value }));
+                    samples
+                        .extend((timestamp_ms >= from).then_some(Sample { timestamp_ms, value }));
                 }
                 Series::new(Labels::new([(NAME, name), (SERVICE, "web"), ("error", "e")]), samples)
             });

@@ -158,7 +158,8 @@ impl Audience {
             Some(_) => findings.lacks_monitor.then_some(suffering::NO_MONITOR),
         };
         // A verdict has a team's part only if one of its services is a suspect.
-        let harmed = self.own_jobs.iter().find(|job| findings.verdicts.iter().any(|one| one.harms(job)));
+        let harmed =
+            self.own_jobs.iter().find(|job| findings.verdicts.iter().any(|one| one.harms(job)));
         let has_cluster_fault = analyze_with(nodes, &[], &MonitorFindings::default())
             .incidents
             .iter()
@@ -588,7 +589,8 @@ mod tests {
             (cluster(), MonitorFindings { verdicts, ..none() }, false),
         ] {
             for audience in [team("web"), Audience::unrestricted()] {
-                let found = audience.diagnose(nodes.clone(), vec![service.clone()], findings.clone());
+                let found =
+                    audience.diagnose(nodes.clone(), vec![service.clone()], findings.clone());
                 assert_eq!(found.summary.starts_with("All is well"), is_well, "{found:?}");
             }
         }

@@ -262,11 +262,20 @@ pub fn analyze_with(
         own_services_only: false,
         blind_to,
         criteria: findings.criteria.clone(),
-        registered: services.iter().filter(|one| one.instances > 0).map(|one| one.name.clone()).collect(),
+        registered: services
+            .iter()
+            .filter(|one| one.instances > 0)
+            .map(|one| one.name.clone())
+            .collect(),
     }
 }
 
-fn summarize(nodes: &[Node], incidents: &[Incident], services: &[ServiceSummary], findings: &MonitorFindings) -> String {
+fn summarize(
+    nodes: &[Node],
+    incidents: &[Incident],
+    services: &[ServiceSummary],
+    findings: &MonitorFindings,
+) -> String {
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(nodes);
     let leader_note = leader.map_or("no node leads".into(), |node| format!("{} leads", node.name));

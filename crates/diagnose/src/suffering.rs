@@ -385,7 +385,10 @@ pub(crate) fn health_caveat(findings: &MonitorFindings) -> Option<String> {
     Some(match &findings.alerts[..] {
         [] if findings.problem.is_some() => "not all services can be analyzed".into(),
         [] if !findings.unrecovered.is_empty() => {
-            format!("{} has not been seen to recover from its incident", findings.unrecovered.first()?)
+            format!(
+                "{} has not been seen to recover from its incident",
+                findings.unrecovered.first()?
+            )
         }
         [] if findings.idle.is_empty() => {
             format!("a page of {} has lost its content", findings.lost_pages.first()?)

@@ -52,8 +52,8 @@ pub use auth::reserved_keys::{
     is_reserved, reserved_overlap, split_around_keyring,
 };
 pub use auth::reserved_keys::{
-    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS,
-    covers_secret, is_secret,
+    CONSOLE_SESSIONS, CONSUL_KEYS, CONSUL_META, CONSUL_SESSIONS, S3_ACCESS, S3_BUCKETS, S3_SECRET,
+    S3_USERS, covers_secret, is_secret,
 };
 pub use auth::workers::{
     JOINS, VolumeWrite, WORKER_ROLE, is_worker_txn, worker_name, worker_role_grants, worker_user,
@@ -86,10 +86,11 @@ pub use lock::queue::{
 pub use lock::sequencer::{BadSequencer, Mode, Sequencer};
 pub use lock::token_tracker::Newest;
 pub use lock::txns::{
-    ACME_PAUSED, CONSOLE_ROUTE, EnqueueResult, JOB_LEADER_LOCK, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
-    JOBS_CONFINED, JOBS_HEADER, QueueEntry, RELEASES, RESOURCE_GRANTS, RESOURCE_REQUESTS, ROUTES,
-    SESSIONS, claim_key, enqueue, fence, fenced, leave, mark_held, parse_enqueue_result,
-    parse_resource_request_id, resign, resource_request_id, resume, session_key, withdraw,
+    ACME_PAUSED, CONSOLE_ROUTE, EnqueueResult, JOB_LEADER_LOCK, JOB_PENDING_LOADS, JOB_RECORDS,
+    JOB_TARGETS, JOBS, JOBS_CONFINED, JOBS_HEADER, QueueEntry, RELEASES, RESOURCE_GRANTS,
+    RESOURCE_REQUESTS, ROUTES, SESSIONS, claim_key, enqueue, fence, fenced, leave, mark_held,
+    parse_enqueue_result, parse_resource_request_id, resign, resource_request_id, resume,
+    session_key, withdraw,
 };
 pub use session_clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
 

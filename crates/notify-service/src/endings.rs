@@ -59,7 +59,11 @@ impl Observation {
         let Some(criteria) = criteria.get(harm) else {
             let is_unchecked = MEASURED.into_iter().any(had)
                 || had(Cause::SiteFails) && diagnosis?.lacks_probe(service);
-            return Some(if is_unchecked && !was_down { Ending::Unobserved } else { Ending::Recovered });
+            return Some(if is_unchecked && !was_down {
+                Ending::Unobserved
+            } else {
+                Ending::Recovered
+            });
         };
         let measured = &diagnosis?.criteria;
         let is_met = |name: &String| {

@@ -153,7 +153,11 @@ impl Observation {
         for record in self.running_jobs() {
             if record.job.is_service {
                 let crashes = self.crashes(record).map(|one| symptom(one, JOB_DELAY_MS));
-                symptoms.extend(crashes.map(|one| Symptom { weight: OUTAGE_WEIGHT, is_outage: true, ..one }));
+                symptoms.extend(crashes.map(|one| Symptom {
+                    weight: OUTAGE_WEIGHT,
+                    is_outage: true,
+                    ..one
+                }));
                 // The next deployment ends this finding, and may follow at once.
                 symptoms.extend(self.rollback(record).map(|one| symptom(one, 0)));
             } else if record.job.schedule.is_some() {

@@ -81,7 +81,14 @@ fn cluster_symptom(diagnosis: &Diagnosis, incident: &Incident) -> Option<Symptom
     let link = if is_part { format!("{cause}/") } else { String::new() };
     let remedy = "tell the cluster's operator".to_owned();
     let team_view = is_total(incident).then(|| Finding { remedy, ..finding.clone() });
-    Some(Symptom { finding, team_view, link, delay_ms: INCIDENT_DELAY_MS, weight: 1, ..Symptom::default() })
+    Some(Symptom {
+        finding,
+        team_view,
+        link,
+        delay_ms: INCIDENT_DELAY_MS,
+        weight: 1,
+        ..Symptom::default()
+    })
 }
 
 fn weight(diagnosis: &Diagnosis, incident: &Incident) -> u32 {

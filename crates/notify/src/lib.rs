@@ -28,7 +28,8 @@ mod text;
 pub use errors::{ErrorRecord, ErrorSighting, ErrorState};
 pub use heartbeat::Heartbeat;
 pub use incident::{
-    Ending, Endings, IncidentRecord, OpenIncident, PastIncident, RETENTION_DAYS, Symptom, Tracker, expired,
+    Ending, Endings, IncidentRecord, OpenIncident, PastIncident, RETENTION_DAYS, Symptom, Tracker,
+    expired,
 };
 pub use ledger::{Ledger, Notes};
 pub use mail::{Mail, MailServer, MailTls};

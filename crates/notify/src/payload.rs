@@ -309,7 +309,8 @@ mod tests {
         let (_, hook) = posts("http://hook/", &end).remove(0);
         assert_eq!(hook["status"], "resolved");
         assert_eq!(hook["alerts"][0]["annotations"]["ending"], "unobserved");
-        let (_, page) = posts("https://events.pagerduty.com/v2/enqueue?routing_key=k", &end).remove(0);
+        let (_, page) =
+            posts("https://events.pagerduty.com/v2/enqueue?routing_key=k", &end).remove(0);
         assert_eq!(page["event_action"], "resolve");
         assert_eq!(page["payload"]["summary"], end.title());
         assert_eq!(page["payload"]["custom_details"]["ending"], "unobserved");

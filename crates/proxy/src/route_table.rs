@@ -69,7 +69,11 @@ impl RouteTable {
             let parsed = parsed.filter(|target| target.validate(pattern).is_ok());
             if value == synod_api_records::console::ROUTE_VALUE {
                 // A later copy of the value must not take the console from its host.
-                if table.console_host.as_ref().is_none_or(|host| revision < table.rules[host].revision) {
+                if table
+                    .console_host
+                    .as_ref()
+                    .is_none_or(|host| revision < table.rules[host].revision)
+                {
                     table.console_host = Some(pattern.to_owned());
                 }
             } else if parsed.is_none() {

@@ -364,11 +364,7 @@ async fn start_apis(
 fn route_backups(router: &mut Router, context: ApiContext<'_>) {
     let ApiContext { settings, handle, keyspace, .. } = context;
     synod_backup_service::endpoint::route(router, keyspace);
-    synod_backup_service::wal_archive::route(
-        router,
-        crate::backup::config(settings),
-        keyspace,
-    );
+    synod_backup_service::wal_archive::route(router, crate::backup::config(settings), keyspace);
     let backups = BackupStatus::new(&crate::backup::config(settings), handle);
     router.register_metrics(move |page| backups.write_metrics(page));
     router.register_metrics(synod_backup_service::operations::write_metrics);

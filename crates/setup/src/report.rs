@@ -167,7 +167,9 @@ impl fmt::Display for Advice<'_> {
             true => "Backups run every night, and `synod backup create` makes one at once.\n",
             false => "To schedule backups, run this command again with --backup-to.\n",
         })?;
-        f.write_str("`synod notify list` shows who gets alerts, and `synod notify add` adds a receiver.\n")?;
+        f.write_str(
+            "`synod notify list` shows who gets alerts, and `synod notify add` adds a receiver.\n",
+        )?;
         f.write_str("`synod console host NAME` gives the console a host name, so that alerts link to it.\n\n")?;
         match self.context {
             Some(name) => write!(

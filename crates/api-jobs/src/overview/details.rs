@@ -30,7 +30,8 @@ fn parameter<T: std::str::FromStr>(query: &Query, name: &str) -> Result<T, JobEr
 
 fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<Value, JobError> {
     let content = |side: &str| -> Result<_, JobError> {
-        let (application, number) = (parameter::<String>(query, "name")?, parameter::<u64>(query, side)?);
+        let (application, number) =
+            (parameter::<String>(query, "name")?, parameter::<u64>(query, side)?);
         let missing = JobError::Invalid(format!("{application} has no release {number}"));
         let request = ReleasesRequest { application, number: Some(number), with_source: false };
         let status = crate::releases::list(replica, &request, visibility)?.pop().ok_or(missing)?;

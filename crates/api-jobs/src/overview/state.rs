@@ -55,7 +55,8 @@ impl Reader<'_> {
 
     fn addresses(&self) -> Result<Value, JobError> {
         let (permissions, all) = (self.permissions, prefix_range(ROUTES.as_bytes()));
-        if !permissions.has_application(self.name, Read) && !permissions.has_permission(&all, Read) {
+        if !permissions.has_application(self.name, Read) && !permissions.has_permission(&all, Read)
+        {
             return Err(JobError::Denied("none of your roles may read the routes".into()));
         }
         let mut routes = stored_routes(self.replica, "")?;

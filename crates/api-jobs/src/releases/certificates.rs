@@ -163,7 +163,9 @@ fn check_right(
     {
         return Ok(());
     }
-    if console_host(replica)?.is_some_and(|one| one == host || wildcard_of(&one).as_deref() == Some(host)) {
+    if console_host(replica)?
+        .is_some_and(|one| one == host || wildcard_of(&one).as_deref() == Some(host))
+    {
         return Err(JobError::Denied(format!(
             "a certificate for {host:?} covers the console's host, so only an administrator can change it"
         )));

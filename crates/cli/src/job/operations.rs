@@ -6,9 +6,7 @@ use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Args;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use synod_jobs::model::volumes::operations::{
-    Kind, Line, Operation, OperationQuery, State,
-};
+use synod_jobs::model::volumes::operations::{Kind, Line, Operation, OperationQuery, State};
 use synod_jobs::{JobClient, JobError};
 use synod_supervisor::{line, note, printable};
 

@@ -18,7 +18,9 @@ async fn submit(call: &Call, kind: Kind, options: Value) -> Outcome {
 
 pub(super) async fn create(call: Call) -> Outcome {
     if call.name == DEFAULT_APPLICATION {
-        return Err(Refusal::conflict("only the cluster's backups have the jobs without an application"));
+        return Err(Refusal::conflict(
+            "only the cluster's backups have the jobs without an application",
+        ));
     }
     submit(&call, Kind::BackupCreate, Value::Null).await
 }

@@ -120,7 +120,8 @@ impl Call {
             return Err(Refusal::conflict("the jobs without an application have no releases"));
         }
         let plan = self.jobs.release(application, intent, false).await?;
-        let plan = plan.ok_or_else(|| Refusal::conflict("this node is too old to keep releases"))?;
+        let plan =
+            plan.ok_or_else(|| Refusal::conflict("this node is too old to keep releases"))?;
         let receipt = plan.run.map(|run| match run.kind {
             RunKind::Release(number) => Receipt::for_release(application, number),
             _ => Receipt::following(json!({ "name": application, "run": run.id.to_string() })),

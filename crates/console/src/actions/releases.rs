@@ -45,7 +45,9 @@ pub(super) async fn cancel(call: Call) -> Outcome {
     let outcome = newest(&call, &call.name).await?.outcome;
     let number = outcome.number;
     match outcome.state {
-        _ if seen.is_some_and(|seen| seen != number) => Err(outdated(&call.name, "release", number)),
+        _ if seen.is_some_and(|seen| seen != number) => {
+            Err(outdated(&call.name, "release", number))
+        }
         RunState::Running => call.submit(&call.name, Intent::Cancel).await,
         RunState::Cancelled => Ok(Receipt::default()),
         _ => Err(format!("release {number} has no steps left to cancel").into()),

@@ -93,7 +93,11 @@ pub(super) async fn permits(
     true
 }
 
-fn permitted(users: &AuthStore, caller: &Principal, application: Option<&str>) -> Vec<&'static str> {
+fn permitted(
+    users: &AuthStore,
+    caller: &Principal,
+    application: Option<&str>,
+) -> Vec<&'static str> {
     let held = ACTIONS.iter().filter(|action| action.right.is_held(users, caller, application));
     held.map(|action| action.name).collect()
 }
@@ -145,7 +149,9 @@ mod tests {
         let own = ACTIONS.iter().filter(|action| action.subject != Subject::Cluster);
         let own = Vec::from_iter(own.map(|action| action.name));
         assert_eq!(permitted(&users, &owner, Some("shop")), own);
-        for (caller, application) in [(&owner, Some("blog")), (&owner, None), (&viewer, Some("shop"))] {
+        for (caller, application) in
+            [(&owner, Some("blog")), (&owner, None), (&viewer, Some("shop"))]
+        {
             assert!(permitted(&users, caller, application).is_empty(), "{application:?}");
         }
     }

@@ -36,7 +36,9 @@ async fn write_secret(call: &Call, files: &Files, key: &str, users: &[String]) -
     }
     let (_, is_sealed) = files.set_secret(&secret_file(&call.name, key), value).await?;
     let mut notices = vec![match users {
-        [] => format!("No service uses {key} yet. Declare it as an external secret in the Compose file, and deploy."),
+        [] => format!(
+            "No service uses {key} yet. Declare it as an external secret in the Compose file, and deploy."
+        ),
         _ => format!("Restart {} to apply the new value.", users.join(", ")),
     }];
     if !is_sealed {
@@ -80,7 +82,10 @@ pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
             Err(reason) if changed.is_empty() => return Err(reason.into()),
             Err(reason) => {
                 let Refusal(status, reason) = Refusal::from(reason);
-                return Err(Refusal(status, format!("Only {} changed. {reason}", changed.join(", "))));
+                return Err(Refusal(
+                    status,
+                    format!("Only {} changed. {reason}", changed.join(", ")),
+                ));
             }
         }
     }
@@ -89,7 +94,8 @@ pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
 
 /// Ignores the error `id` of a job, or stops ignoring it.
 pub(super) async fn ignore_error(call: Call, is_ignored: bool) -> Outcome {
-    let request = IgnoreRequest { service: call.name.clone(), id: call.required("id")?, is_ignored };
+    let request =
+        IgnoreRequest { service: call.name.clone(), id: call.required("id")?, is_ignored };
     let (client, body) = (call.jobs.client(), json!(request).to_string());
     let reply = client.post_once(IGNORE_PATH, &body, ACTION_TIMEOUT).await?;
     match reply.status {

@@ -45,7 +45,9 @@ pub(super) static ACTIONS: &[Action] = &[
     action("set-variable", Job, Jobs, |call| Box::pin(settings::set_variable(call, true))),
     action("unset-variable", Job, Jobs, |call| Box::pin(settings::set_variable(call, false))),
     action("set-secret", Application, Secrets, |call| Box::pin(settings::set_secret(call, true))),
-    action("unset-secret", Application, Secrets, |call| Box::pin(settings::set_secret(call, false))),
+    action("unset-secret", Application, Secrets, |call| {
+        Box::pin(settings::set_secret(call, false))
+    }),
     action("maintenance-on", Job, Routes, |call| Box::pin(settings::maintenance(call, true))),
     action("maintenance-off", Job, Routes, |call| Box::pin(settings::maintenance(call, false))),
     action("ignore-error", Job, Jobs, |call| Box::pin(settings::ignore_error(call, true))),

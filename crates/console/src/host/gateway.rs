@@ -67,7 +67,8 @@ impl Service {
         let path = uri.path().strip_prefix(GATEWAY_PATH).unwrap_or_default();
         let is_own_host = self.state()?.host == visitor.host;
         let kind = RequestKind::of(method.as_str(), path).filter(|_| is_own_host);
-        let kind = kind.ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "404 page not found".into()))?;
+        let kind =
+            kind.ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "404 page not found".into()))?;
         let identity = match kind {
             RequestKind::File => Principal::Anonymous,
             _ if !visitor.is_own_page() => {

@@ -101,7 +101,9 @@ fn check_sender(path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
     let is_page = headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-site");
     let is_sign_out = path == END_PATH && headers.contains_key("synod-console");
     let is_token = headers.contains_key("token")
-        || headers.get(header::AUTHORIZATION).is_some_and(|one| !one.as_bytes().starts_with(b"Basic "));
+        || headers
+            .get(header::AUTHORIZATION)
+            .is_some_and(|one| !one.as_bytes().starts_with(b"Basic "));
     if is_page && !is_sign_out {
         Err(Refusal::invalid("a web page cannot do this"))
     } else if is_token && path == LINK_PATH {

@@ -42,14 +42,16 @@ fn check_free(keyspace: &Keyspace, host: &str) -> Result<(), Refusal> {
     let taken = |reason: String| Refusal(StatusCode::CONFLICT, reason + "; choose another name");
     for route in read(keyspace, &prefix_range(ROUTES.as_bytes()))? {
         if route.value != ROUTE_VALUE {
-            check_route(host, &String::from_utf8_lossy(&route.key[ROUTES.len()..])).map_err(taken)?;
+            check_route(host, &String::from_utf8_lossy(&route.key[ROUTES.len()..]))
+                .map_err(taken)?;
         }
     }
     for name in wildcard_of(host).into_iter().chain([host.to_owned()]) {
         let key = single_key(format!("{CERTIFICATES}{name}"));
         let Some(pair) = read(keyspace, &key)?.pop() else { continue };
-        let record = serde_json::from_slice::<CertificateRecord>(&pair.value)
-            .map_err(|_| taken(format!("the record of the certificate for {name} is unreadable")))?;
+        let record = serde_json::from_slice::<CertificateRecord>(&pair.value).map_err(|_| {
+            taken(format!("the record of the certificate for {name} is unreadable"))
+        })?;
         if let Some(team) = record.team {
             return Err(taken(format!("application {team} has its own certificate for {name}")));
         }

@@ -202,7 +202,8 @@ mod tests {
     fn new_session_displaces_only_its_users_oldest_and_ended_records() {
         let users = users();
         let (link, other) = sign_in(&at(&users, 0), "bob", "b");
-        let own = (1..=PER_USER_MAX as u64).map(|n| sign_in(&at(&users, n), "ann", &n.to_string()).1);
+        let own =
+            (1..=PER_USER_MAX as u64).map(|n| sign_in(&at(&users, n), "ann", &n.to_string()).1);
         let stored = Vec::from_iter(own.chain([link, other]));
         let rules = at(&users, LINK_LIFETIME_MS);
         let (new_link, new) = sign_in(&rules, "ann", "new");

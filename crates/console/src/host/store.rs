@@ -46,7 +46,8 @@ impl HostState {
 
 impl Service {
     pub(super) fn state(&self) -> Result<HostState, Refusal> {
-        let reason = "the console has no host name: root gives it one with `synod console host NAME`";
+        let reason =
+            "the console has no host name: root gives it one with `synod console host NAME`";
         let host = HostName::active(&self.keyspace)?.ok_or_else(|| Refusal::invalid(reason))?;
         let (users, tls) = (self.keyspace.users(), self.clients.tls().cloned());
         // A last survivor may have missed the end of a session, and founds a cluster with another ID.

@@ -92,7 +92,8 @@ fn examine(shared: &Weak<Mutex<Volumes>>) {
                 digest.changes.clone_from(&history.changes);
             }
             let gap = watched.get(dir).map_or(Some(NO_QUEUE), |(watch, _)| watch.gap());
-            let describe = |reason| format!("changed files in the volume {}, because {reason}", key.0);
+            let describe =
+                |reason| format!("changed files in the volume {}, because {reason}", key.0);
             digest.blind_spots.extend(gap.map(describe));
             found.insert(key.clone(), digest);
         }
@@ -162,7 +163,9 @@ impl TaskUsage {
             digests.push(ConditionDigest { job: job.clone(), ..digest });
         }
         mounts.retain(|_, (_, ran_ms)| now_ms < *ran_ms + IDLE_MS_MAX);
-        digests.retain(|one| one.changes.len() + one.limits.len() + one.locks.len() + one.blind_spots.len() > 0);
+        digests.retain(|one| {
+            one.changes.len() + one.limits.len() + one.locks.len() + one.blind_spots.len() > 0
+        });
         digests
     }
 }

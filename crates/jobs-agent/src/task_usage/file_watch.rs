@@ -94,7 +94,14 @@ impl FileWatch {
         let queue = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok()?;
         let unwatched = VecDeque::from([PathBuf::new()]);
         let dirs = BTreeMap::new();
-        Some(FileWatch { root: root.into(), queue, dirs, unwatched, overflow_ms: None, has_skipped: false })
+        Some(FileWatch {
+            root: root.into(),
+            queue,
+            dirs,
+            unwatched,
+            overflow_ms: None,
+            has_skipped: false,
+        })
     }
 
     pub fn watches(&self) -> usize {

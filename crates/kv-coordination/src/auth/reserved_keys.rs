@@ -91,7 +91,9 @@ pub const S3_USERS: &str = "synod/s3/_user/";
 
 /// Returns whether the key's value is one of Synod's own secrets.
 pub fn is_secret(key: &[u8]) -> bool {
-    key == S3_ACCESS.as_bytes() || key == S3_SECRET.as_bytes() || key.starts_with(CONSOLE_SESSIONS.as_bytes())
+    key == S3_ACCESS.as_bytes()
+        || key == S3_SECRET.as_bytes()
+        || key.starts_with(CONSOLE_SESSIONS.as_bytes())
 }
 
 /// Returns whether the range includes a key whose value is a secret.

@@ -428,7 +428,8 @@ fn incident_of_clients_has_recovered_only_once_its_criterion_is_met() {
 
 /// Returns how the incident of a harm with these causes would end.
 fn ending(observation: &Observation, key: &str, causes: &[&str]) -> Option<Ending> {
-    let finding = |cause: &&str| Finding { key: key.into(), cause: (*cause).into(), ..Finding::default() };
+    let finding =
+        |cause: &&str| Finding { key: key.into(), cause: (*cause).into(), ..Finding::default() };
     let symptoms = Vec::from_iter(causes.iter().map(finding).map(|one| symptom(one, 0)));
     let mut tracker = Tracker::default();
     tracker.observe(&symptoms, |_, _| false, 1);
@@ -447,8 +448,12 @@ fn subject_that_no_longer_exists_has_not_recovered() {
 fn service_that_was_down_recovers_with_an_instance_and_needs_no_request() {
     let mut jobs = JobSnapshot::default();
     add_exits(&mut jobs, "shop", &EXIT, &[1, 2, 3]);
-    let diagnosis = diagnosis(Vec::new()).map(|all| Diagnosis { registered: vec!["db".into()], ..all });
+    let diagnosis =
+        diagnosis(Vec::new()).map(|all| Diagnosis { registered: vec!["db".into()], ..all });
     let now = Observation { jobs: Arc::new(jobs), diagnosis, ..Observation::default() };
     assert_eq!(ending(&now, "job/shop-web", &[CRASH_LOOP]), None);
-    assert_eq!(ending(&now, "job/db", &["service down", "clients suffer"]), Some(Ending::Recovered));
+    assert_eq!(
+        ending(&now, "job/db", &["service down", "clients suffer"]),
+        Some(Ending::Recovered)
+    );
 }

@@ -1,7 +1,7 @@
 //! The stored form of an incident, and its retention.
 
-use crate::{Ending, Finding};
 use crate::text::{head, tail};
+use crate::{Ending, Finding};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

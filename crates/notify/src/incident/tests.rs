@@ -24,7 +24,12 @@ struct Leader {
 impl Leader {
     fn new() -> Leader {
         let outbox = Outbox::new(Ledger::default(), 0);
-        Leader { tracker: Tracker::default(), outbox, is_blind: false, ending: Some(Ending::Recovered) }
+        Leader {
+            tracker: Tracker::default(),
+            outbox,
+            is_blind: false,
+            ending: Some(Ending::Recovered),
+        }
     }
 
     /// Returns one that has reported a harm with a criterion, which was last seen at 99 s.

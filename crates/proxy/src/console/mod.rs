@@ -145,7 +145,10 @@ async fn read_body(mut body: RequestBody) -> Result<Bytes, ProxyError> {
             _ => return Err(ProxyError::malformed("its body is incomplete")),
         }
         if bytes.len() > REQUEST_BYTES_MAX {
-            return Err(ProxyError::console(StatusCode::PAYLOAD_TOO_LARGE, "the body is too large"));
+            return Err(ProxyError::console(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "the body is too large",
+            ));
         }
     }
 }
@@ -169,7 +172,8 @@ async fn relay(
     };
     let Request { method, target, fields, .. } = request;
     let trusted = &catalog.settings.trusted_proxies;
-    let address = client.trusted_proxy.map_or(client.address, |peer| trusted.client_of(peer, &fields));
+    let address =
+        client.trusted_proxy.map_or(client.address, |peer| trusted.client_of(peer, &fields));
     catalog.console.admit(address)?;
     let (visitor, body) = (visitor(host, address, &fields), read_body(body).await?);
     let encodings = header(&fields, "accept-encoding").unwrap_or_default();

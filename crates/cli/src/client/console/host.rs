@@ -3,13 +3,13 @@
 use super::sign_in::ConsoleApi;
 use crate::CliResult;
 use crate::client::routes::certificates::{self, OwnCertificateArgs};
-use synod_changes::routes::check_balancers;
 use crate::client::{ConnectArgs, dns};
 use clap::Args;
 use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_api_records::console::{BalancerReport, HOST_PATH, REPORTS, parse_host, url};
 use synod_api_records::routes::certificate_key;
+use synod_changes::routes::check_balancers;
 use synod_client::Client;
 use synod_diagnose::CertificateRecord;
 use synod_public_dns::{Presence, keys};
@@ -50,7 +50,8 @@ async fn obstacles(client: &Client, host: &str) -> CliResult<Vec<String>> {
         let Some(session) = key.strip_prefix(keys::PRESENCES.as_bytes()) else { continue };
         let presence: Presence = serde_json::from_slice(&entry.value).map_err(|e| e.to_string())?;
         let report = entries.get(&[REPORTS.as_bytes(), session].concat()[..]);
-        let report = report.and_then(|one| serde_json::from_slice::<BalancerReport>(&one.value).ok());
+        let report =
+            report.and_then(|one| serde_json::from_slice::<BalancerReport>(&one.value).ok());
         let problem = match report.filter(|one| one.host == host) {
             Some(report) => report.problem,
             None => Some("it has not reported yet".into()),
@@ -117,7 +118,12 @@ impl HostArgs {
         Ok(())
     }
 
-    async fn wait_until_served(&self, connect: &ConnectArgs, client: &Client, host: &str) -> CliResult {
+    async fn wait_until_served(
+        &self,
+        connect: &ConnectArgs,
+        client: &Client,
+        host: &str,
+    ) -> CliResult {
         let (began, mut shown) = (Instant::now(), String::new());
         loop {
             let found = connect.in_time(obstacles(client, host)).await?;

@@ -76,11 +76,13 @@ fn draw(code: &QrCode) -> String {
     let (span, mut text) = (-QUIET_ZONE..code.size() + QUIET_ZONE, String::new());
     for y in span.clone().step_by(2) {
         text += "\x1b[38;5;16;48;5;231m";
-        text.extend(span.clone().map(|x| match (code.get_module(x, y), code.get_module(x, y + 1)) {
-            (true, true) => '█',
-            (true, false) => '▀',
-            (false, true) => '▄',
-            (false, false) => ' ',
+        text.extend(span.clone().map(|x| {
+            match (code.get_module(x, y), code.get_module(x, y + 1)) {
+                (true, true) => '█',
+                (true, false) => '▀',
+                (false, true) => '▄',
+                (false, false) => ' ',
+            }
         }));
         text += "\x1b[0m\n";
     }
@@ -149,6 +151,9 @@ mod tests {
         let text = draw(&QrCode::encode_text("a", QrCodeEcc::Low).unwrap());
         let lines = Vec::from_iter(text.lines());
         assert_eq!(lines.len(), 15);
-        assert!(lines[2].contains("m    █▀▀▀▀▀█") && lines[2].contains("█▀▀▀▀▀█    \x1b"), "{text}");
+        assert!(
+            lines[2].contains("m    █▀▀▀▀▀█") && lines[2].contains("█▀▀▀▀▀█    \x1b"),
+            "{text}"
+        );
     }
 }

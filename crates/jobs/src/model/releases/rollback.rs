@@ -23,7 +23,12 @@ impl Cluster<'_> {
             cluster: *self,
             archive,
             authority: &Unrestricted,
-            versions: Versions { read: &|_: &str| Ok(None), next: 0, is_supported: true, writes: Vec::new() },
+            versions: Versions {
+                read: &|_: &str| Ok(None),
+                next: 0,
+                is_supported: true,
+                writes: Vec::new(),
+            },
             id: 0,
             target: stored.record.clone(),
             latest: archive.whole_release(run.number()).ok(),
@@ -34,7 +39,9 @@ impl Cluster<'_> {
         overview.rollback_release = match (&draft.latest, draft.has_drifted()) {
             (_, Ok(true)) => return,
             (Some(latest), Ok(false)) => match latest.kind {
-                ReleaseKind::Rollback(to) => to.filter(|_| !has_succeeded && !run.state.is_active()),
+                ReleaseKind::Rollback(to) => {
+                    to.filter(|_| !has_succeeded && !run.state.is_active())
+                }
                 _ => draft.release_before(latest, has_succeeded).ok(),
             },
             _ => None,

@@ -168,7 +168,9 @@ impl JobSnapshot {
             unhealthy: tasks().map(|task| task.health_error.clone()).find(|it| !it.is_empty()),
             version: rollout.version,
             is_deploying: rollout.in_progress,
-            previous_version: rollout.previous_version().filter(|_| !record.stopped && !rollout.has_returned()),
+            previous_version: rollout
+                .previous_version()
+                .filter(|_| !record.stopped && !rollout.has_returned()),
             scaling: job.scaling.as_ref().map(|scaling| (scaling.min, scaling.max)),
             crash: crashes.max_by_key(|crash| crash.at_ms),
             runs: if with_details { self.earlier_runs(record) } else { Vec::new() },
