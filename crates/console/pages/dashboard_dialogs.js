@@ -1,14 +1,22 @@
 // @ts-check
 // The dialogs that import and remove a dashboard.
 
-import { error_message } from "./api.js";
-import { abbreviate, address, element, escape_bidi, make, make_with, plural, quiet } from "./base.js";
+import { error_message, identity } from "./api.js";
+import { abbreviate, address, element, escape_bidi, make, make_with, plural } from "./base.js";
 import { default_name, parse_dashboard, prepare_import, read_text, remove_stored } from "./dashboard_store.js";
+import { may } from "./rights.js";
 
-export const import_button = () => make_with("button", { type: "button", id: "import-dashboard" }, "Import…");
+/**
+ * Both dialogs write keys, which the public host does not forward.
+ * @param {Record<string, string>} attributes
+ * @param {string} label
+ */
+const opener = (attributes, label) => (may("save-panel") && !identity().public_host ? make_with("button", { type: "button", "aria-haspopup": "dialog", ...attributes }, label) : "");
+
+export const import_button = () => opener({ id: "import-dashboard" }, "Import…");
 
 /** @param {string} name */
-export const remove_button = (name) => make_with("button", { type: "button", id: "remove-dashboard", "data-name": name }, "Remove…");
+export const remove_button = (name) => opener({ id: "remove-dashboard", "data-name": name }, "Remove…");
 
 /**
  * Opens a dialog, which stays open until `submit` returns the page to go to.
@@ -19,8 +27,7 @@ export const remove_button = (name) => make_with("button", { type: "button", id:
  */
 function open_dialog(heading, confirm, inside, submit) {
   const [outcome, cancel] = [make_with("p.bad", { role: "status" }), make_with("button", { type: "button" }, "Cancel")];
-  const permission = quiet("If authentication is enabled, this requires read and write permission on synod/dashboard/.");
-  const form = make("form", make("h2", heading), ...inside, permission, outcome, make("p.buttons", cancel, confirm));
+  const form = make("form", make("h2", heading), ...inside, outcome, make("p.buttons", cancel, confirm));
   const dialog = /** @type {HTMLDialogElement} */ (make_with("dialog.dashboard", { "aria-label": heading }, form));
   let is_busy = false;
   form.addEventListener("submit", async (event) => {

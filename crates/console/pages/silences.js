@@ -3,6 +3,8 @@
 
 import { cached, error_message, fetch_json } from "./api.js";
 import { bad, duration, element, escape_bidi, format_time, good, make, make_with, quiet, section, sentence, table } from "./base.js";
+import { all_applications } from "./parts.js";
+import { may } from "./rights.js";
 
 /**
  * @typedef {{id: string, matchers: Record<string, string | null>, until_ms: number, author: string, comment: string}} Silence
@@ -19,6 +21,10 @@ let changes = 0;
 /** @param {Silence} silence */
 const subject_of = ({ matchers }) => Object.entries(matchers).flatMap(([field, name]) => (name ? [`${field} ${name}`] : [])).join(", ");
 
+/** Whoever may stop an application may silence it. Any other silence needs root, as moving the leader does. @param {string | null} [application] */
+const may_silence = (application) => (application ? may("stop", application) : may("lead"));
+const OPENER = { type: "button", "aria-haspopup": "dialog" };
+
 /** @param {string} alert the name that a new silence starts with */
 export function silences_section(alert) {
   /** @type {{value?: Silence[], why?: string}} */
@@ -28,10 +34,11 @@ export function silences_section(alert) {
     `${format_time(one.until_ms)} (in ${duration(one.until_ms - Date.now())})`,
     one.author,
     one.comment,
-    make_with("button", { type: "button", "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…"),
+    may_silence(one.matchers["application"]) ? make_with("button", { ...OPENER, "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…") : "",
   ]);
   const list = table(["Silences", "Until", "Author", "Comment", ""], rows, why ?? (value ? "No notifications are silenced." : "Loading…"));
-  return section("Silences", list, make("p.buttons", make_with("button", { type: "button", "data-add-silence": alert }, "Add a silence…")));
+  const may_add = may_silence() || all_applications().value?.some(({ name }) => may_silence(name));
+  return section("Silences", list, may_add ? make("p.buttons", make_with("button", { ...OPENER, "data-add-silence": alert }, "Add a silence…")) : "");
 }
 
 /** Lists the receivers. Empty for a user who may not see them. */

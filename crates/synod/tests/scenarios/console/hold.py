@@ -7,7 +7,6 @@ import threading
 from pathlib import Path
 
 from scenarios.console.stage import BAD_RELEASE, GRANTS, ORIGIN, OTHER_TEAM, OWNER, ROOT, VIEWER, Stage
-from scenarios.console.tab import PHONE
 
 DEBUGGING_PORT = 9222
 
@@ -28,7 +27,6 @@ def hold(stage: Stage) -> None:
         write_script(f"as-{user}", f'exec {work}/enter {shlex.join(command)} sh "$@"')
     signal.signal(signal.SIGINT, lambda *_: stop.set())
     with stage.browser(f"--remote-debugging-port={DEBUGGING_PORT}") as tab:
-        tab.resize(*PHONE)
         stage.sign_in(tab, OWNER)
         print(f"""The stage is up. A browser shows {ORIGIN}/console as {OWNER}, who owns the shop.
 {VIEWER} may view the shop, and {OTHER_TEAM} owns the blog. The chat's messages are printed here.

@@ -6,7 +6,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from scenarios.console.stage import CONSOLE, GIFT_CARD, ORIGIN, OTHER_TEAM, OWNER, ROOT, SHOP, VIEWER, Stage
-from scenarios.console.tab import PHONE, Tab
+from scenarios.console.tab import Tab
 from scenarios.harness.base import wait_for
 from scenarios.harness.booted import phase
 
@@ -30,7 +30,6 @@ class Matrix:
         self.stage, self.tab = stage, tab
         self.cookies: dict[str, str] = {}
         self.taken: set[str] = set()
-        tab.resize(*PHONE)
         for user in (VIEWER, OTHER_TEAM, OWNER, ROOT):
             stage.sign_in(tab, user)
             [cookie] = tab.call("Network.getCookies", urls=[ORIGIN])["cookies"]

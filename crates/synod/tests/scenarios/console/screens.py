@@ -36,6 +36,7 @@ def inspect_with_dialogs(tab: Tab, name: str, seen: set[str]) -> None:
 
 
 def tour(tab: Tab) -> None:
+    tab.resize(*DESKTOP)
     tab.go("#now")
     tab.see("#pages a", "Locks")
     pages, seen = list(dict.fromkeys([*DETAILS, *tab.apply(HASHES, "#pages a")])), set(PLAIN)
@@ -87,8 +88,7 @@ def screens(stage: Stage) -> None:
             tab.visit(url)
             tab.see("h1")
             tab.inspect(name)
-        for user, size, check in ((OWNER, PHONE, frame_on_a_phone), (VIEWER, PHONE, viewer_has_no_buttons), (ROOT, DESKTOP, tour)):
-            tab.resize(*size)
+        for user, check in ((OWNER, frame_on_a_phone), (VIEWER, viewer_has_no_buttons), (ROOT, tour)):
             stage.sign_in(tab, user)
             try:
                 check(tab)

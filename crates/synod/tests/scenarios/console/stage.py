@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scenarios.console.tab import Tab
+from scenarios.console.tab import PHONE, Tab
 from scenarios.harness.base import SCALE, run, wait_for
 from scenarios.harness.booted import DOWNLOAD, Booted, machines, phase
 from scenarios.harness.laptop import BUCKET, S3_URL, WEBHOOK, start_bucket, start_webhook
@@ -105,10 +105,13 @@ class Stage:
         return str(self.objects(user, "synod console link")[0]["url"])
 
     def sign_in(self, tab: Tab, user: str) -> None:
+        """Signs in on a phone, instead of the earlier user."""
+        tab.resize(*PHONE)
         tab.call("Network.clearBrowserCookies")
         tab.visit(self.link(user))
-        tab.tap("button", "Sign in")
-        tab.see("#user", user)
+        tab.tap("#use-link")
+        # The page reloads, which fails the calls that are under way.
+        wait_for("the session", lambda: tab.see("#user", user))
         tab.taps = 0
 
     @contextmanager

@@ -27,7 +27,6 @@ def chat_page(link: str) -> str:
 
 def taps(stage: Stage) -> None:
     with stage.browser() as tab:
-        tab.resize(*PHONE)
         stage.sign_in(tab, OWNER)
         tab.visit("about:blank")
         earlier = len(stage.chat)
