@@ -137,7 +137,7 @@ export const dashboards = {
       const rows = matching.map((one) => [link_to("dashboards", one.name, one.title || one.name), one.name, String(one.panels)]);
       return table(["Dashboard", "Name", "Panels"], rows, find ? "No matches." : "None yet.");
     };
-    const hint = make("p.quiet", "Import one from Grafana, or save a query from the ", link_to("query", "", "Query"), " page.");
+    const hint = make("p.quiet", "Import one from Grafana with ", make("code", "synod monitor dashboard import"), ", or save a query from the ", link_to("query", "", "Query"), " page.");
     return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", typeof own === "string" ? make("p", bad(own)) : list(own), hint), section("Built in", list(shipped))];
   },
 };

@@ -39,6 +39,7 @@ function is_in_use(name) {
 const READS = {
   applications: () => fetch_json("/synod/applications"),
   series: () => fetch_json("/api/v1/query?query=1"),
+  dashboards: () => keys_with_prefix("synod/dashboard/index/", null, { limit: 1, keys_only: true }),
   incidents: () => fetch_json("/synod/incident-records?limit=1"),
   cluster: () => cluster_diagnosis({ at: null }),
   workers: job_report,
@@ -49,7 +50,7 @@ const READS = {
 
 /** The data of each page, of which the user needs any one kind. @type {Record<string, (keyof typeof READS)[]>} */
 const NEEDS = {
-  ...{ applications: ["applications"], logs: ["applications"], jobs: ["applications"], dashboards: ["series"], query: ["series"], alerts: ["series"] },
+  ...{ applications: ["applications"], logs: ["applications"], jobs: ["applications"], dashboards: ["series", "dashboards"], query: ["series"], alerts: ["series"] },
   ...{ incidents: ["incidents"], machines: ["cluster", "workers"], now: ["cluster"], cells: ["cluster"], services: ["services"], keys: ["keys"], sessions: ["sessions"] },
 };
 

@@ -88,6 +88,12 @@ function recorded_state(part) {
 }
 
 /**
+ * @param {string} application
+ * @param {Part} part
+ */
+export const link_to_part = (application, part) => link_to(kind_of(part) === "service" ? "services" : "jobs", part.job, short_name(application, part.job));
+
+/**
  * The button that undoes the last version of one part, or else the last change of the application.
  * @param {Application} application
  * @param {Part} [part]

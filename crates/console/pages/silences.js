@@ -37,7 +37,9 @@ export function silences_section(alert) {
     may_silence(one.matchers["application"]) ? make_with("button", { ...OPENER, "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…") : "",
   ]);
   const list = table(["Silences", "Until", "Author", "Comment", ""], rows, why ?? (value ? "No notifications are silenced." : "Loading…"));
-  const may_add = may_silence() || all_applications().value?.some(({ name }) => may_silence(name));
+  const own = all_applications().value;
+  // The rights in an application are unknown until its first deployment.
+  const may_add = may_silence() || own?.length === 0 || own?.some(({ name }) => may_silence(name));
   return section("Silences", list, may_add ? make("p.buttons", make_with("button", { ...OPENER, "data-add-silence": alert }, "Add a silence…")) : "");
 }
 

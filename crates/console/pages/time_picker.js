@@ -22,8 +22,8 @@ let retention_s = 15 * DAY_S;
 /** Whether the whole page follows the time, rather than only its graphs. */
 let follows_time = true;
 
-/** @type {(id: string, label: string, icon: string | Node) => HTMLElement} */
-const control = (id, label, icon) => make_with("button", { id, type: "button", title: label, "aria-label": label }, icon);
+/** @type {(id: string, label: string, sign: string | Node) => HTMLElement} */
+const control = (id, label, sign) => make_with("button", { id, type: "button", title: label, "aria-label": label }, sign);
 /** @type {(id: string, attributes: Record<string, string>) => HTMLInputElement} */
 const input = (id, attributes) => /** @type {HTMLInputElement} */ (make_with("input", { id, ...attributes }));
 

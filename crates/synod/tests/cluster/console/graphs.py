@@ -296,12 +296,12 @@ def rights_are_the_readers() -> None:
     synod("user", "grant-role", "root", "root", check=False)
     synod("auth", "enable")
     with Browser(password=("viewer", "viewer")) as page:
-        import_in_browser(page, json.dumps(BOARD))
-        page.expect("dialog.dashboard .bad", "You need a permission")
-        page.open("#dashboards/board-0")
-        page.click("#remove-dashboard")
-        page.click("dialog.dashboard .danger")
-        page.expect("dialog.dashboard .bad", "You need a permission")
+        for fragment in ("#dashboards", "#dashboards/board-0"):
+            page.open(fragment)
+            page.expect("#page h1")
+            wait_for("the rights", lambda: page.run("performance.getEntriesByName(`${origin}/synod/rights`).length"))
+            page.run("new Promise((done) => setTimeout(done, 1000))")
+            assert not page.texts("#import-dashboard, #remove-dashboard")
         page.open("#query")
         assert suggestions(page, "s", "scalar") and not any("shop" in one for one in page.texts(".suggestions li"))
         page.expect(".suggestions p", "READ on synod/api/series")
