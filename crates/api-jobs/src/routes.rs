@@ -132,6 +132,7 @@ pub(crate) fn check_pending(
     let read = |value: Bytes| serde_json::from_slice::<RouteTarget>(&value).ok();
     let pending = cluster.pending_routes(application)?.into_iter();
     let changes = BTreeMap::from_iter(pending.map(|(route, value)| (route, value.and_then(read))));
+    check_console(replica, &changes)?;
     check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)
 }
 

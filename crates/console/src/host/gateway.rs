@@ -53,20 +53,33 @@ fn check_range(body: &[u8]) -> Result<(), Refusal> {
 impl Service {
     /// Answers a balancer. The visitor's status is in a header, so that it does not count against the balancer.
     pub(super) async fn relay(&self, request: Request) -> Response<Body> {
-        let mut response = self.visit(request).await.unwrap_or_else(Refusal::into_response);
+        let path = request.uri().path().strip_prefix(GATEWAY_PATH).unwrap_or_default();
+        let kind = RequestKind::of(request.method().as_str(), path);
+        if matches!(kind, Some(RequestKind::Change | RequestKind::SignIn))
+            && let Err(error) = self.keyspace.reject_on_learner()
+        {
+            // Without the header, the balancer knows that nothing has run, and asks another node.
+            let _ = body_of(request).await;
+            return Refusal::unavailable(error).into_response();
+        }
+        let mut response = self.visit(request, kind).await.unwrap_or_else(Refusal::into_response);
         let status = std::mem::replace(response.status_mut(), StatusCode::OK);
         response.headers_mut().insert(STATUS_HEADER, HeaderValue::from(status.as_u16()));
         response
     }
 
-    async fn visit(&self, request: Request) -> Result<Response<Body>, Refusal> {
+    async fn visit(
+        &self,
+        request: Request,
+        kind: Option<RequestKind>,
+    ) -> Result<Response<Body>, Refusal> {
         let (method, uri) = (request.method().clone(), request.uri().clone());
         let described = request.headers().get(VISITOR_HEADER).map(HeaderValue::as_bytes);
         let visitor: Visitor = parse(described.unwrap_or_default())?;
         let body = body_of(request).await?;
         let path = uri.path().strip_prefix(GATEWAY_PATH).unwrap_or_default();
         let is_own_host = self.state()?.host == visitor.host;
-        let kind = RequestKind::of(method.as_str(), path).filter(|_| is_own_host);
+        let kind = kind.filter(|_| is_own_host);
         let kind =
             kind.ok_or_else(|| Refusal(StatusCode::NOT_FOUND, "404 page not found".into()))?;
         let identity = match kind {

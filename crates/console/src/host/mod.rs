@@ -8,7 +8,7 @@ mod store;
 
 pub use name::public_url;
 
-use crate::{error_response, json};
+use crate::{error_response, json, query_param};
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode, header};
 use serde::de::DeserializeOwned;
@@ -154,7 +154,12 @@ impl Service {
         match (method.as_str(), path.as_str()) {
             _ if path.starts_with(GATEWAY_PATH) => return Ok(self.relay(request).await),
             (_, LOGIN_PATH) => return Ok(self.login(&caller.identity, None)),
-            ("GET", STATUS_PATH) => return Ok(json(&self.status(&caller)?)),
+            ("GET", STATUS_PATH) => {
+                if query_param(&request, "quorum").is_some() {
+                    self.catch_up().await?;
+                }
+                return Ok(json(&self.status(&caller)?));
+            }
             ("POST", _) => check_sender(&path, request.headers())?,
             _ => return Err(Refusal::invalid("unknown method")),
         }

@@ -37,13 +37,19 @@ pub fn public_url(keyspace: &Keyspace) -> Option<String> {
     HostName::active(keyspace).ok().flatten().map(|host| url(&host.name))
 }
 
-/// Fails if a route has the host, or if a team has the key of a certificate for it.
-fn check_free(keyspace: &Keyspace, host: &str) -> Result<(), Refusal> {
+/// Fails if a route has the host, or if a team has the key of a certificate for it. `old` is the
+/// console's name until now.
+fn check_free(keyspace: &Keyspace, host: &str, old: Option<&str>) -> Result<(), Refusal> {
     let taken = |reason: String| Refusal(StatusCode::CONFLICT, reason + "; choose another name");
     for route in read(keyspace, &prefix_range(ROUTES.as_bytes()))? {
+        let name = String::from_utf8_lossy(&route.key[ROUTES.len()..]).into_owned();
         if route.value != ROUTE_VALUE {
-            check_route(host, &String::from_utf8_lossy(&route.key[ROUTES.len()..]))
-                .map_err(taken)?;
+            check_route(host, &name).map_err(taken)?;
+        } else if name != host && Some(name.as_str()) != old {
+            // The balancers follow the oldest such route, and would leave this host to other routes.
+            let key = format!("{ROUTES}{name}");
+            let reason = format!("the key {key:?} is a copy of the console's route; delete it");
+            return Err(Refusal(StatusCode::CONFLICT, reason));
         }
     }
     for name in wildcard_of(host).into_iter().chain([host.to_owned()]) {
@@ -76,7 +82,7 @@ impl Service {
                 if old.as_ref().is_some_and(|old| old.is_intact && old.name == *host) {
                     return Ok(None);
                 }
-                check_free(&self.keyspace, host)?;
+                check_free(&self.keyspace, host, old.as_ref().map(|old| old.name.as_str()))?;
                 changes.push(put(format!("{ROUTES}{host}"), ROUTE_VALUE, 0));
                 changes.push(put(HOST_KEY, host.clone(), 0));
             } else {
@@ -85,12 +91,15 @@ impl Service {
             let conditions = vec![
                 mod_revision_eq(HOST_KEY, old.as_ref().map_or(0, |old| old.revision)),
                 unwritten_since(prefix_range(ROUTES.as_bytes()), revision),
+                unwritten_since(prefix_range(CERTIFICATES.as_bytes()), revision),
             ];
             let mut freed = None;
             if let Some(old) = old.filter(|old| Some(&old.name) != wanted.as_ref()) {
                 let route = single_key(format!("{ROUTES}{}", old.name));
                 if read(&self.keyspace, &route)?.iter().any(|one| one.value == ROUTE_VALUE) {
                     changes.push(delete(route));
+                    // If the command is interrupted, nothing remembers this name to end its renewals.
+                    changes.push(delete(single_key(format!("{CERTIFICATES}{}", old.name))));
                     freed = Some(old.name);
                 }
             }

@@ -84,7 +84,9 @@ impl HostArgs {
                 let client = connect.client().await?;
                 connect.in_time(self.set(api, &client, host)).await?;
                 self.wait_until_served(connect, &client, host).await?;
-                note("every public balancer serves the console: sign in with `synod console link`");
+                note(&format!(
+                    "the balancers are ready, but this command has not checked that port 443 of {host} leads to them. To try it, sign in with `synod console link`"
+                ));
                 Some(host.as_str())
             }
             None if self.certificate.is_some() || self.own.is_given() => {
@@ -111,7 +113,6 @@ impl HostArgs {
             for notice in certificates::upload(client, &request).await? {
                 note(&notice);
             }
-            note(&format!("check yourself that the DNS records of {host} point to the machines"));
         } else if self.certificate.is_some() || !has_own_certificate(client, host).await? {
             certificates::request(client, host).await?;
         }

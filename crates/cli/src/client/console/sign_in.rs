@@ -54,7 +54,7 @@ fn parse<T: DeserializeOwned>(status: u16, text: String) -> CliResult<T> {
     }
 }
 
-/// A node that answers, and what it has said.
+/// A node that has a quorum, and what it has said.
 pub(super) struct ConsoleApi<'a> {
     connect: &'a ConnectArgs,
     endpoint: String,
@@ -119,7 +119,9 @@ fn print_sessions(connect: &ConnectArgs, all: Vec<SessionInfo>) {
 
 impl ConsoleCommand {
     pub async fn run(self, connect: &ConnectArgs) -> CliResult {
-        let found = get_hedged(connect, STATUS_PATH, parse::<Status>).await;
+        // A learner or a node that is cut off would list old sessions, and could end none.
+        let path = format!("{STATUS_PATH}?quorum=true");
+        let found = get_hedged(connect, &path, parse::<Status>).await;
         let (endpoint, status) = found.map_err(HedgeFailure::message)?;
         let api = ConsoleApi { connect, endpoint, status };
         match self {

@@ -77,7 +77,7 @@ def surface() -> None:
     assert page.headers["referrer-policy"] == "no-referrer" and "max-age" in page.headers["strict-transport-security"]
     assert stranger.ask("/").headers["location"] == f"https://{HOST}/console"
     assert f"location: https://{HOST}/" in without_tls(HOST, root.cookie)
-    for path in ("/synod/applications", "/synod/diagnosis", "/api/v1/query?query=1", "/synod/job/lines"):
+    for path in ("/synod/applications", "/synod/diagnosis", "/api/v1/query?query=1", "/synod/job/lines", "/synod/rights"):
         assert (root.ask(path).status, stranger.ask(path).status) == (200, 401), (path, root.ask(path))
     others = "/v3/kv/put /v3/auth/authenticate /etcdserverpb.KV/Range /synod/job/exec-ticket /metrics /synod/backup"
     for path in [*others.split(), "/synod/console/link", "/synod/join/credentials", "/console/../metrics"]:
@@ -107,6 +107,8 @@ def links() -> None:
     assert "hash" not in synod("get", SESSIONS, "--prefix", wide)
     for command in (["get", SESSIONS + session], ["put", SESSIONS + "x", "{}"], ["del", SESSIONS + session]):
         assert not attempt(*command, wide)[0], command
+    refuses("no such session", "console", "session", "end", session, wide)
+    assert Visitor(tls(), cookie=f"{COOKIE}={session}").user() is None and phone.user() == "root"
 
 
 def origins() -> None:
@@ -189,8 +191,18 @@ def removal() -> None:
     assert "no host name" in root.ask("/synod/login").text
     synod("console", "host", HOST)
     assert root.user() is None
+    root, renamed, copy = sign_in(tls()), "ops.site.example", "synod/route/copy.site.example"
+    synod("put", copy, '{"console":true}')
+    refuses("a copy of the console's route", "console", "host", renamed)
+    assert root.user() == "root"
+    synod("del", copy)
+    is_done, said = attempt("console", "host", renamed, "--wait=60s", *issue("renamed", renamed))
+    assert is_done and "has not checked" in " ".join(said.split()), said
+    moved = Visitor(ssl.create_default_context(cafile="renamed.pem"), host=renamed, cookie=root.cookie)
+    assert moved.user() is None and moved.redeem(new_link()).status == 200
+    assert HOST not in synod("route", "certificates")
     synod("console", "host", "--remove")
-    assert json.loads(synod("console", "host", "-ojson"))["host"] is None and HOST not in synod("route", "certificates")
+    assert json.loads(synod("console", "host", "-ojson"))["host"] is None and renamed not in synod("route", "certificates")
     refuses("no host name", "console", "link")
 
 
