@@ -1,6 +1,7 @@
 //! `/synod/applications`: the applications that a caller may see, from this node's replica.
 
 pub(crate) mod details;
+mod masking;
 mod protection;
 mod state;
 

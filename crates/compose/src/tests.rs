@@ -200,7 +200,8 @@ fn plan(
     let deployment =
         releases::Deployment { anyway: true, take_over: true, ..project.deployment(view) };
     let (application, intent) = (project.name.clone(), releases::Intent::Deploy(deployment.into()));
-    let request = releases::ReleaseRequest { application, id: 1, dry_run: true, intent };
+    let request =
+        releases::ReleaseRequest { application, id: 1, dry_run: true, intent, seen: None };
     Ok(releases::submit(cluster, (&request, 0), &releases::Unrestricted, &|_| Ok(None))
         .unwrap()
         .plan

@@ -1,7 +1,7 @@
 // @ts-check
 // The dialog of an action: what will happen, the same as a command, and then the progress.
 
-import { error_message, fetch_json, fetch_text } from "./api.js";
+import { error_message, fetch_json, fetch_text, identity } from "./api.js";
 import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
 import { may } from "./rights.js";
 
@@ -29,9 +29,10 @@ import { may } from "./rights.js";
  * @property {(params: Params) => Promise<Part>} [preview] is loaded again when another option is chosen
  * @property {boolean} [needs_preview] whether the user must see the preview before confirming
  * @property {boolean} [is_dangerous]
+ * @property {boolean} [needs_node] whether it calls an API that the public host does not forward
  * @property {string} [right] the action whose right it needs, if not its own
  * @property {(params: Params, subject: string) => Promise<Receipt>} [send]
- * @property {(params: Params) => string} [destination] the page that shows the result, for which the dialog closes itself
+ * @property {(params: Params) => string} [destination] the page that shows the result, for which the dialog closes itself unless it has notices
  */
 
 const POLL_MS = 1000;
@@ -62,7 +63,7 @@ export function define(actions) {
  */
 export function button(action, name, params = {}, label) {
   const spec = ACTIONS.get(action);
-  if (!spec || !may(spec.right ?? action, params["application"])) return "";
+  if (!spec || (spec.needs_node && identity().public_host) || !may(spec.right ?? action, params["application"])) return "";
   const data = { "data-action": action, "data-name": name, "data-params": JSON.stringify(params) };
   return make_with("button", { type: "button", "aria-haspopup": "dialog", ...data }, `${label ?? spec.label}…`);
 }
@@ -77,6 +78,8 @@ export async function send(action, { value, ...params }) {
   const how = { method: "POST", headers: { "synod-action": "1" }, body: JSON.stringify({ value }) };
   return JSON.parse(await fetch_text(`/synod/action/${action}?${new URLSearchParams(params)}`, how));
 }
+
+const new_request_id = () => Array.from(crypto.getRandomValues(new Uint8Array(6)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
 /** @param {number} ms */
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -97,7 +100,7 @@ export async function follow(query, report) {
     if (!progress) continue;
     failures = 0;
     report?.(progress);
-    if (progress.state === "failed") throw new Error(progress.error);
+    if (progress.state === "failed") throw new Error(progress.error || "It has failed. An administrator can see why.");
     if (progress.state === "done") return progress;
   }
   throw new Error("The dialog was closed.");
@@ -189,10 +192,14 @@ async function carry_out(response, spec, params, signal) {
   confirm.disabled = true;
   const receipt = await response.finally(() => {
     if (!signal.aborted) confirm.disabled = false;
+  }).catch((error) => {
+    const is_lost = error instanceof TypeError || error instanceof DOMException;
+    throw is_lost ? new Error("No response arrived, so the action may or may not have taken effect.") : error;
   });
   signal.throwIfAborted();
   await show_progress(receipt);
-  if (receipt.follow || receipt.notices?.length) {
+  if (receipt.notices?.length) return;
+  if (receipt.follow) {
     if (!spec.destination) return;
     await sleep(DONE_SHOWN_MS);
     signal.throwIfAborted();
@@ -210,6 +217,8 @@ async function carry_out(response, spec, params, signal) {
 async function ask(action, spec, initial, signal) {
   const params = () => ({ ...initial, ...Object.fromEntries([...new FormData(form)].map(([key, value]) => [key, String(value)])) });
   let previews = 0;
+  // Confirming again after a lost response repeats the request. Other inputs make it another request.
+  let request = new_request_id();
   const preview = async () => {
     const turn = ++previews;
     confirm.disabled = Boolean(spec.needs_preview);
@@ -223,12 +232,13 @@ async function ask(action, spec, initial, signal) {
   if (spec.label.startsWith("Cancel")) put("cancel", "Close");
   confirm.classList.toggle("danger", Boolean(spec.is_dangerous));
   form.oninput = ({ target }) => {
+    if (!(target instanceof HTMLInputElement && target.name === "confirm")) request = new_request_id();
     show_commands(spec.commands(params()));
     if (target instanceof HTMLSelectElement) void preview();
   };
   form.onsubmit = (event) => {
     event.preventDefault();
-    const response = spec.send?.(params(), initial.name) ?? send(action, params());
+    const response = spec.send?.(params(), initial.name) ?? send(action, { ...params(), request });
     carry_out(response, spec, params(), signal).catch(complain(signal));
   };
   put("outcome", "Loading…");

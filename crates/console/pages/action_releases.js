@@ -15,12 +15,20 @@ import { abbreviate, address, make, quiet } from "./base.js";
 
 const DATA_STAYS = "Data in volumes and databases is not rolled back.";
 
-/** Describes a difference in one line, such as "shop-web: variable MODE changed". @param {Difference} difference */
+/** Describes the change of a variable. Masked values may look equal. @type {(old: unknown, next: unknown) => string} */
+function describe_values(old, next) {
+  const [from, to] = [old, next].map((value) => abbreviate(String(value) || '""'));
+  if (old === null) return `added: ${to}`;
+  if (next === null) return `removed, was ${from}`;
+  return from === to ? "changed" : `${from} → ${to}`;
+}
+
+/** Describes a difference in one line, such as "shop-web: variable MODE slow → fast". @param {Difference} difference */
 export function describe_difference({ setting, old, new: next }) {
   const verb = old === null || old === "absent" ? "added" : next === null || next === "absent" ? "removed" : "changed";
   const [subject, path] = setting.split(": ");
   if (!path) return `${subject} ${verb}`;
-  if (path.startsWith("env.")) return `${subject}: variable ${path.slice("env.".length)} ${verb}`;
+  if (path.startsWith("env.")) return `${subject}: variable ${path.slice("env.".length)} ${describe_values(old, next)}`;
   const [, mount, kind] = path.match(/\.mounts\.(.*)\.source\.(file|content)\./i) ?? [];
   if (mount) return `${subject}: ${kind?.toLowerCase() === "file" ? "secret" : "file"} ${mount} ${verb}`;
   const [from, to] = [old, next].map((value) => abbreviate(value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value)));

@@ -21,7 +21,7 @@ import { cached, fetch_json } from "./api.js";
  */
 
 /**
- * `setting`: such as "shop-web: env.MODE" or "shop-web: image.name". The value of a variable is "(hidden)", and an absent one null.
+ * `setting`: such as "shop-web: env.MODE" or "shop-web: image.name". A value that may be secret is "(hidden)", and an absent one null.
  * @typedef {{setting: string, old: unknown, new: unknown}} Difference
  */
 

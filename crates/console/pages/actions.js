@@ -50,6 +50,7 @@ define({
     is_dangerous: true,
     // Both need the role root.
     right: "lead",
+    needs_node: true,
     commands: ({ name, cell }) => [["keyspace", "compact", name, ...(cell ? ["--cell", cell] : [])]],
     async send({ name, cell }) {
       await fetch_text("/v3/kv/compaction", { method: "POST", headers: cell ? { "synod-cell": cell } : {}, body: JSON.stringify({ revision: name }) });

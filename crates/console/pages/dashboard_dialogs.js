@@ -4,11 +4,12 @@
 import { error_message } from "./api.js";
 import { abbreviate, address, element, escape_bidi, make, make_with, plural, quiet } from "./base.js";
 import { default_name, parse_dashboard, prepare_import, read_text, remove_stored } from "./dashboard_store.js";
+import { may_store_dashboards } from "./rights.js";
 
-export const import_button = () => make_with("button", { type: "button", id: "import-dashboard" }, "Import…");
+export const import_button = () => (may_store_dashboards() ? make_with("button", { type: "button", id: "import-dashboard" }, "Import…") : "");
 
 /** @param {string} name */
-export const remove_button = (name) => make_with("button", { type: "button", id: "remove-dashboard", "data-name": name }, "Remove…");
+export const remove_button = (name) => (may_store_dashboards() ? make_with("button", { type: "button", id: "remove-dashboard", "data-name": name }, "Remove…") : "");
 
 /**
  * Opens a dialog, which stays open until `submit` returns the page to go to.

@@ -3,6 +3,7 @@
 
 import { cached, error_message, fetch_json } from "./api.js";
 import { bad, duration, element, escape_bidi, format_time, good, make, make_with, quiet, section, sentence, table } from "./base.js";
+import { may_add_silence, may_end_silence } from "./rights.js";
 
 /**
  * @typedef {{id: string, matchers: Record<string, string | null>, until_ms: number, author: string, comment: string}} Silence
@@ -28,10 +29,10 @@ export function silences_section(alert) {
     `${format_time(one.until_ms)} (in ${duration(one.until_ms - Date.now())})`,
     one.author,
     one.comment,
-    make_with("button", { type: "button", "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…"),
+    may_end_silence(one.matchers["application"]) ? make_with("button", { type: "button", "data-end-silence": one.id, "data-subject": subject_of(one) }, "End…") : "",
   ]);
   const list = table(["Silences", "Until", "Author", "Comment", ""], rows, why ?? (value ? "No notifications are silenced." : "Loading…"));
-  return section("Silences", list, make("p.buttons", make_with("button", { type: "button", "data-add-silence": alert }, "Add a silence…")));
+  return section("Silences", list, may_add_silence() ? make("p.buttons", make_with("button", { type: "button", "data-add-silence": alert }, "Add a silence…")) : "");
 }
 
 /** Lists the receivers. Empty for a user who may not see them. */

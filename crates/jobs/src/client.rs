@@ -358,7 +358,11 @@ impl JobClient {
         dry_run: bool,
     ) -> Result<Option<Plan>, JobError> {
         let (application, id) = (application.to_owned(), self.as_one_batch().batch);
-        let request = ReleaseRequest { application, id, dry_run, intent };
+        self.send_release(ReleaseRequest { application, id, dry_run, intent, seen: None }).await
+    }
+
+    /// Like [`JobClient::release`], for a caller that chooses the request's ID or its condition.
+    pub async fn send_release(&self, request: ReleaseRequest) -> Result<Option<Plan>, JobError> {
         let mut attempts = 1..=3;
         loop {
             // Its ID keeps a repetition from taking effect twice.

@@ -1,13 +1,13 @@
 //! The paths below `/synod/applications`: an application's state, the differences between its
 //! releases, and the progress of an action.
 
-use super::state;
+use super::{masking, state};
 use crate::replica::Replica;
 use crate::service::{JobApi, error_response, job_error};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_changes::differences::{HIDDEN, compare};
+use synod_changes::differences::compare;
 use synod_changes::progress::Report;
 use synod_http::{Caller, Request, RequiredAccess, Router, respond};
 use synod_jobs::api::ReleasesRequest;
@@ -37,11 +37,10 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
         let status = crate::releases::list(replica, &request, visibility)?.pop().ok_or(missing)?;
         Ok(status.release.content)
     };
-    let differences = compare(&content("from")?, &content("to")?, false).into_iter();
-    Ok(Value::from_iter(differences.map(|(setting, mut sides)| {
-        for logins in sides.iter_mut().filter_map(|side| side.pointer_mut("/options/basic_auth")) {
-            *logins = HIDDEN.into();
-        }
+    let (old, new) = (content("from")?, content("to")?);
+    let known = masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
+    Ok(Value::from_iter(compare(&old, &new, true).into_iter().map(|(setting, sides)| {
+        let sides = sides.map(|side| masking::shown(&setting, side, &known));
         json!({ "setting": setting, "old": sides[0], "new": sides[1] })
     })))
 }

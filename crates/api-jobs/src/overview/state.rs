@@ -13,9 +13,10 @@ use serde_json::{Value, json};
 use synod_changes::differences::describe_kind;
 use synod_changes::progress::Report;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs::model::releases::secret_file;
+use synod_jobs::model::releases::{Cluster, PortReport, secret_file};
+use synod_jobs::model::spec::routed::{HTTP, HTTPS};
 use synod_jobs::model::volumes::operations::Operation;
-use synod_jobs::{JobError, JobSnapshot, Scope, Visibility};
+use synod_jobs::{JobError, JobSnapshot, Scope, Visibility, now_ms};
 use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::{key_of_file, prefix_range};
 use synod_kv_state::KeyPermission::{Read, Write};
@@ -27,6 +28,17 @@ struct Reader<'a> {
     permissions: Permissions<'a>,
     view: &'a JobSnapshot,
     name: &'a str,
+}
+
+/// Returns the URL of `HOST/PATH`. It names a port if the balancers listen only at unusual ones.
+fn url_at(route: &str, is_secure: bool, balancers: &[PortReport]) -> String {
+    let (scheme, usual) = if is_secure { ("https", HTTPS) } else { ("http", HTTP) };
+    let ports = balancers.iter().filter_map(|one| if is_secure { one.https } else { one.http });
+    let (host, path) = route.split_at(route.find('/').unwrap_or(route.len()));
+    match ports.min_by_key(|port| (*port != usual, *port)) {
+        Some(port) if port != usual => format!("{scheme}://{host}:{port}{path}"),
+        _ => format!("{scheme}://{route}"),
+    }
 }
 
 impl Reader<'_> {
@@ -42,12 +54,11 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    fn url(&self, route: &str) -> Result<Option<String>, JobError> {
+    fn url(&self, route: &str, balancers: &[PortReport]) -> Result<Option<String>, JobError> {
         Ok(match RouteKind::of(route) {
-            RouteKind::Tls(host) if !host.starts_with('*') => Some(format!("https://{host}")),
+            RouteKind::Tls(host) if !host.starts_with('*') => Some(url_at(host, true, balancers)),
             RouteKind::Http if !route.starts_with('*') => {
-                let scheme = if self.has_certificate(host_of(route))? { "https" } else { "http" };
-                Some(format!("{scheme}://{route}"))
+                Some(url_at(route, self.has_certificate(host_of(route))?, balancers))
             }
             _ => None,
         })
@@ -61,9 +72,11 @@ impl Reader<'_> {
         }
         let mut routes = stored_routes(self.replica, "")?;
         routes.retain(|_, to| self.view.jobs_of(self.name).any(|one| one.job.name == to.service));
-        let mut addresses = Vec::new();
+        let cluster = Cluster { jobs: self.view, read: self.replica.reader(), now_ms: now_ms() };
+        let (balancers, mut addresses) = (cluster.port_reports()?, Vec::new());
         for (route, target) in routes {
-            let (url, is_http) = (self.url(&route)?, RouteKind::of(&route) == RouteKind::Http);
+            let url = self.url(&route, &balancers)?;
+            let is_http = RouteKind::of(&route) == RouteKind::Http;
             let may_change = permissions.has_host(self.name, host_of(&route))
                 || permissions.has_permission(&all, Write);
             addresses.push(json!({
@@ -145,4 +158,18 @@ pub(super) fn report(
         state[field] = list.unwrap_or_default();
     }
     Ok(state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_has_a_port_unless_a_balancer_has_the_usual_one() {
+        let at = |http| PortReport { http: Some(http), https: Some(8443), ..PortReport::default() };
+        assert_eq!(url_at("a.test/api", false, &[at(8080)]), "http://a.test:8080/api");
+        assert_eq!(url_at("a.test", false, &[at(8080), at(80)]), "http://a.test");
+        assert_eq!(url_at("a.test", true, &[at(80)]), "https://a.test:8443");
+        assert_eq!(url_at("a.test", true, &[]), "https://a.test");
+    }
 }

@@ -2,12 +2,17 @@
 
 use super::call::{Call, Outcome, Receipt, Refusal};
 use serde_json::{Value, json};
-use synod_jobs::model::volumes::operations::Kind;
+use synod_jobs::model::volumes::operations::{Kind, Operation, OperationQuery};
 use synod_jobs::{DEFAULT_APPLICATION, JobSnapshot, VolumeKey, volume_label};
+
+fn operation_id(call: &Call) -> Result<String, Refusal> {
+    Ok(format!("{:012x}", call.request_id()?))
+}
 
 async fn submit(call: &Call, kind: Kind, options: Value) -> Outcome {
     let is_json = kind == Kind::VolumeBackups;
-    let request = synod_changes::operation_request(kind, Some(&call.name), options, is_json);
+    let mut request = synod_changes::operation_request(kind, Some(&call.name), options, is_json);
+    request.id = operation_id(call)?;
     match call.jobs.call::<bool>("operate", &request, None).await? {
         Some(true) => Ok(Receipt::following(json!({ "operation": request.id }))),
         _ => Err(Refusal::conflict(
@@ -40,6 +45,13 @@ pub(super) async fn list(call: Call) -> Outcome {
     submit(&call, Kind::VolumeBackups, options).await
 }
 
+/// Returns the operation that this request has submitted before. If that exists but cannot be read, the
+/// job API still refuses a second one with its ID.
+async fn earlier_attempt(call: &Call) -> Option<Operation> {
+    let query = OperationQuery { id: Some(operation_id(call).ok()?), after: 0 };
+    call.jobs.call::<Vec<Operation>>("operations", &query, None).await.ok()??.pop()
+}
+
 /// Replaces a volume's data with that of the parameter `backup`.
 pub(super) async fn restore(call: Call, dry_run: bool) -> Outcome {
     if !dry_run && call.query.get("confirm") != Some(&call.name) {
@@ -47,9 +59,14 @@ pub(super) async fn restore(call: Call, dry_run: bool) -> Outcome {
     }
     let view = call.view(&call.name).await?;
     let (key, backup) = (volume_of(&call, &view)?, call.required("backup")?);
+    // A restore changes this time, and the job API takes only an equal request for a repetition.
+    let seen_ms = match earlier_attempt(&call).await {
+        Some(earlier) => earlier.request.options["seen_ms"].as_u64(),
+        None => view.newest_replica_ms(&key),
+    };
     let options = json!({
         "volume": volume_label(&key), "selection": { "backup": backup }, "replace": true,
-        "seen_ms": view.newest_replica_ms(&key), "dry_run": dry_run,
+        "seen_ms": seen_ms, "dry_run": dry_run,
     });
     submit(&call, Kind::VolumeRestore, options).await
 }

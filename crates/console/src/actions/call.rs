@@ -6,9 +6,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
-use synod_jobs::model::releases::{Intent, RunKind};
+use synod_jobs::model::releases::{Intent, ReleaseRequest, RunKind};
 use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, Scope};
+
+/// The size of a request's ID. An operation shows it as twelve hexadecimal digits.
+const ID_BITS: u32 = 48;
 
 pub(super) type Outcome = Result<Receipt, Refusal>;
 
@@ -102,6 +106,15 @@ impl Call {
         self.query.get(name).filter(|text| !text.is_empty()).cloned().ok_or_else(missing)
     }
 
+    /// Returns the parameter `request`, with which work that is sent twice is done once, or a new ID.
+    pub fn request_id(&self) -> Result<u64, Refusal> {
+        let Some(text) = self.query.get("request") else {
+            return Ok(RandomState::new().hash_one(()) >> (u64::BITS - ID_BITS));
+        };
+        let id = u64::from_str_radix(text, 16).ok().filter(|id| (1..1 << ID_BITS).contains(id));
+        id.ok_or_else(|| Refusal::invalid("`request` must be twelve random hexadecimal digits"))
+    }
+
     pub async fn record(&self, job: &str) -> Result<JobRecord, JobError> {
         let stored = self.jobs.for_job(job).view().await?.jobs.remove(job);
         stored.map(|stored| stored.record).ok_or_else(|| JobError::NotFound(job.into()))
@@ -114,12 +127,15 @@ impl Call {
         Ok(view.without_trials())
     }
 
-    /// Submits work for a whole application.
+    /// Submits work for a whole application, unless it has a newer release than the parameter `seen`.
     pub async fn submit(&self, application: &str, intent: Intent) -> Outcome {
         if application == synod_jobs::DEFAULT_APPLICATION {
             return Err(Refusal::conflict("the jobs without an application have no releases"));
         }
-        let plan = self.jobs.release(application, intent, false).await?;
+        let (id, seen) = (self.request_id()?, self.optional::<u64>("seen")?);
+        let request =
+            ReleaseRequest { application: application.into(), id, dry_run: false, intent, seen };
+        let plan = self.jobs.send_release(request).await?;
         let plan =
             plan.ok_or_else(|| Refusal::conflict("this node is too old to keep releases"))?;
         let receipt = plan.run.map(|run| match run.kind {

@@ -31,13 +31,11 @@ pub(super) async fn roll_back(call: Call) -> Outcome {
         .ok_or_else(|| Refusal::invalid("expected name=APPLICATION:RELEASE"))?;
     let seen = call.optional::<u64>("seen")?;
     let release = newest(&call, application).await?.release;
-    if seen.is_none_or(|seen| seen == release.number) {
-        call.submit(application, Intent::Rollback { to: Some(to), keep_secrets: false }).await
-    } else if release.kind == ReleaseKind::Rollback(Some(to)) {
-        Ok(Receipt::for_release(application, release.number))
-    } else {
-        Err(outdated(application, "release", release.number))
+    let is_newer = seen.is_some_and(|seen| seen < release.number);
+    if is_newer && release.kind == ReleaseKind::Rollback(Some(to)) {
+        return Ok(Receipt::for_release(application, release.number));
     }
+    call.submit(application, Intent::Rollback { to: Some(to), keep_secrets: false }).await
 }
 
 pub(super) async fn cancel(call: Call) -> Outcome {

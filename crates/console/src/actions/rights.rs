@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use synod_http::{Caller, Request, Router};
 use synod_jobs::DEFAULT_APPLICATION;
 use synod_jobs::model::releases::secret_file;
-use synod_jobs::permission_keys::jobs_key;
+use synod_jobs::permission_keys::{APPLICATIONS, jobs_key};
 use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{
@@ -117,7 +117,14 @@ async fn report(viewers: Viewers, caller: Principal) -> serde_json::Value {
         }
     }
     let user = caller.user().map(|name| &**name);
-    json!({ "user": user, "everywhere": everywhere, "applications": applications })
+    // A team may silence its application before that has a job.
+    let grants = prefix_range(APPLICATIONS.as_bytes());
+    let may_silence = Right::Jobs.is_held(users, &caller, None)
+        || allows(users, &caller, AuthAction::AnyKey(&grants, Write));
+    json!({
+        "user": user, "everywhere": everywhere, "applications": applications,
+        "may_silence": may_silence,
+    })
 }
 
 pub(super) fn route(router: &mut Router, viewers: &Viewers) {

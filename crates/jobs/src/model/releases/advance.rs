@@ -52,7 +52,8 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
     {
         let intent = Intent::Rollback { to: target.last_success(), keep_secrets: false };
         let (application, id) = (application.to_owned(), run.undo_id());
-        return Ok(Some(Advance::Undo(ReleaseRequest { application, id, dry_run: false, intent })));
+        let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };
+        return Ok(Some(Advance::Undo(request)));
     } else if let Some(chores) = (Round { cluster, archive, txn: &mut txn }).run(&mut target)? {
         if !chores.removes_application {
             txn.changes.push(put_target(application, &target));

@@ -93,7 +93,7 @@ fn refuse(reason: String) -> Result<(), JobError> {
 }
 
 impl Cluster<'_> {
-    fn port_reports(&self) -> Result<Vec<PortReport>, JobError> {
+    pub fn port_reports(&self) -> Result<Vec<PortReport>, JobError> {
         let entries = read_prefix(self.read, &keys::load("ports/"))?;
         Ok(entries.values().filter_map(|entry| decode(&entry.value)).collect())
     }

@@ -18,6 +18,9 @@ pub struct ReleaseRequest {
     #[serde(default)]
     pub dry_run: bool,
     pub intent: Intent,
+    /// The request is refused unless this is the application's newest release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Debug)]

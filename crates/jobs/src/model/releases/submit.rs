@@ -75,6 +75,11 @@ pub fn submit(
         let plan = Plan { run: Some(run.to_id()), ..plan };
         return Ok(Submission { plan, ..Submission::default() });
     }
+    if let Some(seen) = request.seen.filter(|seen| Some(*seen) != number) {
+        return Err(JobError::Invalid(format!(
+            "nothing was changed, because {application} has moved on from release {seen}: look at its releases first"
+        )));
+    }
     let is_finishing = target.runs().any(|run| run.state == RunState::Finishing);
     if (is_finishing || target.is_restored) && !request.dry_run {
         return Err(JobError::Contended(application.to_owned()));

@@ -19,7 +19,8 @@ from scenarios.harness.users import add_team, enable_passwords
 NODE = "198.18.0.1"
 OWNER, VIEWER, OTHER = "ann", "viv", "bob"
 MARKER = "hunter2"
-VALUE = f"{MARKER} '$&=\"é"
+VALUE = f"password={MARKER} '$&=\"é"
+REQUEST_ID = "0123456789ab"
 TRACEBACK = "Traceback (most recent call last):\n  File \"/app/mail.py\", line 3, in send\nKeyError: 7"
 
 
@@ -143,7 +144,8 @@ def refusals() -> None:
     assert sorted(read("rights", user="root")["everywhere"]) == sorted(own + [one.action for one in CLUSTER_REQUESTS])
     rights = read("rights")
     assert not rights["everywhere"] and sorted(rights["applications"]["shop"]) == sorted(own), rights
-    assert read("rights", user=VIEWER) == {"user": VIEWER, "everywhere": [], "applications": {"shop": []}}
+    assert read("rights", user=VIEWER) == {"user": VIEWER, "everywhere": [], "applications": {"shop": []}, "may_silence": False}
+    assert read("rights", user=OTHER)["may_silence"]
     assert "shop" not in read("rights", user=OTHER)["applications"]
     before = changeable()
     for request in REQUESTS + CLUSTER_REQUESTS:
@@ -189,7 +191,7 @@ def releases() -> None:
     assert shell("web", 'echo "$MODE"') == VALUE
     seen, goal = (str(overview()[field]) for field in ("newest_release", "rollback_release"))
     diff = read("applications/diff", SHOP | {"from": goal, "to": seen})
-    assert diff == [{"setting": "shop-web: env.MODE", "old": "(hidden)", "new": "(hidden)"}], diff
+    assert diff == [{"setting": "shop-web: env.MODE", "old": "first", "new": "(hidden)"}], diff
     work = submit("rollback-release", name=f"shop:{goal}", seen=seen)
     for _ in ("while it runs", "afterwards"):
         assert overview()["rollback_release"] is None and not overview()["rollback"], overview()
@@ -226,8 +228,11 @@ def lifecycle() -> None:
     act("start")
     for action in ("restart", "restart-application"):
         shell("web", "touch /www/old")
-        act(action)
+        act(action, request=REQUEST_ID)
         wait_for("a new container", lambda: shell("web", "ls /www") == "index.html", 10)
+    version = part("web")["version"]
+    act("restart-application", request=REQUEST_ID)
+    assert part("web")["version"] == version
     act("stop-application")
     assert {one["state"] for one in overview()["parts"]} == {"stopped"}, overview()
     act("start-application")
@@ -248,8 +253,12 @@ def backups() -> None:
     print(plan)
     refused(request_for("restore", backup=backup, confirm="blog"), 400, "confirm")
     assert "shop_data" in " ".join(plan) and shell("db", "cat /data/text") == "second"
-    act("restore", backup=backup)
+    act("restore", backup=backup, request=REQUEST_ID)
     assert shell("db", "cat /data/text") == "first"
+    shell("db", "echo third >/data/text")
+    act("restore", backup=backup, request=REQUEST_ID)
+    refused(request_for("restore", backup="another", request=REQUEST_ID), 409, "has this ID")
+    assert shell("db", "cat /data/text") == "third"
     assert state()["operations"][-1]["user"] == OWNER
 
 

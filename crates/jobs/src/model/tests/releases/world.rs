@@ -238,6 +238,7 @@ impl World {
             id: self.requests,
             dry_run: false,
             intent,
+            seen: None,
         })
     }
 

@@ -1,0 +1,67 @@
+//! Keeps passwords out of the differences between releases.
+//!
+//! This is no access control: whoever sees a release can read its variables with a command. But a page
+//! shows them unasked, and to everybody who looks at the screen.
+
+use serde_json::Value;
+use synod_changes::differences::HIDDEN;
+use synod_jobs::Job;
+use synod_notify::{Secrets, mask};
+
+/// A variable is hidden if its name or its value contains one of these.
+const SECRET_WORDS: &str = "auth cookie cred dsn hook key pass private pw salt secret sign token";
+/// A run of this many letters and digits may be a generated key.
+const KEY_CHARS_MIN: usize = 16;
+
+pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
+    let mut secrets = Secrets::default();
+    for (name, value) in jobs.flat_map(|job| &job.env) {
+        secrets.add_variable(name, value);
+    }
+    secrets
+}
+
+fn may_be_secret(name: &str, value: &str) -> bool {
+    let text = format!("{name}={value}").to_ascii_lowercase();
+    SECRET_WORDS.split(' ').any(|word| text.contains(word))
+        || value.split(|c: char| !c.is_ascii_alphanumeric()).any(|run| run.len() >= KEY_CHARS_MIN)
+}
+
+/// Returns the value of a setting as a page may show it.
+pub(super) fn shown(setting: &str, mut value: Value, known: &Secrets) -> Value {
+    if let Some(logins) = value.pointer_mut("/options/basic_auth") {
+        *logins = HIDDEN.into();
+    }
+    if let Some((_, name)) = setting.split_once(": env.")
+        && let Some(text) = value.as_str()
+    {
+        return if may_be_secret(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() };
+    }
+    let Ok(words) = serde_json::from_value::<Vec<String>>(value.clone()) else { return value };
+    let mut own = Secrets::default();
+    own.add_command(&words);
+    Value::from_iter(words.iter().map(|word| mask(word, &[known, &own])))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_plain_values_are_shown() {
+        let job = Job { env: [("DB_PASSWORD".into(), "hunter2".into())].into(), ..Job::default() };
+        let known = secrets_of([&job].into_iter());
+        for (path, value, expected) in [
+            ("env.MODE", json!("fast"), json!("fast")),
+            ("env.TOKEN", Value::Null, Value::Null),
+            ("env.SECRET_KEY_BASE", json!("x"), json!(HIDDEN)),
+            ("env.SHOP", json!("live_0123456789abcdef"), json!(HIDDEN)),
+            ("env.DB", json!("postgres://u:x@db"), json!("postgres://u:***@db")),
+            ("env.DB", json!("u/hunter2"), json!("u/***")),
+            ("command", json!(["--requirepass", "letmein"]), json!(["--requirepass", "***"])),
+        ] {
+            assert_eq!(shown(&format!("web: {path}"), value, &known), expected);
+        }
+    }
+}
