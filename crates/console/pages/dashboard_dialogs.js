@@ -1,22 +1,15 @@
 // @ts-check
 // The dialogs that import and remove a dashboard.
 
-import { error_message, identity } from "./api.js";
+import { error_message } from "./api.js";
 import { abbreviate, address, element, escape_bidi, make, make_with, plural } from "./base.js";
 import { default_name, parse_dashboard, prepare_import, read_text, remove_stored } from "./dashboard_store.js";
-import { may } from "./rights.js";
+import { may_store_dashboards } from "./rights.js";
 
-/**
- * Both dialogs write keys, which the public host does not forward.
- * @param {Record<string, string>} attributes
- * @param {string} label
- */
-const opener = (attributes, label) => (may("save-panel") && !identity().public_host ? make_with("button", { type: "button", "aria-haspopup": "dialog", ...attributes }, label) : "");
-
-export const import_button = () => opener({ id: "import-dashboard" }, "Import…");
+export const import_button = () => (may_store_dashboards() ? make_with("button", { type: "button", "aria-haspopup": "dialog", id: "import-dashboard" }, "Import…") : "");
 
 /** @param {string} name */
-export const remove_button = (name) => opener({ id: "remove-dashboard", "data-name": name }, "Remove…");
+export const remove_button = (name) => (may_store_dashboards() ? make_with("button", { type: "button", "aria-haspopup": "dialog", id: "remove-dashboard", "data-name": name }, "Remove…") : "");
 
 /**
  * Opens a dialog, which stays open until `submit` returns the page to go to.

@@ -86,12 +86,6 @@ function recorded_state(part) {
   return (is_origin ? bad : warn)(`${is_origin ? "has" : "is affected by"} an incident, although ${state.textContent?.slice(2)}`);
 }
 
-/**
- * @param {string} application
- * @param {Part} part
- */
-export const link_to_part = (application, part) => link_to(kind_of(part) === "service" ? "services" : "jobs", part.job, short_name(application, part.job));
-
 /** The runs of a schedule, each with its log. @param {Run[]} runs */
 export function runs_table(runs) {
   const rows = runs.map((run) => {
