@@ -62,7 +62,7 @@ pub fn is_removal(error: &str) -> bool {
 }
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 17] = [
+pub const METRICS: [&[Family]; 18] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
