@@ -11,7 +11,7 @@ from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from scenarios.harness.base import LOGS, SYNOD, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.base import LOGS, STOP_AT_EXIT, SYNOD, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.console_host import (
     BALANCER,
@@ -55,7 +55,7 @@ class Mock(BaseHTTPRequestHandler):
 
 @cache
 def tls() -> ssl.SSLContext:
-    return start_console("--jobs", "--cors=*", "--bcrypt-cost=4")
+    return start_console("--cors=*", "--bcrypt-cost=4")
 
 
 def sessions(*options: str) -> list[Any]:
@@ -173,6 +173,9 @@ def endings() -> None:
 
 
 def chat() -> None:
+    token, plain = synod("join-token", "create").strip(), {name: value for name, value in os.environ.items() if not name.startswith("SYNOD_")}
+    STOP_AT_EXIT.insert(0, start("worker", SYNOD, "worker", "--name=w1", f"--join={token}", env=plain))
+    wait_for("the worker", lambda: "w1" in synod("job", "nodes"))
     synod("notify", "add", "team", "http://127.0.0.1:8099/hook", "--format=slack", "--application=shop")
     schedule = ["--name=report", "--application=shop", "--schedule=0 0 1 1 *", "--memory=32MiB"]
     synod("job", "run", *schedule, "--command", "sh", "-c", "echo no rows >&2; exit 3")
