@@ -67,6 +67,8 @@ pub struct Config {
     pub series_of: SeriesOf,
     /// The operations that this node accepts, because it could run them itself.
     pub operations: synod_jobs::model::volumes::operations::Abilities,
+    /// The age at which a backup counts as old, or 0 if none does.
+    pub backup_max_age_s: u64,
 }
 
 /// Registers the endpoints that every member has.

@@ -32,6 +32,7 @@ pub struct JobApi {
     pub(super) open_bucket: crate::OpenBucket,
     pub(super) series_of: crate::SeriesOf,
     pub(super) abilities: synod_jobs::model::volumes::operations::Abilities,
+    pub(super) backup_max_age_s: u64,
 }
 
 /// Converts an error of the keyspace.
@@ -78,6 +79,7 @@ impl JobApi {
             open_bucket: config.open_bucket.clone(),
             series_of: config.series_of.clone(),
             abilities: config.operations,
+            backup_max_age_s: config.backup_max_age_s,
         };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {

@@ -40,7 +40,7 @@ import { cached, fetch_json } from "./api.js";
  * Stopped services are among the `parts` of `/synod/applications`.
  * @typedef {{name: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
  *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[]}[],
- *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean,
+ *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean, backup_max_age_s: number,
  *   operations: import("./operations.js").Operation[] | null}} ApplicationState
  */
 

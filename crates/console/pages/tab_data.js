@@ -16,8 +16,6 @@ import { label } from "./service_health.js";
 
 /** The share of its limit at which a volume is highlighted. */
 const VOLUME_HIGH = 0.85;
-/** A nightly backup that is older has been missed. */
-const BACKUP_OLD_MS = 26 * 3_600_000;
 
 /** @param {number} ms */
 const ago = (ms) => `${duration(Date.now() - ms)} ago`;
@@ -31,14 +29,15 @@ const protection_of = ({ state }, name) => state?.volumes?.find((one) => one.nam
 /**
  * Only a recent backup, of a volume that a trial has restored, counts as good.
  * @param {Protection | undefined} protection
+ * @param {number} max_age_s 0 for no limit
  * @returns {Summary}
  */
-export function judge(protection) {
+export function judge(protection, max_age_s = 0) {
   if (!protection || protection.unknown.includes("backup")) return { value: "Unknown", note: "backups cannot be read", state: "warn" };
   const { backup_ms, trial, standby, unknown, warnings } = protection;
   if (!backup_ms) return { value: "No backup", note: standby?.is_current ? "only a standby copy" : "nothing to restore from", state: "bad" };
   if (trial?.outcome === "failed") return { value: "Test failed", note: `a restore failed ${ago(trial.at_ms)}`, state: "bad" };
-  if (Date.now() - backup_ms > BACKUP_OLD_MS) return { value: "Old backup", note: ago(backup_ms), state: "warn" };
+  if (max_age_s && Date.now() - backup_ms > 1000 * max_age_s) return { value: "Old backup", note: ago(backup_ms), state: "warn" };
   const untested = unknown.includes("trial") ? "restore test unknown" : trial?.outcome === "partial" ? "restore partly tested" : "restore not tested";
   const doubt = trial?.outcome !== "passed" ? untested : standby && !standby.is_current ? "standby is behind" : warnings.length ? "with a warning" : "";
   return { value: "Backed up", note: `${ago(backup_ms)}, ${doubt || "restore tested"}`, state: doubt ? "warn" : "good" };
@@ -48,7 +47,7 @@ export function judge(protection) {
 export function data_summary(scope) {
   const protections = volumes_of(scope).map(({ name }) => protection_of(scope, name));
   if (protections.length && !scope.state && !scope.why) return { value: "…", note: "" };
-  const all = protections.sort((a, b) => (a?.backup_ms ?? 0) - (b?.backup_ms ?? 0)).map(judge);
+  const all = protections.sort((a, b) => (a?.backup_ms ?? 0) - (b?.backup_ms ?? 0)).map((one) => judge(one, scope.state?.backup_max_age_s));
   return all.find(({ state }) => state === "bad") ?? all.find(({ state }) => state === "warn") ?? all[0] ?? { value: "No volumes", note: "nothing to back up" };
 }
 
@@ -64,7 +63,7 @@ function describe_standby({ node, copied_ms, is_current, problem }) {
  */
 function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
   const protection = protection_of(scope, name);
-  const { value, note, state } = judge(protection);
+  const { value, note, state } = judge(protection, scope.state?.backup_max_age_s);
   const used = `${bytes === null ? "Unknown size" : size(bytes)}${limit ? ` of ${size(limit)}` : ""}`;
   const users = jobs.length ? `, used by ${jobs.map((job) => short_name(scope.application.name, job)).join(", ")}` : ", not in use";
   const notes = [

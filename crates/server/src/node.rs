@@ -391,6 +391,7 @@ fn job_api_config(
         open_bucket: Arc::new(move |name| objects.system_bucket(name)),
         series_of: Arc::new(move |name| Some(monitor.as_ref()?.application_series(name))),
         operations: crate::backup::abilities(settings),
+        backup_max_age_s: settings.backup_max_age_s,
     }
 }
 

@@ -106,7 +106,9 @@ async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result
         let read = api.with_state(&caller, move |replica, permissions| {
             state::report(replica, permissions, &name, operations, has_backups)
         });
-        return read.await;
+        let mut report = read.await?;
+        report["backup_max_age_s"] = api.backup_max_age_s.into();
+        return Ok(report);
     }
     let is_diff = path == DIFF_PATH;
     if !is_diff {
