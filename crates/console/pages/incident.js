@@ -38,13 +38,14 @@ const NOTICES_SHOWN = 2;
  * @returns {{word: string, detail: string, state?: "good" | "warn" | "bad"}}
  */
 export function incident_status(incident, application) {
-  const { state, since_ms, until_ms } = incident;
+  const { state, ending, state_note = "", since_ms, until_ms } = incident;
   const lasted = duration((until_ms ?? Date.now()) - since_ms);
-  if (state === "resolved") return { word: "Resolved", detail: `ended at ${format_time(until_ms ?? since_ms)}, after ${lasted}`, state: "good" };
+  const ended = `ended at ${format_time(until_ms ?? since_ms)}, after ${lasted}`;
+  if (state === "resolved" && ending === "recovered") return { word: "Resolved", detail: ended, state: "good" };
   if (state === "event") return { word: "Event", detail: `happened at ${format_time(since_ms)}` };
-  if (state === "lapsed") return { word: "Lapsed", detail: `after ${lasted}, its measurements count as usual. It may not be fixed`, state: "warn" };
-  if (state !== "open") return { word: "Unknown", detail: "it stays open, because its symptoms cannot be read", state: "warn" };
+  if (!is_open(incident)) return { word: "Closed", detail: [state_note.replace(/^closed: /, ""), ended].filter(Boolean).join("; "), state: state === "lapsed" ? "warn" : undefined };
   const evidence = application && incident_recovery(application, incident);
+  if (!evidence && state !== "open") return { word: "Still open", detail: state_note, state: "warn" };
   return evidence ? { word: "Recovering", detail: evidence, state: "warn" } : { word: "Ongoing", detail: `since ${format_time(since_ms)}, for ${lasted}`, state: "bad" };
 }
 

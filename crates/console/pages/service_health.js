@@ -98,7 +98,7 @@ export function incident_recovery(application, incident) {
   const evidence = parts.map((part) => recovery_of(application, part, incident));
   // The origin may be a database, none of whose own requests has failed.
   const is_unharmed = (/** @type {Part} */ { job, healthy, wanted }) => job !== incident.service && healthy === wanted && !requests_of(job).errors;
-  if (incident.state !== "open" || !parts.every((part, i) => evidence[i] || is_unharmed(part))) return "";
+  if (!is_open(incident) || !parts.every((part, i) => evidence[i] || is_unharmed(part))) return "";
   return parts.flatMap(({ job }, i) => (!evidence[i] ? [] : parts.length > 1 ? `${short_name(application.name, job)}: ${evidence[i]}` : evidence[i])).join("; ");
 }
 

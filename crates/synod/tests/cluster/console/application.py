@@ -126,7 +126,10 @@ def good_news_needs_evidence(page: Browser) -> None:
     now_ms = time.time() * 1000
     tested = {"backup_ms": now_ms, "trial": {"outcome": "passed", "at_ms": now_ms}, "unknown": [], "warnings": []}
     changes: list[dict[str, object]] = [{}, {"trial": None}, {"backup_ms": 1}, {"backup_ms": None, "unknown": ["backup"]}, {"backup_ms": None}]
-    assert [call("tab_data", "judge", {**tested, **change})["state"] for change in changes] == ["good", "warn", "warn", "warn", "bad"]
+    assert [call("tab_data", "judge", {**tested, **change}, 86_400)["state"] for change in changes] == ["good", "warn", "warn", "warn", "bad"]
+    assert call("tab_data", "judge", {**tested, "backup_ms": now_ms - 6 * 86_400_000}, 8 * 86_400)["state"] == "good"
+    for state, ending, word in ("resolved", "recovered", "Resolved"), ("resolved", "removed", "Closed"), ("lapsed", "unobserved", "Closed"):
+        assert call("incident", "incident_status", {"state": state, "ending": ending, "since_ms": 1, "until_ms": 2})["word"] == word
     tags = "['https://a.example', 'javascript:1', null].map((url) => it.address_link({route: 'a', url}).tagName)"
     assert page.run(f"import('/console/application_page.js').then((it) => {tags})") == ["A", "SPAN", "SPAN"]
 
