@@ -40,7 +40,7 @@ import { cached, fetch_json } from "./api.js";
  * Stopped services are among the `parts` of `/synod/applications`.
  * @typedef {{name: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
  *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[]}[],
- *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean,
+ *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean, backup_max_age_s: number,
  *   operations: import("./operations.js").Operation[] | null}} ApplicationState
  */
 
@@ -48,6 +48,7 @@ import { cached, fetch_json } from "./api.js";
  * `service`: the job. `output`: the exception, or the last lines of stderr.
  * @typedef {{service: string, id: string, state: "new" | "returned" | "ignored" | "ongoing", first_ms: number}} ErrorRecord
  * @typedef {{id: string, state: "open" | "resolved" | "lapsed" | "event" | "unknown", since_ms: number, until_ms: number | null,
+ *   ending?: "recovered" | "removed" | "unobserved" | null, state_note?: string,
  *   harms: string[], cause: string, application: string, service: string, machine: string, origin: string, title: string,
  *   details: string[], output: string, remedy: string}} Incident
  */
