@@ -31,6 +31,8 @@ const ONSET_ERROR_MS = 20_000;
 const MARGIN_MS = 120_000;
 const CHANGES_SHOWN = 3;
 const NOTICES_SHOWN = 2;
+/** Starts the lines of evidence that only name a change. */
+const CHANGE = /^after: /;
 
 /**
  * @param {Incident} incident
@@ -115,7 +117,7 @@ async function load_trace(start) {
 }
 
 /** @param {string} text */
-const draw_trace = (text) => make("pre.trace", text.split("\n").map(plain).join("\n"));
+const draw_trace = (text) => make("pre.trace", ...text.split("\n").map((line) => make("span", `${plain(line)}\n`)));
 
 /** @type {(incident: Incident, scope?: Scope) => HTMLElement | ""} */
 function exception_section(incident, scope) {
@@ -152,17 +154,21 @@ function live_tiles(incident, { route, application }) {
   return make("div.live", tiles(request_tiles({ ...route, at: null, range_s }, [incident.service], Boolean(incident_recovery(application, incident)))));
 }
 
-/** @param {Incident} incident */
-function evidence_section(incident) {
+/** @type {(incident: Incident, scope?: Scope) => HTMLElement} */
+function evidence_section(incident, scope) {
   const { id, details, origin, machine, remedy, since_ms } = incident;
+  // After another change, the recorded advice to roll back would undo that one.
+  const is_outdated = remedy.includes("synod rollback") && scope?.application.releases.some(({ job, at_ms }) => concerns(incident, job) && (at_ms ?? 0) > since_ms + ONSET_ERROR_MS);
   const facts = definitions([
     ["Began", format_time(since_ms)],
     ["Origin", origin],
     ["Machine", machine && link_to("nodes", machine)],
-    ["Action", remedy && incident.state !== "resolved" ? sentence(remedy) : ""],
+    ["Action", remedy && !is_outdated && incident.state !== "resolved" ? sentence(remedy) : ""],
     ["Command", make("code", `synod incidents ${id}`)],
   ]);
-  return section("Evidence, at its worst", details.length ? make("ul.evidence", ...details.map((line) => make("li", abbreviate(line)))) : "", facts);
+  const list = (/** @type {string[]} */ lines) => (lines.length ? make("ul.evidence", ...lines.map((line) => make("li", abbreviate(line.replace(CHANGE, ""))))) : "");
+  const changes = list(details.filter((line) => CHANGE.test(line)));
+  return section("Evidence, at its worst", list(details.filter((line) => !CHANGE.test(line))), changes && make("details", make("summary", "Changes just before it"), changes), facts);
 }
 
 /** @param {import("./base.js").Route} route */
@@ -185,6 +191,6 @@ export async function one_incident(route) {
     found.why ? make("p", warn(`Cannot read the application: ${found.why}`)) : "",
     exception_section(incident, scope),
     scope ? live_tiles(incident, scope) : "",
-    scope ? make("div.halves", changes_section(incident, scope), evidence_section(incident)) : evidence_section(incident),
+    scope ? make("div.halves", changes_section(incident, scope), evidence_section(incident, scope)) : evidence_section(incident),
   ];
 }
