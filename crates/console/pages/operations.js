@@ -8,15 +8,18 @@ const REFRESH_MS = 5000;
 const SHOWN_MAX = 20;
 
 /**
- * @typedef {{request: {id: string, kind: string, application: string | null, options: {volume?: string} | null}, user: string | null,
+ * @typedef {{request: {id: string, kind: string, application: string | null, options: {volume?: string, dry_run?: boolean} | null}, user: string | null,
  *   submitted_ms: number, status: {state: string, node: string, error: string | null}}} Operation
  */
 
 /** @param {Operation} operation */
 export const operation_name = ({ request }) => `${request.kind.replace("_", " ")} ${request.options?.volume ?? request.application ?? ""}`;
 
+/** The dialog of a restore lists the backups and makes a dry run. Neither may look like a restore. @param {Operation} operation */
+const has_effect = ({ request }) => request.kind !== "volume_backups" && !request.options?.dry_run;
+
 /** @param {Operation} operation */
-export const is_unfinished = ({ status }) => ["queued", "running"].includes(status.state);
+export const is_unfinished = (operation) => has_effect(operation) && ["queued", "running"].includes(operation.status.state);
 
 /** @param {Operation} operation */
 function operation_item(operation) {
@@ -39,6 +42,6 @@ export function operations() {
 
 /** @param {Operation[]} all oldest first */
 export function operations_section(all) {
-  const latest = all.slice(-SHOWN_MAX).reverse();
+  const latest = all.filter(has_effect).slice(-SHOWN_MAX).reverse();
   return latest.length ? section("Backups, moves and restores", timed_list(latest.map(operation_item), "")) : "";
 }

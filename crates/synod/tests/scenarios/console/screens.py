@@ -29,6 +29,7 @@ def inspect_with_dialogs(tab: Tab, name: str, seen: set[str]) -> None:
         seen.add(kind)
         try:
             tab.see("dialog[open] button:not([type=button])", seconds=60)
+            assert not tab.texts(".in-progress"), "the page reports work that nobody has confirmed"
             tab.inspect(f"dialog-{kind}")
         except AssertionError as error:
             tab.note(f"the dialog of {kind}: {tab.texts('dialog[open]')} {error}")
