@@ -2,7 +2,8 @@
 // The user, and the sessions on the console's public host.
 
 import { error_message, fetch_json, fetch_text, identity } from "./api.js";
-import { bad, duration, element, format_time, good, make, make_with, section, sentence, table, title } from "./base.js";
+import { row, rows } from "./application_page.js";
+import { bad, duration, element, format_time, good, make, make_with, section, sentence, title } from "./base.js";
 
 /** @typedef {{id: string, user: string, is_link: boolean, created_ms: number, expires_ms: number, address: string, agent: string}} Session */
 
@@ -25,9 +26,9 @@ function browser_of(agent) {
 const end_button = (id, text) => make_with("button", { type: "button", "data-end-session": id }, text);
 
 /** @param {Session} session */
-function row({ id, user, is_link, created_ms, expires_ms, address, agent }) {
+function session_row({ id, user, is_link, created_ms, expires_ms, address, agent }) {
   const last = id === identity().session ? good("this browser") : end_button(id, is_link ? "Withdraw" : "End");
-  return [is_link ? "An unused link" : browser_of(agent), user, address, format_time(created_ms), duration(expires_ms - Date.now()), last];
+  return row(is_link ? "An unused link" : browser_of(agent), [`${user}, from ${address}`, `since ${format_time(created_ms)}, ends in ${duration(expires_ms - Date.now())}`], last);
 }
 
 /** @param {string} id */
@@ -59,7 +60,7 @@ export const account = {
       failure && make_with("p", { role: "alert" }, bad(failure)),
       section(
         host ? `Sessions at ${host}` : "Sessions",
-        host ? table(["Browser", "User", "Address", "Since", "Ends in", "Session"], sessions.map(row), "Nobody is signed in.") : "",
+        host ? rows(sessions.map(session_row), "Nobody is signed in.") : "",
         make("p", sentence(advice)),
       ),
     ];

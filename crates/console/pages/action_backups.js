@@ -2,7 +2,7 @@
 // Buttons that back an application up, and restore a volume.
 
 import { button, define, follow, progress_button, send } from "./action_dialog.js";
-import { duration, make, size } from "./base.js";
+import { duration, format_time, make, size } from "./base.js";
 
 /** @typedef {import("./action_state.js").ApplicationState} ApplicationState */
 
@@ -26,7 +26,7 @@ async function backups_of(params) {
   for (const { backup, created, dump_bytes } of copies.reverse()) {
     const time = new Date(created);
     times.set(backup, time);
-    options.set(backup, `${time.toLocaleString()} (${duration(Date.now() - time.getTime())} ago, ${size(dump_bytes)})`);
+    options.set(backup, `${format_time(time.getTime())} (${duration(Date.now() - time.getTime())} ago, ${size(dump_bytes)})`);
   }
   return [...options];
 }
@@ -45,12 +45,12 @@ define({
     is_dangerous: true,
     inputs: async (params) => [
       ["backup", "Backup", await backups_of(params)],
-      ["confirm", `Type ${params.name} to confirm`, { required: "", pattern: params.name.replaceAll(".", "\\."), title: params.name }],
+      ["confirm", `Type “${params.name}” to confirm`, { required: "", pattern: params.name.replaceAll(".", "\\."), title: params.name }],
     ],
     needs_preview: true,
     async preview(params) {
       const [plan, time] = [await output_of("plan-restore", params), times.get(params["backup"] ?? "")];
-      const loss = `These volumes go back to ${time?.toLocaleString()}. The application loses everything that was written to them since.`;
+      const loss = `These volumes go back to ${time ? format_time(time.getTime()) : "that backup"}. The application loses everything that was written to them since.`;
       return make("div", make("p", make("strong", loss)), make("ul.steps", ...plan.map((line) => make("li", line))));
     },
     commands: ({ volume = "", backup = "" }) => [["volume", "restore", volume, "--backup", backup, "--replace"]],

@@ -132,7 +132,7 @@ function put(id, ...parts) {
 /** Empties the dialog, which the silences use too. An input may hold a secret. */
 function reset() {
   showing.abort();
-  for (const id of ["inputs", "preview", "command", "permission", "outcome"]) element(id).replaceChildren();
+  for (const id of ["inputs", "preview", "command", "outcome"]) element(id).replaceChildren();
   put("cancel", "Cancel");
   confirm.hidden = false;
   form.oninput = null;

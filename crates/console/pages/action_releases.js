@@ -87,7 +87,7 @@ export function rollback_button({ name, parts, rollback, rollback_release, newes
  * @param {import("./parts.js").Part} part
  * @param {number} version
  */
-export const version_button = (application, part, version) => button("rollback", `${part.job}:${version}`, { application, seen: String(part.version) });
+export const version_button = (application, part, version) => button("rollback", `${part.job}:${version}`, { application, seen: String(part.version) }, `Roll back to v${version}`);
 
 /**
  * Returns the application to a release that the user has chosen, if that has succeeded and is not the newest.

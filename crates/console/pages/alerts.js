@@ -106,7 +106,7 @@ export const alerts = {
     const firing = all.filter(({ state }) => state === "firing").length;
     const [shown, pages] = paginate(route, all);
     const names = [...new Set(rules().map(({ name }) => name))].sort();
-    const [{ why }, links] = [rule_groups(), make("p.buttons", ...names.map((name) => link_to("alerts", name)))];
+    const [{ why }, links] = [rule_groups(), make("p.buttons.rules", ...names.map((name) => link_to("alerts", name)))];
     return [
       title(route.subject || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "No data." : good("No alerts are pending or firing.")),
       ...missing.map((reason) => make("p", warn(reason))),

@@ -3,7 +3,7 @@
 
 import { run_button, scale_button, start_button, stop_button } from "./action_services.js";
 import { heading, logs_tab, row, rows, scope_of, tabbed_page } from "./application_page.js";
-import { overview_tiles, request_queries } from "./application_tiles.js";
+import { overview_tiles, pattern_of, request_queries } from "./application_tiles.js";
 import { format_time, link_to, make, section, title } from "./base.js";
 import { errors_tab, latest_errors } from "./errors.js";
 import { UNITS, charts } from "./graph.js";
@@ -50,9 +50,16 @@ function overview_tab(scope) {
 
 /** @param {Scope} scope */
 function metrics_tab({ route, application: { name, parts } }) {
-  const { traffic, errors, latency } = request_queries(parts.map(({ job }) => job), "service");
+  const jobs = parts.map(({ job }) => job);
+  const [{ traffic, errors, latency }, of] = [request_queries(jobs, "service"), `{service=~${pattern_of(jobs)}}`];
   /** @type {[string, string, import("./graph.js").Unit][]} */
-  const wanted = [["Requests per second", traffic, "count"], ["Errors", errors, "part"], ["Latency, 99th percentile", latency, "seconds"]];
+  const wanted = [
+    ["Requests per second", traffic, "count"],
+    ["Errors", errors, "part"],
+    ["Latency, 99th percentile", latency, "seconds"],
+    ["CPU, in cores", `sum by (service) (rate(synod_task_cpu_seconds_total${of}[$w]))`, "count"],
+    ["Memory", `sum by (service) (max by (service, task) (synod_task_memory_bytes${of}))`, "bytes"],
+  ];
   return [make("div.thirds", charts(route, wanted, ({ service = "" }) => short_name(name, service)))];
 }
 

@@ -20,6 +20,8 @@ const BIDI_CONTROLS = /[\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/g;
 const WORD_MAX = 48;
 /** A cell with no more characters stays in one line. */
 const CELL_SHORT = 22;
+/** A word that a third of a phone's width would break. */
+const WIDE_WORD = /\S{13}/;
 
 /** @param {string} text */
 export const escape_bidi = (text) => text.replace(BIDI_CONTROLS, (one) => `\\u${one.charCodeAt(0).toString(16).padStart(4, "0")}`);
@@ -116,7 +118,7 @@ export function table(heads, rows, empty_text) {
   const cell = (/** @type {Part} */ part, /** @type {number} */ i) => {
     const text = typeof part === "string" ? part : (part.textContent ?? "");
     const long = text.split(/\s/).some((word) => word.length >= WORD_MAX);
-    return make_with(long ? "td.long" : text.length > CELL_SHORT ? "td" : "td.short", { "data-head": heads[i] ?? "" }, part);
+    return make_with(long ? "td.long" : text.length > CELL_SHORT ? "td" : WIDE_WORD.test(text) ? "td.short.word" : "td.short", { "data-head": heads[i] ?? "" }, part);
   };
   const used = [...heads.keys()].filter((i) => rows.some((cells) => cells[i]));
   const head = make("tr", ...used.map((i) => make_with("th", { scope: "col" }, heads[i] ?? "")));

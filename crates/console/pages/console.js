@@ -90,7 +90,6 @@ async function show() {
   if (typeof parts !== "string") {
     // Empty parts keep their position, so that the others are patched rather than replaced.
     patch(root, make("div", ...parts.map((part) => part || document.createComment(""))));
-    if (!shown_ms) reveal_tab();
     mark_scrolling(root);
     shown_ms = Date.now();
   } else if (is_old) {
@@ -114,12 +113,6 @@ function set(words) {
 /** A node in trouble may take seconds, and an empty page looks broken. */
 const waiting = () => make("p.quiet.waits", "Waiting for the node to answer…");
 
-/** Scrolls the row of tabs so that the open one is in its middle. */
-function reveal_tab() {
-  const tab = root.querySelector(".tabs [aria-current]");
-  if (tab instanceof HTMLElement) tab.parentElement?.scrollTo(tab.offsetLeft - (tab.parentElement.clientWidth - tab.offsetWidth) / 2, 0);
-}
-
 /** Keeps the title and the tabs, and replaces what is below them. @param {Element} tabs */
 function open_tab(tabs) {
   const links = [...tabs.querySelectorAll("a")];
@@ -128,7 +121,6 @@ function open_tab(tabs) {
   // Patching would carry typed text and open details over to the other tab.
   while (tabs.nextSibling) tabs.nextSibling.remove();
   tabs.after(waiting());
-  reveal_tab();
   scrollTo(0, 0);
   void show();
 }

@@ -186,7 +186,7 @@ export function incident_item(incident) {
       ["Evidence", !incident.evidence.length ? "" : make("span", ...incident.evidence.map((text) => make("div", abbreviate(text).replace(/(\d) (%|ms|s)(?!\w)/g, "$1\u00a0$2"))))],
       ["Also seen", folded(also.map((text) => make("div", abbreviate(text))))],
       ["After", folded(without_echoes(all_changes).map((one) => make("div", `${format_time(one.at_ms)}: `, describe_change(one))))],
-      ["Action", sentence(incident.remedy)],
+      [until_ms ? "Advice then" : "Action", sentence(incident.remedy)],
       ["See", more.some(Boolean) ? make("span.buttons", ...more) : ""],
     ]),
   );

@@ -38,7 +38,7 @@ const DAY = new Intl.DateTimeFormat([], { month: "short", day: "numeric" });
 
 /** @param {number} value */
 export function short(value) {
-  if (value !== 0 && (Math.abs(value) < 0.001 || Math.abs(value) >= 1e15)) return value.toExponential(1);
+  if (value !== 0 && (Math.abs(value) < 0.0001 || Math.abs(value) >= 1e15)) return value.toExponential(1);
   return COMPACT.format(value);
 }
 

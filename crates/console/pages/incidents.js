@@ -27,7 +27,7 @@ function records(find) {
   /** @type {() => Promise<StoredIncident[]>} */
   const get = () => fetch_json(`/synod/incident-records?limit=${RECORDS_MAX}`);
   const found = (cached("incident-records", RECORDS_REFRESH_MS, get).value ?? []).filter((one) => one.title.toLowerCase().includes(find));
-  return found.length ? section("The cluster's latest records", timed_list(found.map(record_item), "")) : "";
+  return found.length ? section("Latest incidents", make("div.scrolls", timed_list(found.map(record_item), ""))) : "";
 }
 
 /** @type {import("./base.js").Page} */
@@ -50,13 +50,14 @@ export const incidents = {
       make("ol.list.incidents", ...some.slice(0, IN_FULL).map(incident_item)),
       some.length > IN_FULL ? make("div.scrolls", timed_list(some.slice(IN_FULL).map(({ from_ms, what }) => [format_time(from_ms), to(what)]), "")) : "",
     ];
-    const sections = [ongoing.length ? section("Ongoing incidents", ...listed(ongoing)) : "", over.length ? section("Earlier incidents", ...listed(over)) : ""];
+    const stored = records(find);
+    const sections = [ongoing.length ? section("Ongoing incidents, as this node sees them", ...listed(ongoing)) : "", over.length ? section("Earlier incidents, as this node saw them", ...listed(over)) : ""];
     return [
       title("Timeline", all.unknown || `${plural(wrong.length, "incident")}, ${plural(made.length, "change")}`),
       search(route, "Search incidents and changes"),
       make(
         "div.halves",
-        make("div.stack", ...(wrong.length ? sections : [section("Incidents", quiet(none))]), records(find), find ? "" : operations()),
+        make("div.stack", stored, ...(wrong.length || stored ? sections : [section("Incidents", quiet(none))]), find ? "" : operations()),
         section("Changes", timed_list(changes.map((one) => [format_time(one.at_ms), describe_change(one)]), "None recorded."), pages),
       ),
     ];

@@ -138,8 +138,8 @@ export const now = {
     ];
     const hour = [chart, charts(route, graphs_of("").slice(0, 4))];
     return [
-      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing), map(nodes, incidents)),
-      ...(wrong.some(Boolean) ? [make("div.halves.own", make("div.stack", ...wrong), make("div.stack", ...hour))] : hour),
+      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing), nodes.length > 1 ? map(nodes, incidents) : ""),
+      ...(incidents.length ? [make("div.halves.own", make("div.stack", ...wrong), make("div.stack", ...hour))] : [...wrong, ...hour]),
       unusual.length ? section("Other anomalies", ...unusual.map((figure) => make("p", sentence(figure)))) : "",
       section("Nodes", nodes_table(nodes)),
       make("div.halves", words, top_clients(nodes)),

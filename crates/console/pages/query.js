@@ -9,7 +9,7 @@ import { LINES, plot, series, series_name, short } from "./graph.js";
 
 /** @typedef {import("./graph.js").Line} Line */
 
-const EXAMPLES = ["rate(etcd_mvcc_put_total[1m])", "etcd_server_has_leader", "synod_peer_silence_seconds", "process_resident_memory_bytes"];
+const EXAMPLES = ["sum by (service) (rate(synod_service_requests_total[1m]))", "sum by (service) (synod_task_memory_bytes)", "rate(etcd_mvcc_put_total[1m])", "process_resident_memory_bytes"];
 
 /** @param {Record<string, string>} metric */
 const name_of = (metric) => series_name(metric) || "value";

@@ -53,8 +53,7 @@ export function receivers_section() {
  */
 function ask(texts, inputs, submit) {
   const [dialog, form, confirm] = /** @type {[HTMLDialogElement, HTMLFormElement, HTMLButtonElement]} */ (["question", "answer", "do"].map(element));
-  const permission = "If authentication is enabled, this requires a grant of the application, or the root role.";
-  Object.entries({ ...texts, permission, outcome: "" }).forEach(([id, text]) => element(id).replaceChildren(escape_bidi(text)));
+  Object.entries({ ...texts, outcome: "" }).forEach(([id, text]) => element(id).replaceChildren(escape_bidi(text)));
   element("inputs").replaceChildren(...inputs);
   confirm.classList.remove("danger");
   confirm.disabled = false;
@@ -77,7 +76,7 @@ function ask(texts, inputs, submit) {
 /** @param {string} alert */
 function ask_to_add(alert) {
   const inputs = [
-    ...Object.entries(MATCHERS).map(([name, [label = "", example = ""]]) => make("label", label, make_with("input", { name, placeholder: example, value: name === "alert" ? alert : "" }))),
+    ...Object.entries(MATCHERS).map(([name, [label = "", example = ""]]) => make("label", label, make_with("input", { name, placeholder: `such as ${example}`, autocapitalize: "off", value: name === "alert" ? alert : "" }))),
     make("label", "Duration", make_with("select", { name: "duration" }, ...Object.entries(DURATIONS).map(([value, text]) => make_with("option", { value }, text)))),
     make("label", "Comment", make_with("input", { name: "comment", maxlength: "200" })),
   ];

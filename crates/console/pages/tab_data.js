@@ -68,7 +68,7 @@ function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
   const users = jobs.length ? `, used by ${jobs.map((job) => short_name(scope.application.name, job)).join(", ")}` : ", not in use";
   const notes = [
     scope.state?.volumes ? label(state, `${value}: ${note}`) : "",
-    make("span", bytes && limit && bytes >= VOLUME_HIGH * limit ? warn(used) : used, " on ", is_node_up ? node : bad(`${node}, which is down`), users),
+    make("span", bytes && limit && bytes >= VOLUME_HIGH * limit ? warn(used) : used, " on machine ", is_node_up ? node : bad(`${node}, which is down`), users),
     protection?.method ? sentence(protection.method) : "",
     protection?.standby ? describe_standby(protection.standby) : "",
     ...(protection?.warnings ?? []).map(warn),

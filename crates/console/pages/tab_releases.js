@@ -71,11 +71,19 @@ export function release_summary(scope) {
 /** @param {Release | Version} made */
 const made_by = ({ at_ms, user }) => [at_ms && format_time(at_ms), user && `by ${user}`].filter(Boolean).join(" ");
 
+/** A release that was undone has succeeded too, but is no good one to return to. @type {(scope: Scope, release: Release) => string} */
+function standing({ state }, release) {
+  if (release.state !== "succeeded") return release.state;
+  const next = state?.releases?.filter(({ number }) => number > release.number).at(-1);
+  const goal = Number(/^rollback to (\d+)/.exec(next?.kind ?? "")?.[1]);
+  return !next ? "current" : next.state === "succeeded" && goal < release.number ? "rolled back" : "earlier";
+}
+
 /** @type {(scope: Scope, release: Release, shows_diff: boolean, button?: string | Node) => HTMLElement} */
 export function release_row(scope, release, shows_diff, button = "") {
-  const { number, kind, state, commit, error } = release;
+  const [{ number, kind, commit, error }, state] = [release, standing(scope, release)];
   const diff = shows_diff ? differences(scope, release) : undefined;
-  const changes = diff?.value ? draw_diff(diff.value) : diff ? quiet(diff.why ?? "…") : shows_diff ? "No earlier release is kept." : "";
+  const changes = diff?.value ? draw_diff(diff.value) : diff ? quiet(diff.why ?? "…") : shows_diff && number > 1 ? "No earlier release is kept." : "";
   const facts = [kind, made_by(release), commit && `commit ${commit.slice(0, 12)}`].filter(Boolean).join(" · ");
   const opener = shows_diff ? "" : make_with("button", { type: "button", "data-param": "diff", value: String(number) }, "Show changes");
   return row(make("span", `Release ${number} `, pill(COLOURS[state], state)), [facts, error && bad(error), changes], opener, button);

@@ -12,7 +12,7 @@ export function settings_tab(scope) {
   const { state, part, application: { name } } = scope;
   if (!state) return [section("", missing(scope, ""))];
   const addresses = addresses_of(scope).map((one) => row(address_link(one), [`served by ${short_name(name, one.service)}`, one.is_in_maintenance ? warn("in maintenance") : ""]));
-  const variables = state.variables.filter(({ job }) => includes(scope, job)).map(({ job, names }) => {
+  const variables = state.variables.filter(({ job }) => includes(scope, job)).sort((a, b) => Number(!a.names.length) - Number(!b.names.length)).map(({ job, names }) => {
     const items = names.map((key) => row(make("code", key), [], set_variable_button(name, job, key), unset_variable_button(name, job, key)));
     return section("", heading(part ? "Variables" : `Variables of ${short_name(name, job)}`, set_variable_button(name, job)), rows(items, "None are set."));
   });

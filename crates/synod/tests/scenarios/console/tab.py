@@ -38,7 +38,7 @@ AXE = """async (options) => {
 }"""
 OVERFLOW = """(width) => [document.documentElement, ...document.querySelectorAll("dialog[open]")]
   .filter((one) => one.scrollWidth > Math.min(width, one.clientWidth + 1))
-  .map((one) => `${one.localName} is ${one.scrollWidth} px wide: ` + [...one.querySelectorAll(":not(.tabs *, thead *, svg *)")]
+  .map((one) => `${one.localName} is ${one.scrollWidth} px wide: ` + [...one.querySelectorAll(":not(thead *, svg *)")]
     .findLast((part) => part.getBoundingClientRect().right > width)?.outerHTML.slice(0, 150))"""
 #: The rules whose result depends on the theme.
 COLOUR_RULES = ["color-contrast", "link-in-text-block"]

@@ -50,6 +50,7 @@ def taps(stage: Stage) -> None:
         assert "Recovering" in status or "Resolved" in status, tab.text()
         assert [stage.request(SHOP, GIFT_CARD)[0] for _ in range(5)] == [200] * 5
         assert not tab.texts(".incident-status [data-action^=rollback]"), "the page offers the bad release"
+        tab.see(".releases .row-name", "rolled back")
         phase(f"  the page says {status!r} after {tab.taps} taps")
         assert tab.taps <= TAPS_MAX
         tab.inspect("incident-recovery")
