@@ -22,7 +22,8 @@ define({
     question: ({ name }) => `Drain ${name}?`,
     effect: "It gets no new tasks. Its services move to other machines, and its jobs run to completion.",
     is_dangerous: true,
-    commands: ({ name }) => [["job", "drain", name, "--detach"]],
+    inputs: () => [["volumes", "If it holds volumes", [["refuse", "Do not drain it"], ["leave", "Stop their services meanwhile"]]]],
+    commands: ({ name, volumes }) => [["job", "drain", name, "--detach", ...(volumes === "leave" ? ["--leave-volumes"] : [])]],
   },
   undrain: {
     label: "End drain",

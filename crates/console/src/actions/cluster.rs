@@ -7,7 +7,9 @@ use serde_json::json;
 use synod_jobs::Drain;
 
 pub(super) async fn drain(call: Call, is_on: bool) -> Outcome {
-    call.jobs.drain(&call.name, is_on.then(Drain::default)).await?;
+    let leave_volumes = call.query.get("volumes").is_some_and(|choice| choice == "leave");
+    let drain = Drain { leave_volumes, ..Drain::default() };
+    call.jobs.drain(&call.name, is_on.then_some(drain)).await?;
     Ok(Receipt::default())
 }
 

@@ -169,7 +169,10 @@ class Matrix:
 
     def cluster(self) -> None:
         self.check("save-panel", "orders", ROOT, title="Threads", query="synod_task_threads", unit="short")
-        for action in ("drain", "undrain", "lead"):
+        status, text = self.send(ROOT, "/synod/action/drain?name=a&volumes=refuse", "{}")
+        assert status == 409 and VOLUME in text, (status, text)
+        self.check("drain", "a", ROOT, volumes="leave")
+        for action in ("undrain", "lead"):
             self.check(action, "a", ROOT)
 
     def cancelling(self) -> None:

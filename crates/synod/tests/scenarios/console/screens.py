@@ -11,7 +11,7 @@ LISTS = ["#incidents", "#alerts", "#cells", "#objects"]
 TEAM_MENU = ["Applications", "Logs", "Dashboards", "Query", "Alerts", "Timeline"]
 OPENERS = "#page button[aria-haspopup=dialog]"
 #: Actions whose dialog is a plain question, as that of `stop-application` is.
-PLAIN = "restart-application stop restart run-schedule rerun maintenance-on unset-variable backup ignore-error drain compact".split()
+PLAIN = "restart-application stop restart run-schedule rerun maintenance-on unset-variable backup ignore-error compact".split()
 #: Dialogs that the tour must come across.
 EXPECTED = {"stop-application", "scale", "set-variable", "set-secret", "restore", "save-panel"}
 HASHES = "(selector) => [...document.querySelectorAll(selector)].map((link) => link.getAttribute('href'))"
