@@ -11,7 +11,7 @@ LISTS = ["#incidents", "#alerts", "#cells", "#objects"]
 TEAM_MENU = ["Applications", "Logs", "Dashboards", "Query", "Alerts", "Timeline"]
 OPENERS = "#page button[aria-haspopup=dialog]"
 #: Actions whose dialog is a plain question, as that of `stop-application` is.
-PLAIN = "restart-application stop restart run-schedule rerun maintenance-on unset-variable backup ignore-error drain compact".split()
+PLAIN = "restart-application stop restart run-schedule rerun maintenance-on unset-variable backup ignore-error compact".split()
 #: Dialogs that the tour must come across.
 EXPECTED = {"stop-application", "scale", "set-variable", "set-secret", "restore", "save-panel"}
 HASHES = "(selector) => [...document.querySelectorAll(selector)].map((link) => link.getAttribute('href'))"
@@ -29,6 +29,7 @@ def inspect_with_dialogs(tab: Tab, name: str, seen: set[str]) -> None:
         seen.add(kind)
         try:
             tab.see("dialog[open] button:not([type=button])", seconds=60)
+            assert not tab.texts(".in-progress"), "the page reports work that nobody has confirmed"
             tab.inspect(f"dialog-{kind}")
         except AssertionError as error:
             tab.note(f"the dialog of {kind}: {tab.texts('dialog[open]')} {error}")
