@@ -1,7 +1,7 @@
 // @ts-check
 // The dialog of an action: what will happen, the same as a command, and then the progress.
 
-import { error_message, fetch_json, fetch_text, identity } from "./api.js";
+import { error_message, fetch_json, fetch_text, identity, refresh } from "./api.js";
 import { abbreviate, bad, element, escape_bidi, good, make, make_with, quiet, sentence } from "./base.js";
 import { may } from "./rights.js";
 
@@ -167,6 +167,8 @@ function show_commands(commands) {
 async function show_progress({ follow: query, notices = [] }) {
   const notes = () => notices.map((notice) => make("p", sentence(notice)));
   element("inputs").replaceChildren();
+  put("prompt", (element("prompt").textContent ?? "").replace(/\?$/, ""));
+  put("effect");
   put("cancel", "Close");
   element("cancel").focus();
   confirm.hidden = true;
@@ -174,7 +176,7 @@ async function show_progress({ follow: query, notices = [] }) {
   put("outcome", "In progress. It goes on if you close this dialog.");
   if (query) await follow(query, ({ lines }) => put("preview", ...notes(), make("ul.steps", ...lines.map((line) => make("li", line)))));
   put("outcome", good("Done"));
-  dispatchEvent(new Event("loaded"));
+  refresh();
 }
 
 /** Returns the function that shows an error, while its dialog is open. @param {AbortSignal} signal */

@@ -4,6 +4,9 @@
 import { cached, fetch_json } from "./api.js";
 import { abbreviate, bad, comma_list, definitions, duration, format_time, good, link_to, make, paginate, plural, quiet, section, title, warn } from "./base.js";
 import { charts } from "./graph.js";
+import { incident_links } from "./incident.js";
+import { all_applications } from "./parts.js";
+import { open_incidents } from "./service_health.js";
 import { receivers_section, silences_section } from "./silences.js";
 
 /**
@@ -105,10 +108,13 @@ export const alerts = {
     const all = found.filter(({ labels }) => !route.subject || labels["alertname"] === route.subject).sort((a, b) => rank(a) - rank(b));
     const firing = all.filter(({ state }) => state === "firing").length;
     const [shown, pages] = paginate(route, all);
+    const open = route.at === null && !route.subject ? (open_incidents().value ?? []).filter(({ harms }) => !harms[0]?.startsWith("alert/")) : [];
     const names = [...new Set(rules().map(({ name }) => name))].sort();
     const [{ why }, links] = [rule_groups(), make("p.buttons.rules", ...names.map((name) => link_to("alerts", name)))];
     return [
       title(route.subject || "Alerts", all.length ? `${firing} firing, ${all.length - firing} pending` : missing.length ? "No data." : good("No alerts are pending or firing.")),
+      // Whoever got a message looks here, also if it came from an incident and not from a rule.
+      open.length ? incident_links(open, all_applications().value ?? []) : "",
       ...missing.map((reason) => make("p", warn(reason))),
       all.length ? section("", make("ol.list.incidents", ...shown.map(item)), pages) : "",
       route.at === null ? silences_section(route.subject) : "",

@@ -162,6 +162,12 @@ export function cached(key, every_ms, get) {
   return known;
 }
 
+/** Has each cached result loaded again at its next use, and shown as soon as it arrives. */
+export function refresh() {
+  for (const known of cache.values()) if (known.at !== Infinity) known.at = -Infinity;
+  dispatchEvent(new Event("loaded"));
+}
+
 /** @param {string | undefined} base64 */
 export const bytes_of = (base64) => Uint8Array.from(atob(base64 ?? ""), (c) => c.charCodeAt(0));
 

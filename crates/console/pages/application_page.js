@@ -83,7 +83,7 @@ function page_title(scope) {
   const { application, part } = scope;
   const [first, ...others] = addresses_of(scope).sort((a, b) => Number(!a.url) - Number(!b.url));
   const where = first ? address_link(first) : scope.state?.addresses ? "No public address" : "";
-  const line = make("span.whereabouts", where, others.length ? link_to_tab(scope, "settings", `${others.length} more`) : "", part ? make("span", "in ", link_to("applications", application.name)) : "");
+  const line = make("span.whereabouts", where, others.length ? link_to_tab(scope, "settings", `${others.length} more`) : "", part ? make("span", "Part of ", link_to("applications", application.name)) : "");
   const buttons = [start_button(application, part), rollback_button(application, part), part ? scale_button(application, part) : "", restart_button(application, part), stop_button(application, part)];
   return title(part?.job ?? application.name, line, ...buttons);
 }

@@ -85,7 +85,7 @@ export function overview_tiles(scope, { word, detail }) {
   const href = (/** @type {string} */ tab) => link_to_tab(scope, tab).getAttribute("href") ?? "";
   const requests = request_tiles(scope.route, scope.part ? [scope.part.job] : entry_jobs(scope.application), word === "Recovering");
   return tiles([
-    { title: "Health", value: word, note: detail, state: STATES[word] },
+    { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
     ...requests.map((tile) => ({ ...tile, href: href(tile.title === "Errors" ? "errors" : "metrics") })),
     { title: "Release", ...release_summary(scope), href: href("releases") },
     { title: "Data", ...data_summary(scope), href: href("data") },

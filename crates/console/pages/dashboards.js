@@ -138,6 +138,6 @@ export const dashboards = {
       return table(["Dashboard", "Name", "Panels"], rows, find ? "No matches." : "None yet.");
     };
     const hint = make("p.quiet", "Import one from Grafana with ", make("code", "synod monitor dashboard import"), ", or save a query from the ", link_to("query", "", "Query"), " page.");
-    return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", typeof own === "string" ? make("p", bad(own)) : list(own), hint), section("Built in", list(shipped))];
+    return [title("Dashboards", "", import_button()), search(route, "Search by title"), section("Your dashboards", ...(typeof own === "string" ? [make("p.quiet", own.startsWith("You need a permission") ? own : bad(own))] : [list(own), hint])), section("Built in", list(shipped))];
   },
 };

@@ -20,8 +20,8 @@ const VOLUME_HIGH = 0.85;
 /** @param {number} ms */
 const ago = (ms) => `${duration(Date.now() - ms)} ago`;
 
-/** @param {Scope} scope */
-const volumes_of = ({ application, part }) => application.volumes.filter(({ jobs }) => !part || jobs.includes(part.job));
+/** A stopped service is not listed as a user, so any volume that is not in use may be its own. @param {Scope} scope */
+const volumes_of = ({ application, part }) => application.volumes.filter(({ jobs }) => !part || jobs.includes(part.job) || (part.state === "stopped" && !jobs.length));
 
 /** @type {(scope: Scope, name: string) => Protection | undefined} */
 const protection_of = ({ state }, name) => state?.volumes?.find((one) => one.name === name);
