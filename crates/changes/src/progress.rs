@@ -3,9 +3,9 @@
 //! **Invariant**: work is done only if its record says that it has succeeded.
 
 use serde::Serialize;
-use synod_jobs::model::releases::{Action, Outcome, Progress, Run, RunState};
+use synod_jobs::model::releases::{Action, Outcome, Progress, Run, RunState, StepState};
 use synod_jobs::model::volumes::operations::{self, Line, Operation};
-use synod_jobs::{JobRecord, JobSnapshot};
+use synod_jobs::{JobRecord, JobSnapshot, now_ms};
 
 /// The worse states sort last.
 #[derive(Serialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -26,6 +26,33 @@ pub struct Report {
     pub error: String,
 }
 
+/// Says how many instances have a service's version, and what its update waits for.
+fn describe_instances(view: &JobSnapshot, record: &JobRecord, now_ms: u64) -> String {
+    let JobRecord { job, rollout, .. } = record;
+    let own = view.grants.iter().filter(|(key, _)| key.1 == job.name);
+    let updated = own.filter(|(_, grant)| grant.record.version == rollout.version);
+    let tasks = Vec::from_iter(updated.filter_map(|(key, _)| view.task(&job.name, key.2)));
+    let healthy = Vec::from_iter(tasks.iter().filter_map(|task| task.healthy_ms));
+    let wanted = view.desired_count(job);
+    // An update may run one spare instance.
+    let [started, passing] = [tasks.len(), healthy.len()].map(|count| count.min(wanted));
+    let version = rollout.version;
+    let mut text = format!("{started} of {wanted} on version {version}, {passing} healthy");
+    if rollout.in_progress {
+        text += &format!(", after {} s", now_ms.saturating_sub(record.submitted_ms) / 1_000);
+    }
+    let proven_ms = healthy.iter().max().map_or(0, |ms| *ms + job.min_healthy_millis());
+    if rollout.release.is_some() && tasks.is_empty() {
+        text += "; waiting for its release command";
+    } else if healthy.len() < tasks.len() {
+        text += "; waiting for an instance to become healthy";
+    } else if rollout.in_progress && proven_ms > now_ms {
+        let left_s = (proven_ms - now_ms).div_ceil(1_000);
+        text += &format!("; the newest instance must stay healthy for another {left_s} s");
+    }
+    text
+}
+
 impl Report {
     fn of_state(title: String, state: RunState, reason: &str) -> Report {
         let (state, error) = match state {
@@ -38,11 +65,21 @@ impl Report {
     }
 
     /// Describes a release, or the start, stop or restart of an application.
-    pub fn of_run(run: &Run) -> Report {
+    pub fn of_run(view: &JobSnapshot, run: &Run) -> Report {
         let failure = run.failures().next().filter(|_| run.state == RunState::Failed);
         let reason = failure.map_or(&run.error, |(_, failure)| &failure.reason);
         let steps = run.steps.iter().filter(|one| one.action != Action::Unchanged);
-        let lines = steps.map(|one| format!("{} ({}) {}", one.job, one.action.name(), one.state));
+        let lines = steps.map(|one| {
+            let step = format!("{} ({})", one.job, one.action.name());
+            let is_under_way = run.state.is_active()
+                && matches!(one.state, StepState::Submitted | StepState::Healthy);
+            match view.jobs.get(&one.job).map(|stored| &stored.record) {
+                Some(record) if is_under_way && record.job.is_service && !record.stopped => {
+                    format!("{step}: {}", describe_instances(view, record, now_ms()))
+                }
+                _ => format!("{step} {}", one.state),
+            }
+        });
         let report = Report::of_state(run.kind.to_string(), run.state, reason);
         Report { lines: lines.collect(), ..report }
     }
@@ -69,7 +106,10 @@ impl Report {
     /// Describes the change of one job.
     pub fn of_job(view: &JobSnapshot, record: &JobRecord, progress: Progress) -> Report {
         let (title, [waiting, running, ..]) = (record.job.name.clone(), view.task_counts(record));
-        let mut lines = vec![format!("{title}: {running} running, {waiting} pending")];
+        let mut lines = vec![match record.job.is_service && !record.stopped {
+            true => format!("{title}: {}", describe_instances(view, record, now_ms())),
+            false => format!("{title}: {running} running, {waiting} pending"),
+        }];
         let (state, error) = match progress {
             Progress::Pending | Progress::Usable => (State::Running, String::new()),
             Progress::Complete => (State::Done, String::new()),

@@ -216,7 +216,7 @@ fn summary(manifest: &Manifest) -> String {
         dumps.flat_map(|(volumes, _)| volumes.labels()).collect()
     };
     let content = match manifest.application() {
-        Some(name) => format!("the volumes of application {name}, without its buckets"),
+        Some(name) => format!("the volumes of application {name}, but not its S3 objects"),
         None => {
             format!("{} keys and {} of objects", manifest.keys(), format_bytes(manifest.blob_bytes))
         }

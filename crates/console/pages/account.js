@@ -1,6 +1,7 @@
 // @ts-check
 // The user, and the sessions on the console's public host.
 
+import { ask_first } from "./action_dialog.js";
 import { error_message, fetch_json, fetch_text, identity } from "./api.js";
 import { row, rows } from "./application_page.js";
 import { bad, duration, element, format_time, good, make, make_with, section, sentence, title } from "./base.js";
@@ -40,7 +41,9 @@ async function end(id) {
 
 element("page").addEventListener("click", ({ target }) => {
   const id = target instanceof HTMLElement && target.dataset["endSession"];
-  if (id) void end(id);
+  if (!id) return;
+  if (id === identity().session) ask_first("Sign out", "To sign in again, you need a new link from a computer that is logged in to the cluster.", () => void end(id));
+  else void end(id);
 });
 addEventListener("hashchange", () => (failure = ""));
 

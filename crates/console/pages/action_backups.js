@@ -41,7 +41,7 @@ define({
   restore: {
     label: "Restore",
     question: ({ volume }) => `Restore ${volume} from a backup?`,
-    effect: "The services that use it are stopped, and start again with the backup's data. The present data is kept as an orphan, which only an administrator can bring back.",
+    effect: "The services that use it are stopped, and start again with the backup's data. The present data is set aside, and only an administrator can bring it back.",
     is_dangerous: true,
     inputs: async (params) => [
       ["backup", "Backup", await backups_of(params)],
@@ -51,7 +51,7 @@ define({
     async preview(params) {
       const [plan, time] = [await output_of("plan-restore", params), times.get(params["backup"] ?? "")];
       const loss = `These volumes go back to ${time ? format_time(time.getTime()) : "that backup"}. The application loses everything that was written to them since.`;
-      return make("div", make("p", make("strong", loss)), make("ul.steps", ...plan.map((line) => make("li", line))));
+      return make("div", make("p", make("strong", loss)), make("ul.steps", ...plan.map((line) => make("li", line.replace("becomes an orphan", "is set aside")))));
     },
     commands: ({ volume = "", backup = "" }) => [["volume", "restore", volume, "--backup", backup, "--replace"]],
   },

@@ -24,6 +24,7 @@ import { may } from "./rights.js";
  * @property {string} label
  * @property {(params: Params) => string} question
  * @property {string} effect
+ * @property {(params: Params) => string} [result] what is true once it is done
  * @property {(params: Params) => string[][]} commands the words after `synod`
  * @property {(params: Params) => Input[] | Promise<Input[]>} [inputs]
  * @property {(params: Params) => Promise<Part>} [preview] is loaded again when another option is chosen
@@ -116,7 +117,7 @@ const shell_quote = (word) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word 
 function draw_input([name, label, details], initial) {
   if (Array.isArray(details)) return make("label", label, make_with("select", { name }, ...details.map(([value, text]) => make_with("option", { value }, text))));
   const plain = { name, autocomplete: "off", autocapitalize: "off", autocorrect: "off", spellcheck: "false", ...details };
-  return make("label", label, details["rows"] ? make_with("textarea", plain) : make_with("input", { value: initial[name] ?? "", ...plain }));
+  return make("label", label, details["rows"] ? Object.assign(make_with("textarea", plain), { value: initial[name] ?? "" }) : make_with("input", { value: initial[name] ?? "", ...plain }));
 }
 
 /**
@@ -154,6 +155,17 @@ function show(question, effect) {
   return showing.signal;
 }
 
+/** Asks before something that is no action on the cluster. @type {(label: string, effect: string, act: () => void) => void} */
+export function ask_first(label, effect, act) {
+  show(`${label}?`, effect);
+  Object.assign(confirm, { textContent: label, disabled: false }).classList.add("danger");
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    dialog.close();
+    act();
+  };
+}
+
 /** @param {string[][]} commands */
 function show_commands(commands) {
   const lines = commands.map((words) => make("div", make("code", ["synod", ...words].map(shell_quote).join(" "))));
@@ -163,8 +175,9 @@ function show_commands(commands) {
 /**
  * Turns the dialog into a report, and returns once the work has succeeded.
  * @param {Receipt} receipt
+ * @param {string} [result]
  */
-async function show_progress({ follow: query, notices = [] }) {
+async function show_progress({ follow: query, notices = [] }, result) {
   const notes = () => notices.map((notice) => make("p", sentence(notice)));
   element("inputs").replaceChildren();
   put("prompt", (element("prompt").textContent ?? "").replace(/\?$/, ""));
@@ -175,7 +188,7 @@ async function show_progress({ follow: query, notices = [] }) {
   put("preview", ...notes());
   put("outcome", "In progress. It goes on if you close this dialog.");
   if (query) await follow(query, ({ lines }) => put("preview", ...notes(), make("ul.steps", ...lines.map((line) => make("li", line)))));
-  put("outcome", good("Done"));
+  put("outcome", good("Done"), result ? ` ${result}` : "");
   refresh();
 }
 
@@ -199,7 +212,7 @@ async function carry_out(response, spec, params, signal) {
     throw is_lost ? new Error("No response arrived, so the action may or may not have taken effect.") : error;
   });
   signal.throwIfAborted();
-  await show_progress(receipt);
+  await show_progress(receipt, spec.result?.(params));
   if (receipt.notices?.length) return;
   if (receipt.follow) {
     if (!spec.destination) return;

@@ -1,10 +1,10 @@
 // @ts-check
 // Buttons that follow, cancel and roll back a release, and the differences between releases.
 
-import { button, define, progress_button } from "./action_dialog.js";
+import { button, define, progress_button, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
 import { fetch_diff } from "./action_state.js";
-import { abbreviate, address, make, quiet } from "./base.js";
+import { abbreviate, address, duration, make, quiet } from "./base.js";
 
 /**
  * `newest_release`: the number to which a rollback is pinned.
@@ -14,6 +14,10 @@ import { abbreviate, address, make, quiet } from "./base.js";
  */
 
 const DATA_STAYS = "Data in volumes and databases is not rolled back.";
+const SETTING_NAMES = new Map([["image.name", "image"], ["count", "instances"], ["min_healthy_ms", "time that a new instance must stay healthy"]]);
+
+/** @param {string} path */
+export const setting_name = (path) => SETTING_NAMES.get(path) ?? path.replace(/_ms$/, "");
 
 /** Describes the change of a variable. Masked values may look equal. @type {(old: unknown, next: unknown) => string} */
 function describe_values(old, next) {
@@ -23,26 +27,42 @@ function describe_values(old, next) {
   return from === to ? "changed" : `${from} → ${to}`;
 }
 
-/** Describes a difference in one line, such as "shop-web: variable MODE slow → fast". @param {Difference} difference */
-export function describe_difference({ setting, old, new: next }) {
+/**
+ * Describes a difference in one line, such as "shop-web: variable MODE slow → fast".
+ * @param {Difference} difference
+ * @param {string} of_secret the words for a secret that has another value
+ */
+export function describe_difference({ setting, old, new: next }, of_secret = "changed") {
   const verb = old === null || old === "absent" ? "added" : next === null || next === "absent" ? "removed" : "changed";
   const [subject, path] = setting.split(": ");
   if (!path) return `${subject} ${verb}`;
   if (path.startsWith("env.")) return `${subject}: variable ${path.slice("env.".length)} ${describe_values(old, next)}`;
   const [, mount, kind] = path.match(/\.mounts\.(.*)\.source\.(file|content)\./i) ?? [];
-  if (mount) return `${subject}: ${kind?.toLowerCase() === "file" ? "secret" : "file"} ${mount} ${verb}`;
+  if (kind?.toLowerCase() === "file") return `${subject}: secret ${mount} ${verb === "changed" ? of_secret : verb}`;
+  if (mount) return `${subject}: file ${mount} ${verb}`;
+  if (path.endsWith("_ms")) return `${subject}: ${setting_name(path)} ${[old, next].map((ms) => (ms === null ? "default" : duration(Number(ms)))).join(" → ")}`;
   const [from, to] = [old, next].map((value) => abbreviate(value === null ? "none" : typeof value === "string" ? value : JSON.stringify(value)));
-  return `${subject}: ${path === "image.name" ? "image" : path === "count" ? "instances" : path} ${from} → ${to}`;
+  return `${subject}: ${setting_name(path)} ${from} → ${to}`;
 }
 
-/** @param {Difference[]} differences */
-export const draw_diff = (differences) => (differences.length ? make("ul.steps", ...[...new Set(differences.map(describe_difference))].map((line) => make("li", line))) : quiet("No setting differs."));
+/** @type {(differences: Difference[], of_secret?: string) => HTMLElement} */
+export const draw_diff = (differences, of_secret) => (differences.length ? make("ul.steps", ...[...new Set(differences.map((one) => describe_difference(one, of_secret)))].map((line) => make("li", line))) : quiet("No setting differs."));
 
 /** Splits `NAME:NUMBER,…`. @param {string} steps */
 const goals_of = (steps) => steps.split(",").map((step) => ({ name: step.replace(/:\d+$/, ""), number: step.replace(/.*:/, "") }));
 
 /** The pages of an incident, a service and a job show the recovery themselves. @param {import("./action_dialog.js").Params} params */
 const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(location.hash) ? location.hash.replace(/\?.*/, "") : address("applications", application));
+
+/** @type {import("./action_dialog.js").Action} */
+const ROLLBACK = {
+  label: "Roll back",
+  question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
+  effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. ${DATA_STAYS}`,
+  commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
+  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number)), "returns to its earlier value, unless it was set by hand"),
+  destination,
+};
 
 define({
   rollback: {
@@ -52,18 +72,19 @@ define({
     commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", target_of({ ...params, name }), "--to", number]),
     destination,
   },
-  "rollback-release": {
-    label: "Roll back",
-    question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
-    effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. ${DATA_STAYS}`,
-    commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
-    preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number))),
-    destination,
+  "rollback-release": ROLLBACK,
+  // A rollback replaces the running release, so one request does both.
+  "undo-release": {
+    ...ROLLBACK,
+    label: "Cancel and roll back",
+    question: ({ name, seen }) => `Cancel release ${seen}, and roll back ${name.replace(":", " to release ")}?`,
+    right: "rollback-release",
+    send: (params) => send("rollback-release", params),
   },
   "cancel-release": {
     label: "Cancel release",
     question: ({ name, seen }) => `Cancel release ${seen} of ${name}?`,
-    effect: "It takes no further step, and is not rolled back. Updates that have begun go on, so services may be left with mixed versions.",
+    effect: "Nothing is rolled back. Services whose update has begun still get the new version, and visitors see it. The others keep their version.",
     is_dangerous: true,
     commands: ({ name }) => [["release", "cancel", "-p", name]],
   },
@@ -99,8 +120,18 @@ export function release_button({ name, releases }, { number, state }) {
   return state === "succeeded" && number !== seen ? button("rollback-release", `${name}:${number}`, { application: name, seen: String(seen) }, `Roll back to ${number}`) : "";
 }
 
-/** Cancels the newest release, while it runs. @param {ApplicationState} state */
-export const cancel_button = ({ name, releases }) => (releases?.[0]?.state === "running" ? button("cancel-release", name, { application: name, seen: String(releases[0].number) }) : "");
+/**
+ * Cancel the newest release while it runs, with or without a rollback.
+ * @param {Application} application
+ * @param {ApplicationState} state
+ */
+export function cancel_buttons({ name, rollback_release, newest_release }, { releases }) {
+  if (releases?.[0]?.state !== "running") return [];
+  const params = { application: name, seen: String(releases[0].number) };
+  const undo = rollback_release && newest_release === releases[0].number ? button("undo-release", `${name}:${rollback_release}`, params) : "";
+  if (undo) undo.classList.add("primary");
+  return [undo, button("cancel-release", name, params, undo ? "Cancel only" : undefined)];
+}
 
 /** Shows the progress of the newest release, while it runs. @param {ApplicationState} state */
 export function follow_button({ name, releases, progress }) {

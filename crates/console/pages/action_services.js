@@ -48,7 +48,7 @@ define({
     send: (params) => send("restart", params),
   },
   scale: {
-    ...on_job("Scale", "Instances are started or stopped to match. The others keep running."),
+    ...on_job("Scale", "Instances are started or stopped to match. The others keep running. The next deployment of a Compose file applies the file's count again, so change it there too."),
     inputs: ({ count }) => (count ? [["count", "Instances", COUNT]] : [["min", "Minimum instances", COUNT], ["max", "Maximum instances", COUNT]]),
     commands: (params) => [["scale", `${target_of(params)}=${params["count"] ?? `${params["min"]}..${params["max"]}`}`]],
   },
@@ -83,7 +83,7 @@ define({
 /** @param {Part} part */
 const is_active = ({ state }) => ["runs", "waits", "scheduled"].includes(state);
 /** @param {Part} part */
-const is_running_service = ({ kind, state }) => ["service", "worker"].includes(kind) && !["stopped", "stopping", "done"].includes(state);
+export const is_running_service = ({ kind, state }) => ["service", "worker"].includes(kind) && !["stopped", "stopping", "done"].includes(state);
 
 /**
  * Makes the button function of an action on one part, or without a part on the whole application.

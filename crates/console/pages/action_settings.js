@@ -1,13 +1,36 @@
 // @ts-check
-// Buttons that set and remove variables and secrets. No value is ever read back.
+// Buttons that set and remove variables and secrets. No secret is ever read back.
 
-import { button, define } from "./action_dialog.js";
+import { button, define, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
+import { error_message } from "./api.js";
 
 const NEW_RELEASE = "This makes a release, which replaces the service's instances one at a time. The next deployment applies the Compose file's variables again.";
 
 /** @type {(key: string | undefined, pattern: string, title: string) => import("./action_dialog.js").Input[]} */
 const name_input = (key, pattern, title) => (key ? [] : [["key", "Name", { required: "", pattern, title }]]);
+
+/** @param {string} [names] */
+const list_of = (names) => (names ? names.split(", ") : []);
+
+/** @type {(services?: string) => import("./action_dialog.js").Input[]} */
+const restart_input = (services) => (services ? [["restart", "Apply it", [[services, `Now: restart ${services}`], ["", "Later: restart nothing"]]]] : []);
+
+/** Sets a secret, and restarts the chosen services. @param {import("./action_dialog.js").Params} params */
+async function set_secret({ name, key = "", value = "", restart }) {
+  const receipt = await send("set-secret", { name, key, value });
+  if (!restart) return receipt;
+  const goals = [];
+  for (const [i, job] of list_of(restart).entries()) {
+    const { follow } = await send("restart", { name: job }).catch((error) => {
+      throw new Error(`The secret is set, but ${list_of(restart).slice(i).join(", ")} may still use the old value: ${error_message(error)}`);
+    });
+    goals.push(follow?.["jobs"]);
+  }
+  // The node's advice stays if it names a job that was not restarted.
+  const notices = receipt.notices?.filter((notice) => !notice.startsWith(`Restart ${restart} to`));
+  return { follow: { jobs: goals.join(",") }, notices };
+}
 
 define({
   "set-variable": {
@@ -27,8 +50,10 @@ define({
     label: "Set secret",
     question: ({ name, key }) => `Set ${key ? `the secret ${key}` : "a secret"} of ${name}?`,
     effect: "An earlier value is overwritten, and no rollback brings it back. Running instances keep it until they restart. The next deployment overwrites a secret that the Compose file does not declare as external.",
-    inputs: ({ key }) => [...name_input(key, "[\\w.\\-]{1,100}", "Letters, digits, dots, underscores and hyphens"), ["value", "Value", { rows: "3", required: "" }]],
-    commands: ({ name, key }) => [["secret", "set", "-p", name, key || "NAME"]],
+    inputs: ({ key, services }) => [...name_input(key, "[\\w.\\-]{1,100}", "Letters, digits, dots, underscores and hyphens"), ["value", "Value", { rows: "3", required: "" }], ...restart_input(services)],
+    commands: ({ name, key, restart }) => [["secret", "set", "-p", name, key || "NAME"], ...list_of(restart).map((job) => ["restart", target_of({ name: job, application: name })])],
+    send: set_secret,
+    result: ({ restart }) => (restart ? `The new value is live in ${restart}.` : ""),
   },
   "unset-secret": {
     label: "Delete",
@@ -44,8 +69,12 @@ define({
  * @param {string} application
  * @param {string} job
  * @param {string} [key]
+ * @param {string} shown its value, which must not be written back if it is masked
  */
-export const set_variable_button = (application, job, key) => application === "default" ? "" : button("set-variable", job, key ? { application, key } : { application }, key ? "Change" : "Add variable");
+export function set_variable_button(application, job, key, shown = "") {
+  const value = /\(hidden\)|\*\*\*/.test(shown) ? "" : shown;
+  return application === "default" ? "" : button("set-variable", job, key ? { application, key, value } : { application }, key ? "Change" : "Add variable");
+}
 
 /** @type {(application: string, job: string, key: string) => HTMLElement | ""} */
 export const unset_variable_button = (application, job, key) => application === "default" ? "" : button("unset-variable", job, { application, key });
@@ -54,8 +83,9 @@ export const unset_variable_button = (application, job, key) => application === 
  * Changes a secret, or without `key` adds one.
  * @param {string} application
  * @param {string} [key]
+ * @param {string[]} services the running services that use it
  */
-export const set_secret_button = (application, key) => button("set-secret", application, key ? { application, key } : { application }, key ? "Change" : "Add secret");
+export const set_secret_button = (application, key, services = []) => button("set-secret", application, key ? { application, key, services: services.join(", ") } : { application }, key ? "Change" : "Add secret");
 
 /**
  * Deletes a secret that no service uses.

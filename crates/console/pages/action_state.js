@@ -28,7 +28,7 @@ import { cached, fetch_json } from "./api.js";
 /**
  * `name`: `NAME/NUMBER`, as in the application's `volumes`. `method`: such as "backups copy its files", or empty if no service
  * mounts it. `backup_ms`, `trial` and `standby` are null if there is none, unless `unknown` names them: "backup" or "trial".
- * @typedef {{name: string, method: string, warnings: string[], unknown: string[], backup_ms: number | null,
+ * @typedef {{name: string, jobs?: string[], method: string, warnings: string[], unknown: string[], backup_ms: number | null,
  *   trial: {outcome: "passed" | "partial" | "untested" | "blocked" | "failed", at_ms: number} | null,
  *   standby: {node: string | null, copied_ms: number | null, age_ms: number | null, is_current: boolean, problem: string | null} | null}} Protection
  */
@@ -39,7 +39,7 @@ import { cached, fetch_json } from "./api.js";
  * `operation`: the last start, stop or restart. `has_backups`: whether this node has a target for backups.
  * Stopped services are among the `parts` of `/synod/applications`.
  * @typedef {{name: string, unknown: Record<string, string>, addresses: Address[] | null, releases: StoredRelease[] | null,
- *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[]}[],
+ *   progress: Progress | null, operation: Progress | null, variables: {job: string, names: string[], values?: string[]}[],
  *   secrets: {name: string, used_by: string[]}[] | null, volumes: Protection[] | null, has_backups: boolean, backup_max_age_s: number,
  *   operations: import("./operations.js").Operation[] | null}} ApplicationState
  */

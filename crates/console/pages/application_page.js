@@ -2,7 +2,7 @@
 // What the pages of an application and of a service share: the title, the work in progress, and the tabs.
 
 import { operation_button } from "./action_backups.js";
-import { cancel_button, follow_button, rollback_button } from "./action_releases.js";
+import { cancel_buttons, follow_button, rollback_button } from "./action_releases.js";
 import { maintenance_button, restart_button, scale_button, start_button, stop_button } from "./action_services.js";
 import { state_of } from "./action_state.js";
 import { link_to, make, make_with, quiet, title, warn } from "./base.js";
@@ -61,7 +61,7 @@ export function progress_section(scope) {
   const work = [];
   for (const progress of [state?.progress, state?.operation]) {
     if (!state || progress?.state !== "running") continue;
-    const buttons = progress === state.progress ? [follow_button(state), cancel_button(state)] : [];
+    const buttons = progress === state.progress ? [follow_button(state), ...cancel_buttons(application, state)] : [];
     work.push(row(`In progress: ${progress.title}`, progress.lines, ...buttons));
   }
   // A release describes its own updates.
@@ -69,6 +69,18 @@ export function progress_section(scope) {
   work.push(...updated.map(({ job, version, healthy, wanted }) => row(`In progress: version ${version} of ${short_name(application.name, job)}`, [`${healthy} of ${wanted} healthy`])));
   work.push(...(state?.operations ?? []).filter(is_unfinished).map((one) => row(`In progress: ${operation_name(one)}`, [one.status.state], operation_button(one))));
   return work.length ? make("section.notice.in-progress", rows(work)) : "";
+}
+
+/** Says what runs after a cancellation, when no release is current. @param {Scope} scope */
+function cancelled_section({ application, state }) {
+  const newest = state?.releases?.[0];
+  if (newest?.state !== "cancelled") return "";
+  const running = application.releases.filter((one) => ["current", "deploying"].includes(one.state));
+  const lines = running.map(({ job, version, at_ms, state: standing }) => {
+    const age = (at_ms ?? 0) >= newest.at_ms ? "new since that release began" : "from before it";
+    return `${short_name(application.name, job)} ${standing === "current" ? "runs" : "is getting"} version ${version}, ${age}`;
+  });
+  return lines.length ? make("section.notice", rows([row(warn(`Release ${newest.number} was cancelled`), lines)])) : "";
 }
 
 /** @param {Scope} scope */
@@ -107,5 +119,5 @@ export async function tabbed_page(scope, offered) {
   const all = offered.filter((tab) => tab !== false);
   const open = all.find(([name]) => name.toLowerCase() === scope.route.params.get("tab")) ?? all[0];
   const content = (await open?.[1](scope)) ?? [];
-  return [page_title(scope), progress_section(scope), maintenance_section(scope), tabs(scope.route, all.map(([name]) => [name.toLowerCase(), name])), ...content];
+  return [page_title(scope), progress_section(scope), cancelled_section(scope), maintenance_section(scope), tabs(scope.route, all.map(([name]) => [name.toLowerCase(), name])), ...content];
 }

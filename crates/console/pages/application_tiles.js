@@ -2,7 +2,7 @@
 // The first screen of an application or a service: health, traffic, errors, latency, release and data.
 
 import { cached } from "./api.js";
-import { link_to_tab } from "./application_page.js";
+import { addresses_of, link_to_tab } from "./application_page.js";
 import { UNITS, series, svg } from "./graph.js";
 import { tiles } from "./parts.js";
 import { STATES, is_service } from "./service_health.js";
@@ -84,8 +84,11 @@ export function request_tiles(route, jobs, is_recovering) {
 export function overview_tiles(scope, { word, detail }) {
   const href = (/** @type {string} */ tab) => link_to_tab(scope, tab).getAttribute("href") ?? "";
   const requests = request_tiles(scope.route, scope.part ? [scope.part.job] : entry_jobs(scope.application), word === "Recovering");
+  const is_closed = word === "Healthy" && addresses_of(scope).some(({ is_in_maintenance }) => is_in_maintenance);
   return tiles([
-    { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
+    is_closed
+      ? { title: "Health", value: "Maintenance", note: "visitors get the maintenance page", state: "warn" }
+      : { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
     ...requests.map((tile) => ({ ...tile, href: href(tile.title === "Errors" ? "errors" : "metrics") })),
     { title: "Release", ...release_summary(scope), href: href("releases") },
     { title: "Data", ...data_summary(scope), href: href("data") },

@@ -44,7 +44,7 @@ export function incident_status(incident, application) {
   const lasted = duration((until_ms ?? Date.now()) - since_ms);
   const ended = `ended at ${format_time(until_ms ?? since_ms)}, after ${lasted}`;
   if (state === "resolved" && ending === "recovered") return { word: "Resolved", detail: ended, state: "good" };
-  if (state === "event") return { word: "Event", detail: `happened at ${format_time(since_ms)}` };
+  if (state === "event") return { word: "Event", detail: `${incident.cause === "failed release" ? "the version that failed was deployed" : "happened"} at ${format_time(since_ms)}` };
   if (!is_open(incident)) return { word: "Closed", detail: [state_note.replace(/^closed: /, ""), ended].filter(Boolean).join("; "), state: state === "lapsed" ? "warn" : undefined };
   const evidence = application && incident_recovery(application, incident);
   if (!evidence && state !== "open") return { word: "Still open", detail: state_note, state: "warn" };
@@ -160,7 +160,7 @@ function evidence_section(incident, scope) {
   // After another change, the recorded advice to roll back would undo that one.
   const is_outdated = remedy.includes("synod rollback") && scope?.application.releases.some(({ job, at_ms }) => concerns(incident, job) && (at_ms ?? 0) > since_ms + ONSET_ERROR_MS);
   const facts = definitions([
-    ["Began", format_time(since_ms)],
+    [incident.cause === "failed release" ? "Deployed" : "Began", format_time(since_ms)],
     ["Origin", origin],
     ["Machine", machine && link_to("nodes", machine)],
     ["Action", remedy && !is_outdated && incident.state !== "resolved" ? sentence(remedy) : ""],
@@ -168,7 +168,7 @@ function evidence_section(incident, scope) {
   ]);
   const list = (/** @type {string[]} */ lines) => (lines.length ? make("ul.evidence", ...lines.map((line) => make("li", abbreviate(line.replace(CHANGE, ""))))) : "");
   const changes = list(details.filter((line) => CHANGE.test(line)));
-  return section("Evidence, at its worst", list(details.filter((line) => !CHANGE.test(line))), changes && make("details", make("summary", "Changes just before it"), changes), facts);
+  return section("What was seen at the worst moment", list(details.filter((line) => !CHANGE.test(line))), changes && make("details", make("summary", "Changes just before it"), changes), facts);
 }
 
 /** @param {import("./base.js").Route} route */

@@ -41,6 +41,9 @@ function program(job) {
 }
 
 /** @param {Task} task */
+const task_state = ({ words }) => words.replace(/^(running|starting) on /, "$1 on machine ").replace(/ for (\d+) s$/, (_, seconds) => ` for ${duration(1000 * Number(seconds))}`);
+
+/** @param {Task} task */
 function health(task) {
   if (task.unwell) return bad(task.unwell);
   return task.healthy_ms ? good(`healthy for ${duration(Date.now() - task.healthy_ms)}`) : "";
@@ -76,7 +79,7 @@ export const pending_section = ({ why }) => why && section("Why it is pending", 
  */
 export function tasks_section(route, found) {
   const [tasks, pages] = paginate(route, found.tasks.map((task, number) => ({ number, ...task })));
-  const rows = tasks.map((task) => [String(task.number), task.words, health(task), task.last_words ? make("pre.last-words", task.last_words.split("\n").map(plain).join("\n")) : ""]);
+  const rows = tasks.map((task) => [`${found.job.stays ? "Instance" : "Task"} ${task.number}`, task_state(task), health(task), task.last_words ? make("pre.last-words", task.last_words.split("\n").map(plain).join("\n")) : ""]);
   return section(found.job.stays ? "Instances" : "Tasks", table(["Number", "State", "Health", "Last output"], rows, "It has no tasks."), pages);
 }
 

@@ -100,7 +100,7 @@ export function one_instance(route, name, one) {
     ["Service", link_to("services", route.subject)],
     ["Role", !one ? "" : `${one.active ? "active" : "passive"} since ${format_time(Number(one.since_ms ?? 0))}`],
     ["Address", one?.address ?? ""],
-    ["Release", one?.version ?? ""],
+    ["Version", one?.version ?? ""],
     ["Weight", String(one?.weight ?? "")],
     ["Tags", (one?.tags ?? []).join(", ")],
     ["Needs", links(one?.needs ?? [])],
@@ -140,7 +140,7 @@ export function registry_sections(route, all) {
   });
   const [chart = "", results = ""] = checks(route, "");
   return [
-    all.length || needed.length ? section("Registered instances", table(["Instance", "Health", "Role", "Release", "Address", "Since"], rows, "None."), pages, about) : "",
+    all.length || needed.length ? section("Registered instances", table(["Instance", "Health", "Role", "Version", "Address", "Since"], rows, "None."), pages, about) : "",
     results ? make("div.halves", chart, results) : "",
   ];
 }

@@ -109,7 +109,7 @@ export function list_section(route, all, heading = "") {
     const figures = [rate ? UNITS.count(+rate.toFixed(2)) : "", error_cell(errors), p99 ? UNITS.seconds(p99) : ""];
     return [link_to("services", name), status(one), ...figures, unique(instances.map(({ version }) => version)).join(", "), failing?.silent || failing?.why || ""];
   });
-  return section(heading, table(["Service", "State", "Requests/s", "Errors", "p99", "Releases", "Failure"], rows, "No matching services."), pages);
+  return section(heading, table(["Service", "State", "Requests/s", "Errors", "p99", "Versions", "Failure"], rows, "No matching services."), pages);
 }
 
 /**

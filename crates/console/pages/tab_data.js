@@ -16,12 +16,16 @@ import { label } from "./service_health.js";
 
 /** The share of its limit at which a volume is highlighted. */
 const VOLUME_HIGH = 0.85;
+const NOT_TESTED = "restore not tested";
 
 /** @param {number} ms */
 const ago = (ms) => `${duration(Date.now() - ms)} ago`;
 
-/** A stopped service is not listed as a user, so any volume that is not in use may be its own. @param {Scope} scope */
-const volumes_of = ({ application, part }) => application.volumes.filter(({ jobs }) => !part || jobs.includes(part.job) || (part.state === "stopped" && !jobs.length));
+/** A volume lists only the jobs that use it now, and its protection the stopped ones too. @param {Scope} scope */
+const volumes_of = (scope) => scope.application.volumes.filter(({ name, jobs }) => !scope.part || [...jobs, ...(protection_of(scope, name)?.jobs ?? [])].includes(scope.part.job));
+
+/** @param {Scope} scope */
+const is_unsure = ({ part, state }) => part?.state === "stopped" && !state?.volumes;
 
 /** @type {(scope: Scope, name: string) => Protection | undefined} */
 const protection_of = ({ state }, name) => state?.volumes?.find((one) => one.name === name);
@@ -38,7 +42,7 @@ export function judge(protection, max_age_s = 0) {
   if (!backup_ms) return { value: "No backup", note: standby?.is_current ? "only a standby copy" : "nothing to restore from", state: "bad" };
   if (trial?.outcome === "failed") return { value: "Test failed", note: `a restore failed ${ago(trial.at_ms)}`, state: "bad" };
   if (max_age_s && Date.now() - backup_ms > 1000 * max_age_s) return { value: "Old backup", note: ago(backup_ms), state: "warn" };
-  const untested = unknown.includes("trial") ? "restore test unknown" : trial?.outcome === "partial" ? "restore partly tested" : "restore not tested";
+  const untested = unknown.includes("trial") ? "restore test unknown" : trial?.outcome === "partial" ? "restore partly tested" : NOT_TESTED;
   const doubt = trial?.outcome !== "passed" ? untested : standby && !standby.is_current ? "standby is behind" : warnings.length ? "with a warning" : "";
   return { value: "Backed up", note: `${ago(backup_ms)}, ${doubt || "restore tested"}`, state: doubt ? "warn" : "good" };
 }
@@ -47,6 +51,7 @@ export function judge(protection, max_age_s = 0) {
 export function data_summary(scope) {
   const protections = volumes_of(scope).map(({ name }) => protection_of(scope, name));
   if (protections.length && !scope.state && !scope.why) return { value: "…", note: "" };
+  if (!protections.length && is_unsure(scope)) return { value: "Unknown", note: "" };
   const all = protections.sort((a, b) => (a?.backup_ms ?? 0) - (b?.backup_ms ?? 0)).map((one) => judge(one, scope.state?.backup_max_age_s));
   return all.find(({ state }) => state === "bad") ?? all.find(({ state }) => state === "warn") ?? all[0] ?? { value: "No volumes", note: "nothing to back up" };
 }
@@ -64,10 +69,12 @@ function describe_standby({ node, copied_ms, is_current, problem }) {
 function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
   const protection = protection_of(scope, name);
   const { value, note, state } = judge(protection, scope.state?.backup_max_age_s);
-  const used = `${bytes === null ? "Unknown size" : size(bytes)}${limit ? ` of ${size(limit)}` : ""}`;
+  // A restored volume reports 0 until its next measurement.
+  const used = bytes ? `${size(bytes)}${limit ? ` of ${size(limit)}` : ""}` : `${bytes === null ? "Unknown size" : "Empty or not measured yet"}${limit ? ` (limit ${size(limit)})` : ""}`;
   const users = jobs.length ? `, used by ${jobs.map((job) => short_name(scope.application.name, job)).join(", ")}` : ", not in use";
   const notes = [
     scope.state?.volumes ? label(state, `${value}: ${note}`) : "",
+    note.endsWith(NOT_TESTED) ? sentence("With scheduled backups, the cluster tests a restore weekly by default. An administrator can test it now with `synod backup trial`.") : "",
     make("span", bytes && limit && bytes >= VOLUME_HIGH * limit ? warn(used) : used, " on machine ", is_node_up ? node : bad(`${node}, which is down`), users),
     protection?.method ? sentence(protection.method) : "",
     protection?.standby ? describe_standby(protection.standby) : "",
@@ -79,6 +86,7 @@ function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
 /** @param {Scope} scope */
 export function data_tab(scope) {
   const [{ state }, volumes] = [scope, volumes_of(scope)];
+  if (!volumes.length && is_unsure(scope)) return [section("Volumes", missing(scope, "volumes"))];
   if (!volumes.length) return [section("Volumes", quiet("There are no volumes. Files in a container are lost when it is replaced."))];
   const no_target = state && !state.has_backups ? make("p", warn("This node has no target for backups, so it can neither back up nor restore.")) : "";
   return [

@@ -1,7 +1,7 @@
 // @ts-check
 // The tab Releases: an application's releases with their differences, and the versions of its services.
 
-import { draw_diff, release_button, version_button } from "./action_releases.js";
+import { draw_diff, release_button, setting_name, version_button } from "./action_releases.js";
 import { diff_of } from "./action_state.js";
 import { includes, missing, row, rows } from "./application_page.js";
 import { abbreviate, bad, duration, format_time, make, make_with, quiet, section } from "./base.js";
@@ -58,7 +58,7 @@ export function release_summary(scope) {
   const current = versions.find(({ state }) => state !== "earlier" && state !== "rolled back");
   if (newest && !scope.part) {
     const is_changed = current && (current.at_ms ?? 0) > newest.at_ms && differences(scope, newest)?.value && release_of(scope, current) !== newest;
-    const note = `${newest.state === "succeeded" ? newest.kind : newest.state}, ${when(newest)}${is_changed ? `; ${short_name(scope.application.name, current.job)} has changed since` : ""}`;
+    const note = `${newest.state === "succeeded" ? newest.kind : standing(scope, newest)}, ${when(newest)}${is_changed ? `; ${short_name(scope.application.name, current.job)} has changed since` : ""}`;
     return { value: `Release ${newest.number}`, note, state: COLOURS[newest.state] };
   }
   if (!current) return { value: "None", note: "no service is deployed" };
@@ -73,6 +73,7 @@ const made_by = ({ at_ms, user }) => [at_ms && format_time(at_ms), user && `by $
 
 /** A release that was undone has succeeded too, but is no good one to return to. @type {(scope: Scope, release: Release) => string} */
 function standing({ state }, release) {
+  if (release.state === "running" || release.state === "finishing") return "deploying";
   if (release.state !== "succeeded") return release.state;
   const next = state?.releases?.filter(({ number }) => number > release.number).at(-1);
   const goal = Number(/^rollback to (\d+)/.exec(next?.kind ?? "")?.[1]);
@@ -89,13 +90,20 @@ export function release_row(scope, release, shows_diff, button = "") {
   return row(make("span", `Release ${number} `, pill(COLOURS[state], state)), [facts, error && bad(error), changes], opener, button);
 }
 
+/** Returns whether the release that made a version was rolled back. @type {(scope: Scope, version: Version) => boolean} */
+function was_undone(scope, version) {
+  const latest = scope.state?.releases?.find(({ at_ms }) => at_ms <= (version.at_ms ?? 0));
+  return latest !== undefined && standing(scope, { ...latest, state: "succeeded" }) === "rolled back" && release_of(scope, version) === latest;
+}
+
 /** @type {(scope: Scope, version: Version, button?: string | Node) => HTMLElement} */
 export function version_row(scope, one, button = "") {
-  const { job, version, state, image, changes, error } = one;
+  const { job, version, image, changes, error } = one;
   const release = scope.part && release_of(scope, one);
+  const state = one.state === "earlier" && was_undone(scope, one) ? "rolled back" : one.state;
   const diff = release && differences(scope, release)?.value?.filter(is_about(job));
   const facts = [release && `release ${release.number}`, made_by(one), image && abbreviate(image)].filter(Boolean).join(" · ");
-  const fields = changes.map((field) => (field === "env" ? `variables ${one.variables?.join(", ") ?? ""}`.trim() : field)).join("; ");
+  const fields = changes.map((field) => (field === "env" ? `variables ${one.variables?.join(", ") ?? ""}`.trim() : setting_name(field))).join("; ");
   const name = make("span", `${short_name(scope.application.name, job)} v${version} `, pill(COLOURS[state], state));
   return row(name, [facts, error ? bad(error) : "", diff?.length ? draw_diff(diff) : fields && `Changed: ${fields}`], button);
 }

@@ -131,6 +131,15 @@ pub struct Timeline {
     unsaved: bool,
 }
 
+/// Calls a service's version so, because an application's releases have other numbers. The stored state
+/// says "release", and another word there would look like a change after an upgrade.
+fn reworded(kind: ChangeKind, summary: String) -> String {
+    if kind != ChangeKind::Service {
+        return summary;
+    }
+    summary.replace(": release ", ": version ").replace("no longer release ", "no longer version ")
+}
+
 impl Timeline {
     /// Returns all changes, newest first.
     pub fn all(&self) -> Vec<ChangeEvent> {
@@ -210,7 +219,7 @@ impl Timeline {
                 Some(before) if state.is_empty() => format!("{name}: no longer {before}"),
                 Some(before) => format!("{name}: {state} (before: {before})"),
             };
-            self.record(at_ms, kind, object, summary);
+            self.record(at_ms, kind, object, reworded(kind, summary));
         }
         // A service that lost its instances is a fault, not a deliberate change. Jobs and
         // rollbacks are events, which merely leave the observed set.
@@ -388,6 +397,15 @@ mod tests {
             "Deployment db was removed",
         ];
         assert_eq!(summaries(&timeline), expected);
+    }
+
+    #[test]
+    fn version_of_a_service_is_not_called_a_release() {
+        let mut timeline = Timeline::default();
+        for state in ["release 3", "release 4"] {
+            timeline.observe_objects(1, ChangeKind::Service, vec![("web".into(), state.into())]);
+        }
+        assert_eq!(summaries(&timeline), ["Service web: version 4 (before: version 3)"]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::logs::ErrorExample;
+use synod_jobs::model::releases::{Action, RunState};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
     TaskState, VolumeUsage,
@@ -31,6 +32,8 @@ pub(crate) const OUTAGE_WEIGHT: u32 = u32::MAX;
 /// How long an event stays a finding. A sender that starts later does not report it.
 const OOM_WINDOW_MS: u64 = 3_600_000;
 const ROLLBACK_WINDOW_MS: u64 = 24 * 3_600_000;
+/// The stored reason of a rollback that was asked for, which is no fault.
+const REVERTED: &str = "the version was reverted";
 /// It exceeds a day, so that a nightly job that is skipped again and again makes one message.
 const SKIP_WINDOW_MS: u64 = 25 * 3_600_000;
 /// How late a scheduled run may be. The scheduler counts it as missed after the same time.
@@ -120,7 +123,7 @@ fn label(job: &Job) -> String {
 }
 
 /// Returns a job's name in a command, which a reader may paste in any directory.
-fn target(job: &Job) -> String {
+pub(crate) fn target(job: &Job) -> String {
     synod_advice::service(job.application_name(), &job.name)
 }
 
@@ -253,8 +256,27 @@ impl Observation {
         if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && !is_rolled_back {
             let minutes = age_ms.div_ceil(60_000);
             finding.details.push(format!("after: a change {minutes} min ago (version {version})"));
-            finding.remedy +=
-                &format!("; {} undoes the change", synod_advice::rollback(target(&record.job)));
+            finding.remedy += &format!("; {} undoes the change", self.rollback_command(record));
+        }
+    }
+
+    /// Returns the release to go back to, if the newest has made a service's version and is no rollback.
+    fn release_before(&self, JobRecord { job, rollout, .. }: &JobRecord) -> Option<u64> {
+        let releases = &self.jobs.targets.get(job.application_name())?.record;
+        let run = releases.release.as_ref()?;
+        let step = run.steps.iter().find(|step| step.job == job.name)?;
+        let is_own = step.action == Action::Update
+            && step.version == rollout.newest_version()
+            && !rollout.origin.as_ref()?.is_revert;
+        let successes = releases.earlier.iter().filter(|one| one.state == RunState::Succeeded);
+        successes.map(|one| one.number).max().filter(|_| is_own)
+    }
+
+    /// Returns the command that undoes a service's last change. Like the console, it undoes a whole release.
+    pub(crate) fn rollback_command(&self, record: &JobRecord) -> synod_advice::Command {
+        match self.release_before(record) {
+            Some(number) => synod_advice::rollback_to(record.job.application_name(), number),
+            None => synod_advice::rollback(target(&record.job)),
         }
     }
 
@@ -336,7 +358,7 @@ impl Observation {
 
     fn rollback(&self, record: &JobRecord) -> Option<Finding> {
         let JobRecord { job, rollout, submitted_ms, .. } = record;
-        let failed = rollout.failed.as_ref()?;
+        let failed = rollout.failed.as_ref().filter(|one| one.reason != REVERTED)?;
         if *submitted_ms < self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS) {
             return None;
         }

@@ -1,6 +1,7 @@
 //! Turns the diagnosis into one symptom for each harm, whichever service it blames. It does no I/O.
 
-use crate::findings::{OUTAGE_WEIGHT, Observation};
+use crate::findings::{OUTAGE_WEIGHT, Observation, target};
+use std::collections::BTreeSet;
 use synod_diagnose::{Cause, Diagnosis, Incident, is_outside};
 use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
 use synod_jobs::{DEFAULT_APPLICATION, JobRecord};
@@ -8,6 +9,8 @@ use synod_notify::{Finding, Symptom};
 
 /// How long an incident must last, so that restarting a node wakes nobody.
 const INCIDENT_DELAY_MS: u64 = 30_000;
+/// Maximum changes in a message, each of another object.
+const CHANGES_MAX: usize = 2;
 /// The causes whose symptoms also cease when the service's work does. The others are states that Synod
 /// checks itself, so their absence is an observation.
 pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
@@ -15,7 +18,9 @@ pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFa
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
     let Incident { cause, summary, impact, evidence, remedy, context, since_ms, .. } = incident;
-    let changes = context.all_changes().map(|change| format!("after: {}", change.summary));
+    let mut named = BTreeSet::new();
+    let changes = context.all_changes().filter(move |change| named.insert(change.object.clone()));
+    let changes = changes.take(CHANGES_MAX).map(|change| format!("after: {}", change.summary));
     // A chat cuts a long message, which must keep the first error and the changes.
     let mut errors = context.errors.iter().map(ToString::to_string);
     let first = errors.next().into_iter().chain(Some(impact.clone()).filter(|one| !one.is_empty()));
@@ -216,6 +221,11 @@ impl Observation {
             (finding.service, finding.application) =
                 (service.into(), application.unwrap_or_default().into());
             finding.lacks_cause &= !is_release;
+            if let Some(origin) = self.record(&finding.origin) {
+                let of_service = synod_advice::rollback(target(&origin.job)).to_string();
+                let command = self.rollback_command(origin).to_string();
+                finding.remedy = finding.remedy.replace(&of_service, &command);
+            }
             if let Some(record) = running {
                 finding.page = format!("jobs/{service}");
                 self.add_job(&mut finding, record);

@@ -8,7 +8,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_changes::differences::compare;
-use synod_changes::progress::Report;
+use synod_changes::progress::{Report, State};
 use synod_http::{Caller, Request, RequiredAccess, Router, respond};
 use synod_jobs::api::ReleasesRequest;
 use synod_jobs::model::releases::{Progress, RunKind};
@@ -89,14 +89,20 @@ fn progress(
     let target = &view.targets.get(&name).ok_or_else(missing)?.record;
     let report = if query.contains_key("run") {
         let id: u64 = parameter(query, "run")?;
-        target.runs().find(|run| run.id == id).map(Report::of_run)
+        target.runs().find(|run| run.id == id).map(|run| Report::of_run(&view, run))
     } else {
         let number: u64 = parameter(query, "release")?;
         let run = target.runs().find(|run| run.kind == RunKind::Release(number));
         let outcome = target.earlier.iter().find(|outcome| outcome.number == number);
-        run.map(Report::of_run).or(outcome.map(Report::of_outcome))
+        run.map(|run| Report::of_run(&view, run)).or(outcome.map(Report::of_outcome))
     };
-    report.map(|report| json!(report)).ok_or_else(missing)
+    let mut report = report.ok_or_else(missing)?;
+    if report.state == State::Running {
+        let obstacles = replica.blocked_reasons(&view, visibility)?.into_values();
+        let reasons = obstacles.filter_map(|one| Some(one.pending.or(one.update)?.to_string()));
+        report.lines.extend(reasons);
+    }
+    Ok(json!(report))
 }
 
 async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result<Value, JobError> {

@@ -1,4 +1,4 @@
-//! Keeps passwords out of the differences between releases.
+//! Keeps passwords out of the variables that pages show, and the differences between releases.
 //!
 //! This is no access control: whoever sees a release can read its variables with a command. But a page
 //! shows them unasked, and to everybody who looks at the screen.
@@ -27,6 +27,10 @@ fn may_be_secret(name: &str, value: &str) -> bool {
         || value.split(|c: char| !c.is_ascii_alphanumeric()).any(|run| run.len() >= KEY_CHARS_MIN)
 }
 
+pub(super) fn variable(name: &str, text: &str, known: &Secrets) -> Value {
+    if may_be_secret(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() }
+}
+
 /// Returns the value of a setting as a page may show it.
 pub(super) fn shown(setting: &str, mut value: Value, known: &Secrets) -> Value {
     if let Some(logins) = value.pointer_mut("/options/basic_auth") {
@@ -35,7 +39,7 @@ pub(super) fn shown(setting: &str, mut value: Value, known: &Secrets) -> Value {
     if let Some((_, name)) = setting.split_once(": env.")
         && let Some(text) = value.as_str()
     {
-        return if may_be_secret(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() };
+        return variable(name, text, known);
     }
     let Ok(words) = serde_json::from_value::<Vec<String>>(value.clone()) else { return value };
     let mut own = Secrets::default();

@@ -60,6 +60,8 @@ pub(super) fn report(
         let mut volume = backups.describe(key, &stored.record);
         volume["method"] = method.into();
         volume["warnings"] = warnings.into();
+        let users = jobs.iter().filter(|job| job.volumes.iter().any(|mount| mount.name == key.0));
+        volume["jobs"] = Value::from_iter(users.map(|job| job.name.clone()));
         volume["standby"] = json!(standbys.get(key));
         volume
     })))

@@ -1,10 +1,10 @@
 //! `/synod/applications/state`: what the console's actions change, from this node's replica.
 //!
 //! **Invariants**
-//! - It has no value of a variable or a secret.
+//! - It has no value of a secret, and masks variables as the differences between releases do.
 //! - A list that cannot or may not be read is `null`, with its reason in `unknown`.
 
-use super::protection;
+use super::{masking, protection};
 use crate::access::Permissions;
 use crate::releases::{self, certificates::read_record, files};
 use crate::replica::Replica;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use synod_changes::differences::describe_kind;
 use synod_changes::progress::Report;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
-use synod_jobs::model::releases::{Cluster, PortReport, secret_file};
+use synod_jobs::model::releases::{Cluster, PortReport, Run, secret_file};
 use synod_jobs::model::spec::routed::{HTTP, HTTPS};
 use synod_jobs::model::volumes::operations::Operation;
 use synod_jobs::{JobError, JobSnapshot, Scope, Visibility, now_ms};
@@ -130,11 +130,16 @@ pub(super) fn report(
     let view = replica.view(&Scope::Application(name.into()), Visibility::All)?.without_trials();
     let reader = Reader { replica, permissions, view: &view, name };
     let target = view.targets.get(name).map(|stored| &stored.record);
-    let progress = target.and_then(|target| target.release.as_ref()).map(Report::of_run);
-    let operation = target.and_then(|target| target.operation.as_ref()).map(Report::of_run);
+    let describe = |run: &Run| Report::of_run(&view, run);
+    let progress = target.and_then(|target| target.release.as_ref()).map(describe);
+    let operation = target.and_then(|target| target.operation.as_ref()).map(describe);
     let lasting = view.jobs_of(name).map(|record| &record.job).filter(|job| job.is_lasting());
-    let variables =
-        lasting.map(|job| json!({ "job": job.name, "names": Vec::from_iter(job.env.keys()) }));
+    let known = masking::secrets_of(view.jobs_of(name).map(|record| &record.job));
+    let variables = lasting.map(|job| {
+        let values = job.env.iter().map(|(key, text)| masking::variable(key, text, &known));
+        let (names, values) = (Vec::from_iter(job.env.keys()), Vec::from_iter(values));
+        json!({ "job": job.name, "names": names, "values": values })
+    });
     let mut state = json!({
         "name": name, "unknown": {}, "progress": progress, "operation": operation,
         "variables": Vec::from_iter(variables), "has_backups": has_backups,

@@ -33,7 +33,11 @@ pub(super) async fn roll_back(call: Call) -> Outcome {
     let release = newest(&call, application).await?.release;
     let is_newer = seen.is_some_and(|seen| seen < release.number);
     if is_newer && release.kind == ReleaseKind::Rollback(Some(to)) {
-        return Ok(Receipt::for_release(application, release.number));
+        let number = release.number;
+        let notices = vec![format!(
+            "This request changed nothing, because release {number} is the same rollback. The outcome is that release's. Later changes to a service are not undone."
+        )];
+        return Ok(Receipt { notices, ..Receipt::for_release(application, number) });
     }
     call.submit(application, Intent::Rollback { to: Some(to), keep_secrets: false }).await
 }

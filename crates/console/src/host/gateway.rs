@@ -127,7 +127,7 @@ impl Service {
         let signed_out = || Refusal(StatusCode::UNAUTHORIZED, "you are not signed in".into());
         let cookie = visitor.cookie.as_deref().ok_or_else(signed_out)?;
         if kind == RequestKind::Change {
-            self.catch_up().await?;
+            self.catch_up_for(cookie, false).await?;
         } else if let Some((_, user)) = self.find(cookie, false)? {
             return Ok(Principal::User(user));
         } else {
@@ -139,7 +139,7 @@ impl Service {
 
     async fn sign_in(&self, request: SignIn, visitor: &Visitor) -> Result<Response<Body>, Refusal> {
         if request.dry_run {
-            self.catch_up().await?;
+            self.catch_up_for(&request.token, true).await?;
             let user = self.find_link(&request.token)?.info.user;
             return Ok(json(&serde_json::json!({ "user": user })));
         }

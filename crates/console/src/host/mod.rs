@@ -28,10 +28,13 @@ use synod_kv_services::{Error, Keyspace};
 use synod_kv_state::{Command, Compare, KeyRange, KeyValue, Op, Outcome};
 use synod_metrics::{Counter, Family, counter, gauge};
 use synod_tls::audit::Entry;
+use tokio::sync::Semaphore;
 
 /// How often a write is tried while others interfere.
 const ATTEMPTS_MAX: usize = 16;
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum requests with an unknown token that wait for a quorum. Each holds a slot of a balancer.
+const STRANGERS_MAX: usize = 4;
 
 /// The metrics of the console's host.
 pub const METRICS: &[Family] = &[
@@ -120,6 +123,7 @@ struct Service {
     in_process: OnceLock<InProcess>,
     sign_ins: Counter,
     refusals: Counter,
+    strangers: Semaphore,
 }
 
 impl Service {
@@ -129,6 +133,15 @@ impl Service {
         let no_quorum = |_| Refusal::unavailable("no answer; does the cluster have a quorum?");
         tokio::time::timeout(QUORUM_TIMEOUT, barrier).await.map_err(no_quorum)??;
         Ok(self.keyspace.handle().published().revision())
+    }
+
+    /// Like [`Service::catch_up`], but an unknown token stays unknown if too many others wait.
+    async fn catch_up_for(&self, token: &str, is_link: bool) -> Result<i64, Refusal> {
+        let is_known = self.find(token, is_link).is_ok_and(|found| found.is_some());
+        let Ok(_permit) = (!is_known).then(|| self.strangers.try_acquire()).transpose() else {
+            return Ok(self.keyspace.handle().published().revision());
+        };
+        self.catch_up().await
     }
 
     /// Returns whether the conditions held.
@@ -197,6 +210,7 @@ impl ConsoleHost {
             in_process: OnceLock::new(),
             sign_ins: Counter::default(),
             refusals: Counter::default(),
+            strangers: Semaphore::new(STRANGERS_MAX),
         });
         for path in [STATUS_PATH, LOGIN_PATH] {
             let service = service.clone();

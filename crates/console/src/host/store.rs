@@ -149,7 +149,7 @@ impl Service {
         visitor: &Visitor,
     ) -> Result<(SessionInfo, String), Refusal> {
         for _ in 0..ATTEMPTS_MAX {
-            let revision = self.catch_up().await?;
+            let revision = self.catch_up_for(token, true).await?;
             let (link, cookie) = (self.find_link(token)?, new_token()?);
             let session = self.state()?.rules().redeem(&link, &cookie, visitor);
             if self.insert(&session, Some(&link), revision).await? {

@@ -145,6 +145,14 @@ fn rollback_is_reported_only_to_receivers_that_existed() {
 }
 
 #[test]
+fn deliberate_rollback_is_not_reported() {
+    let (mut jobs, reason) = (JobSnapshot::default(), REVERTED.to_owned());
+    let failed = Some(RolloutFailure { version: 2, reason, ..RolloutFailure::default() });
+    add_service(&mut jobs, "shop", Rollout { version: 1, failed, ..Rollout::default() });
+    assert_eq!(causes(&jobs, 60, 1_000), [""; 0]);
+}
+
+#[test]
 fn team_hears_nothing_of_the_cluster_or_its_neighbours() {
     let mut jobs = JobSnapshot::default();
     add_exits(&mut jobs, "shop", &EXIT, &[1, 2, 3]);

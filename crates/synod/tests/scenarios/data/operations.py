@@ -126,7 +126,7 @@ def undo() -> None:
     ids = {}
     for text in ("earlier", "saved"):
         shell("web", f"echo {text} >/data/text")
-        assert "without its buckets" in synod("backup", "create", "--application=shop", ANN)
+        assert "but not its S3 objects" in synod("backup", "create", "--application=shop", ANN)
         ids[text] = query("volume", "backups", "shop_data", ANN)[-1]["backup"]
     for text, backup in ids.items():
         said = synod("volume", "restore", "shop_data", "--replace", f"--backup={backup}", ANN, check=False)

@@ -189,6 +189,8 @@ def maintenance() -> None:
 def releases() -> None:
     act("set-variable")
     assert shell("web", 'echo "$MODE"') == VALUE
+    [variables] = [one for one in state()["variables"] if one["job"] == "shop-web"]
+    assert variables["values"][variables["names"].index("MODE")] == "(hidden)", variables
     seen, goal = (str(overview()[field]) for field in ("newest_release", "rollback_release"))
     diff = read("applications/diff", SHOP | {"from": goal, "to": seen})
     assert diff == [{"setting": "shop-web: env.MODE", "old": "first", "new": "(hidden)"}], diff
@@ -237,7 +239,7 @@ def lifecycle() -> None:
     assert {one["state"] for one in overview()["parts"]} == {"stopped"}, overview()
     act("start-application")
     assert [part(name)["state"] for name in ("db", "web", "report")] == ["runs", "runs", "scheduled"]
-    act("scale")
+    assert "2 of 2 on version" in act("scale")[0]
     assert part("web")["healthy"] == 2
 
 
@@ -247,6 +249,7 @@ def backups() -> None:
     shell("db", "echo second >/data/text")
     act("backup")
     [volume] = state()["volumes"]
+    assert volume["jobs"] == ["shop-db"], volume
     assert volume["backup_ms"] and not volume["unknown"] and "copy its files" in volume["method"], volume
     backup = [json.loads(line)["backup"] for line in act("list-backups") if line.startswith("{")][-2]
     plan = act("plan-restore", backup=backup)
