@@ -38,7 +38,8 @@ fn describe_instances(view: &JobSnapshot, record: &JobRecord, now_ms: u64) -> St
     let [started, passing] = [tasks.len(), healthy.len()].map(|count| count.min(wanted));
     let version = rollout.version;
     let mut text = format!("{started} of {wanted} on version {version}, {passing} healthy");
-    if rollout.in_progress {
+    // A return to the previous version has no time of its own.
+    if rollout.in_progress && version == rollout.newest_version() {
         text += &format!(", after {} s", now_ms.saturating_sub(record.submitted_ms) / 1_000);
     }
     let proven_ms = healthy.iter().max().map_or(0, |ms| *ms + job.min_healthy_millis());

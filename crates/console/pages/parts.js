@@ -80,9 +80,11 @@ function recorded_state(part) {
   if (part.kind === "schedule") return !last ? make("span.quiet", "has not run yet") : last.state === "done" ? good("the last run succeeded") : bad(`the last run ${last.outcome.startsWith("failed") ? "" : "failed: "}${last.outcome}`);
   const state = with_requests(part.job, instances_state(part));
   const { incidents = [], verdicts = [] } = current_diagnosis().value ?? {};
-  const is_origin = incidents.some(({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === part.job);
+  const own = incidents.filter(({ cause, node }) => SERVICE_CAUSES.includes(cause) && node === part.job);
+  const is_origin = own.some(({ cause }) => cause !== "release unfinished");
   const is_affected = verdicts.some(({ suffering }) => suffering.includes(part.job));
-  if (trouble_of(state) || !(is_origin || is_affected)) return state;
+  if (trouble_of(state) || !(own.length || is_affected)) return state;
+  if (!is_origin && !is_affected) return warn(`${state.textContent?.slice(2)}, but the release is unfinished`);
   return (is_origin ? bad : warn)(`${is_origin ? "has" : "is affected by"} an incident, although ${state.textContent?.slice(2)}`);
 }
 
