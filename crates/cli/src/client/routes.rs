@@ -108,7 +108,9 @@ impl RouteCommand {
                     (own.check(client, route, service).await?, options.all_paths);
                 let options = options.apply(route, seen.clone())?;
                 let is_plain = options.is_empty() && !route.starts_with("*.");
-                if (probe.is_some() || !is_plain) && !check_balancers(client).await? && is_plain {
+                if !is_plain {
+                    check_balancers(client).await?;
+                } else if probe.is_some() && !check_balancers(client).await? {
                     note(
                         "a balancer of release 0.3 ignores a route with --probe; you may not see their versions",
                     );

@@ -33,7 +33,7 @@ def old_logs() -> None:
 def revoked_follower() -> None:
     team = add_team("eve")
     synod("role", "grant-application", "eve", "news", "--unconfined")
-    synod("job", "run", team, "--application=news", "--name=talk", "--cores=0.1", "--command", "sh", "-c", "echo hello; sleep 600")
+    synod("job", "run", team, "--application=news", "--name=talk", "--detach", "--cores=0.1", "--command", "sh", "-c", "echo hello; sleep 600")
     follower = start("follower", SYNOD, "job", "logs", "news-talk", "-f", team)
     wait_for("its output", lambda: "hello" in Path("follower.log").read_text())
     synod("user", "delete", "eve")
