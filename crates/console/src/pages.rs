@@ -110,7 +110,8 @@ mod tests {
         let names = causes_in(&code);
         // One from an array literal and one from a constant, to show that the search works.
         assert!(names.contains(&"no quorum") && names.contains(&"check flaps"), "{names:?}");
-        for name in names {
+        // Stored incidents also have this cause, which the notifier finds without the diagnosis.
+        for name in names.into_iter().filter(|name| *name != "failed release") {
             assert!(Cause::ALL.iter().any(|cause| cause.as_str() == name), "{name:?} is no cause");
         }
     }
