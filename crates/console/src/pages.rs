@@ -110,8 +110,10 @@ mod tests {
         let names = causes_in(&code);
         // One from an array literal and one from a constant, to show that the search works.
         assert!(names.contains(&"no quorum") && names.contains(&"check flaps"), "{names:?}");
-        // Stored incidents also have this cause, which the notifier finds without the diagnosis.
-        for name in names.into_iter().filter(|name| *name != "failed release") {
+        // Stored incidents also have these causes, which the notifier finds without the diagnosis.
+        for name in
+            names.into_iter().filter(|name| !["crash loop", "failed release"].contains(name))
+        {
             assert!(Cause::ALL.iter().any(|cause| cause.as_str() == name), "{name:?} is no cause");
         }
     }

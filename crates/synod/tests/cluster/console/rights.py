@@ -142,6 +142,7 @@ def scale_own_service(browser: Browser) -> None:
     browser.open("#jobs/shop-web")
     browser.click("[data-action=scale]")
     browser.fill("#inputs input", "2")
+    browser.run("document.querySelector('#inputs input').dispatchEvent(new Event('input', {bubbles: true}))")
     browser.expect("#command", "synod scale shop/web=2")
     browser.click("#do")
     browser.expect("#outcome", "Done")
