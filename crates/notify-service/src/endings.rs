@@ -27,6 +27,7 @@ impl Observation {
                     && self.jobs.volumes.keys().any(|key| volume_label(key) == name)
             }
             "certificate" => self.certificates.iter().any(|(host, _)| host == name),
+            "receiver" => self.receivers.iter().any(|one| one == name),
             "node" => {
                 self.jobs.nodes.contains_key(name)
                     || self.diagnosis.as_ref()?.nodes.iter().any(|node| node.name == name)
@@ -36,8 +37,20 @@ impl Observation {
         match kind {
             _ if !exists => Some(Ending::Removed),
             "job" | "missing" => self.service_ending(incident, name),
+            "alert" => self.alert_ending(&incident.worst.cause),
             _ => Some(Ending::Recovered),
         }
+    }
+
+    /// An alert is also absent if its rule is gone, or has not been evaluated.
+    fn alert_ending(&self, name: &str) -> Option<Ending> {
+        let groups = self.rule_groups.as_ref()?.iter();
+        let rules = groups.filter_map(|group| group["rules"].as_array()).flatten();
+        let own = Vec::from_iter(rules.filter(|rule| rule["name"] == name));
+        if own.is_empty() {
+            return Some(Ending::Removed);
+        }
+        own.iter().all(|rule| rule["health"] == "ok").then_some(Ending::Recovered)
     }
 
     fn service_ending(&self, incident: &IncidentRecord, service: &str) -> Option<Ending> {

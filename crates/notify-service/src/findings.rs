@@ -67,9 +67,13 @@ pub(crate) struct Observation {
     pub alerts: Arc<Vec<Value>>,
     /// Whether the last attempt to read the alerts has failed.
     pub lacks_alerts: bool,
+    /// The groups of alerting rules, as in Prometheus's API, if they were read.
+    pub rule_groups: Option<Arc<Vec<Value>>>,
     pub secrets: Arc<KnownSecrets>,
     /// The balancers' certificates, by host.
     pub certificates: Arc<Vec<(String, CertificateRecord)>>,
+    /// The names of all receivers. Only the leader reads them.
+    pub receivers: Vec<String>,
     pub failing_receivers: Vec<String>,
     pub silences: Vec<Silence>,
     /// The errors to announce.

@@ -75,6 +75,8 @@ pub struct Config {
     pub errors: Box<dyn Fn() -> Vec<(ErrorExample, bool)> + Send + Sync>,
     /// The URL of this node's alerts, if it has a monitor.
     pub alerts_url: Option<String>,
+    /// The URL of that monitor's alerting rules.
+    pub rules_url: Option<String>,
     /// Gets a member's URL with this member's credentials, within a timeout.
     pub fetch: Arc<dyn Fn(String) -> BodyFuture + Send + Sync>,
     pub failing: FailingReceivers,

@@ -41,6 +41,11 @@ impl Round {
         self.harms.contains(key) || self.observation.is_unknown(key, cause)
     }
 
+    /// Returns whether an alert has ceased, so that its rule decides how its incident ends.
+    pub fn needs_rules(&self) -> bool {
+        self.incidents.iter().any(|one| !one.is_seen && one.finding.key.starts_with("alert/"))
+    }
+
     /// Returns the incidents as the receiver `name` may see them.
     pub fn findings(&self, name: &str, receiver: &Receiver) -> Vec<Finding> {
         let view = |incident: &OpenIncident| match &receiver.application {

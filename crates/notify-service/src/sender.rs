@@ -7,7 +7,7 @@ use crate::records::Archive;
 use crate::round::Round;
 use crate::secrets::{KnownSecrets, list_files, read_file};
 use crate::store::StoredReceiver;
-use crate::{Service, lock};
+use crate::{Config, Service, lock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -59,6 +59,9 @@ pub(crate) struct Observer {
     secrets: Arc<KnownSecrets>,
     lacks_alerts: bool,
     alerts: Arc<Vec<serde_json::Value>>,
+    /// The rules are long, so they are read only while an incident waits for them.
+    needs_rules: bool,
+    rule_groups: Option<Arc<Vec<serde_json::Value>>>,
     certificates: Arc<Vec<(String, CertificateRecord)>>,
     alerts_due: Instant,
 }
@@ -79,6 +82,8 @@ impl Observer {
             secrets: Arc::default(),
             lacks_alerts: false,
             alerts,
+            needs_rules: false,
+            rule_groups: None,
             certificates,
             alerts_due: now,
         }
@@ -104,17 +109,15 @@ impl Observer {
         if started >= self.alerts_due {
             self.certificates = Arc::new(store.certificates().ok()?);
             self.alerts_due = started + ALERTS_INTERVAL;
-            self.lacks_alerts = config.alerts_url.is_some();
-            let body = match &config.alerts_url {
-                Some(url) => (config.fetch)(url.clone()).await,
-                None => None,
-            };
-            let mut body: serde_json::Value =
-                body.and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default();
-            if let Some(serde_json::Value::Array(alerts)) = body.pointer_mut("/data/alerts") {
-                self.alerts = Arc::new(std::mem::take(alerts));
-                self.lacks_alerts = false;
+            let alerts = fetch_list(config, config.alerts_url.as_deref(), "/data/alerts").await;
+            self.lacks_alerts = alerts.is_none();
+            if let Some(alerts) = alerts {
+                self.alerts = alerts;
             }
+            self.rule_groups = match self.needs_rules && !self.lacks_alerts {
+                true => fetch_list(config, config.rules_url.as_deref(), "/data/groups").await,
+                false => None,
+            };
         }
         let jobs = self.jobs.as_ref()?.0.clone();
         let diagnosis = (config.diagnose)(&Audience::unrestricted());
@@ -124,14 +127,28 @@ impl Observer {
             diagnosis,
             alerts: self.alerts.clone(),
             lacks_alerts: self.lacks_alerts,
+            rule_groups: self.rule_groups.clone(),
             secrets: self.secrets.clone(),
             certificates: self.certificates.clone(),
+            receivers: Vec::new(),
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,
             new_errors: Vec::new(),
             now_ms: now_ms(),
         })
     }
+}
+
+/// Gets a list from the monitor, or `None` if it cannot be read. Without a monitor, it is empty.
+async fn fetch_list(
+    config: &Config,
+    url: Option<&str>,
+    pointer: &str,
+) -> Option<Arc<Vec<serde_json::Value>>> {
+    let Some(url) = url else { return Some(Arc::default()) };
+    let body = (config.fetch)(url.to_owned()).await?;
+    let mut body: serde_json::Value = serde_json::from_slice(&body).ok()?;
+    Some(Arc::new(std::mem::take(body.pointer_mut(pointer)?.as_array_mut()?)))
 }
 
 /// Returns the incidents of each harmed application, as its team sees them.
@@ -189,6 +206,7 @@ async fn observe_loop(service: &Arc<Service>) {
             continue;
         }
         archive = archive.or_else(|| Archive::load(&service.store, &mut tracker).ok());
+        let names = Vec::from_iter(receivers.iter().map(|one| one.name.clone()));
         for stored in receivers {
             let Ok(receiver) = stored.receiver.clone() else { continue };
             if !stored.is_sealed && service.store.seals() {
@@ -201,8 +219,10 @@ async fn observe_loop(service: &Arc<Service>) {
             });
         }
         let Some(observation) = observer.observe(service).await else { continue };
-        let observation = Observation { new_errors: errors.news.clone(), ..observation };
+        let observation =
+            Observation { receivers: names, new_errors: errors.news.clone(), ..observation };
         let round = Arc::new(Round::lead(&mut tracker, observation));
+        observer.needs_rules = round.needs_rules();
         let open = round.incidents.iter().filter(|one| !one.finding.is_event);
         service.metrics.open.set(open.count() as i64);
         // Records that cannot be stored hold up no message, because a full disk is worth one.

@@ -12,6 +12,8 @@ use synod_monitor::Monitor;
 use synod_notify::Format;
 use synod_notify_service::{Config, FailingReceivers};
 
+const ALERT_RULES_PATH: &str = "/api/v1/rules?type=alert&exclude_alerts=true";
+
 pub(crate) fn start(
     router: &mut Router,
     (settings, monitor): (&Settings, Option<Monitor>),
@@ -36,6 +38,7 @@ pub(crate) fn start(
         is_rehearsal: synod_backup_service::status::is_rehearsal,
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
         alerts_url: monitor.is_some().then(|| format!("{own_url}{ALERTS_PATH}")),
+        rules_url: monitor.is_some().then(|| format!("{own_url}{ALERT_RULES_PATH}")),
         errors: Box::new(move || monitor.as_ref().map(recent_errors).unwrap_or_default()),
         fetch,
         failing,

@@ -465,3 +465,36 @@ fn service_that_was_down_recovers_with_an_instance_and_needs_no_request() {
         Some(Ending::Recovered)
     );
 }
+
+#[test]
+fn removed_receiver_has_not_recovered() {
+    let now = Observation { receivers: vec!["ops".into()], ..Observation::default() };
+    assert_eq!(ending(&now, "receiver/ops", &["failing receiver"]), Some(Ending::Recovered));
+    assert_eq!(ending(&now, "receiver/pager", &["failing receiver"]), Some(Ending::Removed));
+}
+
+#[test]
+fn alert_has_recovered_only_if_its_rule_was_evaluated() {
+    let groups = |name: &str, health: &str| {
+        Some(Arc::new(vec![json!({ "rules": [{ "name": name, "health": health }] })]))
+    };
+    for (groups, expected) in [
+        (groups("Slow", "ok"), Ending::Recovered),
+        (groups("Other", "ok"), Ending::Removed),
+        (groups("Slow", "unknown"), Ending::Unobserved),
+        (None, Ending::Unobserved),
+    ] {
+        let mut tracker = Tracker::default();
+        let alerts = vec![json!({ "labels": { "alertname": "Slow" }, "state": "firing" })];
+        let firing = Observation { alerts: Arc::new(alerts), ..Observation::default() };
+        let mut round = Round::lead(&mut tracker, firing);
+        assert!(!round.needs_rules());
+        let key = round.incidents[0].finding.key.clone();
+        for now_ms in (5_000..700_000).step_by(5_000) {
+            let rule_groups = groups.clone().filter(|_| round.needs_rules());
+            let quiet = Observation { rule_groups, now_ms, ..Observation::default() };
+            round = Round::lead(&mut tracker, quiet);
+        }
+        assert_eq!(round.endings.get(&key, 0), Some(expected), "{groups:?}");
+    }
+}
