@@ -1,4 +1,6 @@
 //! The leader's loop that cancels a team's operations once their user has lost the right to them.
+//!
+//! An operation outlives its credential, because `synod logout` must not interrupt a restore.
 
 use super::read_all;
 use crate::access::Permissions;
@@ -79,7 +81,7 @@ mod tests {
     use super::*;
     use serde_json::json;
     use synod_jobs::permission_keys::jobs_key;
-    use synod_kv_coordination::{prefix_range, txn::single_key};
+    use synod_kv_coordination::{REVOKED_PREFIX, prefix_range, txn::single_key};
     use synod_kv_state::{RangeGrant, User};
     use synod_s3::bucket_grant_prefix;
 
@@ -104,5 +106,8 @@ mod tests {
             users.users.insert("ann".into(), User { roles, ..User::default() });
             assert_eq!(must_cancel(&one, &users), is_cancelled, "{names}");
         }
+        users.users.get_mut("ann").unwrap().roles.insert("jobs".into());
+        users.roles.insert(format!("{REVOKED_PREFIX}1f"), Vec::new());
+        assert!(!must_cancel(&one, &users), "only a credential was revoked");
     }
 }
