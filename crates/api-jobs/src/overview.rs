@@ -8,7 +8,6 @@ mod state;
 use crate::access::Permissions;
 use crate::output;
 use crate::replica::Replica;
-use crate::routes::service_of;
 use crate::status::read_production;
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -19,16 +18,18 @@ use synod_jobs::{ApplicationOverview, Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, ResourcePolicy, check_access, prefix_range};
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyPermission, KeyValue};
-use synod_proxy::ROUTES;
+use synod_proxy::{ROUTES, RouteTarget};
 
 pub(crate) const PATH: &str = "/synod/applications";
 /// Maximum routes read.
 const ROUTES_MAX: usize = 10_000;
 
-fn with_routes(application: &ApplicationOverview, routes: &[(String, String)]) -> Value {
+fn with_routes(application: &ApplicationOverview, routes: &[(String, RouteTarget)]) -> Value {
     let is_own = |service: &String| application.parts.iter().any(|part| part.job == *service);
     let mut value = json!(application);
-    value["routes"] = json!(Vec::from_iter(routes.iter().filter(|(_, service)| is_own(service))));
+    let own = || routes.iter().filter(|(_, target)| is_own(&target.service));
+    value["routes"] = json!(Vec::from_iter(own().map(|(route, target)| (route, &target.service))));
+    value["is_in_maintenance"] = own().any(|(_, to)| to.options.maintenance_s.is_some()).into();
     value
 }
 
@@ -45,9 +46,10 @@ fn report(
     let range = prefix_range(ROUTES.as_bytes());
     let stored = keyspace.handle().published().page(&range, ROUTES_MAX, usize::MAX).ok()?;
     let route = |kv: &KeyValue| {
-        Some((String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned(), service_of(kv)?))
+        let target: RouteTarget = serde_json::from_slice(&kv.value).ok()?;
+        Some((String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned(), target))
     };
-    let routes: Vec<(String, String)> = stored.iter().filter_map(route).collect();
+    let routes: Vec<(String, RouteTarget)> = stored.iter().filter_map(route).collect();
     let action = AuthAction::Keys(&range, KeyPermission::Read);
     let reads_routes =
         check_access(&users, &caller.identity, action, ResourcePolicy::Abstains).is_ok();
@@ -88,4 +90,25 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
             }
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn application_is_in_maintenance_only_through_its_own_routes() {
+        let mut shop = ApplicationOverview { parts: vec![Default::default()], ..Default::default() };
+        shop.parts[0].job = "shop-web".into();
+        let route = |name: &str, maintenance_s: Option<u64>| {
+            let mut target = RouteTarget { service: format!("{name}-web"), ..Default::default() };
+            target.options.maintenance_s = maintenance_s;
+            (format!("{name}.test/"), target)
+        };
+        for own in [None, Some(60)] {
+            let value = with_routes(&shop, &[route("blog", Some(60)), route("shop", own)]);
+            assert_eq!(value["routes"], json!([["shop.test/", "shop-web"]]));
+            assert_eq!(value["is_in_maintenance"], own.is_some());
+        }
+    }
 }

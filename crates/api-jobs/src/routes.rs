@@ -22,7 +22,7 @@ const CHANGES_MAX: usize = 100;
 /// Maximum size of the pages of all routes that a release changes. Its records hold them too.
 const PAGES_BYTES_MAX: usize = 256 << 10;
 
-pub(crate) fn service_of(route: &KeyValue) -> Option<String> {
+fn service_of(route: &KeyValue) -> Option<String> {
     serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
 }
 

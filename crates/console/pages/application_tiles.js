@@ -5,7 +5,7 @@ import { cached } from "./api.js";
 import { addresses_of, link_to_tab } from "./application_page.js";
 import { UNITS, series, svg } from "./graph.js";
 import { tiles } from "./parts.js";
-import { STATES, is_service } from "./service_health.js";
+import { MAINTENANCE, STATES, is_service } from "./service_health.js";
 import { ERRORS_HIGH } from "./service_map.js";
 import { data_summary } from "./tab_data.js";
 import { release_summary } from "./tab_releases.js";
@@ -81,14 +81,13 @@ export function request_tiles(route, jobs, is_recovering) {
  * @param {Scope} scope
  * @param {import("./service_health.js").Health} health
  */
-export function overview_tiles(scope, { word, detail }) {
+export function overview_tiles(scope, health) {
+  const is_closed = health.word === "Healthy" && addresses_of(scope).some(({ is_in_maintenance }) => is_in_maintenance);
+  const { word, detail } = is_closed ? MAINTENANCE : health;
   const href = (/** @type {string} */ tab) => link_to_tab(scope, tab).getAttribute("href") ?? "";
   const requests = request_tiles(scope.route, scope.part ? [scope.part.job] : entry_jobs(scope.application), word === "Recovering");
-  const is_closed = word === "Healthy" && addresses_of(scope).some(({ is_in_maintenance }) => is_in_maintenance);
   return tiles([
-    is_closed
-      ? { title: "Health", value: "Maintenance", note: "visitors get the maintenance page", state: "warn" }
-      : { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
+    { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
     ...requests.map((tile) => ({ ...tile, href: href(tile.title === "Errors" ? "errors" : "metrics") })),
     { title: "Release", ...release_summary(scope), href: href("releases") },
     { title: "Data", ...data_summary(scope), href: href("data") },

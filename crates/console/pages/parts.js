@@ -16,7 +16,7 @@ import { requests_of, with_requests } from "./traffic.js";
  *   user: string | null, at_ms: number | null}} Release
  * @typedef {{name: string, node: string, is_node_up: boolean, jobs: string[], bytes: number | null, limit: number | null}} Volume
  * @typedef {{name: string, parts: Part[], rollback: [string, number][], rollback_release: number | null, releases: Release[],
- *   volumes: Volume[], routes: [string, string][]}} Application
+ *   volumes: Volume[], routes: [string, string][], is_in_maintenance?: boolean}} Application
  */
 
 const REFRESH_MS = 2000;

@@ -21,11 +21,15 @@ export const STATES = /** @type {const} */ ({
   Recovering: "warn",
   Degraded: "warn",
   Unknown: "warn",
+  Maintenance: "warn",
   Checking: undefined,
   Healthy: "good",
   Idle: undefined,
   Stopped: undefined,
 });
+
+/** @type {Health} */
+export const MAINTENANCE = { word: "Maintenance", detail: "visitors get the maintenance page" };
 
 const REFRESH_MS = 2000;
 /** The period in which the last failed request is sought, and the resolution of its time. */
@@ -147,6 +151,7 @@ export function application_health(application) {
   if (host) return { word: "Failing", detail: `${name_of(job)} is stopped, so nothing serves ${host}` };
   if (worst.word !== "Healthy") return { word: worst.word, detail: `${name_of(worst.part.job)}: ${worst.detail}` };
   if (open_incidents().value?.some((one) => one.application === application.name)) return { word: "Degraded", detail: "an incident is open" };
+  if (application.is_in_maintenance) return MAINTENANCE;
   return { word: "Healthy", detail: stopped.length ? `stopped: ${stopped.map(name_of).join(", ")}` : "no open incident" };
 }
 

@@ -182,7 +182,9 @@ def maintenance() -> None:
     [address] = state()["addresses"]
     assert address["url"] == "http://shop.test" and address["is_in_maintenance"] and address["may_change"], address
     wait_for("the maintenance page", lambda: status() == 503)
+    assert overview()["is_in_maintenance"]
     act("maintenance-off")
+    assert not overview()["is_in_maintenance"]
     wait_for("the site again", lambda: status() == 200)
 
 
