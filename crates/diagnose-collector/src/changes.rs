@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
-use synod_diagnose::{ChangeKind, Node, ServiceSummary, Timeline};
+use synod_diagnose::{ChangeKind, Node, ServiceSummary, Timeline, service_state};
 use synod_diagnose_recorder::TIMELINE_FILE;
 use synod_kv_runtime::MemberHandle;
 
@@ -122,15 +122,8 @@ pub(crate) fn tracked_objects(
         format!("{auth_state}, with permissions at revision {}", users.revision),
     )];
     let releases = services.iter().map(|service| {
-        let mut versions: Vec<&str> =
-            service.releases.iter().map(|release| &*release.version).collect();
-        versions.sort_unstable();
-        let versions = if versions.is_empty() {
-            String::new()
-        } else {
-            format!("release {}", versions.join(" and "))
-        };
-        (service.name.clone(), versions)
+        let versions = service.releases.iter().map(|release| &*release.version);
+        (service.name.clone(), service_state(versions.collect()))
     });
     vec![
         (ChangeKind::Member, members.collect()),

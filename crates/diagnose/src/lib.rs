@@ -78,7 +78,7 @@ pub use sites::{
     SiteSignals,
 };
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
-pub use timeline::{ChangeEvent, ChangeKind, Timeline};
+pub use timeline::{ChangeEvent, ChangeKind, Timeline, service_state};
 pub use traffic::{Facet, TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
 pub use volumes::{FullVolume, VolumeDisk, WaitingVolume};
 pub use workers::FaultyWorkers;

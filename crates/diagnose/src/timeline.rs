@@ -22,6 +22,8 @@ const CLOCK_JUMP_MS: u64 = 2_000;
 /// A rollback often happens before the ranker has a verdict, so a verdict up to this much later is
 /// still attached to the rollback, ms.
 const VERDICT_LAG_MS: u64 = 60_000;
+/// The tag before a service's stored versions. Another would look like a change after an upgrade.
+const VERSIONS_TAG: &str = "release ";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -75,6 +77,23 @@ impl ChangeKind {
     pub fn reveals_user_data(self) -> bool {
         matches!(self, ChangeKind::Key | ChangeKind::File | ChangeKind::Object)
     }
+
+    /// Describes the stored state of an object of this kind.
+    fn describe(self, state: &str) -> String {
+        match (self, state.strip_prefix(VERSIONS_TAG)) {
+            (ChangeKind::Service, Some(versions)) => format!("version {versions}"),
+            _ => state.to_owned(),
+        }
+    }
+}
+
+/// Returns the stored state of a [`ChangeKind::Service`] that runs these versions.
+pub fn service_state(mut versions: Vec<&str>) -> String {
+    if versions.is_empty() {
+        return String::new();
+    }
+    versions.sort_unstable();
+    format!("{VERSIONS_TAG}{}", versions.join(" and "))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -129,15 +148,6 @@ pub struct Timeline {
     loads: BTreeMap<String, u64>,
     #[serde(skip)]
     unsaved: bool,
-}
-
-/// Calls a service's version so, because an application's releases have other numbers. The stored state
-/// says "release", and another word there would look like a change after an upgrade.
-fn reworded(kind: ChangeKind, summary: String) -> String {
-    if kind != ChangeKind::Service {
-        return summary;
-    }
-    summary.replace(": release ", ": version ").replace("no longer release ", "no longer version ")
 }
 
 impl Timeline {
@@ -208,9 +218,13 @@ impl Timeline {
         for (object, state) in &current {
             let name = format!("{noun} {object}");
             let name = name.trim_end();
-            let summary = match previous.get(object) {
+            let before = match previous.get(object) {
                 None if !is_complete => continue,
                 Some(before) if before == state => continue,
+                before => before.map(|before| kind.describe(before)),
+            };
+            let state = kind.describe(state);
+            let summary = match before {
                 _ if kind == ChangeKind::Job => format!("{name} was submitted"),
                 _ if kind == ChangeKind::Rollback => format!("Deployment {object} {state}"),
                 None if state.is_empty() => format!("{name} is new"),
@@ -219,7 +233,7 @@ impl Timeline {
                 Some(before) if state.is_empty() => format!("{name}: no longer {before}"),
                 Some(before) => format!("{name}: {state} (before: {before})"),
             };
-            self.record(at_ms, kind, object, reworded(kind, summary));
+            self.record(at_ms, kind, object, summary);
         }
         // A service that lost its instances is a fault, not a deliberate change. Jobs and
         // rollbacks are events, which merely leave the observed set.
@@ -406,6 +420,20 @@ mod tests {
             timeline.observe_objects(1, ChangeKind::Service, vec![("web".into(), state.into())]);
         }
         assert_eq!(summaries(&timeline), ["Service web: version 4 (before: version 3)"]);
+    }
+
+    #[test]
+    fn stored_versions_are_no_change_and_users_text_is_kept() {
+        let (mut timeline, name) = (Timeline::default(), "a: release b");
+        let later = [vec!["2", "1"], vec!["x: release 3"], vec![]].map(service_state);
+        for state in ["release 1 and 2".to_owned()].into_iter().chain(later) {
+            timeline.observe_objects(1, ChangeKind::Service, vec![(name.into(), state)]);
+        }
+        let expected = [
+            "Service a: release b: version x: release 3 (before: version 1 and 2)",
+            "Service a: release b: no longer version x: release 3",
+        ];
+        assert_eq!(summaries(&timeline), expected);
     }
 
     #[test]
