@@ -116,6 +116,16 @@ fn check_sender(path: &str, headers: &HeaderMap) -> Result<(), Refusal> {
     }
 }
 
+/// Awaits `wait`, unless the token is unknown and all places for such tokens are taken.
+async fn wait_if_admitted<T>(
+    strangers: &Semaphore,
+    is_known: bool,
+    wait: impl Future<Output = T>,
+) -> Option<T> {
+    let _permit = if is_known { None } else { Some(strangers.try_acquire().ok()?) };
+    Some(wait.await)
+}
+
 struct Service {
     keyspace: Keyspace,
     clients: Arc<ServerStats>,
@@ -138,10 +148,8 @@ impl Service {
     /// Like [`Service::catch_up`], but an unknown token stays unknown if too many others wait.
     async fn catch_up_for(&self, token: &str, is_link: bool) -> Result<i64, Refusal> {
         let is_known = self.find(token, is_link).is_ok_and(|found| found.is_some());
-        let Ok(_permit) = (!is_known).then(|| self.strangers.try_acquire()).transpose() else {
-            return Ok(self.keyspace.handle().published().revision());
-        };
-        self.catch_up().await
+        let caught_up = wait_if_admitted(&self.strangers, is_known, self.catch_up()).await;
+        caught_up.unwrap_or_else(|| Ok(self.keyspace.handle().published().revision()))
     }
 
     /// Returns whether the conditions held.
@@ -236,5 +244,28 @@ impl ConsoleHost {
     /// Connects the host to the node's APIs.
     pub fn connect(&self, in_process: InProcess) {
         let _ = self.0.in_process.set(in_process);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::{Context, Poll, Waker};
+
+    #[test]
+    fn only_a_few_unknown_tokens_wait_for_a_quorum() {
+        let strangers = Semaphore::new(STRANGERS_MAX);
+        let begin = |is_known: bool| {
+            let no_quorum = std::future::pending::<()>();
+            let mut request = Box::pin(wait_if_admitted(&strangers, is_known, no_quorum));
+            (request.as_mut().poll(&mut Context::from_waker(Waker::noop())), request)
+        };
+        let mut waiting = vec![begin(true)];
+        waiting.extend((0..STRANGERS_MAX).map(|_| begin(false)));
+        assert!(waiting.iter().all(|(state, _)| state.is_pending()));
+        assert_eq!(begin(false).0, Poll::Ready(None));
+        assert!(begin(true).0.is_pending(), "a known token needs no place");
+        drop(waiting.pop());
+        assert!(begin(false).0.is_pending(), "an abandoned request frees its place");
     }
 }

@@ -3,7 +3,8 @@ use crate::round::Round;
 use serde_json::json;
 use synod_diagnose::{Certainty, Node, QuotedError};
 use synod_jobs::{
-    Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
+    Origin, Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount,
+    VolumeRecord,
 };
 use synod_kv_services::Error;
 use synod_notify::{Ending, Matchers, Receiver, Tracker};
@@ -497,4 +498,31 @@ fn alert_has_recovered_only_if_its_rule_was_evaluated() {
         }
         assert_eq!(round.endings.get(&key, 0), Some(expected), "{groups:?}");
     }
+}
+
+#[test]
+fn advice_names_the_last_good_release_only_if_the_newest_has_made_the_change() {
+    let advice = |version: u64, is_revert: bool, action: &str, earlier: &[(u64, &str)]| {
+        let mut jobs = JobSnapshot::default();
+        let origin = Some(Origin { is_revert, ..Origin::default() });
+        add_service(&mut jobs, "shop", Rollout { version, origin, ..Rollout::default() });
+        let step = json!({ "job": "shop-web", "action": action, "state": "done", "version": 3 });
+        let run =
+            json!({ "id": 1, "kind": { "release": 8 }, "state": "succeeded", "steps": [step] });
+        let earlier = earlier.iter().map(|one| json!({ "number": one.0, "state": one.1 }));
+        let releases = json!({ "release": run, "earlier": Vec::from_iter(earlier) });
+        jobs.targets.insert("shop".into(), stored(serde_json::from_value(releases).unwrap()));
+        let now = Observation { jobs: Arc::new(jobs), now_ms: 60_000, ..Observation::default() };
+        let mut finding = Finding::default();
+        now.suggest_rollback(&mut finding, now.record("shop-web").unwrap());
+        finding.remedy
+    };
+    let earlier = [(7, "failed"), (6, "succeeded"), (5, "succeeded")];
+    let of_release = "; `synod rollback -p shop --to 6` undoes the change";
+    let of_service = "; `synod rollback shop/web` undoes the change";
+    assert_eq!(advice(3, false, "update", &earlier), of_release);
+    assert_eq!(advice(4, false, "update", &earlier), of_service, "changed after the release");
+    assert_eq!(advice(3, true, "update", &earlier), of_service, "the release is a rollback");
+    assert_eq!(advice(3, false, "unchanged", &earlier), of_service);
+    assert_eq!(advice(3, false, "update", &earlier[..1]), of_service, "none has succeeded");
 }
