@@ -32,8 +32,6 @@ pub(crate) const OUTAGE_WEIGHT: u32 = u32::MAX;
 /// How long an event stays a finding. A sender that starts later does not report it.
 const OOM_WINDOW_MS: u64 = 3_600_000;
 const ROLLBACK_WINDOW_MS: u64 = 24 * 3_600_000;
-/// The stored reason of a rollback that was asked for, which is no fault.
-const REVERTED: &str = "the version was reverted";
 /// It exceeds a day, so that a nightly job that is skipped again and again makes one message.
 const SKIP_WINDOW_MS: u64 = 25 * 3_600_000;
 /// How late a scheduled run may be. The scheduler counts it as missed after the same time.
@@ -362,7 +360,7 @@ impl Observation {
 
     fn rollback(&self, record: &JobRecord) -> Option<Finding> {
         let JobRecord { job, rollout, submitted_ms, .. } = record;
-        let failed = rollout.failed.as_ref().filter(|one| one.reason != REVERTED)?;
+        let failed = rollout.failed.as_ref().filter(|one| !one.is_deliberate)?;
         if *submitted_ms < self.now_ms.saturating_sub(ROLLBACK_WINDOW_MS) {
             return None;
         }

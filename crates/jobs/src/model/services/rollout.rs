@@ -241,6 +241,7 @@ impl JobSnapshot {
                     node: node.clone(),
                     reason: format!("an instance has ended, and has no restarts left: {end}"),
                     stderr: stderr.clone(),
+                    is_deliberate: false,
                 });
             }
             if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
@@ -254,6 +255,7 @@ impl JobSnapshot {
                     node,
                     reason,
                     stderr: backoff.stderr.clone(),
+                    is_deliberate: false,
                 });
             }
             let TaskState::Running { node, since_ms, .. } = &record.state else { return None };
@@ -279,6 +281,7 @@ impl JobSnapshot {
                     deadline_ms / 60_000
                 ),
                 stderr: String::new(),
+                is_deliberate: false,
             })
         };
         (0..=job.job.count).find_map(task_failure).or_else(|| {

@@ -85,6 +85,9 @@ pub struct RolloutFailure {
     /// The tail of the task's stderr.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub stderr: String,
+    /// Whether a user has abandoned the version, which is no fault. An older release does not keep it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_deliberate: bool,
 }
 
 impl RolloutFailure {
@@ -228,8 +231,12 @@ impl JobRecord {
         if before.is_some_and(|before| {
             target_version.is_none_or(|target_version| target_version == before.number)
         }) {
-            let reason = "the version was reverted".into();
-            let failed = RolloutFailure { version: *version, reason, ..RolloutFailure::default() };
+            let failed = RolloutFailure {
+                version: *version,
+                reason: "the version was reverted".into(),
+                is_deliberate: true,
+                ..RolloutFailure::default()
+            };
             return self
                 .rolled_back(failed)
                 .ok_or_else(|| format!("{name} has no earlier version"));
@@ -256,6 +263,15 @@ impl JobRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rollback_during_a_rollout_is_marked_as_deliberate() {
+        let job = |program: &str| Job { command: vec![program.into()], ..Job::service("web") };
+        let mut record = JobRecord::from_submission(&job("a"), None, 1);
+        record.rollout.complete(&job("a"));
+        let reverted = record.with_update(&job("b"), false, 2).with_rollback(None, 3).unwrap();
+        assert!(reverted.rollout.failed.unwrap().is_deliberate);
+    }
 
     #[test]
     fn stopped_service_keeps_its_history_only_within_its_application() {
