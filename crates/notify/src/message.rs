@@ -127,10 +127,12 @@ impl Message {
         }
     }
 
-    /// Returns the ending that it reports. Only a record can show the recovery of a service's clients.
+    /// Returns the ending that it reports. Only a record can show the recovery of a service's clients,
+    /// or tell that of an alert or a receiver from its removal.
     pub(crate) fn ending(&self) -> Option<Ending> {
-        let is_measured = self.finding.cause == COMPARISON.0;
-        let unrecorded = if is_measured { Ending::Unobserved } else { Ending::Recovered };
+        let needs_record = self.finding.cause == COMPARISON.0
+            || matches!(self.finding.key.split_once('/'), Some(("alert" | "receiver", _)));
+        let unrecorded = if needs_record { Ending::Unobserved } else { Ending::Recovered };
         (self.kind == MessageKind::Resolved).then_some(self.finding.ending.unwrap_or(unrecorded))
     }
 

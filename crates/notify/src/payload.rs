@@ -319,6 +319,16 @@ mod tests {
     }
 
     #[test]
+    fn alert_or_receiver_whose_record_was_lost_is_closed() {
+        for key in ["alert/1", "receiver/pager"] {
+            let mut end = message(MessageKind::Resolved, "it fails", "");
+            end.finding.key = key.into();
+            assert_eq!(end.title(), "Closed after 5 min, recovery not observed: it fails");
+            assert_eq!(posts("http://hook/", &end)[0].1["status"], "resolved");
+        }
+    }
+
+    #[test]
     fn discord_may_mention_nobody() {
         let (url, json) = hostile("https://discord.com/api/webhooks/1/x?thread_id=2");
         assert!(url.ends_with("/x?thread_id=2&wait=true"));

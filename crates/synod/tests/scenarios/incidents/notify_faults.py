@@ -150,6 +150,9 @@ def kills() -> None:
     print(f" in {time.monotonic() - started:.0f} s")
     assert count("firing") == 20 and not repeats - Counter((one.subject, one.status) for one in KILLS), (repeats, KILLS)
     assert all(status == "resolved" for status in dict(received).values()), received
+    # The alerts have ended with their rules. A sender that was killed may not have stored its incidents.
+    ends = [one.summary for one in MESSAGES if one.name in alerts and one.status == "resolved"]
+    assert all(end.startswith("Closed") for end in ends) and any("stopped or removed" in end for end in ends), ends
     assert not statuses("no quorum"), MESSAGES
 
 
