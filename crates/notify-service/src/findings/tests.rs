@@ -3,7 +3,8 @@ use crate::round::Round;
 use serde_json::json;
 use synod_diagnose::{Certainty, Node, QuotedError};
 use synod_jobs::{
-    Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount, VolumeRecord,
+    Origin, Rollout, RolloutFailure, Schedule, ScheduleState, SkipReason, Stored, VolumeMount,
+    VolumeRecord,
 };
 use synod_kv_services::Error;
 use synod_notify::{Ending, Matchers, Receiver, Tracker};
@@ -146,8 +147,8 @@ fn rollback_is_reported_only_to_receivers_that_existed() {
 
 #[test]
 fn deliberate_rollback_is_not_reported() {
-    let (mut jobs, reason) = (JobSnapshot::default(), REVERTED.to_owned());
-    let failed = Some(RolloutFailure { version: 2, reason, ..RolloutFailure::default() });
+    let mut jobs = JobSnapshot::default();
+    let failed = Some(RolloutFailure { version: 2, is_deliberate: true, ..RolloutFailure::default() });
     add_service(&mut jobs, "shop", Rollout { version: 1, failed, ..Rollout::default() });
     assert_eq!(causes(&jobs, 60, 1_000), [""; 0]);
 }
@@ -464,4 +465,64 @@ fn service_that_was_down_recovers_with_an_instance_and_needs_no_request() {
         ending(&now, "job/db", &["service down", "clients suffer"]),
         Some(Ending::Recovered)
     );
+}
+
+#[test]
+fn removed_receiver_has_not_recovered() {
+    let now = Observation { receivers: vec!["ops".into()], ..Observation::default() };
+    assert_eq!(ending(&now, "receiver/ops", &["failing receiver"]), Some(Ending::Recovered));
+    assert_eq!(ending(&now, "receiver/pager", &["failing receiver"]), Some(Ending::Removed));
+}
+
+#[test]
+fn alert_has_recovered_only_if_its_rule_was_evaluated() {
+    let groups = |name: &str, health: &str| {
+        Some(Arc::new(vec![json!({ "rules": [{ "name": name, "health": health }] })]))
+    };
+    for (groups, expected) in [
+        (groups("Slow", "ok"), Ending::Recovered),
+        (groups("Other", "ok"), Ending::Removed),
+        (groups("Slow", "unknown"), Ending::Unobserved),
+        (None, Ending::Unobserved),
+    ] {
+        let mut tracker = Tracker::default();
+        let alerts = vec![json!({ "labels": { "alertname": "Slow" }, "state": "firing" })];
+        let firing = Observation { alerts: Arc::new(alerts), ..Observation::default() };
+        let mut round = Round::lead(&mut tracker, firing);
+        assert!(!round.needs_rules());
+        let key = round.incidents[0].finding.key.clone();
+        for now_ms in (5_000..700_000).step_by(5_000) {
+            let rule_groups = groups.clone().filter(|_| round.needs_rules());
+            let quiet = Observation { rule_groups, now_ms, ..Observation::default() };
+            round = Round::lead(&mut tracker, quiet);
+        }
+        assert_eq!(round.endings.get(&key, 0), Some(expected), "{groups:?}");
+    }
+}
+
+#[test]
+fn advice_names_the_last_good_release_only_if_the_newest_has_made_the_change() {
+    let advice = |version: u64, is_revert: bool, action: &str, earlier: &[(u64, &str)]| {
+        let mut jobs = JobSnapshot::default();
+        let origin = Some(Origin { is_revert, ..Origin::default() });
+        add_service(&mut jobs, "shop", Rollout { version, origin, ..Rollout::default() });
+        let step = json!({ "job": "shop-web", "action": action, "state": "done", "version": 3 });
+        let run =
+            json!({ "id": 1, "kind": { "release": 8 }, "state": "succeeded", "steps": [step] });
+        let earlier = earlier.iter().map(|one| json!({ "number": one.0, "state": one.1 }));
+        let releases = json!({ "release": run, "earlier": Vec::from_iter(earlier) });
+        jobs.targets.insert("shop".into(), stored(serde_json::from_value(releases).unwrap()));
+        let now = Observation { jobs: Arc::new(jobs), now_ms: 60_000, ..Observation::default() };
+        let mut finding = Finding::default();
+        now.suggest_rollback(&mut finding, now.record("shop-web").unwrap());
+        finding.remedy
+    };
+    let earlier = [(7, "failed"), (6, "succeeded"), (5, "succeeded")];
+    let of_release = "; `synod rollback -p shop --to 6` undoes the change";
+    let of_service = "; `synod rollback shop/web` undoes the change";
+    assert_eq!(advice(3, false, "update", &earlier), of_release);
+    assert_eq!(advice(4, false, "update", &earlier), of_service, "changed after the release");
+    assert_eq!(advice(3, true, "update", &earlier), of_service, "the release is a rollback");
+    assert_eq!(advice(3, false, "unchanged", &earlier), of_service);
+    assert_eq!(advice(3, false, "update", &earlier[..1]), of_service, "none has succeeded");
 }
