@@ -131,6 +131,9 @@ pub struct InstanceVolumes {
     /// Whether the instance was the primary of a replicated database, before and after it was copied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_primary: bool,
+    /// The services whose Redis had written all its data to these files before they were copied.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub flushed: Vec<String>,
 }
 
 impl InstanceVolumes {

@@ -212,6 +212,7 @@ mod tests {
             database: None,
             remark: None,
             is_primary: false,
+            flushed: Vec::new(),
         }];
         Manifest { volumes, ..backup(time) }
     }

@@ -63,6 +63,7 @@ impl ClusterSource for Cluster {
             database: None,
             remark: None,
             is_primary: false,
+            flushed: Vec::new(),
         }])
     }
 

@@ -1,5 +1,6 @@
 //! Saves and restores the data in volumes, with the commands of their services or as files.
 
+mod automatic;
 mod earlier;
 mod output;
 
@@ -16,8 +17,7 @@ use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
 use synod_jobs::{
-    AUTOMATIC_DUMP_VARIABLE, AutomaticDump, Database, DumpAction, DumpTarget, Job, JobClient,
-    JobSnapshot, PrimaryCheck, Script, VolumeId,
+    DumpAction, DumpTarget, Job, JobClient, JobSnapshot, PrimaryCheck, Script, VolumeId,
 };
 use synod_supervisor::access::connect as connect_client;
 use synod_supervisor::note;
@@ -61,6 +61,15 @@ pub(super) struct RemoteCommand {
     input: mpsc::Sender<Vec<u8>>,
     stdout: mpsc::Receiver<Vec<u8>>,
     result: tokio::task::JoinHandle<CliResult>,
+}
+
+/// Why a command runs. Each purpose has its own budget: nobody has asked for the automatic dumps, and a
+/// flush matters most when a dump has run out of time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Requested,
+    AutomaticDump,
+    Flush,
 }
 
 /// What is left of the time and the bytes that an application's dumps may take in this backup.
@@ -195,8 +204,8 @@ struct VolumeSaver<'a> {
     progress: ProgressFn<'a>,
     view: JobSnapshot,
     read_at: Instant,
-    /// The budgets by application, by unrelated service, and by whether the dumps are automatic.
-    budgets: BTreeMap<(String, Option<String>, bool), DumpBudget>,
+    /// The budgets by application, by unrelated service, and by purpose.
+    budgets: BTreeMap<(String, Option<String>, Purpose), DumpBudget>,
     earlier: EarlierCopies,
 }
 
@@ -238,6 +247,14 @@ impl VolumeSaver<'_> {
         let view = read_view(self.runtime, self.connect)?;
         self.read_at = Instant::now();
         Ok(std::mem::replace(&mut self.view, view))
+    }
+
+    /// An instance may have restarted during the previous command.
+    fn refresh_if_old(&mut self) -> Result<(), BackupError> {
+        if self.read_at.elapsed() > VIEW_MAX_AGE {
+            self.refresh()?;
+        }
+        Ok(())
     }
 
     /// Returns a database's primary and its token, and outlasts a failover.
@@ -308,19 +325,18 @@ impl VolumeSaver<'_> {
         Ok(volumes)
     }
 
-    /// Stores a command's output. Nobody has asked for the automatic dumps, so they must not use up the
-    /// budget of the rest.
+    /// Stores a command's output.
     fn store(
         &mut self,
         target: &DumpTarget,
-        is_automatic: bool,
+        purpose: Purpose,
         started: CliResult<RemoteCommand>,
         files: Option<PackedWriter>,
     ) -> Stored {
         let DumpTarget { application, service, .. } = target;
         // The services without an application are unrelated, so each has its own budget.
         let unrelated = (application == synod_jobs::DEFAULT_APPLICATION).then(|| service.clone());
-        let budget = self.budgets.entry((application.clone(), unrelated, is_automatic));
+        let budget = self.budgets.entry((application.clone(), unrelated, purpose));
         let budget = budget.or_insert_with(|| DumpBudget::new(&self.view, application));
         match (started.map(|running| Output::new(running, budget, self.progress)), files) {
             (Ok(output), Some(writer)) => output.store_files(self.repository, writer),
@@ -339,7 +355,7 @@ impl VolumeSaver<'_> {
             let started = RemoteCommand::open(false, |frames| {
                 volume_transfer::start_with(self.connect, &self.view, node, request, true, frames)
             });
-            self.store(target, false, started, Some(writer))
+            self.store(target, Purpose::Requested, started, Some(writer))
         };
         let damage = match incremental.map(|writer| writer.and_then(&mut copy)) {
             Some(Err(e @ BackupError::Damaged { .. })) => e,
@@ -370,7 +386,7 @@ impl VolumeSaver<'_> {
                 let started =
                     RemoteCommand::start(connect, view, (service, target.instance), &script);
                 (
-                    self.store(target, false, started, None)?,
+                    self.store(target, Purpose::Requested, started, None)?,
                     format!("the dump of service {service}"),
                 )
             }
@@ -384,70 +400,46 @@ impl VolumeSaver<'_> {
 
     /// Saves the volumes of one instance.
     fn save(&mut self, target: &DumpTarget) -> Result<Vec<InstanceVolumes>, BackupError> {
-        let DumpTarget { service, instance, volumes: created_ms, mut action, .. } = target.clone();
-        // An instance may have restarted during the previous dump.
-        if self.read_at.elapsed() > VIEW_MAX_AGE {
-            self.refresh()?;
-        }
-        if matches!(action, DumpAction::Run(_)) {
-            let removed = || DumpAction::Fail(format!("service {service} was changed meanwhile"));
-            action = self.view.dump_action(&service, instance).unwrap_or_else(removed);
-        }
+        let DumpTarget { service, instance, action, .. } = target;
+        self.refresh_if_old()?;
+        let action = match action {
+            DumpAction::CopyFiles(_, ids) => return self.save_files_and_dumps(target, ids),
+            DumpAction::Run(_) => self.view.dump_action(service, *instance).unwrap_or_else(|| {
+                DumpAction::Fail(format!("service {service} was changed meanwhile"))
+            }),
+            other => other.clone(),
+        };
+        Ok(vec![self.save_by(target, &action)?])
+    }
+
+    /// Makes one copy, and tries again if the failure may be transient.
+    fn save_by(
+        &mut self,
+        target: &DumpTarget,
+        action: &DumpAction,
+    ) -> Result<InstanceVolumes, BackupError> {
         let is_files = matches!(action, DumpAction::CopyFiles(..));
-        let mut data = self.attempt(target, &action)?;
+        let mut data = self.attempt(target, action)?;
         if matches!(data, VolumeData::Failed(_)) && !matches!(action, DumpAction::Fail(_)) {
             // A task that starts during the pause spoils a copy, and a worker that reloads ends any.
             std::thread::sleep(RELOAD_TIME);
             let before = self.refresh()?;
             if is_files || has_reloaded(&before, &self.view) {
-                data = self.attempt(target, &action)?;
+                data = self.attempt(target, action)?;
             }
         }
-        let names = created_ms.keys().cloned().collect();
-        let first = InstanceVolumes {
-            service,
-            instance,
-            names,
-            created_ms,
+        Ok(InstanceVolumes {
+            service: target.service.clone(),
+            instance: target.instance,
+            names: target.volumes.keys().cloned().collect(),
+            created_ms: target.volumes.clone(),
             data,
             is_files,
             database: None,
             remark: None,
             is_primary: false,
-        };
-        let DumpAction::CopyFiles(_, ids) = &action else { return Ok(vec![first]) };
-        let mut dumps = Vec::new();
-        for planned in self.view.automatic_dumps(ids) {
-            let AutomaticDump { job, database, probe, .. } = &planned;
-            let mut run = |script: &Script| {
-                let started =
-                    RemoteCommand::start(self.connect, &self.view, (&job.name, 0), script);
-                self.store(target, true, started, None)
-            };
-            let probed = probe.as_ref().map(&mut run).transpose()?;
-            let is_proven = matches!(probed, Some(Ok(_)));
-            let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
-                (true, true) => DumpRank::Preferred,
-                (true, false) => DumpRank::Substitute,
-                (false, _) if planned.is_recognised => DumpRank::Supplement,
-                (false, _) => {
-                    let is_running =
-                        self.view.jobs.get(&job.name).is_some_and(|job| !job.record.stopped);
-                    // Only a probe that has exited says that this is no database.
-                    if let Some(Err(reason)) = probed
-                        && is_running
-                        && volume_transfer::exit_of(&reason).is_none()
-                    {
-                        let failed = automatic_entry(&first, job, *database, Err(reason));
-                        dumps.push((failed, DumpRank::Supplement));
-                    }
-                    continue;
-                }
-            };
-            let dump = run(&database.dump_script(job))?;
-            dumps.push((automatic_entry(&first, job, *database, dump), rank));
-        }
-        Ok(with_automatic_dumps(first, dumps))
+            flushed: Vec::new(),
+        })
     }
 }
 
@@ -468,100 +460,9 @@ fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> Result<JobSnapshot, Ba
     with_retries(read).map_err(BackupError::Cluster)
 }
 
-/// Describes the automatic dump of a service whose volumes are among `files`.
-fn automatic_entry(
-    files: &InstanceVolumes,
-    job: &Job,
-    database: Database,
-    dump: CliResult<Dump>,
-) -> InstanceVolumes {
-    let mut created_ms = files.created_ms.clone();
-    created_ms.retain(|name, _| {
-        job.own_volumes()
-            .any(|mount| mount.name == *name && database.keeps_data_in(job, &mount.path))
-    });
-    InstanceVolumes {
-        service: job.name.clone(),
-        instance: 0,
-        names: created_ms.keys().cloned().collect(),
-        created_ms,
-        data: dump.map_or_else(VolumeData::Failed, VolumeData::Dump),
-        is_files: false,
-        database: Some(database.name().into()),
-        remark: None,
-        is_primary: false,
-    }
-}
-
-/// How an automatic dump compares with the files of its volumes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DumpRank {
-    /// It has newer data.
-    Preferred,
-    /// It has the same data.
-    Substitute,
-    /// The files may also have the data of other programs.
-    Supplement,
-}
-
-/// Orders a copy of files and its automatic dumps by preference. If one kind has failed and the
-/// other stands in for it, the failure is only a remark.
-fn with_automatic_dumps(
-    mut files: InstanceVolumes,
-    dumps: Vec<(InstanceVolumes, DumpRank)>,
-) -> Vec<InstanceVolumes> {
-    let (mut before, mut after) = (Vec::new(), Vec::new());
-    for (mut dump, rank) in dumps {
-        match (dump.omission_reason(), files.omission_reason()) {
-            (Some(reason), _) => {
-                files.remark = Some(format!(
-                    "the automatic dump of service {} failed ({AUTOMATIC_DUMP_VARIABLE}=off turns it off): {reason}",
-                    dump.service
-                ));
-            }
-            (None, Some(reason)) if dump.names == files.names && rank != DumpRank::Supplement => {
-                dump.remark = Some(format!("it has only a dump, because {reason}"));
-                return vec![dump];
-            }
-            _ if rank == DumpRank::Preferred => before.push(dump),
-            _ => after.push(dump),
-        }
-    }
-    before.into_iter().chain([files]).chain(after).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn one_kind_of_copy_stands_in_for_the_other() {
-        let copy = |is_files: bool, is_saved: bool| InstanceVolumes {
-            service: "db".into(),
-            instance: 0,
-            names: vec!["data".into()],
-            created_ms: Default::default(),
-            data: match is_saved {
-                true => VolumeData::Dump(Dump { bytes: 1, chunks: Vec::new(), packed: None }),
-                false => VolumeData::Failed("no".into()),
-            },
-            is_files,
-            database: None,
-            remark: None,
-            is_primary: false,
-        };
-        let stored = |files: bool, dump: bool| -> Vec<_> {
-            let all = with_automatic_dumps(
-                copy(true, files),
-                vec![(copy(false, dump), DumpRank::Substitute)],
-            );
-            all.iter().map(|v| (v.is_files, v.dump().is_some(), v.remark.is_some())).collect()
-        };
-        assert_eq!(stored(true, true), [(true, true, false), (false, true, false)]);
-        assert_eq!(stored(true, false), [(true, true, true)]);
-        assert_eq!(stored(false, true), [(false, true, true)]);
-        assert_eq!(stored(false, false), [(true, false, true)]);
-    }
 
     #[test]
     fn failure_inside_a_pipe_fails_the_command() {

@@ -72,6 +72,7 @@ pub use model::status::report::{
 pub use model::status::status_json::explanation_json;
 pub use model::volumes::backup::{AutomaticDump, DumpAction, DumpTarget};
 pub use model::volumes::databases::{AUTOMATIC_DUMP_VARIABLE, Database, Script};
+pub use model::volumes::flush::RedisFlush;
 pub use model::volumes::load::{
     DUMP_VARIABLE, LoadRequest, LoadStep, PendingLoad, RESTORE_VARIABLE, VolumeCondition,
 };

@@ -118,9 +118,11 @@ fn add<'a>(
     ));
     plan.warn_of_shrinkage(&copy);
     plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
-    if job.volumes.iter().any(|mount| mount.name == key.0 && job.keeps_in_memory(mount)) {
+    // The files of a volume that no service used were all the data there was.
+    let is_current = copy.volumes.service.is_empty() || copy.volumes.flushed.contains(&job.name);
+    if !is_current && job.volumes.iter().any(|m| m.name == key.0 && job.keeps_in_memory(m)) {
         plan.lines.push(format!(
-            "  warning: {} keeps its data in memory. Without an append-only file, these files are older than the backup",
+            "  warning: {} keeps its data in memory. Without an append-only file, these files have only its last snapshot, if any, which may be older than the backup",
             job.name
         ));
     }

@@ -253,6 +253,7 @@ impl Site {
                 database: None,
                 remark: None,
                 is_primary: false,
+                flushed: Vec::new(),
             });
         }
         let created = synod_base::format_timestamp_ms(self.now_ms);

@@ -76,11 +76,12 @@ impl Database {
     }
 
     /// Returns whether a job runs this database, provided that it mounts the data directory.
-    fn runs_in(self, job: &Job) -> bool {
+    pub(super) fn runs_in(self, job: &Job) -> bool {
         let is_evident = match self {
             // No other program uses their directories.
             Database::Postgresql | Database::Mysql => true,
             Database::Mongodb => job.volumes.iter().any(|mount| mount.path == "/data/configdb"),
+            Database::Redis if job.runs_only_sentinel() => return false,
             Database::Redis => false,
         };
         is_evident || self.has_image(job) || self.is_in_command(job)
@@ -108,7 +109,7 @@ impl Database {
             || chosen.is_some_and(|dir| Path::new(unquoted(dir)) == Path::new(path))
     }
 
-    /// Returns the script that writes a dump to stdout.
+    /// Returns the script that writes a dump to stdout. That of Redis exits with 77 in a replica or a Sentinel.
     pub fn dump_script(self, job: &Job) -> Script {
         self.script(job, "dump")
     }
@@ -129,7 +130,7 @@ impl Database {
         self.script(job, "census")
     }
 
-    fn script(self, job: &Job, function: &str) -> Script {
+    pub(super) fn script(self, job: &Job, main: &str) -> Script {
         let words = job.shell_words();
         let option = |name: &str| option(&words, name);
         let (text, options) = match self {
@@ -142,12 +143,13 @@ impl Database {
             Database::Mongodb => (include_str!("databases/mongodb.sh"), vec![option("--port")]),
         };
         let lines = include_str!("databases/common.sh").lines().chain(text.lines());
-        let code = lines.map(str::trim_start).filter(|line| !line.starts_with('#'));
+        let lines = lines.chain(main.lines()).map(str::trim_start);
+        let code = lines.filter(|line| !line.starts_with('#'));
         let exports = exports(&words, options.iter().flatten().copied().collect());
         let one_line =
             |word: Option<&str>| word.filter(|w| !w.contains('\n')).unwrap_or("").to_owned();
         Script {
-            command: Vec::from_iter(code.chain([function])).join("\n"),
+            command: Vec::from_iter(code).join("\n"),
             input: [Some(exports.as_str())]
                 .into_iter()
                 .chain(options)
@@ -272,6 +274,18 @@ impl Job {
         })
     }
 
+    /// Returns whether the command starts a Sentinel, and no Redis that has data. Unlike
+    /// [`Job::is_sentinel`] it ignores names, because a wrong guess would cost a server its dump.
+    fn runs_only_sentinel(&self) -> bool {
+        let words = self.shell_words();
+        let count = |names: &[&str]| {
+            words.iter().filter(|word| names.contains(&base_name(unquoted(word)))).count()
+        };
+        let flags = count(&["--sentinel"]);
+        flags + count(&["redis-sentinel", "valkey-sentinel", "keydb-sentinel"]) > 0
+            && count(Database::Redis.programs()) <= flags
+    }
+
     fn image_base_name(&self) -> String {
         let image = self.image.as_ref().and_then(|image| image.name.parse::<ImageReference>().ok());
         image.map_or(String::new(), |image| base_name(&image.name).to_owned())
@@ -299,12 +313,25 @@ impl Job {
         self.has_mysql_setting("RANDOM_ROOT_PASSWORD")
     }
 
+    fn allows_automatic_dumps(&self) -> bool {
+        let setting = self.command_in(AUTOMATIC_DUMP_VARIABLE);
+        setting.is_none_or(|value| ["on", "true", "yes", "1"].contains(&value))
+    }
+
+    /// On the machine's network, another server could have the port.
+    fn has_ports_to_itself(&self) -> bool {
+        self.isolation.is_some() && !self.has_host_network()
+    }
+
+    /// Returns whether a backup may ask a Redis in this job for a snapshot, and may need one.
+    pub(super) fn gets_flushed(&self) -> bool {
+        self.allows_automatic_dumps() && self.has_ports_to_itself() && !appends(&self.shell_words())
+    }
+
     /// Returns why this job's database gets no automatic dump, if it gets none.
     pub(crate) fn obstacle_to_dump(&self, database: Database) -> Option<&'static str> {
-        let setting = self.command_in(AUTOMATIC_DUMP_VARIABLE);
-        // On the machine's network, another server could have the port.
         let is_reachable = matches!(database, Database::Postgresql | Database::Mysql)
-            || self.isolation.is_some() && !self.has_host_network();
+            || self.has_ports_to_itself();
         let lacks_login = database == Database::Mysql
             && self.has_random_root_password()
             && !["USER", "PASSWORD", "DATABASE"].iter().all(|name| self.has_mysql_setting(name));
@@ -312,10 +339,7 @@ impl Job {
             |mount: &VolumeMount| mount.shared && database.keeps_data_in(self, &mount.path);
         let obstacles = [
             (self.command_in(DUMP_VARIABLE).is_some(), "its service has a dump command"),
-            (
-                setting.is_some_and(|value| !["on", "true", "yes", "1"].contains(&value)),
-                "that is turned off",
-            ),
+            (!self.allows_automatic_dumps(), "that is turned off"),
             (self.count != 1, "its service does not have exactly one instance"),
             (self.volumes.iter().any(is_shared), "several services write to it"),
             (!is_reachable, "its service has no network of its own"),
@@ -384,6 +408,15 @@ mod tests {
     }
 
     #[test]
+    fn sentinel_is_no_database() {
+        let found = |script| service("redis", "/data", &["sh", "-c", script]).automatic_dump();
+        assert_eq!(found("cp /s.conf .; exec redis-sentinel s.conf"), None);
+        assert_eq!(found("valkey-server s.conf --sentinel"), None);
+        assert_eq!(found("ping -c1 redis-sentinel; redis-server"), Some(Database::Redis));
+        assert_eq!(found("redis-server s.conf --sentinel & redis-server"), Some(Database::Redis));
+    }
+
+    #[test]
     fn password_in_the_command_reaches_only_the_input() {
         let input = |command: &[&str]| {
             let script = Database::Redis.dump_script(&service("redis", "/data", command));
@@ -406,7 +439,10 @@ mod tests {
         let describe = |job: Job| format!("{:?}", VolumeProtection::list(&[&job]));
         let valkey = |argv: &[&str]| describe(service("valkey/valkey", "/data", argv));
         assert!(valkey(&[]).contains("a crash loses"));
-        assert!(valkey(&["/data/v.conf"]).contains("a crash or a restore loses"));
+        assert!(!valkey(&[]).contains("restore"));
+        assert!(valkey(&["/data/v.conf"]).contains("a restore if snapshots are turned off"));
+        let unreachable = Job { isolation: None, ..service("redis", "/data", &[]) };
+        assert!(describe(unreachable).contains("and so does a restore\""));
         assert!(!valkey(&["--appendonly", "yes"]).contains("memory"));
         let env = [("MYSQL_RANDOM_ROOT_PASSWORD".into(), "1".into())].into();
         let random = describe(Job { env, ..service("mysql", "/var/lib/mysql", &[]) });

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod databases;
+pub(crate) mod flush;
 pub(crate) mod load;
 pub mod operations;
 pub(crate) mod orphans;

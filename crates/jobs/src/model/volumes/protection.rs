@@ -65,9 +65,13 @@ impl Job {
             let restores_dump = has_command
                 || self.volume_group.is_empty()
                     && self.automatic_dump().is_some_and(|found| found.prefers_dump(self));
-            let events = if restores_dump { "a crash" } else { "a crash or a restore" };
+            let restore = match (restores_dump, database.is_some() && self.gets_flushed()) {
+                (true, _) => "",
+                (false, true) => ", and so does a restore if snapshots are turned off",
+                (false, false) => ", and so does a restore",
+            };
             warnings.push(format!(
-                "{name} keeps its data in memory: without an append-only file, {events} loses the writes since its last snapshot"
+                "{name} keeps its data in memory: without an append-only file, a crash loses the writes since its last snapshot{restore}"
             ));
         }
         (backup, warnings)

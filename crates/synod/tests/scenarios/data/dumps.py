@@ -46,10 +46,45 @@ def valkey() -> None:
 def unknown_image() -> None:
     check_key_returns("cache", {"image": "cache:1"})
     # A dump would not bring this file back.
-    shell("cache", "echo saved >/data/upload")
+    shell("cache", "echo saved >/data/upload; redis-cli SET key unsaved")
     back_up()
     restore("cache")
-    assert shell("cache", "cat /data/upload") == "saved"
+    assert shell("cache", "cat /data/upload; redis-cli GET key").split() == ["saved", "unsaved"]
+
+
+def redis_files() -> None:
+    """These servers need their files to start, so a restore takes no dump."""
+    settings = {
+        "master": ("save 3600 1", ""),
+        "replica": ("save 3600 1", "--replicaof master 6379"),
+        "volatile": ('save ""', ""),
+        "sentinel": ("port 26379", "--sentinel"),
+    }
+    services: dict[str, Service] = {}
+    for name, (line, flags) in settings.items():
+        command = f"test -e r.conf || echo '{line}' >r.conf; exec redis-server r.conf {flags} --protected-mode no"
+        services[name] = {"image": "redis:1", "command": ["sh", "-c", command], "volumes": [f"{name}:/data"]}
+    deploy(services, **{name: {} for name in services})
+    assert "shop-sentinel keeps" not in planned()
+    wait_for("the replica", lambda: "master_link_status:up" in shell("replica", "redis-cli INFO replication"), 60)
+    for name in ("master", "volatile"):
+        assert shell(name, "redis-cli SET key unsaved") == "OK"
+    wait_for("the replica's key", lambda: shell("replica", "redis-cli GET key") == "unsaved")
+    copies = back_up()
+    assert not any(copy["remark"] for name in services for copy in copies[name]), copies
+    assert shell("replica", "grep -l unsaved /data/dump.rdb")
+    assert shell("volatile", "ls /data") == "r.conf"
+    assert "only its last snapshot, if any" in restore("volatile")
+    shell("master", "redis-cli SET key late")
+    said = restore("master")
+    assert "in memory" not in said, said
+    wait_for("the restored key", lambda: shell("master", "redis-cli GET key") == "unsaved")
+
+    # No snapshot can replace a directory.
+    shell("master", "redis-cli SET key late; rm /data/dump.rdb; mkdir /data/dump.rdb")
+    files = back_up()["master"][0]
+    shell("master", "rmdir /data/dump.rdb")
+    assert "may lack writes" in (files["remark"] or ""), files
 
 
 def masterauth() -> None:
@@ -145,7 +180,7 @@ def interrupt() -> None:
         assert backup.wait() == -number and not any(Path("backups/locks").iterdir())
 
 
-CASES = (valkey, unknown_image, masterauth, script, added_directory, dump_command, interrupt, pgvector, random_password, old_upload)
+CASES = (valkey, unknown_image, redis_files, masterauth, script, added_directory, dump_command, interrupt, pgvector, random_password, old_upload)
 
 
 def test() -> None:

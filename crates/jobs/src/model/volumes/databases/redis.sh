@@ -10,13 +10,20 @@ if [ -z "$password" ] && cli PING 2>&1 | grep -q NOAUTH; then password=$(setting
 get() { cli CONFIG GET "$1" | sed 1d; }
 has() { cli INFO "$1" | grep "^$2" >/dev/null; }
 must() { answer=$(cli "$@") && [ "$answer" = OK ] || fail "$1: $answer"; }
-dir=$(mktemp -d 2>/dev/null || mktemp -d -p /data)
-trap 'kill $source 2>/dev/null || :; rm -rf "$dir"' EXIT
+make_dir() {
+    dir=$(mktemp -d 2>/dev/null || mktemp -d -p /data)
+    trap 'kill $source 2>/dev/null || :; rm -rf "$dir"' EXIT
+}
 dump() {
-    has replication role:master || fail "the server is a replica, or does not answer"
+    if ! has replication role:master; then
+        ! has replication role: || skip "a load would detach the replica from its master"
+        ! grep -qs '\[sentinel\]' /proc/[0-9]*/cmdline || skip "a Sentinel has no data"
+        fail "the server does not answer, or refuses the login"
+    fi
     # The files are better than a dump that cannot be loaded.
     [ -n "$(cli COMMAND INFO replicaof)" ] && [ -n "$(get databases)" ] || fail "a load needs the commands REPLICAOF and CONFIG"
     [ "$(get cluster-enabled)" != yes ] && [ "$(get tls-replication)" != yes ] || fail "a load needs replication without TLS or a cluster"
+    make_dir
     cli --rdb "$dir/dump.rdb" >&2
     cat "$dir/dump.rdb"
 }
@@ -32,6 +39,7 @@ escaped() { printf '"%s"' "$(printf %s "$1" | sed 's/[\\"]/\\&/g')"; }
 is_rewritten() { has persistence aof_rewrite_in_progress:0 && has persistence aof_rewrite_scheduled:0; }
 # A running server takes a snapshot only from a primary, so a second one serves it.
 load() {
+    make_dir
     cat >"$dir/dump.rdb"
     await has persistence loading:0
     set -- --bind 127.0.0.1 --port 16397 --dir "$dir" --save '' --repl-diskless-sync-delay 0
