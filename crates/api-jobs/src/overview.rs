@@ -98,7 +98,8 @@ mod tests {
 
     #[test]
     fn application_is_in_maintenance_only_through_its_own_routes() {
-        let mut shop = ApplicationOverview { parts: vec![Default::default()], ..Default::default() };
+        let mut shop =
+            ApplicationOverview { parts: vec![Default::default()], ..Default::default() };
         shop.parts[0].job = "shop-web".into();
         let route = |name: &str, maintenance_s: Option<u64>| {
             let mut target = RouteTarget { service: format!("{name}-web"), ..Default::default() };

@@ -185,6 +185,8 @@ impl Generation {
     /// Flushes the sealed memtables. On success, all data sealed before the call is durable.
     pub(crate) fn flush(&self) -> Result<(), StoreError> {
         let _guard = self.tree.get_flush_lock();
+        // After a failure, the disk may name a version that memory lacks. A flush would overwrite it.
+        self.check()?;
         // Ignore memtables sealed after this point, or the loop would never end under load.
         let sealed = self.memtables().sealed.clone();
         for oldest in sealed {

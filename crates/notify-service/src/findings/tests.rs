@@ -148,7 +148,8 @@ fn rollback_is_reported_only_to_receivers_that_existed() {
 #[test]
 fn deliberate_rollback_is_not_reported() {
     let mut jobs = JobSnapshot::default();
-    let failed = Some(RolloutFailure { version: 2, is_deliberate: true, ..RolloutFailure::default() });
+    let failed =
+        Some(RolloutFailure { version: 2, is_deliberate: true, ..RolloutFailure::default() });
     add_service(&mut jobs, "shop", Rollout { version: 1, failed, ..Rollout::default() });
     assert_eq!(causes(&jobs, 60, 1_000), [""; 0]);
 }
