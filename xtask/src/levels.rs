@@ -1,7 +1,7 @@
 //! The levels of tests. `docs/internals/testing.md` says what each proves and when to run it.
 
 use crate::package::{self, Arch, PROGRAM_ENV};
-use crate::runner::{ALL_TARGETS, Runner, Test, check_schedule, discover};
+use crate::runner::{Runner, Test, check_schedule, discover, test_targets};
 use crate::{client, peers, previous_release, root, run, tidy};
 use std::path::{Path, PathBuf};
 
@@ -96,7 +96,12 @@ pub fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     tidy::run(&root)?;
     peers::quick(&root)?;
-    let mut tests = discover(&root, &[&["--workspace"], &ALL_TARGETS[..]].concat())?;
+    let mut targets = test_targets(&root)?;
+    // `cluster` has the end-to-end tests. Clippy checks that the other deep targets compile.
+    targets.retain(|name| name == "cluster" || !DEEP_TARGETS.contains(&name.as_str()));
+    let mut selection = vec!["--workspace", "--lib", "--bins"];
+    selection.extend(targets.iter().flat_map(|name| ["--test", name.as_str()]));
+    let mut tests = discover(&root, &selection)?;
     check_schedule(&tests)?;
     for (subsystem, name) in END_TO_END {
         if !tests.iter().any(|test| test.package == "synod" && test.name == name) {

@@ -22,6 +22,14 @@ const ALLOWED: [&str; 12] = [
 /// The manifests whose dependencies are checked: the workspace and packages outside it.
 const MANIFESTS: [&str; 3] = ["Cargo.toml", "benches/cores/Cargo.toml", "peers/rust/Cargo.toml"];
 
+/// Downloads the crates whose licences are checked. The check would otherwise wait for them.
+pub fn fetch(root: &Path) -> Result<(), String> {
+    for manifest in MANIFESTS {
+        crate::run(root, "cargo", &["fetch", "--quiet", "--locked", "--manifest-path", manifest])?;
+    }
+    Ok(())
+}
+
 /// Reports every dependency whose licence is not allowed.
 pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     for manifest in MANIFESTS {

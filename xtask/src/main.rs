@@ -147,8 +147,12 @@ fn verify(args: &[&str]) -> Result<(), String> {
         run(&root.join(outside), "cargo", &["fmt", "--check"])?;
     }
     std::thread::scope(|scope| {
-        // The linters are downloaded and run while the compiler works.
-        let scripts = scope.spawn(|| scripts::check(&root));
+        // The linters and the later steps' downloads run while the compiler works.
+        let scripts = scope.spawn(|| {
+            scripts::check(&root)?;
+            licences::fetch(&root)?;
+            peers::quick(&root)
+        });
         // `--all-targets` would leave out the targets that have `test = false`. `--benches` selects
         // the unit tests of libraries and binaries.
         let command = ["clippy", "--workspace", "--all-features", "--locked"];

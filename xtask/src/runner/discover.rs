@@ -1,6 +1,7 @@
 //! Builds the test executables and lists their tests.
 
 use crate::{clear_cargo_env, tidy};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -60,7 +61,10 @@ impl Test {
     }
 
     pub(super) fn is_cpu_bound(&self) -> bool {
-        self.package.strip_prefix("synod-").is_some_and(|name| tidy::PURE.contains(&name))
+        match self.package.strip_prefix("synod-") {
+            Some("jobs") => self.name.starts_with("model::"),
+            name => name.is_some_and(|name| tidy::PURE.contains(&name)),
+        }
     }
 
     pub(super) fn is_exclusive(&self) -> bool {
@@ -112,6 +116,18 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
     }
     tests.sort_by_cached_key(|test| (!test.is_long(), test.to_string()));
     Ok(tests)
+}
+
+/// Returns the names of the workspace's integration test targets.
+pub fn test_targets(root: &Path) -> Result<BTreeSet<String>, String> {
+    let args = ["metadata", "--format-version", "1", "--no-deps", "--locked"];
+    let text = stdout_of(Command::new("cargo").args(args).current_dir(root))?;
+    let metadata: serde_json::Value =
+        serde_json::from_str(&text).map_err(|error| format!("cargo metadata: {error}"))?;
+    let packages = metadata["packages"].as_array().ok_or("cargo metadata lists no packages")?;
+    let targets = packages.iter().filter_map(|package| package["targets"].as_array()).flatten();
+    let tests = targets.filter(|target| target["kind"][0] == "test");
+    Ok(tests.filter_map(|target| target["name"].as_str().map(str::to_owned)).collect())
 }
 
 /// Checks that each prefix in the schedule matches one of the workspace's cluster tests. A renamed
@@ -175,6 +191,14 @@ mod tests {
         assert_eq!(parse("#0.1.0", "lib", true).as_deref(), Some("x lib "));
         assert_eq!(parse("#0.1.0", "bin", false), None);
         assert!(parse_artifact("{}").is_none());
+    }
+
+    #[test]
+    fn only_pure_code_runs_at_low_priority() {
+        assert!(Test::example("synod-sim", "seeds", "regressions").is_cpu_bound());
+        assert!(Test::example("synod-jobs", "lib", "model::tests::a").is_cpu_bound());
+        assert!(!Test::example("synod-jobs", "lib", "client::tests::a").is_cpu_bound());
+        assert!(!Test::example("synod", "quick", "model::a").is_cpu_bound());
     }
 
     #[test]

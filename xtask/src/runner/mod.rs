@@ -1,15 +1,14 @@
 //! Runs each test in a process of its own, and reports it as passed, skipped or failed.
 //!
 //! Most tests wait for elections, timeouts and other processes, and need the CPU promptly when they
-//! wake up. Tests of the pure crates only compute, so they run beside the others at the lowest
-//! priority.
+//! wake up. Tests of pure code only compute, so they run beside the others at the lowest priority.
 
 mod admission;
 mod discover;
 mod family;
 mod outcome;
 
-pub use discover::{ALL_TARGETS, Test, check_schedule, discover};
+pub use discover::{ALL_TARGETS, Test, check_schedule, discover, test_targets};
 
 use family::ProcessFamily;
 use outcome::Outcome;
