@@ -10,16 +10,23 @@ use support::explorer::{self, explore};
 use support::scenarios;
 use synod_consensus::Protocol;
 
-/// The scenarios that `TEST_SHORT` explores one event less deep. They have the most states, and no
-/// planted bug needs them.
-const WIDEST: [&str; 2] = ["nothing yet", "a leader"];
+/// Returns whether `TEST_SHORT` explores the scenario one event less deep. These have many states,
+/// and no planted bug needs the last event.
+fn is_wide(protocol: Protocol, scenario: &str) -> bool {
+    match scenario {
+        "nothing yet" | "a leader" => true,
+        "two stand for one ballot" => protocol != Protocol::Zab,
+        "an entry in flight while another stands" => protocol == Protocol::Zab,
+        _ => false,
+    }
+}
 
 fn explore_all(protocol: Protocol) {
     let deeper = std::env::var("SYNOD_DEPTH").ok().and_then(|d| d.parse().ok()).unwrap_or(0);
     let is_short = std::env::var_os("TEST_SHORT").is_some();
     let mut unknown = Vec::new();
     for mut scenario in scenarios::for_protocol(protocol) {
-        let shallower = usize::from(is_short && WIDEST.contains(&scenario.name));
+        let shallower = usize::from(is_short && is_wide(protocol, scenario.name));
         scenario.depth = scenario.depth + deeper - shallower;
         let name = scenario.name;
         let row = format!("| {protocol} | {name} | {} |", scenario.depth);

@@ -411,7 +411,8 @@ fn survive_random_faults(protocol: Protocol) {
         run(protocol, seed);
         return;
     }
-    let seeds = number("SYNOD_SEEDS").unwrap_or(400);
+    let is_short = std::env::var_os("TEST_SHORT").is_some();
+    let seeds = number("SYNOD_SEEDS").unwrap_or(if is_short { 100 } else { 400 });
     let half = |from: u64| {
         let mut sum = (0, 0);
         for seed in (from..seeds).step_by(2) {

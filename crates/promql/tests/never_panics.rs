@@ -248,8 +248,12 @@ fn generator_produces_enough_valid_queries() {
     assert!(passed >= 100, "only {passed} of 300 are queries");
 }
 
+fn case_count() -> u32 {
+    if std::env::var_os("TEST_SHORT").is_some() { 2_500 } else { 10_000 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 10_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: case_count(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn made_queries_have_an_answer_or_an_error(text in query()) {

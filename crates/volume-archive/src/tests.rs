@@ -136,7 +136,8 @@ impl io::Write for Interfering<'_> {
 #[test]
 fn copy_equals_the_directory_at_the_last_pass() {
     synod_testkit::require_program("rsync", "apt-get install rsync");
-    for seed in 0..60 {
+    let seeds = if std::env::var_os("TEST_SHORT").is_some() { 15 } else { 60 };
+    for seed in 0..seeds {
         let (source, rng, mut stream) = (tempdir().unwrap(), &mut Rng::new(seed), Vec::new());
         let (root, mut exporter) =
             (source.path(), Exporter::new([("data".into(), source.path().into())]));

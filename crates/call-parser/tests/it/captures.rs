@@ -37,7 +37,8 @@ fn calls_are_what_the_clients_sent_however_the_bytes_are_split() {
 fn fuzz_conversations() {
     let (captures, mut rng) = (captures(), Rng::new(1));
     let mut below = |limit: usize| rng.below(limit as u64) as usize;
-    for i in 0..MUTANTS {
+    let mutants = if std::env::var_os("TEST_SHORT").is_some() { MUTANTS / 4 } else { MUTANTS };
+    for i in 0..mutants {
         let mut mutant = captures[below(captures.len())].1.clone();
         for _ in 0..=below(8) {
             let at = below(mutant.len());

@@ -16,12 +16,13 @@ fn play(seed: u64) -> Result<World, String> {
 #[test]
 fn transfers_conserve_total_balance() {
     let (mut done, mut unknown) = (0, 0);
-    for seed in 0..200 {
+    let seeds = if std::env::var_os("TEST_SHORT").is_some() { 50 } else { 200 };
+    for seed in 0..seeds {
         let simulation = play(seed).unwrap_or_else(|broken| panic!("{broken}"));
         done += simulation.committed;
         unknown += simulation.unknown;
     }
-    assert!(done > 200 * 20 && unknown > 200, "{done} transfers, {unknown} without an answer");
+    assert!(done > seeds * 20 && unknown > seeds, "{done} transfers, {unknown} without an answer");
 }
 
 /// Needs `--features planted`.

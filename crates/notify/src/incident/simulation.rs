@@ -219,13 +219,15 @@ fn play(seed: u64) -> Result<usize, String> {
 #[test]
 fn no_harm_is_resolved_while_it_continues_or_left_unreported() {
     let (mut incidents, mut violations) = (0, Vec::new());
-    for seed in 0..SEEDS {
+    let seeds = if std::env::var_os("TEST_SHORT").is_some() { SEEDS / 4 } else { SEEDS };
+    for seed in 0..seeds {
         match play(seed) {
             Ok(count) => incidents += count,
             Err(violation) => violations.push((seed, violation)),
         }
     }
-    assert!(violations.is_empty() && incidents > 200, "{incidents} incidents; {violations:?}");
+    assert!(violations.is_empty(), "{violations:?}");
+    assert!(incidents as u64 > 5 * seeds, "{incidents} incidents");
 }
 
 #[cfg(feature = "planted")]

@@ -15,3 +15,8 @@ mod sharing;
 mod standby;
 mod volume;
 mod volume_load;
+
+/// Returns the number of seeds for a random search, which `TEST_SHORT` halves.
+fn seed_count(full: u64) -> u64 {
+    if std::env::var_os("TEST_SHORT").is_some() { full / 2 } else { full }
+}

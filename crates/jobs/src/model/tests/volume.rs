@@ -39,7 +39,7 @@ fn remove(world: &mut World, number: u32, forget: bool) -> Result<(), String> {
 /// Nodes come and go, and good and bad versions are deployed, in a random order.
 #[test]
 fn instances_stay_with_their_volumes_under_faults() {
-    for seed in 0..10 {
+    for seed in 0..super::seed_count(10) {
         let (rng, mut world) = (&mut Rng::new(seed), World::new());
         let offers = world.keys.snapshot().offers;
         let mut homes = BTreeMap::new();

@@ -156,7 +156,7 @@ fn simulate_seeds(count: u64) {
 
 #[test]
 fn release_ends_whole_or_reported() {
-    simulate_seeds(40);
+    simulate_seeds(crate::model::tests::seed_count(40));
 }
 
 #[test]
