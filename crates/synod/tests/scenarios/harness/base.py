@@ -95,6 +95,8 @@ class Machine:
         peer = ["peer", "name", "eth0", "netns", self.name]
         run("ip", "link", "add", self.name, "up", "master", "lan", "type", "veth", *peer)
         self.enter = ["nsenter", f"--net=/run/netns/{self.name}"]
+        # A new namespace inherits this setting from the host.
+        run(*self.enter, "sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward")
         run(*self.enter, "ip", "address", "add", f"{self.address}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             run(*self.enter, "ip", "link", "set", device, "up")
