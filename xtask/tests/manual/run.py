@@ -164,7 +164,7 @@ class Page:
         if self.stage.says("background", text):
             text = re.sub(r" +# .*$", "", text) + " &"
         # The command's own errors have this prefix, so the page is showing a failure.
-        may_fail = any(line.startswith("synod: ") for line in example.shown)
+        may_fail = any(line.startswith("synod: ") for line in shown)
         succeeded = self.terminal.run(text, within)
         if succeeded == bool(self.stage.says("fails", text)) and not may_fail:
             raise Failed(f"this {'succeeds' if succeeded else 'fails'}: {text}")
