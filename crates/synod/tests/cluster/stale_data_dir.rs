@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
-use synod_testkit::scaled;
+use synod_testkit::{scaled, wait_until};
 
 fn put(cluster: &Cluster, at: usize, key: &str) -> bool {
     block_on(async {
@@ -78,6 +78,14 @@ fn an_old_copy_is_noticed(protocol: &str) {
         !is_healthy && reported.contains("older than the state that it acknowledged"),
         "{protocol}: {reported}"
     );
+    // The joint configuration still needs two of the old voters, one of which is gone.
+    wait_until("the end of the joint configuration", || {
+        [leader, old].into_iter().all(|node| {
+            let log = cluster.log(node);
+            let last = log.lines().rfind(|line| line.contains("members_changed"));
+            last.is_some_and(|line| !line.contains("outgoing") && !line.contains("learners"))
+        })
+    });
     // The rejoined member can form a quorum with just one other node.
     stop(&mut cluster, other);
     assert!(put(&cluster, old, "last"), "{protocol}: nothing is written with two of three");
