@@ -1,12 +1,11 @@
 //! Findings, and the messages about them.
 
 use crate::Ending;
-use crate::text::{head, plain, tail};
+use crate::text::{head, plain, tail, whole_remedy};
 use serde::{Deserialize, Serialize};
 
-/// The limits on a title and on a remedy, bytes.
+/// The limit on a title, bytes.
 const TITLE_BYTES_MAX: usize = 200;
-const REMEDY_BYTES_MAX: usize = 250;
 
 /// The cause of a finding about a new exception, which must wake nobody.
 pub const NEW_ERROR: &str = "new error";
@@ -170,9 +169,10 @@ impl Message {
     fn body(&self, budget: usize) -> String {
         let Finding { details, output, remedy, .. } = &self.finding;
         let output = plain(output);
-        let remedy = head(&plain(remedy), REMEDY_BYTES_MAX.min(budget / 4));
+        let remedy = whole_remedy(&plain(remedy), budget - budget / 8);
+        let share = budget.saturating_sub(remedy.len()).min(budget / 2);
         let details =
-            head(&plain(&details.join("\n")), budget / if output.is_empty() { 2 } else { 4 });
+            head(&plain(&details.join("\n")), if output.is_empty() { share } else { share / 2 });
         let mut parts = vec![details];
         if !output.is_empty() {
             let room = budget.saturating_sub(parts[0].len() + remedy.len());

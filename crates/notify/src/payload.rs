@@ -441,4 +441,23 @@ mod tests {
             assert!(message(MessageKind::Resolved, &long, "").title().len() <= 1_024);
         }
     }
+
+    #[test]
+    fn remedy_arrives_whole_or_not_at_all() {
+        for format in json_formats() {
+            let receiver = Receiver { format, ..Receiver::at("http://h/t/sendMessage?chat_id=1") };
+            let send = |remedy: &str| {
+                let mut message = message(MessageKind::Firing, "db is down", &"o".repeat(9_000));
+                message.finding.details = vec!["d".repeat(9_000)];
+                message.finding.remedy = remedy.into();
+                let json = receiver.requests(&message, None).remove(0).json;
+                assert!(json.len() <= format.request_bytes_max(), "{format}");
+                json
+            };
+            let remedy = "erase it, ".repeat(100) + "which loses everything";
+            assert!(send(&remedy).contains(&remedy), "{format}");
+            let json = send(&remedy.repeat(9));
+            assert!(!json.contains("erase") && json.contains("`synod explain`"), "{format}");
+        }
+    }
 }

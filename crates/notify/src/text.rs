@@ -29,6 +29,12 @@ pub(crate) fn head(text: &str, max: usize) -> String {
     format!("{}{ELLIPSIS}", &text[..text.floor_char_boundary(max.saturating_sub(ELLIPSIS.len()))])
 }
 
+/// Returns a remedy whole, or says where to find it. A part could have a command without its warning.
+pub(crate) fn whole_remedy(remedy: &str, max: usize) -> String {
+    const POINTER: &str = "the advice is too long to show here; `synod explain` prints it";
+    if remedy.len() <= max.max(POINTER.len()) { remedy.into() } else { POINTER.into() }
+}
+
 /// Returns at most `max` bytes from the end.
 pub(crate) fn tail(text: &str, max: usize) -> String {
     if text.len() <= max {

@@ -1,6 +1,6 @@
 //! The stored form of an incident, and its retention.
 
-use crate::text::{head, tail};
+use crate::text::{head, tail, whole_remedy};
 use crate::{Ending, Finding};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -13,6 +13,7 @@ const PAST_MAX: usize = 1_000;
 /// The limits on a stored finding: its lines of details, and the bytes of each text.
 const DETAILS_MAX: usize = 12;
 const LINE_BYTES_MAX: usize = 500;
+const REMEDY_BYTES_MAX: usize = 2_000;
 const OUTPUT_BYTES_MAX: usize = 2_000;
 
 /// What must be observed for a harm to have recovered, by name. Only the diagnosis reads the values.
@@ -57,7 +58,7 @@ impl Finding {
             title: line(&self.title),
             details: self.details.iter().take(DETAILS_MAX).map(line).collect(),
             output: tail(&self.output, OUTPUT_BYTES_MAX),
-            remedy: line(&self.remedy),
+            remedy: whole_remedy(&self.remedy, REMEDY_BYTES_MAX),
             since_ms: 0,
             ..self.clone()
         }
