@@ -19,6 +19,12 @@ pub(super) fn cell(status: &StandbyStatus) -> String {
     }
 }
 
+/// Returns what holds up the next copy, unless the last one is as young as asked for.
+fn overdue_because(status: &StandbyStatus) -> Option<&str> {
+    let is_overdue = status.age_ms.is_none_or(|ms| ms > status.configured_interval_ms);
+    status.problem.as_deref().filter(|_| is_overdue)
+}
+
 /// Says why standbys are older than their files ask for.
 pub(super) fn note_delays(statuses: &BTreeMap<VolumeKey, StandbyStatus>) {
     for (key, status) in statuses {
@@ -26,7 +32,7 @@ pub(super) fn note_delays(statuses: &BTreeMap<VolumeKey, StandbyStatus>) {
         if let Some(problem) = status.failover.as_ref().and_then(|one| one.problem.as_ref()) {
             note(&format!("warning: {label} cannot fail over: {problem}"));
         }
-        if let Some(problem) = &status.problem {
+        if let Some(problem) = overdue_because(status) {
             note(&printable(&format!(
                 "warning: the standby of {label} gets no new copy: {problem}"
             )));
@@ -36,6 +42,28 @@ pub(super) fn note_delays(statuses: &BTreeMap<VolumeKey, StandbyStatus>) {
             note(&format!(
                 "{label} is copied every {actual} instead of {configured}, so that its programs are paused for at most 1% of the time"
             ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn young_copy_gets_no_warning() {
+        for (age_ms, warns) in [(Some(9_000), false), (Some(61_000), true), (None, true)] {
+            let status = StandbyStatus {
+                node: Some("c".into()),
+                copied_ms: None,
+                age_ms,
+                interval_ms: 60_000,
+                configured_interval_ms: 60_000,
+                is_current: age_ms.is_some(),
+                problem: Some("the next copy waits".into()),
+                failover: None,
+            };
+            assert_eq!(overdue_because(&status).is_some(), warns, "{age_ms:?}");
         }
     }
 }
