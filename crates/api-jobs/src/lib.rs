@@ -18,6 +18,7 @@ mod log_search;
 mod log_view;
 mod logs;
 mod operations;
+mod original_nodes;
 pub mod output;
 mod overview;
 mod reads;

@@ -1,5 +1,6 @@
 //! Job status from a node's local replica: metrics, and signals for the diagnosis.
 
+use crate::original_nodes::OriginalNodes;
 use crate::workers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -137,6 +138,7 @@ struct Scan {
     volumes: Vec<VolumeUsage>,
     standbys: BTreeMap<VolumeKey, StandbyStatus>,
     lost_volumes: Vec<WaitingVolume>,
+    original_nodes: Vec<String>,
     full_disks: Vec<VolumeDisk>,
     unloaded: Vec<(String, String)>,
     failed_schedules: Vec<String>,
@@ -185,6 +187,7 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
     added.retain(|key| !copies.contains_key(&volume_label(key)));
     let rest = (!added.is_empty()).then(|| view.clone().without_volumes(&added));
     let rest = rest.as_ref().unwrap_or(view);
+    let original = OriginalNodes::read(handle);
     let lost = view.lost_volumes().into_iter().take(SIGNALLED_MAX).map(|lost| {
         let volume = volume_label(&lost.key);
         let standby = rest.standby_copy(&lost.key);
@@ -194,6 +197,8 @@ fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume>
         let copied_ms = standby_ms.or(copies.get(&volume).copied());
         WaitingVolume {
             volume,
+            is_unrestored: copied_ms.is_none()
+                && original.as_ref().is_some_and(|nodes| nodes.hold(view, &lost.key)),
             node: lost.node,
             services: lost.services,
             has_data: lost.has_data,
@@ -276,6 +281,9 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
             network: network_status(handle, &view),
             unloaded: unloaded(&view, &totals),
             full_disks: full_disks(&view),
+            original_nodes: OriginalNodes::read(handle)
+                .map(|original| original.remaining(&view))
+                .unwrap_or_default(),
             standbys: view.standby_statuses(now_ms),
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
@@ -380,11 +388,13 @@ impl JobScanner {
             unreadable,
             unfinished_releases,
             network,
+            original_nodes,
             ..
         } = self.last_scan();
         let problems = network.iter().flat_map(NetworkStatus::problems).take(SIGNALLED_MAX);
         let absent =
             nodes.iter().filter(|n| matches!(n.state, NodeState::Lost | NodeState::Stopped));
+        let absent = absent.filter(|status| !original_nodes.contains(&status.node));
         let is_stuck = |name: &&String| {
             totals.crashing.iter().any(|(job, _)| job == *name)
                 || totals.unschedulable.iter().any(|(job, _)| job == *name)
@@ -416,6 +426,7 @@ impl JobScanner {
             failed_schedules,
             retried,
             absent_nodes: absent.take(SIGNALLED_MAX).map(|status| status.node.clone()).collect(),
+            original_nodes: original_nodes.iter().take(SIGNALLED_MAX).cloned().collect(),
             incomplete: totals.incomplete.into_iter().take(SIGNALLED_MAX).collect(),
             unschedulable_tasks: totals.unschedulable_tasks as u64,
             crashing: totals.crashing,

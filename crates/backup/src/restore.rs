@@ -4,7 +4,7 @@ use crate::check::verify;
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
 use crate::records::read_catalog;
-use crate::status::{REHEARSAL_KEY, ROOT};
+use crate::status::{ORIGINAL_NODES_KEY, REHEARSAL_KEY, ROOT};
 use crate::{BackupError, ProgressFn, Repository, Result};
 use serde_json::Value;
 use std::path::PathBuf;
@@ -113,7 +113,32 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
-    Ok(())
+    record_original_nodes(editor)
+}
+
+/// Lets the diagnosis tell the original's machines from those of this cluster that have failed.
+fn record_original_nodes(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
+    let field = |json: &[u8], name: &str| -> Option<Value> {
+        serde_json::from_slice::<Value>(json).ok()?.get(name).cloned()
+    };
+    let mut sessions = serde_json::Map::new();
+    for volume in editor.pairs(prefix_range(format!("{JOBS}volume/").as_bytes()))? {
+        if let Some(Value::String(node)) = field(&volume.value, "node") {
+            sessions.insert(node, Value::from(0));
+        }
+    }
+    let prefix = format!("{JOBS}node/");
+    for node in editor.pairs(prefix_range(prefix.as_bytes()))? {
+        let name = String::from_utf8_lossy(&node.key[prefix.len()..]);
+        if let Some(session) = field(&node.value, "session") {
+            sessions.insert(name.into_owned(), session);
+        }
+    }
+    if sessions.is_empty() {
+        return Ok(());
+    }
+    let json = Value::Object(sessions).to_string();
+    editor.put_all(vec![(ORIGINAL_NODES_KEY.into(), json.into_bytes())])
 }
 
 fn clear_addresses(record: &mut Value) {

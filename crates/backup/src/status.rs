@@ -13,6 +13,8 @@ pub const LAST_BACKUP_KEY: &str = "synod/backup/last";
 pub const ARCHIVES: &str = "synod/backup/archives/";
 /// Exists in a cluster that was restored as a rehearsal, which must not write to the backups.
 pub const REHEARSAL_KEY: &str = "synod/backup/rehearsal";
+/// A restore writes the job nodes of the original cluster here, each with its last session.
+pub const ORIGINAL_NODES_KEY: &str = "synod/backup/original-nodes";
 
 /// The ID under which a cluster's backups are stored and pruned.
 ///

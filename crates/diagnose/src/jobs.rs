@@ -11,7 +11,8 @@ const GRACE_S: u64 = 15;
 const LONG_PENDING_S: u64 = 3_600;
 
 /// The remedy for a job whose volume is on a node that is down, if the leader does not list the volume.
-const RECOVER_VOLUME: &str = "start that node. If its disk is lost, `synod backup recover --volumes` \
+const RECOVER_VOLUME: &str = "start that node, unless it belongs to a cluster that this one was \
+    restored from. In that case, or if its disk is lost, `synod backup recover --volumes` \
     restores the volume on another node, without what was written since the last backup";
 
 /// Returns the leader's job signals, since followers may lag.
@@ -84,7 +85,7 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
     let down = jobs.down.iter().filter(is_unexplained).map(|name| {
         let (why, remedy) = match jobs.without_volume.contains(name) {
             true => (
-                "the node with its volume is down",
+                volumes::reason_for(jobs, name),
                 volumes::remedy_for(jobs, name).unwrap_or_else(|| RECOVER_VOLUME.into()),
             ),
             false

@@ -299,6 +299,9 @@ pub struct JobSignals {
     /// The volumes that services wait for, because their node is down.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<crate::WaitingVolume>,
+    /// The workers of the cluster that this one was restored from, which have not joined this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub original_nodes: Vec<String>,
     /// The services that have no healthy instance, each with a volume that waits for its dump.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unloaded: Vec<(String, String)>,

@@ -7,6 +7,12 @@ use crate::workers::format_since;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The remedy for a volume on a machine of the cluster that this one was restored from.
+const FINISH_RESTORE: &str = "wait if the restore is still running. If `synod init --from-backup` \
+    was interrupted or has failed, run the same command again. After a restore by hand, wait until \
+    all machines of the new cluster are up, and run `synod backup recover --volumes` with the \
+    restore's --from, --key-file and --backup";
+
 /// A volume that services wait for, because its node is down.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -22,6 +28,9 @@ pub struct WaitingVolume {
     /// The start of the last backup that has a copy of it, in RFC 3339.
     pub copied_at: Option<String>,
     pub copy_age_s: u64,
+    /// Whether its node belongs to the cluster that this one was restored from, whose backups are
+    /// unknown here.
+    pub is_unrestored: bool,
 }
 
 /// A volume that is near or over its limit. The sizes have units.
@@ -84,8 +93,27 @@ impl WaitingVolume {
     }
 }
 
+impl JobSignals {
+    /// Returns whether a node is one of the original cluster, and has volumes that are not restored yet.
+    pub fn awaits_restore_of(&self, node: &str) -> bool {
+        self.lost_volumes.iter().any(|volume| volume.node == node && volume.is_unrestored)
+    }
+}
+
+/// Says why a job lacks its volume.
+pub(crate) fn reason_for(jobs: &JobSignals, job: &str) -> &'static str {
+    let mut unrestored = jobs.lost_volumes.iter().filter(|volume| volume.is_unrestored);
+    match unrestored.any(|volume| volume.services.iter().any(|service| service == job)) {
+        true => "its volume is not restored yet",
+        false => "the node with its volume is down",
+    }
+}
+
 /// Returns the remedy for the loss of a node: the command that recovers its services, and its price.
 fn remedy(jobs: &JobSignals, node: &str) -> String {
+    if jobs.awaits_restore_of(node) {
+        return FINISH_RESTORE.into();
+    }
     let volumes = || jobs.lost_volumes.iter().filter(|volume| volume.node == node);
     let oldest = volumes().filter_map(WaitingVolume::restored_from).min();
     let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
@@ -119,8 +147,9 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
     let Incident { node, impact, remedy, .. } = &mut incident;
     if let Some(jobs) = jobs.filter(|jobs| jobs.lost_volumes.iter().any(|v| v.node == *node)) {
         *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
-        *remedy +=
-            ". Before you replace it, run the `volume recover` that is advised for its services";
+        if !jobs.awaits_restore_of(node) {
+            *remedy += ". Before you replace it, run the `volume recover` that is advised for its services";
+        }
     }
     incident
 }
@@ -149,10 +178,13 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
         jobs.lost_volumes.iter().map(|volume| volume.node.as_str()).collect();
     let lost = nodes.into_iter().map(|node| {
         let services = services_on(jobs, node);
-        Warning {
-            summary: format!("The data of {services} is on {node}, which is down"),
-            remedy: remedy(jobs, node),
-        }
+        let summary = match jobs.awaits_restore_of(node) {
+            true => format!(
+                "The data of {services} is not restored yet: it was on {node} in the original cluster"
+            ),
+            false => format!("The data of {services} is on {node}, which is down"),
+        };
+        Warning { summary, remedy: remedy(jobs, node) }
     });
     let full =
         jobs.full_volumes.iter().map(|FullVolume { volume, services, used, limit }| Warning {
@@ -204,6 +236,7 @@ mod tests {
             is_replica,
             copied_at: copied_at.map(str::to_owned),
             copy_age_s: 7_200,
+            is_unrestored: false,
         };
         let lost_volumes = vec![
             volume("pg", Some("T1"), true),
@@ -222,5 +255,24 @@ mod tests {
                 .unwrap()
                 .contains("`synod volume recover n2 --start-empty pg/0`")
         );
+    }
+
+    #[test]
+    fn volume_of_the_original_cluster_is_advised_only_to_be_restored() {
+        let db = || vec!["db".to_owned()];
+        let lost_volumes = vec![WaitingVolume {
+            node: "b".into(),
+            services: db(),
+            has_data: true,
+            is_unrestored: true,
+            ..Default::default()
+        }];
+        let jobs =
+            JobSignals { lost_volumes, down: db(), without_volume: db(), ..JobSignals::default() };
+        let warning = warnings(&jobs).remove(0);
+        assert!(warning.summary.contains("not restored yet") && warning.remedy == FINISH_RESTORE);
+        let Incident { summary, remedy, .. } = first_incident(cluster(), jobs);
+        assert!(summary.ends_with("its volume is not restored yet"), "{summary}");
+        assert_eq!(remedy, FINISH_RESTORE);
     }
 }

@@ -42,7 +42,9 @@ pub(crate) fn incidents(nodes: &[Node], known: &[Incident]) -> Vec<Incident> {
             up_s.min(*for_s) >= MEMBER_GRACE_S
                 && !known.iter().any(|incident| involves_member(incident, name))
         };
-        if member(name).is_none_or(is_unexplained) {
+        if member(name).is_none() && jobs.original_nodes.contains(name) {
+            incidents.push(original_worker_incident(name));
+        } else if member(name).is_none_or(is_unexplained) {
             incidents.push(lost_worker_incident(name, *for_s, jobs.lost_workers.count));
         }
     }
@@ -90,6 +92,18 @@ fn lost_worker_incident(name: &str, duration_s: u64, count: u64) -> Incident {
         ),
         since_ms: None,
         context: Default::default(),
+    }
+}
+
+fn original_worker_incident(name: &str) -> Incident {
+    Incident {
+        summary: format!("The worker {name} has not joined since the cluster was restored"),
+        evidence: vec!["it is known only from the original cluster".into()],
+        remedy: format!(
+            "unless it is meant to join the restored cluster, run {}",
+            synod_advice::job_forget_node(name)
+        ),
+        ..lost_worker_incident(name, 0, 1)
     }
 }
 
@@ -179,5 +193,13 @@ mod tests {
             ),
             0
         );
+    }
+
+    #[test]
+    fn worker_of_the_original_cluster_is_not_advised_to_start() {
+        let mut node = leader(faulty(&["w1", "w2"], 300), FaultyWorkers::default());
+        node.signals.as_mut().unwrap().jobs.original_nodes = vec!["w1".into()];
+        let found = incidents(&[node], &[]);
+        assert!(!found[0].remedy.contains("start") && found[1].remedy.contains("start"));
     }
 }

@@ -59,6 +59,12 @@ impl Observation {
         findings.into_values().map(|finding| symptom(finding, 0)).collect()
     }
 
+    fn awaits_restore_of(&self, machine: &str) -> bool {
+        let nodes = self.diagnosis.iter().flat_map(|diagnosis| &diagnosis.nodes);
+        let mut signals = nodes.filter_map(|node| node.signals.as_ref());
+        signals.any(|signals| signals.jobs.awaits_restore_of(machine))
+    }
+
     /// Returns at most one symptom for each service.
     pub(super) fn blocked_failovers(&self) -> Vec<Symptom> {
         let mut symptoms = BTreeMap::new();
@@ -66,8 +72,12 @@ impl Observation {
             let Some(problem) = status.failover.and_then(|one| one.problem) else { continue };
             let Some(job) = self.jobs.jobs_with([&key]).first().copied() else { continue };
             let node = &self.jobs.volumes[&key].record.node;
+            // The diagnosis reports an unfinished restore, in which nothing is meant to fail over.
+            if self.awaits_restore_of(node) {
+                continue;
+            }
             let (kind, predicate, remedy, delay_ms) = if !self.jobs.offers.contains_key(node) {
-                let remedy = "start its machine, or run the recovery that `synod explain` prints";
+                let remedy = "`synod explain` says how to bring it back, and what that loses";
                 ("stranded", "does not fail over", remedy, JOB_DELAY_MS)
             } else if status.is_current {
                 let remedy = "`synod volume list` shows each copy's age, and what holds it up";

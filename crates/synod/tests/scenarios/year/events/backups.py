@@ -51,9 +51,16 @@ def lost_cluster(world: World, _: str) -> None:
     for application in world.applications.values():
         for entry in application.ledger.entries:
             entry.may_be_lost |= entry.acknowledged >= began
+    world.chat.receive()
+    earlier = len(world.chat.history)
     hosts = " ".join(f"root@{member.host_name}" for member in cluster.members)
     cluster.must(f"synod init --from-backup .config/synod/recovery/*.json {hosts} {cluster.consent}")
     # No machine was left to tell the chat.
     world.recovers(60)
+    world.chat.receive()
+    for message in world.chat.history[earlier:]:
+        for words in ("--start-empty", "which loses nothing", "does not fail over"):
+            if words in f"{message.title}\n{message.text}":
+                world.report(f"chat: during a restore from a good backup, a message says {words!r}: {message.title}")
     world.samples.clear()
     world.backup = None
