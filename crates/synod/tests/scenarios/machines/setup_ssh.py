@@ -81,7 +81,7 @@ def test() -> None:
         dialogue += [("URL of the S3", S3_URL), ("Region", ""), ("Access key", key), ("Secret key", secret)]
         shown = converse(laptop, INIT, *dialogue, ("URL of a chat", WEBHOOK))
         print(shown)
-        assert "/etc/synod/backup.key" in shown and secret not in shown and PASSWORD not in shown
+        assert "/.config/synod/recovery/" in shown and secret not in shown and PASSWORD not in shown
         assert messages and "ops" in c.run("synod notify list")
         check_backups(a, b, c)
 
