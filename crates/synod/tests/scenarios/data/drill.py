@@ -179,7 +179,7 @@ def mistakes() -> None:
     sql(site, "CREATE TABLE events AS SELECT n, md5(n::text) FROM generate_series(1, 1000000) n")
     back_up()
     verified = json.loads(synod("backup", "verify", *FROM, "--load", "--output=json"))
-    assert sorted(verified["dumps_loaded"]) == ["shop_db/0", "shop_uploads/0"], verified
+    assert sorted(verified["dumps_loaded"]) == ["shop_db/0", "shop_queue/0", "shop_uploads/0"], verified
     assert "verify" not in synod("volume", "list")
 
     count = "SELECT count(*) FROM events"

@@ -248,7 +248,9 @@ def small() -> None:
         prepare_project(laptop, ", certificate: auto")
         phase("init and deploy")
         laptop.run(f"{INIT} --yes && cd shop && synod deploy")
-        offers = [json.loads(laptop.run(f"synod get --print-value-only synod/job/offer/{one.host_name}")) for one in servers]
+        # A worker has no offer while it reloads to connect to the members that joined after it.
+        reads = [f"synod get --print-value-only synod/job/offer/{one.host_name}" for one in servers]
+        offers = wait_for("the offers", lambda: [json.loads(laptop.run(read)) for read in reads])
         # Nine tenths of the memory, without an eighth for the cache of keys.
         assert all(offer["memory"] < 800 << 20 for offer in offers), offers
         for server in servers:

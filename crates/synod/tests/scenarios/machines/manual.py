@@ -64,7 +64,7 @@ def test() -> None:
     os.environ["SYNOD_CLUSTER_FILE"] = str(Path("cluster.pem").resolve())
     wait_for("the cluster", lambda: synod("object", "key"))
     for line in re.findall(
-        r"^\d\. `synod ((?:role|user|certificate) .*)`$", PAGE.read_text(), re.M
+        r"^\d\. `synod ((?:role|user|admin certificate) .*)`$", PAGE.read_text(), re.M
     ):
         synod(*shlex.split(line))
 

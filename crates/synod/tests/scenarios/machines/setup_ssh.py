@@ -37,7 +37,9 @@ def kill_five_times(laptop: Booted, servers: list[Booted]) -> None:
     steps = [f"synod: {plan['name']}: {step['description']}" for plan in plans for step in plan["steps"]]
     for index in sorted(random.sample(range(len(steps)), 5)):
         # An earlier run may have taken the step, but every run ends with the last.
-        assert laptop.run_or_kill(f"{INIT} --yes", set(steps[index:]).__contains__) is None
+        is_due = set(steps[index:]).__contains__
+        # A run with little left to do can finish before the signal.
+        assert any(laptop.run_or_kill(f"{INIT} --yes", is_due) is None for _ in range(10))
         if random.random() < 0.5:
             print("and with it the commands on the machines")
             for server in servers:
