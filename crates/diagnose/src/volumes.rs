@@ -109,11 +109,19 @@ pub(crate) fn reason_for(jobs: &JobSignals, job: &str) -> &'static str {
     }
 }
 
-/// Returns the remedy for the loss of a node: the command that recovers its services, and its price.
+/// Returns the remedy for the loss of a node.
 fn remedy(jobs: &JobSignals, node: &str) -> String {
     if jobs.awaits_restore_of(node) {
         return FINISH_RESTORE.into();
     }
+    format!(
+        "start {node}, which loses nothing. If its certificates have expired or its address has changed, run `synod machine add USER@HOST`. If it will not return, {}",
+        recovery(jobs, node)
+    )
+}
+
+/// Returns the command that recovers a lost node's services, and its price.
+fn recovery(jobs: &JobSignals, node: &str) -> String {
     let volumes = || jobs.lost_volumes.iter().filter(|volume| volume.node == node);
     let oldest = volumes().filter_map(WaitingVolume::restored_from).min();
     let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
@@ -122,10 +130,7 @@ fn remedy(jobs: &JobSignals, node: &str) -> String {
         .option("--accept-loss-since", oldest)
         .option("--start-empty", (!empty.is_empty()).then(|| empty.join(",")));
     let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
-    format!(
-        "start {node}, which loses nothing. If its certificates have expired or its address has changed, run `synod machine add USER@HOST`. If it will not return, {command} moves its services to other nodes: {}",
-        losses.join("; ")
-    )
+    format!("{command} moves its services to other nodes: {}", losses.join("; "))
 }
 
 /// Returns the remedy for a job that waits for a volume.
@@ -148,7 +153,9 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
     if let Some(jobs) = jobs.filter(|jobs| jobs.lost_volumes.iter().any(|v| v.node == *node)) {
         *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
         if !jobs.awaits_restore_of(node) {
-            *remedy += ". Before you replace it, run the `volume recover` that is advised for its services";
+            // A service whose incident is already open sends no message with this command.
+            *remedy +=
+                &format!(". Before you replace it, recover its volumes. {}", recovery(jobs, node));
         }
     }
     incident
@@ -224,6 +231,7 @@ mod tests {
         let Incident { impact, remedy, .. } = first_incident(nodes, jobs);
         assert!(impact.starts_with("its volumes are out of reach for db"), "{impact}");
         assert!(remedy.contains("Before you replace it"), "{remedy}");
+        assert!(remedy.contains("`synod volume recover n2` moves"), "{remedy}");
     }
 
     #[test]
