@@ -91,6 +91,12 @@ fn matches_location(location: &str, change: &ChangeEvent) -> bool {
     location.is_empty() || location == object || is_node_change && is_link_endpoint
 }
 
+/// Returns the time by which a change competes with a write. A write has its exact time, while a
+/// first release is noticed late, and would displace the writes that follow it closely.
+fn recency_ms(change: &ChangeEvent) -> u64 {
+    change.at_ms.saturating_sub(if change.is_first_release() { DETECTION_LAG_MS } else { 0 })
+}
+
 impl Timeline {
     /// Attaches the suspect change to each incident, and the recent changes to those with a verdict.
     pub fn attach_suspects(&self, diagnosis: &mut Diagnosis, at_ms: u64) {
@@ -103,7 +109,7 @@ impl Timeline {
             let verdict = diagnosis.verdicts.iter().find(matches_incident);
             let write = verdict.and_then(|verdict| self.find_write(verdict, began_ms));
             let suspects = self.find_suspect(incident, began_ms).into_iter().chain(write);
-            incident.context.change = suspects.max_by_key(|change| change.at_ms);
+            incident.context.change = suspects.max_by_key(recency_ms);
             incident.context.changes =
                 verdict.map(|verdict| self.recent_changes(verdict, began_ms)).unwrap_or_default();
         }
@@ -272,6 +278,27 @@ mod tests {
         let expected = "A key with the prefix config/web/, which web uses, was changed";
         assert_eq!(blamed(9_000).as_deref(), Some(expected));
         assert_eq!([blamed(500), blamed(200_000)], [None, None]);
+    }
+
+    #[test]
+    fn first_release_that_is_noticed_late_does_not_displace_a_write() {
+        let blamed = |noticed_ms| {
+            let mut timeline = Timeline::default();
+            timeline.observe_objects(0, ChangeKind::Service, Vec::new());
+            timeline.observe_write(20_000, ChangeKind::Key, "config/web/pool", "written", "ann");
+            let web = vec![("web".into(), "release 1".into())];
+            timeline.observe_objects(noticed_ms, ChangeKind::Service, web);
+            let incident = inode_incident("web", String::new(), String::new());
+            let (origin, key_prefixes) = ("web".into(), vec!["config/web/".into()]);
+            let mut diagnosis = crate::diagnosis::analyze(Vec::new(), &[]);
+            diagnosis.incidents = vec![Incident { cause: Cause::ClientsSuffer, ..incident }];
+            diagnosis.verdicts =
+                vec![ServiceVerdict { origin, key_prefixes, ..Default::default() }];
+            timeline.attach_suspects(&mut diagnosis, 40_000);
+            diagnosis.incidents.remove(0).context.change.map(|change| change.kind)
+        };
+        assert_eq!(blamed(22_000), Some(ChangeKind::Key));
+        assert_eq!(blamed(30_000), Some(ChangeKind::Service));
     }
 
     #[test]
