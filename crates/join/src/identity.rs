@@ -30,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often a worker asks whether it is revoked, and whether the CAs have changed.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The age at which a certificate is renewed.
 const RENEWAL_AGE: Duration = Duration::from_secs(30 * 86_400);
 /// The hint shown when a worker's certificate is unusable.

@@ -6,7 +6,7 @@ use crate::messages::{
     NewToken, NodeSeed, PROMOTE_PATH, REVOKE_PATH, ROSTER_PATH, Returning, Revocation, Roster,
     TOKENS_PATH, TokenRequest,
 };
-use crate::records::{hash_secret, host_in, worker_key};
+use crate::records::{hash_secret, host_in, may_be_machine, worker_key};
 use crate::token::JoinToken;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 use synod_client::{Access, Client};
+use synod_jobs::model::releases::balancer_user;
 use synod_supervisor::CliResult;
 
 /// How long a dry run keeps trying an unavailable cluster. Somebody is waiting for its plan.
@@ -190,6 +191,12 @@ pub async fn host_of(client: &Client, name: &str) -> CliResult<Option<String>> {
     let key = worker_key(name);
     let stored = client.get(&key).await.map_err(|e| e.to_string())?;
     host_in(&key, stored.as_deref())
+}
+
+/// Returns the user of a machine's balancer. A worker that joined alone has none.
+pub async fn balancer_of(client: &Client, name: &str) -> CliResult<Option<String>> {
+    let stored = client.get(&worker_key(name)).await.map_err(|e| e.to_string())?;
+    Ok(stored.filter(|record| may_be_machine(record)).map(|_| balancer_user(name)))
 }
 
 /// Revokes a machine's worker and balancer, as root.

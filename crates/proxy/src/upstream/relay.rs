@@ -42,12 +42,17 @@ impl RelayAccess {
         if self.secrets.borrow().current.is_none() {
             self.wanted.notified().await;
         }
+        let mut was_refused = false;
         loop {
             let fetched = client.fetch(BALANCER_SECRET_PATH).await;
-            let is_refusal = |e: &io::Error| e.kind() == ErrorKind::PermissionDenied;
-            let is_answered = fetched.as_ref().err().is_none_or(is_refusal);
+            let is_refused =
+                fetched.as_ref().is_err_and(|e| e.kind() == ErrorKind::PermissionDenied);
+            let is_answered = fetched.is_ok() || is_refused;
+            // The secret outlasts one refusal, because a revoked balancer serves until it notices.
+            let is_settled = fetched.is_ok() || is_refused && was_refused;
+            was_refused = is_refused;
             let fetched = fetched.map_err(|e| e.to_string());
-            if is_answered || !matches!(self.secrets.borrow().current, Some(Ok(_))) {
+            if is_settled || !matches!(self.secrets.borrow().current, Some(Ok(_))) {
                 self.set(fetched.map(|body| String::from_utf8_lossy(&body).into_owned()));
             } else {
                 // Connections that wait for this fetch can try other instances now.

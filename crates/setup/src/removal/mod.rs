@@ -12,14 +12,19 @@ use serde::Serialize;
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
+use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveRequest};
 use synod_cli::client::{ConnectArgs, dns};
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms, volume_label};
+use synod_join::identity::CHECK_INTERVAL;
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_supervisor::access::{self, access};
 use synod_supervisor::{CliResult, line, note};
+
+/// The time in which a balancer notices its revocation, and answers the requests that it has.
+const BALANCER_STOP_TIME: Duration = CHECK_INTERVAL.saturating_add(Duration::from_secs(5));
 
 /// The removal of one machine.
 pub struct Removal {
@@ -192,6 +197,12 @@ impl Removal {
                     .await
                     .inspect_err(|e| note(&format!("warning: {e}")));
                 wait_for(async || Ok(dns::forget_address(&client, name).await)).await?;
+                // The balancer reaches containers through the worker's tunnel, so it must stop first.
+                if self.facts.is_connected
+                    && wait_for(async || Ok(self.revoke_balancer().await)).await?
+                {
+                    tokio::time::sleep(BALANCER_STOP_TIME).await;
+                }
                 wait_for(async || Ok(revoke(connect, name).await)).await
             }
             Step::Forget => wait_for(async || Ok(forget(connect, name).await)).await,
@@ -210,6 +221,20 @@ impl Removal {
         // The cluster refuses if the machine has got its first volume since the plan.
         let drain = Drain { leave_volumes: self.facts.abandons_volumes(), ..earlier };
         synod_cli::job::drain_node(&self.connect, &jobs, name, drain).await
+    }
+
+    /// Revokes only the balancer, unless that is done. Returns whether the machine has one.
+    async fn revoke_balancer(&self) -> Attempt<bool> {
+        let connect = &self.connect;
+        let client = access::connect(&connect.endpoints).await?;
+        let Some(name) = machine::balancer_of(&client, &self.facts.name).await? else {
+            return Ok(false);
+        };
+        let mut auth = AuthClient::new(connect.open().await?);
+        if connect.call(auth.user_list(pb::AuthUserListRequest {})).await?.users.contains(&name) {
+            connect.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await?;
+        }
+        Ok(true)
     }
 
     async fn remove_member(&self, id: u64) -> Attempt<()> {

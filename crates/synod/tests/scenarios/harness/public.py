@@ -5,6 +5,7 @@ import itertools
 import socket
 import ssl
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -60,7 +61,7 @@ def traffic(context: ssl.SSLContext, machines: list[Booted], *hosts: str) -> Ite
                 reasons.append(f"{machine.host_name}: {error!r}")
                 continue
             if status != 200:
-                failures.append(f"{host} at {machine.host_name}: {status} {body[:200]}")
+                failures.append(f"{time.strftime('%T')} {host} at {machine.host_name}: {status} {body[:200]}")
             counts["retried" if reasons else "direct"] += 1
             return
         failures.append(f"{host}: {reasons}")

@@ -212,6 +212,8 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
     laptop.refuses("synod machine remove a", "pass --yes")
     assert "will stop if it loses another voter" in laptop.run("synod machine remove a --yes")
     wait_until_stopped(a)
+    log = a.run("journalctl -o cat -u synod-proxy -u synod-container-worker")
+    assert log.index("this balancer's machine is revoked") < log.index("this worker is revoked"), log[-2000:]
     assert laptop.members() == (["b", "d"], 0) and not servers(a)
     assert known_members(laptop) == [f"{b.address}:2379", f"{d.address}:2379"]
     assert [line.split()[0] for line in laptop.run("synod job nodes").splitlines()] == ["b", "d"]
