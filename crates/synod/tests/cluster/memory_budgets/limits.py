@@ -218,7 +218,7 @@ def jobs() -> None:
                 lambda n: run(f"--count={n}", "--together"),
             ),
             ("a command", 256 << 10, (256 << 10) + 1, "262144", words),
-            ("volumes", 8, 9, "at most 8 volumes", volumes),
+            ("volumes", 32, 33, "at most 32 volumes", volumes),
             ("a volume's path", 255, 256, "255 bytes", lambda n: deploy("--volume=v:" + "p" * n)),
             ("grace", 3600, 3601, "at most 1h", lambda n: deploy(f"--stop-grace-period={n}s")),
             ("check interval", 3600, 3601, "to 1h", lambda n: deploy(f"--check-interval={n}s")),
@@ -354,6 +354,8 @@ def consul() -> None:
                 call(CONSUL, "GET", "/v1/kv/none?index=999999999&wait=1ms")
             except Refused as why:
                 return str(why).startswith("429")
+            # This query may have had the last place while one of the others asked for it.
+            block(1)
             return False
 
         expect("blocking queries", wait_for(is_full), True)
