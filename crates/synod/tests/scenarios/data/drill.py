@@ -190,7 +190,9 @@ def mistakes() -> None:
     copying = "SELECT 1 FROM pg_stat_progress_copy WHERE tuples_processed > 0"
     wait_for("the load", lambda: sql(site, copying), 60)
     loading.send_signal(signal.SIGINT)
-    assert loading.wait() != 0 and sql(site, count) == "1000001"
+    # The load goes into a new directory, and its transaction leaves nothing there.
+    assert loading.wait() != 0 and sql(site, "SELECT to_regclass('events') IS NULL") == "t"
+    wait_for("the old data", lambda: "orphan" in synod("volume", "list"))
     assert site.request("/")[0] == 500 and "unloaded" in synod("volume", "list")
     assert at_terminal("y", *recover) == 0 and sql(site, count) == "1000000"
     wait_for("the site", lambda: get(site.address, "/"))
