@@ -351,7 +351,8 @@ def consul() -> None:
 
         def is_full() -> bool:
             try:
-                call(CONSUL, "GET", "/v1/kv/none?index=999999999&wait=1ms")
+                # A query whose read outlasts its wait never blocks, and needs no place.
+                call(CONSUL, "GET", "/v1/kv/none?index=999999999&wait=1s")
             except Refused as why:
                 return str(why).startswith("429")
             # This query may have had the last place while one of the others asked for it.
