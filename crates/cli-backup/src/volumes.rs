@@ -31,6 +31,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const VIEW_MAX_AGE: Duration = Duration::from_secs(1);
 /// How long a worker takes to reload, as it does when a member joins.
 const RELOAD_TIME: Duration = Duration::from_secs(2);
+/// How many times as long a busy worker may take.
+const RELOAD_WAITS_MAX: usize = 5;
 /// How long a replicated database may take to elect a primary.
 const FAILOVER_TIME: Duration = Duration::from_secs(45);
 /// How many primaries of one database a backup tries to copy.
@@ -412,6 +414,19 @@ impl VolumeSaver<'_> {
         Ok(vec![self.save_by(target, &action)?])
     }
 
+    /// Returns whether a worker finishes a reload soon.
+    fn wait_for_reload(&mut self) -> Result<bool, BackupError> {
+        let before = self.refresh()?;
+        for _ in 0..RELOAD_WAITS_MAX {
+            std::thread::sleep(RELOAD_TIME);
+            self.refresh()?;
+            if has_reloaded(&before, &self.view) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Makes one copy, and tries again if the failure may be transient.
     fn save_by(
         &mut self,
@@ -422,9 +437,7 @@ impl VolumeSaver<'_> {
         let mut data = self.attempt(target, action)?;
         if matches!(data, VolumeData::Failed(_)) && !matches!(action, DumpAction::Fail(_)) {
             // A task that starts during the pause spoils a copy, and a worker that reloads ends any.
-            std::thread::sleep(RELOAD_TIME);
-            let before = self.refresh()?;
-            if is_files || has_reloaded(&before, &self.view) {
+            if self.wait_for_reload()? || is_files {
                 data = self.attempt(target, action)?;
             }
         }
