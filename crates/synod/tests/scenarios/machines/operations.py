@@ -227,6 +227,7 @@ def remove_first(laptop: Booted, a: Booted, b: Booted, d: Booted) -> None:
 def rebuild(laptop: Booted, lost: list[Booted], new: Booted, context: ssl.SSLContext) -> None:
     """Follows "Rebuild an application" in docs/operate/backup.md."""
     laptop.write("/root/old.key", json.loads(laptop.run("cat .config/synod/recovery/*.json"))["backups"]["key"])
+    laptop.run("chmod 600 old.key")
     for machine in lost:
         machine.power_off()
     laptop.refuses("synod explain", "recovery.md")
