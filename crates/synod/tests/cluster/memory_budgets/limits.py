@@ -354,7 +354,8 @@ def consul() -> None:
                 # A query whose read outlasts its wait never blocks, and needs no place.
                 call(CONSUL, "GET", "/v1/kv/none?index=999999999&wait=1s")
             except Refused as why:
-                return str(why).startswith("429")
+                if str(why).startswith("429"):
+                    return True
             # This query may have had the last place while one of the others asked for it.
             block(1)
             return False
