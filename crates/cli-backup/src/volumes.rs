@@ -414,17 +414,19 @@ impl VolumeSaver<'_> {
         Ok(vec![self.save_by(target, &action)?])
     }
 
-    /// Returns whether a worker finishes a reload soon.
-    fn wait_for_reload(&mut self) -> Result<bool, BackupError> {
+    /// Gives the node of the volumes time to finish a reload. Returns whether any node has reloaded.
+    fn wait_for_reload(&mut self, target: &DumpTarget) -> Result<bool, BackupError> {
         let before = self.refresh()?;
+        let mut keys = target.volumes.keys().map(|name| (name.clone(), target.instance));
+        let node = keys.find_map(|key| Some(&before.volumes.get(&key)?.record.node));
         for _ in 0..RELOAD_WAITS_MAX {
             std::thread::sleep(RELOAD_TIME);
             self.refresh()?;
-            if has_reloaded(&before, &self.view) {
-                return Ok(true);
+            if node.is_some_and(|node| has_reloaded(&before, &self.view, node)) {
+                break;
             }
         }
-        Ok(false)
+        Ok(before.offers.keys().any(|node| has_reloaded(&before, &self.view, node)))
     }
 
     /// Makes one copy, and tries again if the failure may be transient.
@@ -437,7 +439,7 @@ impl VolumeSaver<'_> {
         let mut data = self.attempt(target, action)?;
         if matches!(data, VolumeData::Failed(_)) && !matches!(action, DumpAction::Fail(_)) {
             // A task that starts during the pause spoils a copy, and a worker that reloads ends any.
-            if self.wait_for_reload()? || is_files {
+            if self.wait_for_reload(target)? || is_files {
                 data = self.attempt(target, action)?;
             }
         }
@@ -457,10 +459,9 @@ impl VolumeSaver<'_> {
 }
 
 /// Returns whether a node's agent has started again between two views.
-fn has_reloaded(before: &JobSnapshot, now: &JobSnapshot) -> bool {
-    now.offers.iter().any(|(node, offer)| {
-        before.offers.get(node).is_some_and(|old| old.record.started_ms != offer.record.started_ms)
-    })
+fn has_reloaded(before: &JobSnapshot, now: &JobSnapshot, node: &str) -> bool {
+    let offers = before.offers.get(node).zip(now.offers.get(node));
+    offers.is_some_and(|(old, new)| old.record.started_ms != new.record.started_ms)
 }
 
 fn read_view(runtime: &Runtime, connect: &ConnectArgs) -> Result<JobSnapshot, BackupError> {

@@ -1,7 +1,7 @@
 //! Accompanies a copy of files with the automatic dumps of their databases, and flushes Redis before it.
 
 use super::output::Stored;
-use super::{Purpose, RELOAD_TIME, RemoteCommand, VolumeSaver};
+use super::{Purpose, RemoteCommand, VolumeSaver};
 use crate::CliResult;
 use synod_backup::{BackupError, Dump, InstanceVolumes, VolumeData};
 use synod_cli::job::volume_transfer::exit_of;
@@ -95,8 +95,7 @@ impl VolumeSaver<'_> {
         if !matches!(&outcome, FlushOutcome::Failed(reason) if exit_of(reason).is_none()) {
             return Ok(outcome);
         }
-        std::thread::sleep(RELOAD_TIME);
-        self.refresh()?;
+        self.wait_for_reload(target)?;
         let is_same =
             |now: &RedisFlush| now.service == flush.service && now.instance == flush.instance;
         let running = self.view.redis_flushes(ids).into_iter().find(is_same);
