@@ -15,6 +15,8 @@ const CHANGES_MAX: usize = 1_000;
 const OBJECTS_MAX: usize = 5_000;
 /// The requests per second at which a client's request pattern counts as a new load.
 const LOAD_RATE: f64 = 20.0;
+/// The uptime below which a node's rates cover so little time that its start looks like a load, ms.
+const LOAD_UPTIME_MS: u64 = 5_000;
 /// A load that was absent this long counts as new again, ms.
 const LOAD_TTL_MS: u64 = 3_600_000;
 /// The drift between wall clock and process uptime that counts as a clock jump, ms.
@@ -369,7 +371,8 @@ impl Timeline {
     /// Records new request patterns, which reveal a new client program or key layout.
     fn observe_clients(&mut self, at_ms: u64, nodes: &[Node]) {
         self.loads.retain(|_, seen| at_ms.abs_diff(*seen) < LOAD_TTL_MS);
-        let patterns = reporting(nodes).flat_map(|(_, signals)| &signals.top_requests);
+        let settled = reporting(nodes).filter(|(_, one)| !(1..LOAD_UPTIME_MS).contains(&one.up_ms));
+        let patterns = settled.flat_map(|(_, signals)| &signals.top_requests);
         for pattern in patterns.filter(|pattern| pattern.rate >= LOAD_RATE) {
             let keys = if pattern.keys.is_empty() {
                 String::new()
@@ -474,6 +477,11 @@ mod tests {
             "n3's clock jumped 37 s forward",
             "a began to send many KV/Put",
         ];
+        assert_eq!(summaries(&timeline), expected[..4]);
+        let restarted = nodes[1].signals.as_mut().expect("the node has signals");
+        restarted.up_ms += LOAD_UPTIME_MS;
+        restarted.clock_ms += LOAD_UPTIME_MS;
+        (11..13).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
         assert_eq!(summaries(&timeline), expected);
         assert_eq!((timeline.changes[0].at_ms, timeline.changes[1].at_ms), (1_500, 4_200));
     }
