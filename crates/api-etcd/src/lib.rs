@@ -1,5 +1,5 @@
 //! One member's etcd v3 gRPC API, JSON gateway, health and metrics pages, and Synod's own gRPC API
-//! ([`synod_v1`]).
+//! (`synod_v1`).
 //!
 //! **Why a crate**: this is the only server-side crate that knows gRPC.
 //!

@@ -1,15 +1,15 @@
 //! ZooKeeper's protocol on top of one member, so that ZooKeeper clients work unchanged.
 //!
-//! **How a request runs**: a connection parses requests in order ([`request`]), proposes writes in
+//! **How a request runs**: a connection parses requests in order (`request`), proposes writes in
 //! batches ([`synod_kv_services::znode`]), reads from this member's published state, and responds in
-//! the same order ([`response`]). ACLs match the client's identities ([`auth`], [`sasl`]). One dispatcher
-//! delivers watch events to all connections ([`watches`]).
+//! the same order (`response`). ACLs match the client's identities (`auth`, `sasl`). One dispatcher
+//! delivers watch events to all connections (`watches`).
 //!
 //! **Invariants**
 //! - A response at a revision is sent after all events up to that revision.
 //! - An event is sent only if the znode's ACL and the user's current roles allow reading it.
 //! - Unimplemented features are rejected, and each is logged once by name.
-//! - The memory that one client can tie up is bounded ([`Limits`], [`budget`]).
+//! - The memory that one client can tie up is bounded ([`Limits`], `budget`).
 //!
 //! **Must not know**: consensus, journal, store.
 

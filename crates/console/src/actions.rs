@@ -5,7 +5,7 @@
 //! - The value of a variable or a secret arrives in the body, and is neither logged nor returned.
 //! - A response says only that the work was accepted, if it has a query for the progress.
 //! - Cross-origin pages cannot trigger an action, whatever `cors` says. The request must carry
-//!   [`CSRF_HEADER`], which browsers send cross-origin only if the server allows it, and no node
+//!   `CSRF_HEADER`, which browsers send cross-origin only if the server allows it, and no node
 //!   does.
 
 mod backups;

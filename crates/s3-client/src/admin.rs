@@ -74,7 +74,7 @@ pub enum QuarantineRequest {
         /// 0, or the previous page's `next`.
         from: u8,
     },
-    /// Recovers an object from blobs; the response is a [`crate::RecoveredObject`].
+    /// Recovers an object from blobs; the response is a [`RecoveredObject`].
     Recover {
         /// The object's pieces, in order.
         blobs: Vec<BlobId>,
