@@ -9,6 +9,8 @@ use synod_promql::{NAME, SeriesSource};
 const OCCASION_MS: i64 = 30_000;
 /// An occasion with more failures is an interruption, which other rules judge.
 const OCCASION_FAILURES_MAX: f64 = 3.0;
+/// An occasion that lasts this long is more than one visitor's retries, ms.
+const OUTAGE_MS_MIN: i64 = 60_000;
 /// The occasions that make an incident, and the longest pause between two, ms.
 const OCCASIONS_MIN: usize = 3;
 const PAUSE_MS_MAX: i64 = 600_000;
@@ -20,6 +22,12 @@ const SHARE_MIN: (f64, f64) = (0.05, 0.01);
 /// A scanner also finds pages that crash. It gets this many 4xx responses within `SCAN_MS` of them.
 const SCAN_REFUSALS_MIN: f64 = 10.0;
 const SCAN_MS: i64 = 10_000;
+
+struct Occasion {
+    first_ms: i64,
+    last_ms: i64,
+    is_small: bool,
+}
 
 /// Returns the services that are worth examining.
 pub(crate) fn candidates(reader: &mut Reader<'_>) -> Vec<String> {
@@ -37,20 +45,27 @@ fn count(events: &[Event], from_ms: i64, to_ms: i64) -> f64 {
 /// Returns the start of a series of small occasions that is going on. One that `is_known`
 /// need not be new.
 fn series(failures: &[Event], is_known: bool, now_ms: i64) -> Option<i64> {
-    let occasions = failures.chunk_by(|a, b| b.0 - a.0 < OCCASION_MS);
-    let occasions =
-        Vec::from_iter(occasions.map(|all| (all[all.len() - 1].0, count(all, 0, now_ms))));
-    let is_small = |occasion: &&Event| occasion.1 <= OCCASION_FAILURES_MAX;
-    let is_linked = |a: &Event, b: &Event| match is_known {
-        true => b.0 - a.0 <= QUIET_MS_MAX,
-        false => b.0 - a.0 <= PAUSE_MS_MAX && is_small(&a) && is_small(&b),
+    let occasions = failures.chunk_by(|a, b| b.0 - a.0 < OCCASION_MS).map(|all| Occasion {
+        first_ms: all[0].0,
+        last_ms: all[all.len() - 1].0,
+        is_small: count(all, 0, now_ms) <= OCCASION_FAILURES_MAX,
+    });
+    let occasions = Vec::from_iter(occasions);
+    let is_linked = |a: &Occasion, b: &Occasion| match is_known {
+        true => b.last_ms - a.last_ms <= QUIET_MS_MAX,
+        false => b.last_ms - a.last_ms <= PAUSE_MS_MAX && a.is_small && b.is_small,
     };
-    let last = occasions.chunk_by(is_linked).next_back()?;
-    let earlier = occasions[..occasions.len() - last.len()].iter().filter(is_small).count();
-    let pause_ms = last.windows(2).map(|pair| pair[1].0 - pair[0].0).max()?;
-    let is_new = last.len() >= OCCASIONS_MIN && earlier < OCCASIONS_MIN;
-    ((is_known || is_new) && now_ms - last[last.len() - 1].0 <= QUIET_FACTOR * pause_ms)
-        .then_some(last[0].0)
+    let linked = occasions.chunk_by(is_linked).next_back()?;
+    let (earlier, latest) = (&occasions[..occasions.len() - linked.len()], linked.last()?);
+    let recurs = |all: &[Occasion]| all.iter().filter(|one| one.is_small).count() >= OCCASIONS_MIN;
+    let longest_ms = linked.windows(2).map(|pair| pair[1].first_ms - pair[0].last_ms).max()?;
+    // The start of an outage looks like a small occasion. If the series needs it as one, then its
+    // failures are not rare, and a short pause shows their end.
+    let is_outage = !recurs(linked) && latest.last_ms - latest.first_ms >= OUTAGE_MS_MIN;
+    let pause_ms = if is_outage { OCCASION_MS } else { longest_ms };
+    let is_new = recurs(linked) && !recurs(earlier);
+    ((is_known || is_new) && now_ms - latest.last_ms <= QUIET_FACTOR * pause_ms)
+        .then_some(linked[0].last_ms)
 }
 
 /// Returns the start and the description of a service's sparse failures, except for those that come
@@ -110,5 +125,27 @@ mod tests {
         assert_eq!(at(&[(1_000, 9.0), (1_070, 1.0), (1_140, 9.0)], 1_150), None);
         let routine = [10, 700, 1_400, 2_100, 2_200, 2_300].map(|s| (s, 1.0));
         assert_eq!(at(&routine, 2_310), None);
+    }
+
+    /// Returns the last second at which the failures count, if a round runs every second.
+    fn end(rare: &[i64], dense: std::ops::RangeInclusive<i64>) -> Option<i64> {
+        let all = rare.iter().copied().chain(dense.step_by(5));
+        let (all, mut end) = (Vec::from_iter(all.map(|s| (s * 1_000, 1.0))), None);
+        for now_s in 0..3_000 {
+            let past = &all[..all.partition_point(|event| event.0 <= now_s * 1_000)];
+            end = series(past, end == Some(now_s - 1), now_s * 1_000).map(|_| now_s).or(end);
+        }
+        end
+    }
+
+    #[test]
+    fn outage_after_two_interruptions_ends_with_its_failures() {
+        assert_eq!(end(&[100, 200], 300..=450), Some(540));
+    }
+
+    #[test]
+    fn retries_and_outages_do_not_change_the_pause_of_rare_failures() {
+        assert_eq!(end(&[100, 200], 300..=325), Some(625));
+        assert_eq!(end(&[100, 200, 300], 400..=550), Some(850));
     }
 }
