@@ -43,7 +43,7 @@ const MANUAL: &str = "wheel::";
 /// Makes the diagnosis tests inject every fault of their catalogue.
 const ALL_FAULTS: (&str, &str) = ("SYNOD_FAULTS", "all");
 /// Selects the cluster tests whose result depends on the consensus protocol.
-const PER_PROTOCOL: [&str; 11] = [
+const PER_PROTOCOL: [&str; 13] = [
     "partitions",
     "faults",
     "members",
@@ -56,6 +56,8 @@ const PER_PROTOCOL: [&str; 11] = [
     // The scripts of these tests start their clusters with the default protocol.
     "--skip",
     "compose::",
+    "--skip",
+    "setup::",
 ];
 
 /// Runs the named parts, or all of them. A part that fails stops no other.
