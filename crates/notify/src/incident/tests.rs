@@ -62,6 +62,28 @@ impl Leader {
 
 const NOTHING: [&str; 0] = [];
 
+fn since(second: u64, mut symptom: Symptom) -> Symptom {
+    symptom.finding.since_ms = second * 1_000;
+    symptom
+}
+
+#[test]
+fn incident_does_not_include_the_previous_one() {
+    let (mut leader, web) = (Leader::new(), [since(90, symptom("a-web", ""))]);
+    leader.run(100..161, &web);
+    assert_eq!(leader.run(161..500, &[]), ["190 Resolved after 70 s: a-web"]);
+    leader.run(500..561, &web);
+    assert_eq!(leader.run(561..600, &[]), ["590 Resolved after 60 s: a-web"]);
+}
+
+#[test]
+fn much_older_companion_does_not_lengthen_an_incident() {
+    let harms = [(500, "a-db"), (490, "a-web"), (20, "a-worker")];
+    let mut leader = Leader::new();
+    leader.run(500..561, &harms.map(|(second, name)| since(second, symptom(name, "a-db"))));
+    assert_eq!(leader.run(561..600, &[]), ["590 Resolved after 70 s: a-db"]);
+}
+
 #[test]
 fn lasting_harm_makes_one_message_and_one_resolution() {
     let (mut leader, web) = (Leader::new(), [symptom("shop-web", "")]);

@@ -292,7 +292,10 @@ impl Tracker {
     ) {
         let mut seen = BTreeSet::new();
         for Symptom { finding, criteria, is_outage, .. } in symptoms {
-            let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0).unwrap_or(now_ms);
+            // The diagnosis can take two faults in a row for one, and date the second from the first.
+            let is_new = |ms| finding.is_event || self.endings.get(&finding.key, ms).is_none();
+            let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0 && is_new(*ms));
+            let since_ms = since_ms.unwrap_or(now_ms);
             let new = || Sighting { since_ms: since_ms.min(now_ms), ..Sighting::default() };
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
@@ -354,12 +357,15 @@ impl Tracker {
         let Symptom { finding, team_view, weight, link, .. } = speaker(members).unwrap_or(due);
         let by_origin = is_planted("incidents: the origin is the identity") && !link.is_empty();
         let hash = synod_base::hash64(&[finding.key.as_bytes(), &now_ms.to_le_bytes()]);
+        // A companion that began much earlier had another cause then.
+        let own_ms = self.sightings[&finding.key].since_ms;
+        let starts = keys.iter().map(|key| self.sightings[*key].since_ms);
         let record = IncidentRecord {
             id: format!("{:010x}", hash >> 24),
             harm: if by_origin { link.clone() } else { finding.key.clone() },
             harms: keys.iter().map(|key| ((*key).clone(), BTreeSet::new())).collect(),
             former_harms: BTreeSet::new(),
-            since_ms: keys.iter().map(|key| self.sightings[*key].since_ms).min().unwrap_or(now_ms),
+            since_ms: starts.filter(|ms| ms + JOIN_MS >= own_ms).fold(own_ms, u64::min),
             until_ms: None,
             is_unknown: false,
             criteria: BTreeMap::new(),
