@@ -77,6 +77,17 @@ fn incident_does_not_include_the_previous_one() {
 }
 
 #[test]
+fn outage_does_not_explain_an_older_harm_that_has_just_returned() {
+    let criteria = [("latency".to_owned(), serde_json::json!(1))].into();
+    let (mut leader, web) = (Leader::awaiting_recovery(), symptom("a-web", ""));
+    leader.run(100..900, &[]);
+    leader.run(900..930, &[since(1, Symptom { criteria, ..web.clone() })]);
+    leader.run(930..940, &[Symptom { is_outage: true, ..web }]);
+    let record = leader.tracker.unsaved().pop().unwrap();
+    assert_eq!((record.since_ms, record.criteria.len()), (900_000, 1));
+}
+
+#[test]
 fn much_older_companion_does_not_lengthen_an_incident() {
     let harms = [(500, "a-db"), (490, "a-web"), (20, "a-worker")];
     let mut leader = Leader::new();

@@ -76,6 +76,8 @@ struct Sighting {
     criteria: Criteria,
     /// Until when an outage explains its measurements; Unix time, ms.
     explained_until_ms: u64,
+    /// The start that its first symptom gave, which may lie in an earlier incident; Unix time, ms.
+    onset_ms: u64,
     /// When it began, and when it was last seen; Unix time, ms.
     since_ms: u64,
     seen_ms: u64,
@@ -211,6 +213,7 @@ impl Tracker {
             for (key, causes) in &record.harms {
                 self.sightings.entry(key.clone()).or_insert_with(|| Sighting {
                     causes: causes.clone(),
+                    onset_ms: record.since_ms,
                     since_ms: record.since_ms,
                     criteria: record.criteria.get(key).cloned().unwrap_or_default(),
                     seen_ms: record.quiet_since_ms.unwrap_or(now_ms),
@@ -292,16 +295,16 @@ impl Tracker {
     ) {
         let mut seen = BTreeSet::new();
         for Symptom { finding, criteria, is_outage, .. } in symptoms {
+            let onset_ms = if finding.since_ms > 0 { finding.since_ms.min(now_ms) } else { now_ms };
             // The diagnosis can take two faults in a row for one, and date the second from the first.
-            let is_new = |ms| finding.is_event || self.endings.get(&finding.key, ms).is_none();
-            let since_ms = Some(finding.since_ms).filter(|ms| *ms > 0 && is_new(*ms));
-            let since_ms = since_ms.unwrap_or(now_ms);
-            let new = || Sighting { since_ms: since_ms.min(now_ms), ..Sighting::default() };
+            let recurs = !finding.is_event && self.endings.get(&finding.key, onset_ms).is_some();
+            let since_ms = if recurs { now_ms } else { onset_ms };
+            let new = || Sighting { onset_ms, since_ms, ..Sighting::default() };
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
             if *is_outage {
                 sighting.explained_until_ms = now_ms + PART_AFTER_MS;
-                if now_ms < sighting.since_ms + OUTAGE_LAG_MS {
+                if now_ms < sighting.onset_ms + OUTAGE_LAG_MS {
                     sighting.criteria.clear();
                 }
             } else if now_ms >= sighting.explained_until_ms {
