@@ -423,7 +423,7 @@ impl JobSnapshot {
                 "volume {label} is on {node:?}, which is up: --forget is only for a lost node or a lost directory"
             )),
             (false, false, _) => Err(format!(
-                "volume {label} is on {node:?}, which is down. Start that node, or abandon the data with {}",
+                "volume {label} is on {node:?}, which is down. Try again if it rejoins this cluster, or abandon the data with {}",
                 synod_advice::volume_forget(&label)
             )),
             (_, _, Some(job)) => Err(format!(

@@ -201,7 +201,7 @@ impl JobSnapshot {
             let record = &stored.ok_or_else(|| format!("volume {label:?} not found"))?.record;
             if !self.offers.contains_key(&record.node) {
                 return Err(format!(
-                    "volume {label} is on {}, which is down. Start that node, or see `synod explain`",
+                    "volume {label} is on {}, which is down. Try again if it rejoins this cluster, or see `synod explain`",
                     record.node
                 ));
             }
