@@ -18,7 +18,7 @@ const RECHECK_DELAY: Duration = Duration::from_millis(50);
 /// stop signals.
 pub struct Terminal(Dispositions);
 
-/// The original dispositions of the [`STOP_SIGNALS`] signals.
+/// The original dispositions of the `STOP_SIGNALS` signals.
 #[derive(Clone, Copy)]
 pub struct Dispositions([libc::sighandler_t; 3]);
 

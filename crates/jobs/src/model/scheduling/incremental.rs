@@ -2,11 +2,11 @@
 //!
 //! A job is *settled* when time alone cannot give the scheduler anything to do for it: it has ended,
 //! or all its tasks are placed. Such a job is *parked*: its records leave the snapshot that
-//! [`decide`] sees, and only the sums of its resources stay. A change to one of its keys wakes it,
-//! and so does each [`Trigger`] that it was parked with. Jobs are parked and woken by *family*, the
+//! `decide` sees, and only the sums of its resources stay. A change to one of its keys wakes it,
+//! and so does each `Trigger` that it was parked with. Jobs are parked and woken by *family*, the
 //! part of the name before the first dot, so a job is always seen with its runs and release step.
 //!
-//! **Invariant**: a round gives the same transactions as [`decide`] on a snapshot of all keys.
+//! **Invariant**: a round gives the same transactions as `decide` on a snapshot of all keys.
 
 use crate::model::periodic::schedule::TIMER_MAX_MS;
 use crate::model::scheduling::decide::{
