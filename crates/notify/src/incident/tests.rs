@@ -88,6 +88,20 @@ fn outage_does_not_explain_an_older_harm_that_has_just_returned() {
 }
 
 #[test]
+fn only_an_alert_without_an_application_passes_to_one() {
+    for (key, owner) in [("alert/1", "blog"), ("job/web", "")] {
+        let mut leader = Leader::new();
+        for (seconds, application) in [(1..40, ""), (40..50, "blog"), (50..60, "shop")] {
+            let mut one = symptom(key, "");
+            one.finding.application = application.into();
+            leader.run(seconds, &[Symptom { team_view: Some(one.finding.clone()), ..one }]);
+        }
+        assert_eq!(leader.tracker.open()[0].team_view.as_ref().unwrap().application, owner);
+        assert_eq!(leader.tracker.unsaved()[0].worst.application, owner);
+    }
+}
+
+#[test]
 fn much_older_companion_does_not_lengthen_an_incident() {
     let harms = [(500, "a-db"), (490, "a-web"), (20, "a-worker")];
     let mut leader = Leader::new();

@@ -133,14 +133,17 @@ impl Tracked {
             (!criteria.is_empty()).then(|| (key.clone(), criteria.clone()))
         });
         record.criteria = measured.collect();
+        // An alert can fire before the service that it names is deployed.
+        let lacks_owner = record.harm.starts_with("alert/") && record.worst.application.is_empty();
         // A job of another application may have taken the name.
         let is_own = |one: &&Symptom| {
             record.harms.contains_key(&one.finding.key)
-                && one.finding.application == record.worst.application
+                && (lacks_owner || one.finding.application == record.worst.application)
         };
         let Some(symptom) = speaker(symptoms.iter().filter(is_own)) else { return };
         let Symptom { finding, team_view, weight, .. } = symptom;
-        if (!finding.lacks_cause, *weight) > (!record.worst.lacks_cause, record.weight) {
+        let is_worse = (!finding.lacks_cause, *weight) > (!record.worst.lacks_cause, record.weight);
+        if is_worse || finding.application != record.worst.application {
             (record.worst, record.weight) = (finding.bounded(), *weight);
             record.team_view = team_view.as_ref().map(Finding::bounded);
         }

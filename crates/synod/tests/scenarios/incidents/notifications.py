@@ -169,7 +169,7 @@ def add_receivers() -> None:
 def crash(machines: list[Machine]) -> Machine:
     """Starts the crash loop, and returns the node that has reported it."""
     for name in SERVICES.keys() - {"shop"}:
-        wait_for("the alert", lambda: about(name, "QueueIsLong"), 60)  # noqa: B023
+        wait_for(f"the alert at {name}", lambda: about(name, "QueueIsLong"), 60)  # noqa: B023
     OUTAGES["shop"] += [(429, "rate_limited")]
     OUTAGES["discord"] += [(502, ""), (500, "")]
     Path("broken").touch()
@@ -246,6 +246,8 @@ def test() -> None:
     machines = start_cluster(3, *options, "--heal=false", "--bcrypt-cost=4", "--job-offer=cores=4,memory=4GiB")
     synod("secrets", "rotate")
     deploy("shop", f'until [ -e {Path.cwd()}/broken ]; do sleep 0.5; done; echo "$CRASH" >&2; exit 7')
+    # The blog's team must get an alert that is older than its service.
+    wait_for("the alert's incident", lambda: "QueueIsLong" in synod("incidents"), 60)
     deploy("blog", "exec sleep 3600")
     for name in ("root", "team"):
         synod("user", "add", name, input=f"{name}\n")
