@@ -1,6 +1,7 @@
 //! A scrub detects every kind of corruption.
 
 use super::ScrubProgress;
+use crate::metadata::keyspace as keys;
 use crate::repair::repairer::tests::copies;
 use crate::repair::status::NodeStatus;
 use crate::test_nodes::{TestCluster, wait_until};
@@ -95,17 +96,19 @@ async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     nodes.put("/b/kept", b"two have it").await;
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2))
         .await;
-    // A repair of a late replica may still be under way, and would undo the damage.
+    // The first round and the repair of a late replica may read data too, and would undo the damage.
     run_scrub(&nodes).await;
-    for file in &lost {
+    let is_idle = |node| nodes.count(&keys::repairs(node)) == 0;
+    wait_until("empty repair queues", || ["a", "b", "c"].into_iter().all(is_idle)).await;
+    let kept = copies(&nodes.node_dir("b")).into_iter().find(|file| !lost.contains(file)).unwrap();
+    let original = std::fs::read(&kept).unwrap();
+    for (file, data) in lost.iter().map(|file| (file, b"nobody")).chain([(&kept, b"two ha")]) {
         let mut corrupt = std::fs::read(file).unwrap();
-        // Corrupt the data, not the label.
-        let offset = corrupt.windows(6).position(|some| some == b"nobody").unwrap();
+        // Any round would find a missing file or a corrupt label.
+        let offset = corrupt.windows(data.len()).position(|some| some == data).unwrap();
         corrupt[offset] ^= 1;
         std::fs::write(file, corrupt).unwrap();
     }
-    let intact = copies(&nodes.node_dir("b")).into_iter().find(|file| !lost.contains(file));
-    std::fs::remove_file(intact.as_ref().unwrap()).unwrap();
     let statuses = run_scrub(&nodes).await;
     for node in &statuses {
         let ScrubProgress { checked, repaired, failed, errors, .. } =
@@ -117,5 +120,5 @@ async fn scrub_reports_lost_objects_and_repairs_the_rest() {
         );
         assert!(errors[0].starts_with("b/lost ä: "), "{errors:?}");
     }
-    assert!(intact.unwrap().exists());
+    assert_eq!(std::fs::read(kept).unwrap(), original);
 }
