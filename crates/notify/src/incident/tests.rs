@@ -81,10 +81,14 @@ fn outage_does_not_explain_an_older_harm_that_has_just_returned() {
     let criteria = [("latency".to_owned(), serde_json::json!(1))].into();
     let (mut leader, web) = (Leader::awaiting_recovery(), symptom("a-web", ""));
     leader.run(100..900, &[]);
-    leader.run(900..930, &[since(1, Symptom { criteria, ..web.clone() })]);
-    leader.run(930..940, &[Symptom { is_outage: true, ..web }]);
-    let record = leader.tracker.unsaved().pop().unwrap();
-    assert_eq!((record.since_ms, record.criteria.len()), (900_000, 1));
+    leader.run(900..935, &[since(1, Symptom { criteria, ..web.clone() })]);
+    let mut successor = Leader::new();
+    successor.tracker.adopt(Vec::from_iter(leader.tracker.unsaved().pop()), 935_000);
+    for mut leader in [leader, successor] {
+        leader.run(935..940, &[Symptom { is_outage: true, weight: 1, ..web.clone() }]);
+        let record = leader.tracker.unsaved().pop().unwrap();
+        assert_eq!((record.since_ms, record.criteria.len()), (900_000, 1));
+    }
 }
 
 #[test]

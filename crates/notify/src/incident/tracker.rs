@@ -77,7 +77,8 @@ struct Sighting {
     /// Until when an outage explains its measurements; Unix time, ms.
     explained_until_ms: u64,
     /// The start that its first symptom gave, which may lie in an earlier incident; Unix time, ms.
-    onset_ms: u64,
+    /// A successor does not know it, so no outage spares an adopted harm its criteria.
+    onset_ms: Option<u64>,
     /// When it began, and when it was last seen; Unix time, ms.
     since_ms: u64,
     seen_ms: u64,
@@ -216,7 +217,6 @@ impl Tracker {
             for (key, causes) in &record.harms {
                 self.sightings.entry(key.clone()).or_insert_with(|| Sighting {
                     causes: causes.clone(),
-                    onset_ms: record.since_ms,
                     since_ms: record.since_ms,
                     criteria: record.criteria.get(key).cloned().unwrap_or_default(),
                     seen_ms: record.quiet_since_ms.unwrap_or(now_ms),
@@ -302,12 +302,12 @@ impl Tracker {
             // The diagnosis can take two faults in a row for one, and date the second from the first.
             let recurs = !finding.is_event && self.endings.get(&finding.key, onset_ms).is_some();
             let since_ms = if recurs { now_ms } else { onset_ms };
-            let new = || Sighting { onset_ms, since_ms, ..Sighting::default() };
+            let new = || Sighting { onset_ms: Some(onset_ms), since_ms, ..Sighting::default() };
             let sighting = self.sightings.entry(finding.key.clone()).or_insert_with(new);
             sighting.causes.insert(finding.cause.clone());
             if *is_outage {
                 sighting.explained_until_ms = now_ms + PART_AFTER_MS;
-                if now_ms < sighting.onset_ms + OUTAGE_LAG_MS {
+                if sighting.onset_ms.is_some_and(|onset_ms| now_ms < onset_ms + OUTAGE_LAG_MS) {
                     sighting.criteria.clear();
                 }
             } else if now_ms >= sighting.explained_until_ms {
