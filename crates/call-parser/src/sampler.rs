@@ -99,12 +99,12 @@ impl<T: Clone> Sampler<T> {
     }
 
     /// Takes a segment, and passes the calls that it ends to `count`. `callee` names the instance behind a
-    /// new connection.
+    /// new connection, and is asked again if the connection is refused.
     pub fn feed(
         &mut self,
         segment: &Segment<'_>,
         now_us: u64,
-        callee: impl FnOnce() -> Option<T>,
+        mut callee: impl FnMut() -> Option<T>,
         mut count: impl FnMut(&T, &Call, u64),
     ) {
         let Segment { side, port, server: address, payload, .. } = *segment;
@@ -134,6 +134,7 @@ impl<T: Clone> Sampler<T> {
         let Some(flow) = self.flows.get_mut(&(address, port)) else { return };
         (flow.used_us, flow.is_stale) = (now_us, false);
         if segment.refuses() {
+            flow.callee = callee();
             self.calls.push(Call::plain(Outcome::timed(UNAVAILABLE, flow.opened_us, now_us)));
         }
         let is_over = flow.connection.feed(segment, now_us, &mut self.calls);

@@ -122,6 +122,17 @@ fn connection_is_read_again_after_a_gap_and_a_refusal_counts() {
 }
 
 #[test]
+fn refusal_does_not_count_for_the_instance_that_was_tried() {
+    let (mut wire, mut sampler, mut counted) = (Wire::default(), Sampler::default(), Vec::new());
+    for (side, flags, callee) in [(Side::Client, SYN, "0@n1"), (Side::Server, RST | ACK, "")] {
+        let packet = wire.packet(40_000, side, flags, b"");
+        let segment = Segment::parse(&packet, Ipv4Addr::from(CLIENT)).unwrap();
+        sampler.feed(&segment, 0, || Some(callee), |callee, _, _| counted.push(*callee));
+    }
+    assert_eq!(counted, [""]);
+}
+
+#[test]
 fn heavy_load_is_counted_from_a_sample_that_includes_its_slow_calls() {
     let mut wire = Wire::default();
     // Every 100 µs a quick call, and every 50 ms one that takes 2 s, on a connection of its own.

@@ -51,8 +51,10 @@ impl Callees {
         {
             self.last_called.insert(called, job.to_owned());
         }
-        // The router forgets a connection that was refused.
-        let Some(flow) = self.conntrack.find(own, segment.server) else {
+        // A connection that was refused has reached no instance. The router forgets it, often before
+        // its first packet is read here.
+        let flow = if segment.refuses() { None } else { self.conntrack.find(own, segment.server) };
+        let Some(flow) = flow else {
             // Replicas poll each other, and expect some to be down.
             let is_replica = endpoints.iter().any(|one| one.route == Route::Replica);
             let job = self.last_called.get(&called).filter(|_| !is_replica);
