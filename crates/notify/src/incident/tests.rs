@@ -106,6 +106,18 @@ fn only_an_alert_without_an_application_passes_to_one() {
 }
 
 #[test]
+fn new_owner_is_stored_at_once() {
+    let (mut leader, mut alert) = (Leader::new(), [symptom("alert/1", "")]);
+    for (seconds, application) in [(1..400, ""), (400..401, "blog")] {
+        alert[0].finding.application = application.into();
+        leader.run(seconds, &alert);
+        let records = leader.tracker.unsaved();
+        assert_eq!(records[0].worst.application, application);
+        leader.tracker.mark_saved(records);
+    }
+}
+
+#[test]
 fn much_older_companion_does_not_lengthen_an_incident() {
     let harms = [(500, "a-db"), (490, "a-web"), (20, "a-worker")];
     let mut leader = Leader::new();

@@ -186,6 +186,7 @@ impl Tracked {
     fn is_unsaved(&self) -> bool {
         self.stored.as_ref().is_none_or(|stored| {
             stored.harms != self.record.harms
+                || stored.worst.application != self.record.worst.application
                 || stored.criteria != self.record.criteria
                 || stored.quiet_since_ms != self.record.quiet_since_ms
                 || self.age_ms >= self.revision_due_ms && *stored != self.record
