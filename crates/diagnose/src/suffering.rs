@@ -328,9 +328,15 @@ pub(crate) fn merge(rule_incidents: Vec<Incident>, findings: &MonitorFindings) -
         let is_origin = |other: &&mut Incident| {
             other.cause == Cause::ServiceDown && other.node == verdict.origin
         };
+        // A lost machine's verdict has the errors of all applications that needed it.
+        let is_related = |error: &&QuotedError| {
+            verdict.lost_machine.is_empty()
+                || error.service == verdict.origin
+                || callers.contains(&error.service[..])
+        };
         // This incident is read first, and knows only that the service is down.
         for down in incidents.iter_mut().filter(is_origin) {
-            down.context.errors.extend(verdict.errors.first().cloned());
+            down.context.errors.extend(verdict.errors.iter().find(is_related).cloned());
             if !verdict.undo.is_empty() {
                 down.remedy = format!("{}; to learn more, {}", verdict.undo, down.remedy);
             }
@@ -464,6 +470,17 @@ mod tests {
             [Certainty::Likely, Certainty::Possible]
         );
         assert!(incidents[1].evidence[0].starts_with("164 of 164 requests"), "{incidents:?}");
+    }
+
+    #[test]
+    fn service_on_a_lost_machine_quotes_no_unrelated_error() {
+        let error = |service: &str| QuotedError { service: service.into(), ..Default::default() };
+        let mut findings = web_suffers_from_db();
+        findings.verdicts[0].lost_machine = "n2".into();
+        findings.verdicts[0].errors = vec![error("blog"), error("web")];
+        let incidents = analyze_with(cluster(), &services(0), &findings).incidents;
+        assert_eq!(causes(&incidents)[0], (Cause::ServiceDown, "db"));
+        assert_eq!(incidents[0].context.errors, [error("web")]);
     }
 
     #[test]
