@@ -68,6 +68,12 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     Vec::new()
 }
 
+/// The status has only stderr, and programs such as Redis print their fatal errors to stdout.
+fn where_to_look(job: &str) -> String {
+    let (status, logs) = (synod_advice::job_status(job), synod_advice::logs(job));
+    format!("{status} shows its state, and {logs} its output")
+}
+
 /// Reports service problems that the registry does not show: services that never start, and
 /// instances that pass health checks but fail requests.
 pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -> Vec<Incident> {
@@ -94,14 +100,9 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
             {
                 ("no node that is up can run it", placement_remedy(jobs, name))
             }
-            false => (
-                "none can start",
-                format!(
-                    "{} shows the reason and its last output; deploy a version \
-                     that can run, or stop it",
-                    synod_advice::job_status(name)
-                ),
-            ),
+            false => {
+                ("none can start", format!("{}; fix the cause, or stop it", where_to_look(name)))
+            }
         };
         let evidence = reasons.clone().filter(|entry| entry.0 == *name);
         Incident {
@@ -253,7 +254,7 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
     let crashing = crashing.map(|(job, detail)| Warning {
         summary: format!("Service {job} has an unhealthy instance: {detail}"),
-        remedy: format!("{} shows its last output", synod_advice::job_status(job)),
+        remedy: where_to_look(job),
     });
     let schedules = jobs.failed_schedules.iter().map(|job| Warning {
         summary: format!("The last scheduled run of {job} has failed"),
@@ -362,6 +363,7 @@ mod tests {
                 && reports[0].summary.contains("Service web has an unhealthy instance"),
             "{reports:?}"
         );
+        assert!(reports[0].remedy.contains("`synod logs web`"), "{reports:?}");
         assert!(
             causes(&JobSignals { waiting: 1, oldest_wait_s: 1, ..JobSignals::default() })
                 .is_empty()

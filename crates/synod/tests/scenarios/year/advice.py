@@ -1,4 +1,4 @@
-"""Runs the commands that Synod prints. The operator knows no other repairs."""
+"""Runs the commands that Synod prints. The operator knows only one other repair, from the manual."""
 
 import re
 from datetime import datetime
@@ -38,8 +38,22 @@ def accepted_since(command: str) -> float | None:
     return datetime.fromisoformat(match[1]).timestamp() if match else None
 
 
+def repair_redis(world: World) -> bool:
+    """Follows docs/operate/troubleshooting.md if a log that Synod points to asks for it. Returns whether one did."""
+    for command in current(world):
+        logs = re.fullmatch(r"synod logs (\S+)", command)
+        if logs and "Bad file format reading the append only file" in world.cluster.type(f"{command} --tail 1").output:
+            follow(world, f"synod run {logs[1]} cp -a appendonlydir appendonlydir.damaged")
+            follow(world, f"echo y | synod run {logs[1]} redis-check-aof --fix appendonlydir/appendonly.aof.manifest")
+            follow(world, f"synod restart {logs[1]}")
+            return True
+    return False
+
+
 def repair(world: World) -> bool:
     """Follows the first advice that repairs. Returns whether there was any."""
+    if repair_redis(world):
+        return True
     command = next(filter(REPAIRING.match, current(world)), None)
     if command:
         follow(world, command)

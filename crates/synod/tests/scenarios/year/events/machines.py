@@ -94,6 +94,17 @@ def power_cut(world: World, target: str) -> None:
     machine.boot()
 
 
+@event(lambda kind: ["shop/redis"] if kind.name == "shop" else [], 200, is_random=False)
+def torn_write(world: World, target: str) -> None:
+    """A power cut after ext4 has stored a file's new size, but not yet its data."""
+    machine = choose(world, target)
+    cut_power(world, machine)
+    [log] = machine.disk.directory.glob("lib/*/jobs/volumes/shop_queue.*/data/appendonlydir/*.incr.aof")
+    run("truncate", "--size=+1000", log)
+    machine.boot()
+    wait_for("advice that shows the error of Redis", lambda: advice.repair_redis(world), 180)
+
+
 @event(a_machine, 150)
 def partition(world: World, target: str) -> None:
     """Cuts a machine off from the others. Visitors and the laptop still reach it."""
