@@ -20,7 +20,15 @@ const PARTS: [Part; 19] = [
     ("cluster-3", || cluster_shard(2)),
     ("cluster-4", || cluster_shard(3)),
     ("diagnosis", || run_cluster(strict(&[ALL_FAULTS]), &cluster_tests(&[DIAGNOSIS])?)),
-    ("year", || crate::year::run(&["--seed", "1"])),
+    ("year", || {
+        crate::year::run(&[
+            "--conditions",
+            "none",
+            "--replay",
+            "deploy shop; torn-write shop/redis",
+        ])?;
+        crate::year::run(&["--seed", "1"])
+    }),
     ("manual", || manual(&[("TEST_PAGES", "-README -install -internals/")])),
     ("manual-long", || manual(&[("TEST_PAGES", "README install internals/"), ("TEST_LONG", "1")])),
     ("packages", || run_packages(strict(&[]), &[])),
