@@ -8,5 +8,6 @@ unset -f synod
 ## file rebuild.toml: rebuild = true
 ## after: rebuild = true
 synod server --config rebuild.toml --print-config
+## elsewhere year: shop/redis
 ## after: journalctl
 grep -q 'synod\[.*leads term' ~/.screen
