@@ -1,4 +1,4 @@
-//! See `src/calls.rs`. The tests of `crates/call-parser` run it on stable Rust, and their captures
+//! See `src/calls.rs`. The tests of `crates/containers/call-parser` run it on stable Rust, and their captures
 //! are its seed corpus.
 #![no_main]
 

@@ -8,8 +8,8 @@ from . import blocking, messages
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "python/synod"
 
-descriptors = (ROOT / "crates/api-proto/src/generated/descriptors.bin").read_bytes()
-gateway = (ROOT / "crates/api-etcd/src/gateway.rs").read_text(encoding="utf-8")
+descriptors = (ROOT / "crates/keyspace/api-proto/src/generated/descriptors.bin").read_bytes()
+gateway = (ROOT / "crates/keyspace/api-etcd/src/gateway.rs").read_text(encoding="utf-8")
 for name, text in (
     ("api.py", messages.module(descriptors, gateway)),
     ("_blocking.py", blocking.module(PACKAGE / "aio")),

@@ -38,7 +38,7 @@ cargo xtask <command>
   verify           the gate: format, linters, clippy, and `test`
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
-  proto            write crates/api-proto/src/generated after a change of a .proto file
+  proto            write crates/keyspace/api-proto/src/generated after a change of a .proto file
   package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]
                    build a static program; a container image, a Debian package and a Python wheel of it
   release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]... [--mac-client FILE]...

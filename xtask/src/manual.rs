@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-const SOURCE: &str = "crates/server/src/settings.rs";
+const SOURCE: &str = "crates/front/server/src/settings.rs";
 const PAGE: &str = "docs/reference/settings.md";
 
 /// The first setting and the title of each section.

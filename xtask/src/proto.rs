@@ -3,7 +3,7 @@
 use crate::run;
 use std::path::Path;
 
-const PROTO_CRATE: &str = "crates/api-proto";
+const PROTO_CRATE: &str = "crates/keyspace/api-proto";
 
 /// Regenerates the code and records the checksums of its sources.
 pub fn write(root: &Path) -> Result<(), String> {

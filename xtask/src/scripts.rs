@@ -7,10 +7,10 @@ use std::path::Path;
 const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
-const PAGES: &str = "crates/console/pages/console.js";
+const PAGES: &str = "crates/front/console/pages/console.js";
 const PROGRAMS: [&str; 25] = [
-    "crates/cli/src/mapreduce/buckets.py",
-    "crates/cli/src/mapreduce/spark.py",
+    "crates/front/cli/src/mapreduce/buckets.py",
+    "crates/front/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
     "crates/synod/tests/cluster/common/push.py",
     "crates/synod/tests/cluster/common/rolling.py",
@@ -96,7 +96,11 @@ pub fn check(root: &Path) -> Result<(), String> {
         &of_pages("tsc"),
         &[&strict.split_whitespace().collect::<Vec<_>>()[..], &[PAGES]].concat(),
     )?;
-    run(&root.join("crates/console"), &of_pages("eslint"), &["--max-warnings", "0", "pages"])?;
+    run(
+        &root.join("crates/front/console"),
+        &of_pages("eslint"),
+        &["--max-warnings", "0", "pages"],
+    )?;
 
     let python = tools.join(PYTHON_TOOLS.join("-"));
     let of_python = |name: &str| python.join("bin").join(name).display().to_string();

@@ -39,9 +39,7 @@ fn read(root: &Path) -> Result<Vec<Row>, String> {
 /// Checks that each crate is in exactly one row and that all named crates and suites exist.
 pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let rows = read(root)?;
-    let dirs = std::fs::read_dir(root.join("crates")).map_err(|e| format!("crates: {e}"))?;
-    let existing: BTreeSet<String> =
-        dirs.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let existing: BTreeSet<String> = crate::tidy::crate_dirs(root)?.into_keys().collect();
     for name in &existing {
         let count = rows.iter().filter(|row| row.changed.contains(name)).count();
         if count != 1 {

@@ -179,10 +179,10 @@ const BANNED: [(&str, &str); 10] = [
     ("getrandom", "randomness is seeded: synod_base::Rng"),
 ];
 
-/// The pure core of `crates/jobs`. It also leaves logging to its callers.
-const JOBS_MODEL: &str = "crates/jobs/src/model/";
+/// The pure core of `crates/apps/jobs`. It also leaves logging to its callers.
+const JOBS_MODEL: &str = "crates/apps/jobs/src/model/";
 
-/// The modules of `crates/jobs` that its model must not import from.
+/// The modules of `crates/apps/jobs` that its model must not import from.
 const JOBS_SHELL: [&str; 3] = ["client", "clock", "images"];
 
 /// Crates that the client must not contain. Each server's crate is one of these, or depends on one.
@@ -207,8 +207,8 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_shared_build(root, &mut findings)?;
     check_client(root, &mut findings)?;
     let (fields, mut used) = (log_lint::documented_fields(root)?, BTreeSet::new());
-    let jobs_lib = std::fs::read_to_string(root.join("crates/jobs/src/lib.rs"))
-        .map_err(|e| format!("crates/jobs/src/lib.rs: {e}"))?;
+    let jobs_lib = std::fs::read_to_string(root.join("crates/apps/jobs/src/lib.rs"))
+        .map_err(|e| format!("crates/apps/jobs/src/lib.rs: {e}"))?;
     for file in sources(root) {
         let text =
             std::fs::read_to_string(&file).map_err(|e| format!("{}: {e}", file.display()))?;
@@ -232,6 +232,27 @@ pub fn run(root: &Path) -> Result<(), String> {
         return Ok(());
     }
     Err(format!("tidy found {}:\n  {}", findings.len(), findings.join("\n  ")))
+}
+
+/// Returns each crate's directory, relative to the root, by the directory's name.
+pub fn crate_dirs(root: &Path) -> Result<BTreeMap<String, String>, String> {
+    let mut crates = BTreeMap::new();
+    let mut groups = vec!["crates".to_owned()];
+
+    while let Some(group) = groups.pop() {
+        let entries = std::fs::read_dir(root.join(&group)).map_err(|e| format!("{group}: {e}"))?;
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let dir = format!("{group}/{name}");
+            if entry.path().join("Cargo.toml").exists() {
+                crates.insert(name, dir);
+            } else if entry.path().is_dir() {
+                groups.push(dir);
+            }
+        }
+    }
+
+    Ok(crates)
 }
 
 fn sources(root: &Path) -> Vec<PathBuf> {
@@ -266,8 +287,9 @@ fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
         .map_err(|e| format!("cargo metadata: {e}: {}", String::from_utf8_lossy(&out.stderr)))?;
     let known: BTreeMap<&str, (u8, &[&str])> =
         LAYERS.iter().map(|(n, l, same)| (*n, (*l, *same))).collect();
-    for name in PURE.iter().filter(|name| !root.join("crates").join(name).exists()) {
-        findings.push(format!("xtask/src/tidy.rs calls crates/{name} pure, which does not exist"));
+    let crates = crate_dirs(root)?;
+    for name in PURE.iter().filter(|name| !crates.contains_key(**name)) {
+        findings.push(format!("xtask/src/tidy.rs calls {name} pure, which does not exist"));
     }
     let packages = || meta["packages"].as_array().into_iter().flatten();
     let run: Vec<_> = packages().filter_map(|p| p["default_run"].as_str()).collect();
@@ -326,7 +348,8 @@ fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
     let (run, test) = (features("normal,build")?, features("normal,build,dev")?);
     for line in run.difference(&test) {
         let name = line.split(' ').next().unwrap_or_default();
-        findings.push(format!("tests add features to {name}: enable them in crates/testkit too"));
+        findings
+            .push(format!("tests add features to {name}: enable them in crates/lib/testkit too"));
     }
     Ok(())
 }
@@ -334,7 +357,7 @@ fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
 fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
     let is_model = name.starts_with(JOBS_MODEL);
     let logging = is_model.then_some(("tracing", "return a JobEvent for the caller to log"));
-    let pure = is_model || PURE.iter().any(|p| name.starts_with(&format!("crates/{p}/src")));
+    let pure = is_model || PURE.iter().any(|p| name.contains(&format!("/{p}/src/")));
     // The conformance suite is test code that stores outside the crate also run.
     if !pure || name.ends_with("conformance.rs") {
         return;
@@ -440,8 +463,7 @@ fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
             findings.push(format!("the architecture pages name `{path}`, which does not exist"));
         }
     }
-    for entry in std::fs::read_dir(root.join("crates")).map_err(|e| e.to_string())?.flatten() {
-        let name = format!("crates/{}", entry.file_name().to_string_lossy());
+    for name in crate_dirs(root)?.into_values() {
         if !mentioned_paths.iter().any(|n| n.trim_end_matches('/') == name) {
             findings.push(format!("ARCHITECTURE.md does not mention `{name}`"));
         }
@@ -456,7 +478,7 @@ fn check_traps(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let mut files = Vec::new();
     walk(&root.join("crates"), &mut files);
     let code: String = files.iter().filter_map(|f| std::fs::read_to_string(f).ok()).collect();
-    let transcripts = root.join("crates/consensus/tests/golden");
+    let transcripts = root.join("crates/keyspace/consensus/tests/golden");
     let rows = text.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | "));
     for name in rows.flat_map(|(_, here)| here.split('`').skip(1).step_by(2)) {
         let transcript = |p: &&str| transcripts.join(p).join(format!("{name}.txt")).exists();
@@ -483,7 +505,7 @@ mod tests {
             ("model", "use tracing::Level;\nuse tokio::sync;", 2),
             ("logs", "use crate::now_ms;\nuse tracing::Level;", 0),
         ] {
-            let (name, mut findings) = (format!("crates/jobs/src/{dir}/x.rs"), Vec::new());
+            let (name, mut findings) = (format!("crates/apps/jobs/src/{dir}/x.rs"), Vec::new());
             super::check_banned(&name, text, &mut findings);
             super::check_jobs_imports(&name, text, lib, &mut findings);
             assert_eq!(findings.len(), expected, "{text}: {findings:?}");
@@ -493,15 +515,23 @@ mod tests {
     #[test]
     fn banned_calls_and_long_functions_are_reported() {
         let mut findings = Vec::new();
-        super::check_banned("crates/kv-replica/src/x.rs", "let t = Instant::now();", &mut findings);
-        super::check_banned("crates/kv-runtime/src/x.rs", "let t = Instant::now();", &mut findings);
+        super::check_banned(
+            "crates/keyspace/kv-replica/src/x.rs",
+            "let t = Instant::now();",
+            &mut findings,
+        );
+        super::check_banned(
+            "crates/keyspace/kv-runtime/src/x.rs",
+            "let t = Instant::now();",
+            &mut findings,
+        );
         assert_eq!(findings.len(), 1, "{findings:?}");
         let after_test_mod = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
-        super::check_banned("crates/kv-replica/src/x.rs", after_test_mod, &mut findings);
+        super::check_banned("crates/keyspace/kv-replica/src/x.rs", after_test_mod, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
         findings.pop();
         let long_fn = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
-        super::check_sizes("crates/kv-replica/src/x.rs", &long_fn, &mut findings);
+        super::check_sizes("crates/keyspace/kv-replica/src/x.rs", &long_fn, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
     }
 }

@@ -4,7 +4,7 @@
 const OWN_WORDS: [&str; 5] = ["args}", "command}", "kind}", "option}", "step}"];
 
 /// The paths under `crates/` that may format commands by hand. This list only shrinks.
-const EXEMPT: &[&str] = &["tls/src/ca.rs"];
+const EXEMPT: &[&str] = &["lib/tls/src/ca.rs"];
 
 /// Checks a source file up to its tests.
 pub fn check(name: &str, text: &str, findings: &mut Vec<String>) {
@@ -18,7 +18,7 @@ pub fn check(name: &str, text: &str, findings: &mut Vec<String>) {
         let Some((_, placeholder)) = command.split_once('{') else { continue };
         if !OWN_WORDS.iter().any(|word| placeholder.starts_with(word)) {
             let line = code[..at].matches('\n').count() + 1;
-            findings.push(format!("{name}:{line}: build this command with crates/advice"));
+            findings.push(format!("{name}:{line}: build this command with crates/lib/advice"));
         }
     }
 }
@@ -29,7 +29,10 @@ mod tests {
     fn only_commands_with_formatted_arguments_are_reported() {
         let text = "`synod ps` lists {name}\n`synod {command}`\n`synod stop {name}`";
         let mut findings = Vec::new();
-        super::check("crates/cli/src/x.rs", text, &mut findings);
-        assert_eq!(findings, ["crates/cli/src/x.rs:3: build this command with crates/advice"]);
+        super::check("crates/front/cli/src/x.rs", text, &mut findings);
+        assert_eq!(
+            findings,
+            ["crates/front/cli/src/x.rs:3: build this command with crates/lib/advice"]
+        );
     }
 }

@@ -167,7 +167,7 @@ fn everything() -> Vec<Probe> {
     let json = synod_api_etcd::json_paths()
         .map(|path| Probe { how: RequestKind::Json, path: path.into() });
     let mut probes: Vec<Probe> = pages.chain(json).collect();
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api-proto/proto");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../keyspace/api-proto/proto");
     for file in std::fs::read_dir(dir).expect("the directory is readable").flatten() {
         let text = std::fs::read_to_string(file.path()).unwrap();
         let (mut package, mut service) = ("", "");

@@ -194,8 +194,8 @@ fn statuses(address: &str, user: &str) -> Vec<u16> {
 
 /// The sources of the APIs that dispatch on the path below their route.
 const DISPATCHERS: [&str; 2] = [
-    include_str!("../../../api-etcd/src/pages.rs"),
-    include_str!("../../../monitor/src/api/handlers.rs"),
+    include_str!("../../../keyspace/api-etcd/src/pages.rs"),
+    include_str!("../../../monitoring/monitor/src/api/handlers.rs"),
 ];
 
 fn paths_with_rows() -> impl Iterator<Item = &'static str> {

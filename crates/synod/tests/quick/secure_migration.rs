@@ -38,7 +38,7 @@ fn synod() -> &'static Path {
 }
 
 fn pem(name: &str) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitor/tests/it/tls");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitoring/monitor/tests/it/tls");
     dir.join(name).display().to_string()
 }
 

@@ -18,7 +18,7 @@ from two_teams import add_user
 
 DAY_S = 86_400
 KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowLeft": 37, "ArrowUp": 38, "ArrowDown": 40}
-FUNCTIONS = Path(__file__).parents[4] / "promql/src/functions.rs"
+FUNCTIONS = Path(__file__).parents[4] / "monitoring/promql/src/functions.rs"
 BOARD: dict[str, Any] = {
     "__inputs": [
         {"name": "DS", "type": "datasource", "pluginId": "prometheus"},

@@ -5,8 +5,8 @@ use super::{CALLERS, Effect};
 use crate::node::{Answer, Node};
 use serde_json::json;
 
-const PARSER: &str = include_str!("../../../../api-consul/src/request.rs");
-const CATALOG_PARSER: &str = include_str!("../../../../api-consul/src/catalog/route.rs");
+const PARSER: &str = include_str!("../../../../keyspace/api-consul/src/request.rs");
+const CATALOG_PARSER: &str = include_str!("../../../../keyspace/api-consul/src/catalog/route.rs");
 
 /// Methods and paths below `/v1/`. `ID` stands for a session of `owner`, which the last row ends.
 const ROWS: [(&str, &str, Effect); 21] = [

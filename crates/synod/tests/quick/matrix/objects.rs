@@ -7,8 +7,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-const ROUTER: &str = include_str!("../../../../s3/src/api/router.rs");
-const REGISTRY: &str = include_str!("../../../../s3/src/registry/mod.rs");
+const ROUTER: &str = include_str!("../../../../objects/s3/src/api/router.rs");
+const REGISTRY: &str = include_str!("../../../../objects/s3/src/registry/mod.rs");
 
 /// Returns a function's match arms that begin with HTTP methods: each method, with the rest of the
 /// arm's pattern.
