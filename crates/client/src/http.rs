@@ -2,14 +2,14 @@
 
 use crate::{Access, Client, WENT_AWAY, address_of};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Body, Incoming};
+use hyper::body::{Body as HttpBody, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper::http::request::Builder;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use std::io::{Error, ErrorKind, Result};
 use std::time::Duration;
+use synod_http_client::{Body, BoxFuture, Io, Stream, read_limited, send_once};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// Error message for an endpoint whose response is not HTTP.
@@ -25,7 +25,17 @@ impl Client {
     /// Returns the body of a node's HTTP page. Tries each endpoint until one responds with status
     /// 200, and otherwise returns the last failure, as `PermissionDenied` for status 401 or 403.
     pub async fn fetch(&self, path: &str) -> Result<Vec<u8>> {
-        let (first, count) = (self.endpoints.current().0, self.endpoints.count());
+        self.fetch_boxed(path).await
+    }
+
+    fn fetch_boxed<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<u8>>> {
+        Box::pin(self.fetch_from_any(path))
+    }
+
+    async fn fetch_from_any(&self, path: &str) -> Result<Vec<u8>> {
+        let first = self.endpoints.current().0;
+        let count = self.endpoints.count();
+
         let mut failure = Error::other("no endpoint was given");
         for number in (first..count).chain(0..first) {
             let url = self.endpoints.name(number);
@@ -89,11 +99,21 @@ impl Access {
         url: &str,
         request: Request<B>,
     ) -> Result<Response<Incoming>> {
-        let mut sender = match self.connect_in_process() {
-            Some(stream) => handshake(stream).await?,
-            None => handshake(self.dial(url, "http/1.1").await?).await?,
-        };
-        sender.send_request(request).await.map_err(|e| describe(&e))
+        self.send_boxed(url, request.map(Body::stream)).await
+    }
+
+    fn send_boxed<'a>(
+        &'a self,
+        url: &'a str,
+        request: Request<Body>,
+    ) -> BoxFuture<'a, Result<Response<Incoming>>> {
+        Box::pin(async move {
+            let stream = match self.connect_in_process() {
+                Some(stream) => Stream::new(stream),
+                None => Stream::new(self.dial(url, "http/1.1").await?),
+            };
+            send_once(stream, request).await.map_err(|e| describe(&e))
+        })
     }
 
     /// Sends a request that is in memory, and reads a response of at most `limit` bytes.
@@ -104,17 +124,21 @@ impl Access {
         request: hyper::http::Result<Request<Bytes>>,
         limit: usize,
     ) -> Result<Response<Bytes>> {
-        read_body(self.send(url, request.map_err(Error::other)?.map(Full::new)).await?, limit).await
+        let request = request.map_err(Error::other)?.map(Body::full);
+        read_body(self.send_boxed(url, request).await?, limit).await
     }
 }
 
 /// The body of a request.
 pub trait RequestBody:
-    Body<Data = Bytes, Error = std::convert::Infallible> + Send + 'static
+    HttpBody<Data = Bytes, Error = std::convert::Infallible> + Send + 'static
 {
 }
 
-impl<B: Body<Data = Bytes, Error = std::convert::Infallible> + Send + 'static> RequestBody for B {}
+impl<B: HttpBody<Data = Bytes, Error = std::convert::Infallible> + Send + 'static> RequestBody
+    for B
+{
+}
 
 /// Starts a request without credentials.
 pub fn anonymous(method: Method, url: &str, path: &str) -> Builder {
@@ -122,6 +146,7 @@ pub fn anonymous(method: Method, url: &str, path: &str) -> Builder {
 }
 
 /// Starts HTTP/1.1 on a stream. The connection closes with the sender and its last response.
+// Each caller compiles hyper's connection for its own types, so Synod uses `send_once` instead.
 pub async fn handshake<B: RequestBody>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> Result<SendRequest<B>> {
@@ -134,9 +159,9 @@ pub async fn handshake<B: RequestBody>(
 /// Reads a response's body, and fails if it exceeds `limit` bytes.
 pub async fn read_body(response: Response<Incoming>, limit: usize) -> Result<Response<Bytes>> {
     let (head, body) = response.into_parts();
-    let body = Limited::new(body, limit).collect().await;
+    let body = read_limited(body, limit).await;
     let body = body.map_err(|e| e.downcast().map_or_else(Error::other, |e| describe(&e)))?;
-    Ok(Response::from_parts(head, body.to_bytes()))
+    Ok(Response::from_parts(head, body))
 }
 
 /// Returns a response's body as text, without its final line break.
@@ -161,6 +186,21 @@ fn into_page(response: Response<Bytes>) -> Page {
     (response.status().as_u16(), head, response.into_body().into())
 }
 
+fn page_request(address: &str, path: &str, authorization: &str) -> Result<Request<Body>> {
+    let mut request = anonymous(Method::GET, address, path).header("connection", "close");
+    if let Some((name, value)) = authorization.split_once(':') {
+        request = request.header(name, value.trim());
+    }
+    request.body(Body::empty()).map_err(Error::other)
+}
+
+/// Like [`read_page`] without credentials. It owns the stream, so its caller compiles no HTTP client.
+#[doc(hidden)]
+pub async fn get_over(stream: impl Io, address: &str, path: &str) -> Result<Page> {
+    let response = send_once(Stream::new(stream), page_request(address, path, "")?).await;
+    read_body(response.map_err(|e| describe(&e))?, usize::MAX).await.map(into_page)
+}
+
 /// Sends a GET request over `stream`. `authorization` is an extra header line, or empty.
 pub async fn read_page(
     stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -168,11 +208,7 @@ pub async fn read_page(
     path: &str,
     authorization: &str,
 ) -> Result<Page> {
-    let mut request = anonymous(Method::GET, address, path).header("connection", "close");
-    if let Some((name, value)) = authorization.split_once(':') {
-        request = request.header(name, value.trim());
-    }
-    let request = request.body(Full::<Bytes>::default()).map_err(Error::other)?;
+    let request = page_request(address, path, authorization)?;
     let (mut sender, driver) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|e| describe(&e))?;
     let response = async move {

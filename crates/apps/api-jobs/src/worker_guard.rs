@@ -8,7 +8,8 @@ use crate::tickets::{INVALID, NO_USERS, VALID, VERIFY_EXEC_PATH, VERIFY_PATH, qu
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
-use synod_client::{Access, address_of, read_page};
+use synod_client::http::get_over;
+use synod_client::{Access, address_of};
 use synod_http::{Admission, Caller, Guard, Rejection, Request};
 use synod_jobs::api::EXEC_PATH;
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
@@ -89,7 +90,7 @@ impl Verifier {
     /// without the endpoint.
     async fn fetch(&self, endpoint: &str, path: &str) -> Option<(u16, String)> {
         let stream = self.access.dial(endpoint, "http/1.1").await.ok()?;
-        let (status, _, body) = read_page(stream, address_of(endpoint), path, "").await.ok()?;
+        let (status, _, body) = get_over(stream, address_of(endpoint), path).await.ok()?;
         Some((status, String::from_utf8(body).ok()?))
     }
 }

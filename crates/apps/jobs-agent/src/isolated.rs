@@ -224,7 +224,7 @@ impl IsolatedTask {
         let status = async {
             let stream = self.own_relay()?.connect(*port).await.ok()?;
             let host = format!("{}:{port}", self.hostname);
-            Some(synod_client::read_page(stream, &host, path, "").await.ok()?.0)
+            Some(synod_client::http::get_over(stream, &host, path).await.ok()?.0)
         };
         matches!(tokio::time::timeout(PRIMARY_CHECK_TIMEOUT, status).await, Ok(Some(200..300)))
     }

@@ -9,6 +9,7 @@ use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_client::address_of;
+use synod_http_client::Http1Sender;
 use synod_supervisor::access::access;
 use synod_tls::Stream;
 use tokio::task::JoinHandle;
@@ -118,10 +119,8 @@ pub fn frame<M: Message>(message: &M) -> Bytes {
 }
 
 /// Opens a plain HTTP/1.1 connection.
-pub async fn http1<B: synod_client::http::RequestBody>(
-    address: &str,
-) -> crate::CliResult<hyper::client::conn::http1::SendRequest<B>> {
+pub async fn http1(address: &str) -> crate::CliResult<Http1Sender> {
     let stream = synod_client::Access::default().dial(address, "http/1.1").await;
     let stream = stream.map_err(|e| format!("{address}: {e}"))?;
-    synod_client::http::handshake(stream).await.map_err(|e| e.to_string())
+    Http1Sender::handshake(synod_http_client::Stream::new(stream)).await.map_err(|e| e.to_string())
 }

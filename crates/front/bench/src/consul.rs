@@ -2,16 +2,15 @@
 
 use super::{BenchReport, CommonArgs, histogram, show_progress};
 use crate::CliResult;
-use bytes::Bytes;
 use hdrhistogram::Histogram;
 use http::{Method, Request};
-use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::SendRequest;
+use http_body_util::BodyExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
+use synod_http_client::{Body, Http1Sender};
 use tokio::task::{JoinSet, LocalSet};
 
 /// Operation to benchmark.
@@ -25,7 +24,7 @@ pub enum ConsulOperation {
 
 struct Connection {
     host: String,
-    sender: SendRequest<Full<Bytes>>,
+    sender: Http1Sender,
 }
 
 impl Connection {
@@ -37,7 +36,7 @@ impl Connection {
     /// Sends a request for a key below `bench/`, and returns the `X-Consul-Index` or 0.
     async fn call(&mut self, method: Method, key: &str, body: Vec<u8>) -> CliResult<u64> {
         let request = Request::builder().method(method).uri(format!("/v1/kv/bench/{key}"));
-        let request = request.header("host", &self.host).body(Full::from(body));
+        let request = request.header("host", &self.host).body(Body::full(body.into()));
         let request = request.map_err(|e| e.to_string())?;
         self.sender.ready().await.map_err(|e| e.to_string())?;
         let response = self.sender.send_request(request).await.map_err(|e| e.to_string())?;

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use hdrhistogram::Histogram;
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1::SendRequest;
+use http_body_util::BodyExt;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
+use synod_http_client::{Body, Http1Sender};
 use synod_s3_client::KeyPair;
 use synod_s3_client::signing::presign;
 use synod_s3_client::time::now;
@@ -77,7 +77,7 @@ pub struct ObjectArgs {
 struct S3Connection {
     host: String,
     key_pair: KeyPair,
-    sender: Option<SendRequest<Full<Bytes>>>,
+    sender: Option<Http1Sender>,
 }
 
 impl S3Connection {
@@ -111,7 +111,7 @@ impl S3Connection {
             None => crate::conn::http1(&self.host).await?,
         };
         let request = Request::builder().method(method).uri(&path).header("host", &self.host);
-        let request = request.body(Full::new(body.clone())).map_err(|e| e.to_string())?;
+        let request = request.body(Body::full(body.clone())).map_err(|e| e.to_string())?;
         let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
         let (status, mut body, mut length) = (response.status(), response.into_body(), 0);
         let mut error_body = Vec::new();

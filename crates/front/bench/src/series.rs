@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::Rng;
+use synod_http_client::Body;
 use synod_promql::{Labels, parse_selector};
 use synod_supervisor::progress::Progress;
 use tokio::net::TcpListener;
@@ -219,7 +220,7 @@ async fn push(
                 .header("content-type", "application/x-protobuf")
                 .header("content-encoding", "snappy")
                 .header("x-prometheus-remote-write-version", "0.1.0")
-                .body(Full::new(body))
+                .body(Body::full(body))
                 .map_err(|e| e.to_string())?;
             let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
             let status = response.status();

@@ -1,4 +1,4 @@
-//! Delivers messages with the monitor's HTTP client or by mail, and counts the results.
+//! Delivers messages by HTTP or by mail, and counts the results.
 
 use crate::store::StoredReceiver;
 use crate::{ConsoleUrlFn, lock};
@@ -6,12 +6,17 @@ use http::{Request, header};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
+use synod_http_client::{
+    Body, Client, Dialer, Verify, brief_error_chain, read_response, system_roots,
+    take_url_credentials,
+};
 use synod_metrics::{Family, MetricsPage, counter};
-use synod_monitor::Client;
 use synod_notify::api::SEND_TIMEOUT_S;
 use synod_notify::{Failure, Format, Message, Receiver};
 
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// The idle timeout of pooled connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The metrics of notifications.
 pub const METRICS: &[Family] = &[
@@ -44,6 +49,12 @@ pub(crate) struct Transport {
 fn labels(name: &str, receiver: &Receiver) -> String {
     // Names need no escaping.
     format!("receiver=\"{name}\",format=\"{}\"", receiver.format)
+}
+
+/// Creates a client that uses no proxy and follows no redirect, which could lead program output elsewhere.
+fn http_client() -> Result<Client, String> {
+    let tls = Verify::Roots(system_roots()).config()?;
+    Ok(Client::pooled(Dialer::tcp(None).with_tls(tls, None), 2, IDLE_TIMEOUT))
 }
 
 impl Transport {
@@ -91,11 +102,16 @@ impl Transport {
         head: http::request::Builder,
         body: String,
     ) -> (Result<(), Failure>, String) {
-        // The default client follows no redirect, which could lead program output elsewhere.
-        let client = self.client.get_or_init(|| Client::new(&Default::default()));
         let response = async {
-            let request = head.body(body.into()).map_err(|e| e.to_string())?;
-            client.as_ref().map_err(String::clone)?.send(request, RESPONSE_BYTES_MAX).await
+            let request = head.header(header::USER_AGENT, "synod").body(Body::full(body.into()));
+            let mut request = request.map_err(|e| e.to_string())?;
+            if let Some(credentials) = take_url_credentials(request.uri_mut())? {
+                request.headers_mut().insert(header::AUTHORIZATION, credentials);
+            }
+
+            let client = self.client.get_or_init(http_client).clone()?;
+            let response = client.request(request).await.map_err(|e| brief_error_chain(&e))?;
+            read_response(response, RESPONSE_BYTES_MAX).await
         };
         let response = match response.await {
             Ok(response) => response,

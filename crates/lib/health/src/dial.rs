@@ -3,14 +3,10 @@
 //! The rule applies to the resolved address of each connection, so neither a DNS name nor a
 //! redirect can bypass it.
 
-use http::Uri;
-use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use synod_http_client::{Dialer, Stream, host_and_port};
 use tokio::net::{TcpStream, ToSocketAddrs, lookup_host};
-use tower_service::Service;
 
 /// The IPv6 address of EC2's metadata service, which is not link-local.
 const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
@@ -51,23 +47,12 @@ impl Reach {
         }
         TcpStream::connect(filter_allowed(lookup_host(target).await?)?.as_slice()).await
     }
-}
 
-impl Service<Uri> for Reach {
-    type Response = TokioIo<TcpStream>;
-    type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let port =
-            uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
-        let reach = *self;
-        Box::pin(async move { reach.connect((host, port)).await.map(TokioIo::new) })
+    /// Returns a dialer that uses no proxy, because a proxy would resolve the name itself.
+    pub(crate) fn dialer(self) -> Dialer {
+        Dialer::new(move |to| {
+            Box::pin(async move { Ok(Stream::new(self.connect(host_and_port(&to)).await?)) })
+        })
     }
 }
 

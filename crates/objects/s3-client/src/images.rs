@@ -1,14 +1,13 @@
 //! Copies an image from another registry into the cluster's.
 
 mod http;
-mod login;
 mod repository;
 mod settings;
 mod source;
 
-pub use login::RegistryLogin;
 pub use repository::Repository;
 pub use settings::{DOCKER_HUB, DOCKER_HUB_NAMES, PullSettings};
+pub use synod_http_client::Login as RegistryLogin;
 
 use crate::S3Account;
 use crate::outbound::{HttpClient, Trust};

@@ -1,68 +1,26 @@
 //! The HTTP client of image pulls, downloads, backups and [`crate::S3Client`].
 
-mod dialer;
 mod download;
-mod proxies;
 
 pub use download::download;
-pub(crate) use proxies::LoginUrl;
-pub use proxies::is_loopback;
+pub use synod_http_client::{Failure, Network, find_cause, is_loopback};
+pub(crate) use synod_http_client::{LoginUrl, error_chain};
 
 use bytes::Bytes;
-use dialer::Dialer;
 use http::header::PROXY_AUTHORIZATION;
 use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
-use proxies::Proxies;
+use http_body_util::BodyExt;
+use hyper::body::{Body as _, Incoming};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use std::error::Error;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
+use synod_http_client::{Body, BoxFuture, Client, Verify, refusal, system_roots};
 
-/// The variable that overrides the time for which a connection may carry no data.
-const STALL_TIMEOUT_VARIABLE: &str = "SYNOD_STALL_TIMEOUT";
 /// The idle timeout of pooled connections, which is shorter than that of servers.
 const POOL_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How servers are reached.
-#[derive(Clone)]
-pub struct Network {
-    proxies: Arc<Proxies>,
-    /// A connection fails once it has carried no data in either direction for this long.
-    stall_timeout: Duration,
-}
-
-impl Network {
-    /// Uses no proxy, as befits the cluster's own nodes.
-    pub fn direct(stall_timeout: Duration) -> Network {
-        Network { proxies: Arc::default(), stall_timeout }
-    }
-
-    /// Reads the proxy variables, and the one that overrides `stall_timeout`.
-    pub fn from_env(
-        variable: impl Fn(&str) -> Option<String>,
-        stall_timeout: Duration,
-    ) -> Result<Network, String> {
-        let stall_timeout = match variable(STALL_TIMEOUT_VARIABLE) {
-            None => stall_timeout,
-            Some(text) => synod_base::parse_duration_ns(&text)
-                .filter(|nanos| *nanos > 0)
-                .map(Duration::from_nanos)
-                .ok_or_else(|| {
-                    format!("{STALL_TIMEOUT_VARIABLE} is {text:?}: expected a duration such as 90s")
-                })?,
-        };
-        Ok(Network { proxies: Arc::new(Proxies::from_env(variable)), stall_timeout })
-    }
-}
 
 /// The certificate authorities that a client trusts. The files are PEM.
 #[derive(Clone, Copy, Default)]
@@ -87,65 +45,21 @@ impl Trust<'_> {
             add_roots(&mut roots, path)
                 .map_err(|e| format!("AWS_CA_BUNDLE {}: {e}", path.display()))?;
         } else {
-            // A system may have no roots. Plain HTTP needs none, and TLS reports an unknown issuer.
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots = system_roots();
         }
         if let Some(path) = self.cluster {
             add_roots(&mut roots, path).map_err(|e| format!("{}: {e}", path.display()))?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?;
-        Ok(config.with_root_certificates(roots).with_no_client_auth())
+
+        Verify::Roots(roots).config()
     }
-}
-
-/// A failed request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Failure {
-    /// No connection could be opened.
-    Unreachable(String),
-    /// Another attempt may succeed, after the time that the server has named, if any.
-    Transient(String, Option<Duration>),
-    Permanent(String),
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Failure::Unreachable(reason)
-        | Failure::Transient(reason, _)
-        | Failure::Permanent(reason)) = self;
-        f.write_str(reason)
-    }
-}
-
-impl Error for Failure {}
-
-impl From<Failure> for String {
-    fn from(failure: Failure) -> String {
-        failure.to_string()
-    }
-}
-
-/// Formats an error with its source chain, root cause last.
-pub(crate) fn error_chain(error: &dyn Error) -> String {
-    let chain = std::iter::successors(Some(error), |&e| e.source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
-
-/// Returns the first error of this type in a source chain.
-pub fn find_cause<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    // The source of an I/O error skips the error that it wraps.
-    let wrapped = error.downcast_ref::<io::Error>().and_then(|e| Some(e.get_ref()? as _));
-    error.downcast_ref().or_else(|| find_cause(wrapped.or(error.source())?))
 }
 
 /// An HTTP/1 client that neither retries nor follows redirects.
 #[derive(Clone)]
 pub struct HttpClient {
-    client: Client<HttpsConnector<Dialer>, Full<Bytes>>,
-    proxies: Arc<Proxies>,
+    client: Client,
+    network: Network,
     /// The variable with which the user can add a certificate authority.
     ca_variable: &'static str,
 }
@@ -164,17 +78,23 @@ impl HttpClient {
         pool_size: usize,
         ca_variable: &'static str,
     ) -> Result<HttpClient, String> {
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOL_TIMEOUT)
-            .pool_max_idle_per_host(pool_size)
-            .build(dialer::connector(network, trust.tls_config()?));
-        Ok(HttpClient { client, proxies: network.proxies.clone(), ca_variable })
+        let tls = trust.tls_config()?;
+        let dialer = network.dialer(tls.clone(), synod_client::detour::connect).with_tls(tls, None);
+        let client = Client::pooled(dialer, pool_size, POOL_TIMEOUT);
+
+        Ok(HttpClient { client, network: network.clone(), ca_variable })
     }
 
     /// Errors name only the host, because a URL may contain a signature or a token.
-    pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>, Failure> {
-        let proxy = self.proxies.select(request.uri())?;
+    pub fn send(
+        &self,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'_, Result<Response<Incoming>, Failure>> {
+        Box::pin(self.exchange(request))
+    }
+
+    async fn exchange(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>, Failure> {
+        let proxy = self.network.proxy_for(request.uri())?;
         // The dialer logs in for a tunnel, whose requests the proxy passes on unchanged.
         if let Some(login) = proxy.and_then(|proxy| proxy.login.as_ref())
             && request.uri().scheme_str() == Some("http")
@@ -183,18 +103,18 @@ impl HttpClient {
             request.headers_mut().insert(PROXY_AUTHORIZATION, value);
         }
         let host = request.uri().host().unwrap_or_default().to_owned();
-        match (self.client.request(request.map(Full::new)).await, proxy) {
+        match (self.client.request(request.map(Body::full)).await, proxy) {
             (Ok(response), Some(proxy))
                 if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED =>
             {
-                Err(dialer::refusal(proxy, &host, response.status().as_u16()))
+                Err(refusal(proxy, &host, response.status().as_u16()))
             }
             (Ok(response), _) => Ok(response),
             (Err(error), _) => Err(self.classify(&host, &error)),
         }
     }
 
-    fn classify(&self, host: &str, error: &hyper_util::client::legacy::Error) -> Failure {
+    fn classify(&self, host: &str, error: &synod_http_client::Error) -> Failure {
         let reason = format!("{host}: {}", error_chain(error.source().unwrap_or(error)));
         match (find_cause::<Failure>(error), find_cause::<rustls::Error>(error)) {
             (Some(failure), _) => failure.clone(),

@@ -8,15 +8,14 @@ use crate::server::{ObjectStore, ObjectStoreConfig, start};
 use crate::{auth::sigv4, metadata::keyspace as keys, time};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use synod_http::{ServerHandle, ServerStats};
+use synod_http_client::{Body, Client, Dialer};
 use synod_kv_state::{AuthStore, Compare, CompareResult, CompareTarget, KeyRange, RangeGrant};
 
 /// Values with their revisions, by key.
@@ -151,7 +150,7 @@ pub struct TestCluster {
     dir: tempfile::TempDir,
     pub serving: Vec<ServerHandle>,
     pub access: KeyPair,
-    client: Client<HttpConnector, Full<Bytes>>,
+    client: Client,
 }
 
 impl TestCluster {
@@ -162,7 +161,7 @@ impl TestCluster {
     pub async fn named(names: &[&str]) -> TestCluster {
         let (keys, dir) =
             (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a directory"));
-        let client = Client::builder(TokioExecutor::new()).build_http();
+        let client = Client::pooled(Dialer::tcp(None), usize::MAX, Duration::from_secs(90));
         let access = KeyPair { access_key: "key".into(), secret_key: "secret".into() };
         let mut change = WriteBatch::default();
         change.put(KEY_PAIR_KEY.into(), &access);
@@ -258,7 +257,7 @@ impl TestCluster {
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        let request = request.body(Full::from(body.to_vec())).expect("a request");
+        let request = request.body(Body::full(body.to_vec().into())).expect("a request");
         self.client.request(request).await.expect("an answer")
     }
 

@@ -55,7 +55,7 @@ fn encode(record: &Record) -> Result<Value, String> {
 
 /// Creates a client, which reads the system's certificates from disk.
 fn http_client() -> Result<HttpClient, String> {
-    let network = Network::from_env(|name| std::env::var(name).ok(), CALL_TIMEOUT)?;
+    let network = Network::from_env(&|name| std::env::var(name).ok(), CALL_TIMEOUT)?;
     HttpClient::new(&network, Trust::default(), 1, "SSL_CERT_FILE")
 }
 

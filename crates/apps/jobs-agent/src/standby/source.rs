@@ -2,12 +2,13 @@
 
 use crate::task_runner::AgentContext;
 use bytes::{Buf, Bytes};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::io::{self, Read};
 use std::time::Duration;
 use synod_client::Access;
-use synod_client::http::{handshake, read_body, text_of};
+use synod_client::http::{read_body, text_of};
+use synod_http_client::{Body, Stream, send_once};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation, VolumeRequest};
 use synod_jobs::model::state::keys;
@@ -113,13 +114,13 @@ async fn send(
     // The other node gets the ticket, and none of this node's passwords.
     let path = format!("{EXEC_PATH}?request={json}&ticket={ticket}");
     let post = Access::default().request(hyper::Method::POST, address, &path);
-    let post = post.body(Full::new(Bytes::from(frames))).map_err(io::Error::other)?;
+    let post = post.body(Body::full(Bytes::from(frames))).map_err(io::Error::other)?;
     // `Access::send` would lead a member's agent to its own process.
     let stream =
         timeout(REQUEST_TIMEOUT, agent.settings.access.dial(address, "http/1.1")).await??;
-    let mut sender = handshake::<Full<Bytes>>(stream).await?;
-    let response =
-        timeout(SILENCE_TIMEOUT, sender.send_request(post)).await?.map_err(io::Error::other)?;
+    let response = timeout(SILENCE_TIMEOUT, send_once(Stream::new(stream), post))
+        .await?
+        .map_err(io::Error::other)?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }

@@ -21,7 +21,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use synod_client::http::handshake;
+use synod_http_client::{Body, Stream, send_once};
 use synod_supervisor::access::access;
 use synod_supervisor::note;
 use tokio::net::TcpListener;
@@ -153,9 +153,8 @@ impl Relay {
             {
                 outgoing = outgoing.header(name, value);
             }
-            let outgoing = outgoing.body(Full::new(body.to_bytes())).map_err(|e| e.to_string())?;
-            let mut sender = handshake(stream).await.map_err(|e| format!("{endpoint}: {e}"))?;
-            let response = sender.send_request(outgoing).await;
+            let outgoing = outgoing.body(Body::full(body.to_bytes())).map_err(|e| e.to_string())?;
+            let response = send_once(Stream::new(stream), outgoing).await;
             return Ok(response.map_err(|e| format!("{endpoint}: {e}"))?.map(Either::Right));
         }
         Err(unreachable_message(&failures))

@@ -6,7 +6,7 @@ use super::{Config, Discovery, Job, base_dir, parse_target_groups};
 use crate::scrape::discovery::glob;
 use crate::scrape::targets::Target;
 use crate::transport::client::Client;
-use crate::transport::proxy::Proxies;
+use crate::transport::proxy::proxy_rules;
 use std::path::Path;
 use std::sync::Arc;
 use synod_monitor_config::Http;
@@ -213,7 +213,7 @@ fn http_errors(http: &Http) -> Vec<FieldError> {
 /// Returns the error from building the HTTP client, located at its proxy or TLS settings.
 fn client_error(http: &Http) -> Option<FieldError> {
     let message = Client::new(http).err()?;
-    if Proxies::new(&http.proxy).is_err() {
+    if proxy_rules(&http.proxy).is_err() {
         return Some(FieldError::verbatim("proxy_url", &message));
     }
     let tls = &http.tls_config;

@@ -2,23 +2,21 @@
 //! authentication.
 
 use crate::transport::oauth::OAuth;
-use crate::transport::proxy::{Dialer, Proxies};
+use crate::transport::proxy::proxy_rules;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION};
 use http::{Method, Request, Response, StatusCode, Uri};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_http_client::{
+    Body, BoxError, Dialer, Incoming, Login, ProxyRules, Stream, Verify, brief_error_chain,
+    read_response, resolve_redirect, send_once, system_roots, take_url_credentials,
+};
 use synod_jobs_relay::BalancerDialer;
 use synod_monitor_config::{Http, Tls};
-use synod_tls::InsecureVerifier;
 
 const REDIRECTS_MAX: usize = 10;
 /// Idle timeout of pooled connections.
@@ -29,9 +27,9 @@ const DEFAULT_USER_AGENT: HeaderValue = HeaderValue::from_static("synod");
 /// pooled.
 #[derive(Clone)]
 pub struct Client {
-    inner: hyper_util::client::legacy::Client<HttpsConnector<Dialer>, Full<Bytes>>,
+    inner: synod_http_client::Client,
     http: Arc<Http>,
-    proxies: Option<Arc<Proxies>>,
+    proxies: Option<Arc<ProxyRules>>,
     oauth: Option<OAuth>,
 }
 
@@ -43,19 +41,15 @@ pub(crate) struct Relay<'a> {
 
 impl Relay<'_> {
     /// Sends a request on a connection of its own, which closes with the response.
-    async fn request(
-        &self,
-        mut request: Request<Full<Bytes>>,
-    ) -> Result<Response<hyper::body::Incoming>, Box<dyn Error + Send + Sync>> {
+    async fn request(&self, mut request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
         let uri = std::mem::take(request.uri_mut());
         let host = HeaderValue::try_from(uri.authority().map_or("", |host| host.as_str()))?;
         request.headers_mut().entry(HOST).or_insert(host);
         request.headers_mut().remove(PROXY_AUTHORIZATION);
         *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        let stream = TokioIo::new(self.dialer.connect(self.address).await?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        tokio::spawn(connection);
-        Ok(sender.send_request(request).await?)
+
+        let stream = Stream::new(self.dialer.connect(self.address).await?);
+        Ok(send_once(stream, request).await?)
     }
 }
 
@@ -66,26 +60,19 @@ impl Client {
         if let Some(method) = http.unsupported_auth {
             return Err(format!("{method} is not supported, so no request is sent"));
         }
-        let proxies = Proxies::new(&http.proxy)?;
+        let proxies = proxy_rules(&http.proxy)?;
         let oauth = http.oauth2.as_ref().map(OAuth::new).transpose()?;
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
+
         let tls = tls_config(&http.tls_config)?;
-        let dialer = Dialer::new(tcp, tls.clone(), proxies.clone());
-        let mut connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
-        if !http.tls_config.server_name.is_empty() {
-            let name = ServerName::try_from(http.tls_config.server_name.clone());
-            let name = name.map_err(|e| format!("server_name: {e}"))?;
-            connector = connector
-                .with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
-        }
-        let connector = connector.enable_http1().wrap_connector(dialer);
-        let inner = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(2)
-            .build(connector);
+        let name = Some(http.tls_config.server_name.clone()).filter(|name| !name.is_empty());
+        let name = name.map(ServerName::try_from).transpose();
+        let name = name.map_err(|e| format!("server_name: {e}"))?;
+
+        let dialer = match proxies.clone() {
+            Some(proxies) => proxies.dialer(tls.clone()),
+            None => Dialer::tcp(None),
+        };
+        let inner = synod_http_client::Client::pooled(dialer.with_tls(tls, name), 2, IDLE_TIMEOUT);
         Ok(Client { inner, http: Arc::new(http.clone()), proxies, oauth })
     }
 
@@ -125,7 +112,7 @@ impl Client {
             parts.headers.insert(AUTHORIZATION, value);
         }
         for _ in 0..=REDIRECTS_MAX {
-            let mut request = Request::new(Full::new(body.clone()));
+            let mut request = Request::new(Body::full(body.clone()));
             *request.method_mut() = parts.method.clone();
             *request.uri_mut() = parts.uri.clone();
             *request.headers_mut() = parts.headers.clone();
@@ -134,8 +121,8 @@ impl Client {
                 request.headers_mut().insert(PROXY_AUTHORIZATION, secret);
             }
             let response = match &relay {
-                Some(relay) => relay.request(request).await.map_err(|e| error_chain(&*e))?,
-                None => self.inner.request(request).await.map_err(|e| error_chain(&e))?,
+                Some(relay) => relay.request(request).await.map_err(|e| brief_error_chain(&*e))?,
+                None => self.inner.request(request).await.map_err(|e| brief_error_chain(&e))?,
             };
             match redirect_target(&parts.uri, &response) {
                 Some((to, keeps_method))
@@ -153,7 +140,7 @@ impl Client {
                     }
                     parts.uri = to;
                 }
-                _ => return read_body(response, limit).await,
+                _ => return read_response(response, limit).await,
             }
         }
         Err(format!("more than {REDIRECTS_MAX} redirects"))
@@ -162,10 +149,9 @@ impl Client {
     fn authorization(&self) -> Result<Option<HeaderValue>, String> {
         let http = &self.http;
         if let Some(basic) = &http.basic_auth {
-            let name = read_secret(&basic.username, &basic.username_file)?;
+            let username = read_secret(&basic.username, &basic.username_file)?;
             let password = read_secret(&basic.password, &basic.password_file)?;
-            return sensitive_header(&format!("Basic {}", base64(format!("{name}:{password}"))))
-                .map(Some);
+            return sensitive_header(&Login { username, password }.basic()).map(Some);
         }
         let (kind, value) = match &http.authorization {
             Some(a) => {
@@ -179,11 +165,6 @@ impl Client {
         }
         sensitive_header(&format!("{kind} {value}")).map(Some)
     }
-}
-
-pub(crate) fn base64(text: String) -> String {
-    use base64::Engine;
-    base64::engine::general_purpose::STANDARD.encode(text)
 }
 
 pub(crate) fn sensitive_header(value: &str) -> Result<HeaderValue, String> {
@@ -203,34 +184,6 @@ pub(crate) fn read_secret(value: &str, file: &str) -> Result<String, String> {
     Ok(contents.trim().to_owned())
 }
 
-/// Formats an error with its chain of sources.
-fn error_chain(error: &dyn Error) -> String {
-    let (mut text, mut next) = (error.to_string(), error.source());
-    while let Some(cause) = next {
-        let cause_text = cause.to_string();
-        if !text.contains(&cause_text) {
-            text = format!("{text}: {cause_text}");
-        }
-        next = cause.source();
-    }
-    text
-}
-
-/// Removes the username and password from the URL and returns them as a Basic auth header.
-fn take_url_credentials(uri: &mut Uri) -> Result<Option<HeaderValue>, String> {
-    let Some((user, host)) = uri.authority().and_then(|a| a.as_str().rsplit_once('@')) else {
-        return Ok(None);
-    };
-    let decoded = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
-    let pair = if decoded.contains(':') { decoded.into_owned() } else { format!("{decoded}:") };
-    let value = sensitive_header(&format!("Basic {}", base64(pair)))?;
-    let host = host.parse().map_err(|e| format!("an address: {e}"))?;
-    let mut parts = uri.clone().into_parts();
-    parts.authority = Some(host);
-    *uri = Uri::from_parts(parts).map_err(|e| e.to_string())?;
-    Ok(Some(value))
-}
-
 /// Returns the redirect target, and whether the redirect preserves the method and body.
 fn redirect_target<B>(from: &Uri, response: &Response<B>) -> Option<(Uri, bool)> {
     use StatusCode as S;
@@ -240,33 +193,7 @@ fn redirect_target<B>(from: &Uri, response: &Response<B>) -> Option<(Uri, bool)>
         _ => return None,
     };
     let to = response.headers().get(LOCATION)?.to_str().ok()?;
-    let scheme = from.scheme_str().unwrap_or("http");
-    let host = from.authority().map_or("", |a| a.as_str());
-    let url = if to.contains("://") {
-        to.to_owned()
-    } else if let Some(rest) = to.strip_prefix("//") {
-        format!("{scheme}://{rest}")
-    } else if to.starts_with('/') {
-        format!("{scheme}://{host}{to}")
-    } else {
-        let dir = from.path().rsplit_once('/').map_or("", |(dir, _)| dir);
-        format!("{scheme}://{host}{dir}/{to}")
-    };
-    Some((url.parse().ok()?, keeps_method))
-}
-
-async fn read_body(
-    response: Response<hyper::body::Incoming>,
-    limit: usize,
-) -> Result<Response<Bytes>, String> {
-    let (parts, body) = response.into_parts();
-    match Limited::new(body, limit).collect().await {
-        Ok(body) => Ok(Response::from_parts(parts, body.to_bytes())),
-        Err(e) if e.is::<http_body_util::LengthLimitError>() => {
-            Err(format!("body size limit exceeded: more than {limit} bytes"))
-        }
-        Err(e) => Err(format!("cannot read the response: {}", error_chain(&*e))),
-    }
+    Some((resolve_redirect(from, to).parse().ok()?, keeps_method))
 }
 
 fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
@@ -278,36 +205,30 @@ fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
             return Err(format!("min_version: {other:?} is not one of TLS10, TLS11, TLS12, TLS13"));
         }
     };
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(versions)
-        .map_err(|e| e.to_string())?;
+
     let ca = read_pem(&settings.ca, &settings.ca_file)?;
-    let builder = if settings.insecure_skip_verify {
-        let verifier = Arc::new(InsecureVerifier(provider));
-        builder.dangerous().with_custom_certificate_verifier(verifier)
+    let verify = if settings.insecure_skip_verify {
+        Verify::Nothing
     } else if let Some((text, origin)) = ca {
         let verifier = synod_tls::server_verifier(&parse_certificates(&text, &origin)?, &provider);
-        let verifier = verifier.map_err(|e| format!("{origin}: {e}"))?;
-        builder.dangerous().with_custom_certificate_verifier(verifier)
+        Verify::Custom(verifier.map_err(|e| format!("{origin}: {e}"))?)
     } else {
-        match builder.clone().with_native_roots() {
-            Ok(builder) => builder,
-            // Plain HTTP needs no roots. HTTPS will fail with an unknown-issuer error.
-            Err(_) => builder.with_root_certificates(RootCertStore::empty()),
-        }
+        Verify::Roots(system_roots())
     };
+    let mut config = verify.config_for(versions)?;
+
     let cert = read_pem(&settings.cert, &settings.cert_file)?;
     let key = read_pem(&settings.key, &settings.key_file)?;
     match (cert, key) {
-        (None, None) => Ok(builder.with_no_client_auth()),
+        (None, None) => Ok(config),
         (Some((cert, origin)), Some((key, key_origin))) => {
             let chain = parse_certificates(&cert, &origin)?;
             let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
             let key =
                 key.map_err(|_| format!("{key_origin} contains no usable PEM private key"))?;
-            let identity =
+            config.client_auth_cert_resolver =
                 synod_tls::certified_key(chain, &key).map_err(|e| format!("{origin}: {e}"))?;
-            Ok(builder.with_client_cert_resolver(identity))
+            Ok(config)
         }
         _ => {
             Err("tls_config: a client certificate and its private key must be set together".into())

@@ -122,7 +122,7 @@ impl OAuth {
                 form_urlencoded::byte_serialize(text.as_bytes()).collect()
             };
             let pair = format!("{}:{}", encoded(&settings.client_id), encoded(&password));
-            let basic = format!("Basic {}", crate::transport::client::base64(pair));
+            let basic = synod_http_client::basic_auth(pair.as_bytes());
             request = request.header(AUTHORIZATION, sensitive_header(&basic)?);
         }
         let request = request.body(Bytes::from(form.finish()));

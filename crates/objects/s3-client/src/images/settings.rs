@@ -41,7 +41,7 @@ impl PullSettings {
             parse_mirror(entry).map_err(|e| format!("{MIRRORS_VARIABLE}, entry {number}: {e}"))
         });
         let mirrors = mirrors.collect::<Result<_, _>>()?;
-        Ok(PullSettings { network: Network::from_env(variable, STALL_TIMEOUT)?, mirrors })
+        Ok(PullSettings { network: Network::from_env(&variable, STALL_TIMEOUT)?, mirrors })
     }
 
     /// Returns a registry's mirrors, in the order in which they are tried.

@@ -8,6 +8,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::io::Write;
 use std::time::Duration;
+use synod_http_client::resolve_redirect;
 
 const REDIRECTS_MAX: usize = 5;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,16 +23,8 @@ fn parse(url: &str) -> Result<Uri, String> {
 }
 
 fn redirect(from: &Uri, location: &str) -> Result<Uri, String> {
-    let scheme = from.scheme_str().unwrap_or_default();
-    let host = from.authority().map_or("", |authority| authority.as_str());
-    let dir = from.path().rsplit_once('/').unwrap_or_default().0;
-    let url = match location.split_once('/') {
-        Some(("", rest)) if rest.starts_with('/') => format!("{scheme}:{location}"),
-        Some(("", _)) => format!("{scheme}://{host}{location}"),
-        Some((first, _)) if first.ends_with(':') => location.to_owned(),
-        _ => format!("{scheme}://{host}{dir}/{location}"),
-    };
-    if scheme == "https" && !url.starts_with("https:") {
+    let url = resolve_redirect(from, location);
+    if from.scheme_str() == Some("https") && !url.starts_with("https:") {
         return Err("the server redirects to a URL without HTTPS".into());
     }
     parse(&url).map_err(|reason| format!("cannot follow a redirect: {reason}"))
@@ -39,7 +32,7 @@ fn redirect(from: &Uri, location: &str) -> Result<Uri, String> {
 
 async fn get(mut uri: Uri) -> Result<Response<Incoming>, String> {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let network = Network::from_env(variable, STALL_TIMEOUT)?;
+    let network = Network::from_env(&variable, STALL_TIMEOUT)?;
     let client = HttpClient::new(&network, Trust::default(), 0, "SSL_CERT_FILE")?;
     for _ in 0..=REDIRECTS_MAX {
         let request = Request::get(&uri).header(USER_AGENT, "synod").body(Bytes::new());

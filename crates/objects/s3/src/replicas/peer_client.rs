@@ -10,19 +10,16 @@ use crate::metadata::keyspace::{self as keys, ClusterSecret, Keyspace, KeyspaceE
 use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::quarantine::NodeQuarantinePage;
 use crate::repair::status::StorageStatus;
-use crate::replicas::connector::{Dialer, PeerConnector};
+use crate::replicas::connector::{PeerConnector, worker_dialer};
 use crate::time;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use ring::hmac;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_http::Body;
+use synod_http_client::{Body, Client, read_limited};
 use synod_s3_placement::Candidate;
 
 /// The path prefix of internal requests. No bucket name can match it.
@@ -74,16 +71,15 @@ pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, proof: 
 /// A client for the other storage nodes.
 pub struct PeerClient {
     keys: Arc<dyn Keyspace>,
-    client: Client<Dialer, Body>,
+    client: Client,
     unreachable: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl PeerClient {
     pub fn new(keys: Arc<dyn Keyspace>, connector: PeerConnector) -> PeerClient {
-        let mut builder = Client::builder(TokioExecutor::new());
         let link = keys.as_remote().map(|remote| remote.link());
-        let dialer = link.map_or(Dialer::Member(connector), Dialer::Worker);
-        let client = builder.pool_idle_timeout(IDLE_TIMEOUT).build(dialer);
+        let dialer = link.map_or_else(|| connector.dialer(), worker_dialer);
+        let client = Client::pooled(dialer, usize::MAX, IDLE_TIMEOUT);
         PeerClient { keys, client, unreachable: Mutex::default() }
     }
 
@@ -240,9 +236,9 @@ impl PeerClient {
         if status.is_success() {
             return Ok(response);
         }
-        let text = http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect();
+        let text = read_limited(response.into_body(), MAX_MESSAGE_BYTES);
         let text = tokio::time::timeout(RESPONSE_TIMEOUT, text).await;
-        let text = text.ok().and_then(Result::ok).map(|text| text.to_bytes());
+        let text = text.ok().and_then(Result::ok);
         let text = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
         Err(format!("{} answers {status}: {}", to.url, text.trim()))
     }
@@ -287,9 +283,8 @@ impl PeerClient {
         let shard = shard.map(|shard| format!("?part={shard}")).unwrap_or_default();
         let path = format!("check/{blob}{shard}");
         let response = self.request(node, Method::GET, &path, Body::empty(), None).await?;
-        let text =
-            http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
-        text.map(http_body_util::Collected::to_bytes).map_err(|e| e.to_string())
+        let text = read_limited(response.into_body(), MAX_MESSAGE_BYTES).await;
+        text.map_err(|e| e.to_string())
     }
 
     /// Fetches a node's status. `scrub` also starts a scrub there.
@@ -308,9 +303,9 @@ impl PeerClient {
         let response = self
             .request_at((node, record), method, "status", Body::empty(), Some(STATUS_TIMEOUT))
             .await?;
-        let text = http_body_util::Limited::new(response.into_body(), MAX_STATUS_BYTES).collect();
+        let text = read_limited(response.into_body(), MAX_STATUS_BYTES);
         let text = tokio::time::timeout(STATUS_TIMEOUT, text).await.map_err(|e| e.to_string())?;
-        let text = text.map_err(|e| e.to_string())?.to_bytes();
+        let text = text.map_err(|e| e.to_string())?;
         serde_json::from_slice(&text).map_err(|e| e.to_string())
     }
 
@@ -323,7 +318,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<(), String> {
         let path = format!("take/{blob}");
-        self.request(node, Method::POST, &path, Body::from(from.to_owned()), Some(timeout))
+        self.request(node, Method::POST, &path, Body::full(from.to_owned().into()), Some(timeout))
             .await
             .map(drop)
     }
@@ -333,8 +328,8 @@ impl PeerClient {
         let path = format!("label/{blob}");
         let response =
             self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await?;
-        let text = http_body_util::Limited::new(response.into_body(), LABEL_MAX).collect().await;
-        let text = text.map_err(|e| e.to_string())?.to_bytes();
+        let text = read_limited(response.into_body(), LABEL_MAX).await;
+        let text = text.map_err(|e| e.to_string())?;
         serde_json::from_slice(&text).map_err(|e| e.to_string())
     }
 
@@ -346,10 +341,9 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<T, String> {
         let response = self.request(node, method, path, body, Some(timeout)).await?;
-        let json = http_body_util::Limited::new(response.into_body(), JSON_MAX).collect();
+        let json = read_limited(response.into_body(), JSON_MAX);
         let json = tokio::time::timeout(timeout, json).await.map_err(|e| e.to_string())?;
-        serde_json::from_slice(&json.map_err(|e| e.to_string())?.to_bytes())
-            .map_err(|e| e.to_string())
+        serde_json::from_slice(&json.map_err(|e| e.to_string())?).map_err(|e| e.to_string())
     }
 
     /// Fetches a node's report on its file of a blob.
@@ -379,7 +373,8 @@ impl PeerClient {
     /// Has a node delete quarantined files, and returns their number.
     pub async fn discard(&self, node: &str, blobs: &[BlobId]) -> Result<u64, String> {
         let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
-        self.request_json(node, (Method::POST, "discard"), list.into(), SCAN_TIMEOUT).await
+        self.request_json(node, (Method::POST, "discard"), Body::full(list.into()), SCAN_TIMEOUT)
+            .await
     }
 
     /// Requests an early repair round on a node.
@@ -392,15 +387,15 @@ impl PeerClient {
     /// Has a node delete the files of dead blobs.
     pub async fn remove(&self, node: &str, blobs: &[BlobId]) -> Result<(), String> {
         let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
-        self.request(node, Method::POST, "remove", list.into(), Some(RESPONSE_TIMEOUT))
+        self.request(node, Method::POST, "remove", Body::full(list.into()), Some(RESPONSE_TIMEOUT))
             .await
             .map(drop)
     }
 }
 
 /// Builds a response from a status and a text body.
-pub fn text_response(status: StatusCode, message: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::from(message));
+pub fn text_response(status: StatusCode, message: impl Into<Bytes>) -> Response<synod_http::Body> {
+    let mut response = Response::new(synod_http::Body::from(message));
     *response.status_mut() = status;
     response
 }

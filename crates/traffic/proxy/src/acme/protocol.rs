@@ -7,23 +7,18 @@ use bytes::Bytes;
 use http::header::RETRY_AFTER;
 use http::response::Parts;
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Limited};
-use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, CertificateIdentifier,
     ChallengeStatus, ChallengeType, Error, HttpClient, Identifier, Key, NewOrder, Order,
     OrderStatus, Problem, RetryPolicy,
 };
+use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use rustls::{ClientConfig, RootCertStore};
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+use synod_http_client::{Body, Client, Dialer, Network, Verify, read_limited, root_cause};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 128 << 10;
@@ -116,20 +111,17 @@ fn screen(mut parts: Parts, body: Bytes, is_get: bool) -> Result<BytesResponse, 
 
 /// An HTTPS client for a certificate authority.
 #[derive(Clone)]
-pub(super) struct Http(Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
+pub(super) struct Http(Client);
 
 impl Http {
-    /// Trusts the certificates in `ca_file`, or else the system's.
-    pub fn new(ca_file: Option<&Path>) -> Result<Http, String> {
-        let config = ClientConfig::builder_with_provider(Arc::new(synod_tls::provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?;
-        let config = match ca_file {
-            None => config.with_native_roots().map_err(|e| {
-                format!(
-                    "cannot read the system's CA certificates: {e}; install them, for example with `apt install ca-certificates`"
-                )
-            })?,
+    /// Trusts the certificates in `ca_file`, or else the system's. `variable` reads `HTTPS_PROXY`
+    /// and `NO_PROXY`.
+    pub fn new(
+        ca_file: Option<&Path>,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Http, String> {
+        let verify = match ca_file {
+            None => Verify::RequiredSystemRoots,
             Some(path) => {
                 let with_path = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
                 let mut roots = RootCertStore::empty();
@@ -138,14 +130,23 @@ impl Http {
                         .add(certificate.map_err(|e| with_path(&e))?)
                         .map_err(|e| with_path(&e))?;
                 }
-                config.with_root_certificates(roots)
+                Verify::Roots(roots)
             }
         };
-        let builder = HttpsConnectorBuilder::new().with_tls_config(config.with_no_client_auth());
-        let connector = builder.https_only().enable_http1().build();
+        let tls = verify.config()?;
+
+        // A direct connection has no limit but the request's.
+        let direct = Dialer::tcp(None);
+        let network = Network::with_proxies(variable, REQUEST_TIMEOUT);
+        let proxied = network.dialer(tls.clone(), |_| None);
+        let dialer = Dialer::new(move |to| match network.proxy_for(&to) {
+            Ok(None) => direct.dial(to),
+            Ok(Some(_)) | Err(_) => proxied.dial(to),
+        });
+
         // Disable pooling: orders are months apart, and no request may reuse a connection that the
         // CA has closed.
-        Ok(Http(Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector)))
+        Ok(Http(Client::unpooled(dialer.https_only(tls))))
     }
 }
 
@@ -156,11 +157,11 @@ impl HttpClient for Http {
     ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
         let host = request.uri().host().unwrap_or_default().to_owned();
         let is_get = request.method() == Method::GET;
-        let response = self.0.request(request);
+        let response = self.0.request(request.map(Body::stream));
         let exchange = async move {
-            let (parts, body) = response.await.map_err(|e| root_cause(&e))?.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            let body = body.map_err(|e| e.to_string())?.to_bytes();
+            let (parts, body) =
+                response.await.map_err(|e| root_cause(&e).to_string())?.into_parts();
+            let body = read_limited(body, RESPONSE_BYTES_MAX).await.map_err(|e| e.to_string())?;
             Ok::<_, String>((parts, body))
         };
         Box::pin(async move {
@@ -171,10 +172,6 @@ impl HttpClient for Http {
             screen(parts, body, is_get)
         })
     }
-}
-
-fn root_cause(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 fn other(message: impl ToString) -> Error {
@@ -311,6 +308,78 @@ async fn failed_challenge(order: &mut Order) -> Option<Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
+    use synod_http_client::Io;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    /// Leads to this machine without DNS, but is not exempt from proxies as `127.0.0.1` is.
+    const CA_HOST: &str = "0.0.0.0";
+
+    /// Answers a request with status 200, and returns its first line.
+    async fn answer(stream: &mut dyn Io) -> String {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
+        }
+
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+        stream.flush().await.unwrap();
+        head.lines().next().unwrap().to_owned()
+    }
+
+    /// Fetches a mock CA's directory, and returns whether the request came through the proxy.
+    async fn uses_proxy(no_proxy: &str) -> bool {
+        let pair =
+            synod_tls::self_signed(vec![CA_HOST.into()], Duration::from_secs(3_600)).unwrap();
+        let ca_file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&ca_file, &pair.cert).unwrap();
+
+        let certificate = CertificateDer::from_pem_slice(pair.cert.as_bytes()).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(synod_tls::provider()))
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(vec![certificate], key)
+            .unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+
+        let ca = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = format!("{CA_HOST}:{}", ca.local_addr().unwrap().port());
+        let request = Request::get(format!("https://{target}/directory"));
+        let variable = |name: &str| match name {
+            "HTTPS_PROXY" => Some(format!("http://{}", proxy.local_addr().unwrap())),
+            "NO_PROXY" => Some(no_proxy.to_owned()),
+            _ => None,
+        };
+        let http = Http::new(Some(ca_file.path()), &variable).unwrap();
+
+        let server = tokio::spawn(async move {
+            let (mut stream, is_proxied) = tokio::select! {
+                accepted = ca.accept() => (accepted.unwrap().0, false),
+                accepted = proxy.accept() => (accepted.unwrap().0, true),
+            };
+            if is_proxied {
+                assert_eq!(answer(&mut stream).await, format!("CONNECT {target} HTTP/1.1"));
+            }
+
+            let mut stream = acceptor.accept(stream).await.unwrap();
+            assert_eq!(answer(&mut stream).await, "GET /directory HTTP/1.1");
+            is_proxied
+        });
+
+        let response = http.request(request.body(BodyWrapper::default()).unwrap()).await.unwrap();
+        assert_eq!(response.parts.status, StatusCode::OK);
+        server.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_ca_is_reached_through_https_proxy_unless_no_proxy_names_it() {
+        assert!(uses_proxy("other.test").await);
+        assert!(!uses_proxy(CA_HOST).await);
+    }
 
     #[test]
     fn retry_after_is_seconds_or_a_date() {

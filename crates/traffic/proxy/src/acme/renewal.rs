@@ -85,7 +85,9 @@ impl AcmeSettings {
         if authority.is_staging {
             tracing::warn!(target: "synod::proxy", "the ACME directory is a staging service, whose certificates clients do not trust; those of other authorities stay until they are due");
         }
-        Ok(AcmeSettings { directory, authority, email, http: Http::new(ca_file)? })
+
+        let http = Http::new(ca_file, &|name| std::env::var(name).ok())?;
+        Ok(AcmeSettings { directory, authority, email, http })
     }
 }
 

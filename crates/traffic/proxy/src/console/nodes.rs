@@ -2,9 +2,6 @@
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, header};
-use http_body_util::Full;
-use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::collections::BTreeMap;
 use std::io::{Error, Result};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,6 +11,7 @@ use synod_api_records::console::{
 };
 use synod_client::http::read_body;
 use synod_client::{Access, Client, address_of};
+use synod_http_client::{Body, Http2Sender, Stream};
 use tokio::time::timeout;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -22,8 +20,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a node that has failed is tried last.
 const PENALTY: Duration = Duration::from_secs(30);
-
-type Sender = SendRequest<Full<Bytes>>;
 
 pub(super) struct Visit {
     pub kind: RequestKind,
@@ -35,7 +31,7 @@ pub(super) struct Visit {
 }
 
 impl Visit {
-    fn to_request(&self, access: &Access, endpoint: &str) -> Result<Request<Full<Bytes>>> {
+    fn to_request(&self, access: &Access, endpoint: &str) -> Result<Request<Body>> {
         let visitor = HeaderValue::from_bytes(&serde_json::to_vec(&self.visitor)?);
         let mut visitor = visitor.map_err(Error::other)?;
         visitor.set_sensitive(true);
@@ -47,14 +43,14 @@ impl Visit {
         if let Some(credentials) = access.header_at(endpoint) {
             request = request.header(header::AUTHORIZATION, credentials);
         }
-        request.body(Full::new(self.body.clone())).map_err(Error::other)
+        request.body(Body::full(self.body.clone())).map_err(Error::other)
     }
 }
 
 #[derive(Default)]
 struct State {
     client: Option<Client>,
-    senders: BTreeMap<String, Sender>,
+    senders: BTreeMap<String, Http2Sender>,
     failures: BTreeMap<String, Instant>,
 }
 
@@ -80,18 +76,14 @@ impl Nodes {
         Some((access, endpoints))
     }
 
-    async fn connect(&self, access: &Access, endpoint: &str) -> Result<Sender> {
+    async fn connect(&self, access: &Access, endpoint: &str) -> Result<Http2Sender> {
         let known = self.state().senders.get(endpoint).cloned();
         if let Some(sender) = known.filter(|sender| !sender.is_closed()) {
             return Ok(sender);
         }
         let stream = timeout(DIAL_TIMEOUT, access.dial(endpoint, "h2")).await??;
-        let mut builder = Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new());
-        builder.keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT);
-        let handshake = builder.handshake::<_, Full<Bytes>>(TokioIo::new(stream));
-        let (sender, driver) = handshake.await.map_err(Error::other)?;
-        tokio::spawn(driver);
+        let handshake = Http2Sender::handshake(Stream::new(stream), PING_INTERVAL, PING_TIMEOUT);
+        let sender = handshake.await.map_err(Error::other)?;
         self.state().senders.insert(endpoint.to_owned(), sender.clone());
         Ok(sender)
     }

@@ -11,14 +11,11 @@ use crate::access_log::now_us;
 use crate::catalog::Catalog;
 use crate::listen::Audience;
 use crate::route_table::{ANY_HOST, RouteKind, Rule};
-use bytes::Bytes;
 use http::response::Parts;
 use http::{Request, header};
-use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
+use http_body_util::BodyExt;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use redirects::{Page, Site, Step};
-use rustls::ClientConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::ParsedCertificate;
 use std::collections::BTreeMap;
@@ -26,8 +23,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use synod_diagnose::{PROBES_MAX, ProbeAnswer, ProbeReport};
-use synod_tls::InsecureVerifier;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use synod_http_client::{Body, Stream, Verify, send_once};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -145,33 +142,25 @@ fn check_certificate(der: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<
 
 /// Returns the head of the response, and the first words of an error page.
 async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Request<Empty<Bytes>>,
+    stream: Stream,
+    request: Request<Body>,
     deadline: Instant,
 ) -> Result<(Parts, String), String> {
-    let failed = |e: hyper::Error| format!("gets no response: {e}");
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(failed)?;
-    let sent = sender.send_request(request);
-    let mut response = std::pin::pin!(async move {
-        let (head, mut body) = sent.await?.into_parts();
-        // A slow body must not turn a response into a timeout.
-        let deadline = (Instant::now() + BODY_TIMEOUT).min(deadline - BODY_TIMEOUT);
-        let mut bytes = Vec::<u8>::new();
-        let is_read = head.status.as_u16() >= 400 && excerpt::is_quotable(&head.headers);
-        while is_read && bytes.len() < BODY_BYTES_MAX {
-            let frame = tokio::time::timeout_at(deadline, body.frame()).await;
-            let Ok(Some(Ok(frame))) = frame else { break };
-            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-        }
-        bytes.truncate(BODY_BYTES_MAX);
-        Ok::<_, hyper::Error>((head, excerpt::of_body(&bytes)))
-    });
-    let response = tokio::select! {
-        response = &mut response => response,
-        _ = connection => response.await,
-    };
-    response.map_err(failed)
+    let response =
+        send_once(stream, request).await.map_err(|e| format!("gets no response: {e}"))?;
+    let (head, mut body) = response.into_parts();
+
+    // A slow body must not turn a response into a timeout.
+    let deadline = (Instant::now() + BODY_TIMEOUT).min(deadline - BODY_TIMEOUT);
+    let mut bytes = Vec::<u8>::new();
+    let is_read = head.status.as_u16() >= 400 && excerpt::is_quotable(&head.headers);
+    while is_read && bytes.len() < BODY_BYTES_MAX {
+        let frame = tokio::time::timeout_at(deadline, body.frame()).await;
+        let Ok(Some(Ok(frame))) = frame else { break };
+        bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+    }
+    bytes.truncate(BODY_BYTES_MAX);
+    Ok((head, excerpt::of_body(&bytes)))
 }
 
 impl Prober {
@@ -181,13 +170,7 @@ impl Prober {
         public: SocketAddr,
         https: Option<SocketAddr>,
     ) -> Result<Prober, String> {
-        let provider = Arc::new(synod_tls::provider());
-        let mut config = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(|e| e.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(InsecureVerifier(provider)))
-            .with_no_client_auth();
+        let mut config = Verify::Nothing.config()?;
         // A resumed session would show the certificate of an earlier one.
         config.resumption = rustls::client::Resumption::disabled();
         let listeners = match catalog.settings.tls {
@@ -391,7 +374,7 @@ impl Prober {
             request = request.header(header::COOKIE, pairs.join("; "));
         }
         let request =
-            request.body(Empty::new()).map_err(|e| format!("is no valid request: {e}"))?;
+            request.body(Body::empty()).map_err(|e| format!("is no valid request: {e}"))?;
         let listener = self.listeners[usize::from(page.is_https)].ok_or("has no listener")?;
         let failed = |e: std::io::Error| format!("gets no connection: {e}");
         let mut stream = TcpStream::connect(listener).await.map_err(failed)?;
@@ -399,7 +382,7 @@ impl Prober {
             stream.write_all(b"PROXY UNKNOWN\r\n").await.map_err(failed)?;
         }
         if !page.is_https {
-            return exchange(stream, request, deadline).await;
+            return exchange(Stream::new(stream), request, deadline).await;
         }
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
         let name = name.map_err(|e| format!("is no valid request: {e}"))?;
@@ -409,7 +392,7 @@ impl Prober {
         if host != UNROUTED_HOST {
             check_certificate(leaf.ok_or("gets no certificate")?, &name)?;
         }
-        exchange(stream, request, deadline).await
+        exchange(Stream::new(stream), request, deadline).await
     }
 }
 

@@ -1,16 +1,15 @@
 //! Chooses a request's proxy from `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`.
 
-use super::Failure;
-use crate::RegistryLogin;
+use crate::{Failure, Login};
 use http::Uri;
 use percent_encoding::percent_decode_str;
 use std::net::IpAddr;
 
 /// An HTTP or HTTPS URL, with its `USER:PASSWORD@` split off so that the rest can be printed.
 #[derive(Clone)]
-pub(crate) struct LoginUrl {
+pub struct LoginUrl {
     pub uri: Uri,
-    pub login: Option<RegistryLogin>,
+    pub login: Option<Login>,
 }
 
 impl LoginUrl {
@@ -21,7 +20,7 @@ impl LoginUrl {
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let (name, password) = login.split_once(':').unwrap_or((login, ""));
         let login = (!login.is_empty())
-            .then(|| RegistryLogin { username: decode(name), password: decode(password) });
+            .then(|| Login { username: decode(name), password: decode(password) });
         // `Uri` takes any text after a colon, which may be a password whose host was forgotten.
         let has_valid_port = uri.port().is_some() || uri.authority()?.as_str() == uri.host()?;
         (matches!(uri.scheme_str(), Some("http" | "https")) && has_valid_port)

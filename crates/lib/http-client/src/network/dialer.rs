@@ -1,10 +1,7 @@
 //! Opens connections, directly or through a proxy, and fails those that stall.
 
-use super::{Failure, LoginUrl, Network, error_chain};
+use crate::{BoxFuture, Dialer, Failure, LoginUrl, Network, Stream, error_chain, host_and_port};
 use http::Uri;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -13,27 +10,30 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
-use tower_service::Service;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a proxy's answer to `CONNECT`.
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
+/// Starts a connection to `HOST:PORT` in another way, or returns `None` for a direct one.
+pub type Detour = fn(&str) -> Option<BoxFuture<'static, io::Result<TcpStream>>>;
 
-pub(super) fn connector(network: &Network, tls: ClientConfig) -> HttpsConnector<Dialer> {
-    let mut tcp = HttpConnector::new();
-    tcp.set_nodelay(true);
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    let with_tls =
-        || HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http().enable_http1();
-    let to_proxy = with_tls().wrap_connector(tcp.clone());
-    with_tls().wrap_connector(Dialer { tcp, to_proxy, network: network.clone() })
+impl Network {
+    /// Returns a dialer whose errors are [`Failure`]s. The caller adds TLS to the server.
+    pub fn dialer(&self, proxy_tls: ClientConfig, detour: Detour) -> Dialer {
+        let tcp = Dialer::tcp(Some(CONNECT_TIMEOUT));
+        let to_proxy = tcp.clone().with_tls(proxy_tls, None);
+        let routes = Routes { tcp, to_proxy, detour, network: self.clone() };
+
+        Dialer::new(move |to| {
+            let routes = routes.clone();
+            Box::pin(async move { Ok(routes.dial(to).await?) })
+        })
+    }
 }
 
 /// Describes a proxy's error status.
-pub(super) fn refusal(proxy: &LoginUrl, host: &str, status: u16) -> Failure {
+pub fn refusal(proxy: &LoginUrl, host: &str, status: u16) -> Failure {
     let reason = format!("the proxy {} answered {status} for {host}", proxy.address());
     match status {
         407 => Failure::Permanent(format!("{reason}: put a valid USER:PASSWORD@ into its URL")),
@@ -61,27 +61,29 @@ async fn request_tunnel(link: &mut Link, proxy: &LoginUrl, target: &str) -> io::
 }
 
 #[derive(Clone)]
-pub(super) struct Dialer {
-    tcp: HttpConnector,
+struct Routes {
+    tcp: Dialer,
     /// A proxy may use TLS itself.
-    to_proxy: HttpsConnector<HttpConnector>,
+    to_proxy: Dialer,
+    detour: Detour,
     network: Network,
 }
 
-impl Dialer {
-    async fn dial(mut self, to: Uri) -> Result<Link, Failure> {
-        let (proxy, timeout) = (self.network.proxies.select(&to)?, self.network.stall_timeout);
+impl Routes {
+    async fn dial(&self, to: Uri) -> Result<Stream, Failure> {
+        let proxy = self.network.proxy_for(&to)?;
+        let timeout = self.network.stall_timeout;
         let host = to.host().unwrap_or_default();
         let needs_tunnel = to.scheme_str() == Some("https");
-        let target =
-            format!("{host}:{}", to.port_u16().unwrap_or(if needs_tunnel { 443 } else { 80 }));
+        let target = format!("{host}:{}", host_and_port(&to).1);
         let name = proxy.map_or(target.clone(), |proxy| format!("the proxy {}", proxy.address()));
+
         let connecting = async {
-            let stream: Result<Stream, Box<dyn std::error::Error + Send + Sync>> = match proxy {
-                Some(proxy) => self.to_proxy.call(proxy.uri.clone()).await,
-                None => match synod_client::detour::connect(&target) {
-                    Some(tcp) => tcp.await.map(TokioIo::new).map(Stream::Http).map_err(Into::into),
-                    None => self.tcp.call(to.clone()).await.map(Stream::Http).map_err(Into::into),
+            let stream = match proxy {
+                Some(proxy) => self.to_proxy.dial(proxy.uri.clone()).await,
+                None => match (self.detour)(&target) {
+                    Some(tcp) => tcp.await.map(Stream::new).map_err(Into::into),
+                    None => self.tcp.dial(to.clone()).await,
                 },
             };
             stream.map_err(|e| error_chain(&*e))
@@ -89,41 +91,24 @@ impl Dialer {
         let stream = tokio::time::timeout(timeout, connecting).await;
         let stream = stream.unwrap_or_else(|_| Err(format!("no connection within {timeout:?}")));
         let stream = stream.map_err(|reason| Failure::Unreachable(format!("{name}: {reason}")))?;
-        let mut link = Link {
-            stream: TokioIo::new(stream),
-            is_proxied: proxy.is_some() && !needs_tunnel,
-            timeout,
-            deadline: Box::pin(tokio::time::sleep(timeout)),
-        };
-        let Some(proxy) = proxy.filter(|_| needs_tunnel) else { return Ok(link) };
+
+        let mut link = Link { stream, timeout, deadline: Box::pin(tokio::time::sleep(timeout)) };
+        let Some(proxy) = proxy else { return Ok(Stream::new(link)) };
+        if !needs_tunnel {
+            return Ok(Stream::new(link).proxied());
+        }
+
         match request_tunnel(&mut link, proxy, &target).await {
-            Ok(200..300) => Ok(link),
+            Ok(200..300) => Ok(Stream::new(link)),
             Ok(status) => Err(refusal(proxy, host, status)),
             Err(e) => Err(Failure::Transient(format!("{name}: {e}"), None)),
         }
     }
 }
 
-impl Service<Uri> for Dialer {
-    type Response = TokioIo<Link>;
-    type Error = Failure;
-    type Future = Pin<Box<dyn Future<Output = Result<TokioIo<Link>, Failure>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Failure>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, to: Uri) -> Self::Future {
-        let dialer = self.clone();
-        Box::pin(async move { dialer.dial(to).await.map(TokioIo::new) })
-    }
-}
-
 /// A connection that fails if no byte moves for a while. A slow transfer may take any time.
-pub(super) struct Link {
-    stream: TokioIo<Stream>,
-    /// Whether it leads to a proxy that expects absolute URLs.
-    is_proxied: bool,
+struct Link {
+    stream: Stream,
     timeout: Duration,
     deadline: Pin<Box<Sleep>>,
 }
@@ -138,12 +123,6 @@ impl Link {
         stalled.map(|()| {
             Err(io::Error::new(ErrorKind::TimedOut, format!("no data for {:?}", self.timeout)))
         })
-    }
-}
-
-impl Connection for Link {
-    fn connected(&self) -> Connected {
-        Connected::new().proxy(self.is_proxied)
     }
 }
 
