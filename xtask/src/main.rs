@@ -36,7 +36,7 @@ cargo xtask <command>
                    docs/internals/testing.md lists the parts
   year --seed N    operate real applications on three machines through random events; `--help` has more
   verify           the gate: format, linters, clippy, and `test`
-  tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
+  tidy             layers, banned calls, the map, links, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
   proto            write crates/keyspace/api-proto/src/generated after a change of a .proto file
   package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]

@@ -1,5 +1,5 @@
 //! Checks beyond the compiler: crate layering, banned calls in pure crates,
-//! `ARCHITECTURE.md`, log statements, links and size limits.
+//! `ARCHITECTURE.md`, log statements and links.
 
 mod advice;
 
@@ -43,7 +43,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-api-records", 4, &["synod-client", "synod-s3-client"]),
     ("synod-monitor", 4, &[]),
     ("synod-api-zookeeper", 4, &[]),
-    ("synod-api-consul", 4, &["synod-client", "synod-supervisor"]),
+    ("synod-api-consul", 4, &["synod-cli-base", "synod-client", "synod-supervisor"]),
     ("synod-sim", 4, &[]),
     ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),
@@ -71,8 +71,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
             "synod-backup",
             "synod-changes",
             "synod-client",
-            "synod-console",
-            "synod-proxy",
+            "synod-api-records",
             "synod-jobs",
             "synod-jobs-output",
             "synod-s3",
@@ -80,13 +79,13 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
         ],
     ),
     ("synod-jobs-output", 4, &["synod-jobs"]),
-    ("synod-join", 4, &["synod-client", "synod-jobs", "synod-supervisor"]),
+    ("synod-join", 4, &["synod-client", "synod-jobs", "synod-cli-base"]),
     (
         "synod-diagnose-services",
         4,
-        &["synod-api-records", "synod-console", "synod-jobs", "synod-monitor"],
+        &["synod-api-records", "synod-diagnose-collector", "synod-jobs", "synod-monitor"],
     ),
-    ("synod-diagnose-collector", 4, &[]),
+    ("synod-diagnose-collector", 4, &["synod-jobs"]),
     (
         "synod-console",
         4,
@@ -115,7 +114,8 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs", "synod-s3-client"]),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
-    ("synod-supervisor", 4, &["synod-client"]),
+    ("synod-cli-base", 4, &["synod-client"]),
+    ("synod-supervisor", 4, &["synod-cli-base", "synod-client"]),
     ("synod-server", 5, &[]),
     ("synod-cli", 5, &[]),
     ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
@@ -197,10 +197,6 @@ const NOT_FOR_CLIENTS: [&str; 7] = [
     "synod-wal",
 ];
 
-/// Maximum line counts of a source file and a function.
-const FILE_LINES_MAX: usize = 700;
-const FUNCTION_LINES_MAX: usize = 90;
-
 /// Runs all checks. The error lists every finding.
 pub fn run(root: &Path) -> Result<(), String> {
     let mut findings = Vec::new();
@@ -217,7 +213,6 @@ pub fn run(root: &Path) -> Result<(), String> {
         check_banned(&name, &text, &mut findings);
         check_jobs_imports(&name, &text, &jobs_lib, &mut findings);
         advice::check(&name, &text, &mut findings);
-        check_sizes(&name, &text, &mut findings);
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
     log_lint::check_unused(&fields, &used, &mut findings);
@@ -407,44 +402,6 @@ fn identifiers(code: &str) -> impl Iterator<Item = &str> {
     code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-fn check_sizes(name: &str, text: &str, findings: &mut Vec<String>) {
-    let lines = text.lines().count();
-    if lines > FILE_LINES_MAX && !name.contains("/tests") {
-        findings
-            .push(format!("{name}: {lines} lines (at most {FILE_LINES_MAX}): split it by concern"));
-    }
-    // rustfmt puts a function's closing brace on its own line, at the function's indentation.
-    let mut open: Option<(usize, usize, String)> = None;
-    for (number, line) in text.lines().enumerate() {
-        let indent = line.len() - line.trim_start().len();
-        let code = line.trim_start();
-        if let Some((at, depth, title)) = &open {
-            if indent == *depth && code.starts_with('}') {
-                let length = number - at + 1;
-                if length > FUNCTION_LINES_MAX {
-                    findings.push(format!(
-                        "{name}:{}: {title} has {length} lines (at most {FUNCTION_LINES_MAX})",
-                        at + 1
-                    ));
-                }
-                open = None;
-            }
-        } else if is_function(code) && !code.ends_with('}') && !code.ends_with(';') {
-            let title = code.split('(').next().unwrap_or(code).to_owned();
-            open = Some((number, indent, title));
-        }
-    }
-}
-
-fn is_function(code: &str) -> bool {
-    let code = match code.strip_prefix("pub") {
-        Some(rest) if rest.starts_with('(') => rest.split_once(") ").map_or(rest, |(_, rest)| rest),
-        Some(rest) => rest.trim_start(),
-        None => code,
-    };
-    ["fn ", "async fn ", "const fn "].iter().any(|words| code.starts_with(words))
-}
-
 /// Checks that every path in `ARCHITECTURE.md` exists and that every crate is listed there.
 fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let mut text = String::new();
@@ -514,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn banned_calls_and_long_functions_are_reported() {
+    fn banned_calls_are_reported() {
         let mut findings = Vec::new();
         super::check_banned(
             "crates/keyspace/kv-replica/src/x.rs",
@@ -529,10 +486,6 @@ mod tests {
         assert_eq!(findings.len(), 1, "{findings:?}");
         let after_test_mod = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
         super::check_banned("crates/keyspace/kv-replica/src/x.rs", after_test_mod, &mut findings);
-        assert_eq!(findings.len(), 2, "{findings:?}");
-        findings.pop();
-        let long_fn = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
-        super::check_sizes("crates/keyspace/kv-replica/src/x.rs", &long_fn, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
     }
 }

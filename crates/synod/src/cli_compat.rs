@@ -234,7 +234,7 @@ pub fn tip_for_user(args: &[OsString]) -> Option<&'static str> {
     given.value_source("user").filter(|source| *source == ValueSource::CommandLine)?;
     let is_unix = match given.get_one::<String>("user")?.split_once(':') {
         Some((user, _)) => user.parse::<u32>().is_ok(),
-        None => std::env::var_os(synod_supervisor::access::PASSWORD_VARIABLE).is_none(),
+        None => std::env::var_os(synod_cli_base::access::PASSWORD_VARIABLE).is_none(),
     };
     is_unix.then_some("--user is your Synod user; -u sets the Unix user of the command")
 }
@@ -274,7 +274,7 @@ pub fn with_tip(mut error: clap::Error) -> clap::Error {
     let command = args.get(1).and_then(|arg| arg.to_str()).unwrap_or_default();
     let namesake = NAMESAKES.into_iter().find(|(name, _)| *name == command).map(|(_, tip)| tip);
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-        namesake.into_iter().for_each(synod_supervisor::note);
+        namesake.into_iter().for_each(synod_cli_base::note);
     }
     let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let arg = unknown.into_iter().find_map(|kind| error.get(kind)).map(ToString::to_string);

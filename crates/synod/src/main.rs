@@ -15,7 +15,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use std::process::ExitCode;
 use synod_cli::{client, job, manual, object};
 use synod_cli_backup as backup;
-use synod_supervisor::{access, note};
+use synod_cli_base::{access, note};
 
 /// Run a distributed application, and find out what is wrong with it.
 #[derive(Parser)]
@@ -245,7 +245,7 @@ mod tests {
         let scope = synod_advice::Scope {
             variables: Vec::new(),
             cluster: vec!["--endpoints 127.0.0.1:1 --cacert ca.pem --user ann".into()],
-            cluster_commands: synod_supervisor::scope::cluster_commands(&cli),
+            cluster_commands: synod_cli_base::scope::cluster_commands(&cli),
             application: vec!["-p staging".into()],
             compose: vec!["other.yaml --override more.yaml --env-file env --profile all".into()],
         };

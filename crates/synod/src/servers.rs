@@ -5,10 +5,10 @@ use clap::{CommandFactory, Subcommand};
 use std::collections::BTreeSet;
 use synod_bench::BenchArgs;
 use synod_cli::{hadoop, mapreduce};
+use synod_cli_base::CliResult;
 use synod_cli_tools::{certificate, config, demo, journal, series, sim, snapshot, takeover, up};
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
-use synod_supervisor::CliResult;
 
 /// The system allocator costs a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.

@@ -3,8 +3,8 @@
 use clap::{FromArgMatches, Subcommand};
 use std::ffi::OsString;
 use synod_cli::job::InternalCommand;
+use synod_cli_base::{CliResult, note};
 use synod_jobs_agent::{builtins, exec_in_rootfs, keep_network, shim};
-use synod_supervisor::{CliResult, note};
 
 /// Parses these commands alone. The definitions of all commands take megabytes, which each task's
 /// keeper would hold for as long as it runs.

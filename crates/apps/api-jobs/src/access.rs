@@ -4,6 +4,7 @@
 //! directly, so the job API checks nothing more for it. A role that is limited to an application has
 //! no such permission. It has placeholder keys instead, and the node writes on its behalf.
 
+use synod_api_records::routes::covering_grants;
 use synod_http::{Caller, Rejection};
 use synod_jobs::permission_keys::{
     APPLICATIONS, host_key, image_prefix, jobs_key, network_key, unconfined_key,
@@ -19,7 +20,6 @@ use synod_kv_coordination::{
 };
 use synod_kv_services::{Keyspace, audit};
 use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
-use synod_proxy::routes::covering_grants;
 
 /// Returns the state that [`Permissions::check_change`] needs.
 pub(super) fn scope_to_check(change: &JobChange) -> Scope {

@@ -6,11 +6,11 @@
 use crate::replica::Replica;
 use std::cell::LazyCell;
 use std::io;
+use synod_api_records::routes::RouteTarget;
 use synod_jobs::logs::ACCESS_SUFFIX;
 use synod_jobs_output::access_segment;
 use synod_kv_coordination::{JOB_RECORDS, ROUTES, prefix_range};
 use synod_kv_services::Keyspace;
-use synod_proxy::RouteTarget;
 
 /// Maximum routes, and bytes of them, that are read.
 const ROUTES_MAX: usize = 100_000;

@@ -8,6 +8,7 @@ use crate::service::job_error;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_api_records::routes::{HOST_GRANTS, HostGrants};
 use synod_jobs::JobError;
 use synod_jobs::model::state::records::encode;
 use synod_kv_coordination::{Principal, matches_pattern, txn};
@@ -15,7 +16,6 @@ use synod_kv_runtime::MemberHandle;
 use synod_kv_services::access::run_as;
 use synod_kv_services::{Keyspace, LeaderJob};
 use synod_kv_state::{AuthStore, Command};
-use synod_proxy::routes::{HOST_GRANTS, HostGrants};
 
 /// The time between two comparisons. Roles are not keys, so they cannot be watched.
 const INTERVAL: Duration = Duration::from_secs(1);

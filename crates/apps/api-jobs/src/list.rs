@@ -6,8 +6,7 @@ use crate::status::{JOBS_PATH, network_status, read_snapshot, requested_job};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_console::query_param;
-use synod_http::{Caller, Request, Router, respond};
+use synod_http::{Caller, Request, Router, query_param, respond};
 use synod_jobs::{JobSnapshot, NodeStatus, Visibility, now_ms};
 use synod_kv_runtime::MemberHandle;
 

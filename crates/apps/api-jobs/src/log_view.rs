@@ -4,8 +4,7 @@ use crate::log_search::{Found, Searcher, Target};
 use crate::output;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
-use synod_console::query_param;
-use synod_http::{Body, Caller, Request, Router, respond};
+use synod_http::{Body, Caller, Request, Router, query_param, respond};
 use synod_jobs::logs::{
     ErrorGroup, LogEntry, LogFilter, LogLine, entries_by_time, group_errors, is_inner_line,
     parse_run,

@@ -11,14 +11,13 @@ use crate::replica::Replica;
 use crate::status::read_production;
 use http::StatusCode;
 use serde_json::{Value, json};
-use synod_console::query_param;
-use synod_http::{Caller, Request, Router, respond};
+use synod_api_records::routes::{ROUTES, RouteTarget};
+use synod_http::{Caller, Request, Router, query_param, respond};
 use synod_jobs::model::releases::Cluster;
 use synod_jobs::{ApplicationOverview, Visibility, now_ms};
 use synod_kv_coordination::{AuthAction, ResourcePolicy, check_access, prefix_range};
 use synod_kv_services::Keyspace;
 use synod_kv_state::{KeyPermission, KeyValue};
-use synod_proxy::{ROUTES, RouteTarget};
 
 pub(crate) const PATH: &str = "/synod/applications";
 /// Maximum routes read.

@@ -6,6 +6,9 @@ use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
+use synod_api_records::console::{HOST_KEY, check_route};
+use synod_api_records::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
+use synod_api_records::routes::{ROUTES, RouteTarget, route_key};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
 use synod_jobs::model::releases::{Cluster, Submission};
@@ -13,9 +16,6 @@ use synod_jobs::{JobError, Scope, Visibility, now_ms};
 use synod_kv_coordination::{Principal, check_service_name, prefix_range, txn};
 use synod_kv_services::access::run_as;
 use synod_kv_state::{KeyPermission, KeyRange, KeyValue, RangeRequest};
-use synod_proxy::console_records::{HOST_KEY, check_route};
-use synod_proxy::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
-use synod_proxy::{ROUTES, RouteTarget, route_key};
 
 /// Maximum routes that one request changes, which is within the limit of a transaction.
 const CHANGES_MAX: usize = 100;

@@ -28,8 +28,7 @@ const LIFETIME_MS: u64 = 30_000;
 
 /// The first value of a query parameter, or an empty string.
 pub fn query_param(request: &Request, name: &str) -> String {
-    let mut params = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
-    params.find(|(key, _)| key == name).map(|(_, value)| value.into_owned()).unwrap_or_default()
+    synod_http::query_param(request, name).unwrap_or_default()
 }
 
 /// The state on which tickets depend.

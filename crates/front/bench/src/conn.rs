@@ -8,9 +8,9 @@ use http::{HeaderName, HeaderValue, Request, Uri, header};
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_cli_base::access::access;
 use synod_client::address_of;
 use synod_http_client::Http1Sender;
-use synod_supervisor::access::access;
 use synod_tls::Stream;
 use tokio::task::JoinHandle;
 

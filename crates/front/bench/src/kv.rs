@@ -12,7 +12,7 @@ use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::synod::v1;
 use synod_api_proto::v3lockpb;
 use synod_base::Rng;
-use synod_supervisor::access::access;
+use synod_cli_base::access::access;
 
 /// The operation that each request performs.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -26,8 +26,8 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
-use synod_supervisor::CliResult;
-use synod_supervisor::access::AccessArgs;
+use synod_cli_base::CliResult;
+use synod_cli_base::access::AccessArgs;
 
 /// Arguments of `synod bench`.
 #[derive(Args)]
@@ -129,7 +129,7 @@ pub struct KvArgs {
     /// The load.
     #[command(flatten)]
     pub common: CommonArgs,
-    /// TLS and authentication, which [`synod_supervisor::access::access`] provides after parsing.
+    /// TLS and authentication, which [`synod_cli_base::access::access`] provides after parsing.
     #[command(flatten)]
     pub access: AccessArgs,
 }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::Rng;
+use synod_cli_base::progress::Progress;
 use synod_http_client::Body;
 use synod_promql::{Labels, parse_selector};
-use synod_supervisor::progress::Progress;
 use tokio::net::TcpListener;
 use tokio::sync::Barrier;
 

@@ -4,8 +4,8 @@ use crate::saved::Saved;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use synod_backup::{BackupError, Damage, Manifest, Repository, wal_archive};
+use synod_cli_base::{note, printable};
 use synod_jobs::Database;
-use synod_supervisor::{note, printable};
 
 pub(super) const HOW_TO_ARCHIVE: &str = "To restore any moment, run PostgreSQL from the current \
     deploy/postgres.yaml instead of a plain image: see \"Move existing data in\" in docs/use/databases.md";

@@ -12,6 +12,8 @@ use synod_backup::{ObjectSource, ReadError};
 use synod_cli::client::{ConnectArgs, unreachable_message};
 use synod_cli::job::operations::run_in_cluster;
 use synod_cli::object::call_node;
+use synod_cli_base::access::{access, connect as connect_client};
+use synod_cli_base::note;
 use synod_client::address_of;
 use synod_client::http::{read_body, text_of};
 use synod_jobs::model::volumes::operations::Kind;
@@ -19,8 +21,6 @@ use synod_jobs::{JobClient, JobSnapshot};
 use synod_s3_client::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
 use synod_s3_client::cluster::{NODES, NodeRecord};
 use synod_s3_client::{BlobId, KeyPair};
-use synod_supervisor::access::{access, connect as connect_client};
-use synod_supervisor::note;
 use tokio::runtime::Runtime;
 
 /// How long a node may take for a piece of the stream, or for a chunk of objects.

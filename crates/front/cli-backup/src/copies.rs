@@ -6,9 +6,9 @@ use crate::{CliResult, LocationArgs, SelectionArgs, format_age, kind_of};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use synod_cli::client::{ConnectArgs, table};
+use synod_cli_base::printable;
 use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::printable;
 
 #[derive(Args, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -15,12 +15,12 @@ use synod_backup::{
     ReadError, Repository,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_cli_base::access::connect as connect_client;
+use synod_cli_base::{note, printable};
 use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs::{VOLUME_COPIES_KEY, VolumeCopies};
 use synod_jobs_placement::format_bytes;
 use synod_s3_client::backup::BlobRange;
-use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
 #[derive(Args)]

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use synod_backup::{Dump, History, Repository, VolumeCopy};
 use synod_cli::client::OutputFormat;
-use synod_supervisor::{note, printable};
+use synod_cli_base::{note, printable};
 
 #[derive(Args)]
 pub(super) struct DumpArgs {

@@ -4,8 +4,9 @@ use crate::CliResult;
 use rustix::process::{getpid, kill_process};
 use std::time::Duration;
 use synod_backup::Repository;
+use synod_cli_base::note;
 use synod_supervisor::signals::Signals;
-use synod_supervisor::{note, terminal};
+use synod_supervisor::terminal;
 
 /// How long a target that does not answer may delay the exit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);

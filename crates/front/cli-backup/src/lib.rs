@@ -42,8 +42,9 @@ use synod_backup::{
     Retention, Selection, VolumeCopy,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
+use synod_cli_base::{CliResult, note, printable};
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::{CliResult, note, printable, terminal};
+use synod_supervisor::terminal;
 
 pub use volume_command::VolumeArgs;
 

@@ -8,12 +8,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
 use synod_backup::{Repository, VolumeCopy};
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::access::connect as connect_client;
+use synod_cli_base::{note, printable};
 use synod_jobs::{
     ATTEMPTS_MAX, Database, Job, JobClient, JobSnapshot, LoadRequest, LoadStep, PendingLoad,
     RESTORE_VARIABLE, Script, now_ms, volume_label,
 };
-use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
 /// How long to wait until the next instance is ready for its dump.

@@ -4,8 +4,8 @@ use crate::CliResult;
 use clap::Args;
 use std::path::PathBuf;
 use synod_backup::{BackupKey, Repository, Target};
+use synod_cli_base::{note, printable};
 use synod_setup::BackupSettings;
-use synod_supervisor::{note, printable};
 
 #[derive(Args, Clone, Default)]
 pub(super) struct KeyFileArg {

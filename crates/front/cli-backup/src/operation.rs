@@ -78,7 +78,7 @@ fn options<T: DeserializeOwned>(operation: &Operation) -> CliResult<T> {
 }
 
 fn read_deadline() -> Option<u64> {
-    synod_supervisor::input::read_line().ok()?.trim().parse().ok()
+    synod_cli_base::input::read_line().ok()?.trim().parse().ok()
 }
 
 /// Interrupts this process when stdin ends. Kills it at the last deadline that stdin has given, because
@@ -117,7 +117,7 @@ impl RunArgs {
         let operation: Operation = serde_json::from_str(&line).map_err(|e| e.to_string())?;
         obey_node()?;
         // The watching command adds its own flags to the advice.
-        synod_supervisor::scope::update(|scope| *scope = Default::default());
+        synod_cli_base::scope::update(|scope| *scope = Default::default());
         self.location.own_cluster = Some(self.cluster.clone());
         if operation.request.json {
             self.connect.output = OutputFormat::Json;

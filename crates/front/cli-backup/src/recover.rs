@@ -22,9 +22,9 @@ use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use synod_backup::{History, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::{note, printable};
 use synod_jobs::VolumeKey;
 use synod_jobs::model::volumes::operations::Kind;
-use synod_supervisor::{note, printable};
 use tokio::runtime::Runtime;
 
 /// Begins the error with which a stored recovery asks its user. The backup's ID follows.
@@ -174,7 +174,7 @@ impl Recovery<'_> {
 
 fn ask_to_continue() -> CliResult {
     let question = "Data that is newer than the backup will be lost. Continue?";
-    synod_supervisor::input::require_yes(question, "nothing was changed")
+    synod_cli_base::input::require_yes(question, "nothing was changed")
 }
 
 impl RecoverArgs {

@@ -5,7 +5,7 @@ use super::postgres_wal::{WalPosition, end_of_wal};
 use super::saved::Saved;
 use crate::CliResult;
 use synod_backup::{History, InstanceVolumes, Manifest, Repository, VolumeCopy, VolumeData};
-use synod_supervisor::{note, printable};
+use synod_cli_base::{note, printable};
 
 const CHOOSE: &str =
     "`synod volume restore` with --replica takes the copy of a replica of your choice";

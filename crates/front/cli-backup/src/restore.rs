@@ -5,9 +5,9 @@ use crate::{
 };
 use clap::Args;
 use synod_backup::{Manifest, NewMember, Repository};
+use synod_cli_base::{CliResult, note};
 use synod_cli_tools::snapshot::NewNodeArgs;
 use synod_kv_state::REVISION_BUMP;
-use synod_supervisor::{CliResult, note};
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {

@@ -4,11 +4,11 @@ use crate::CliResult;
 use synod_api_records::console::ROUTE_VALUE;
 use synod_api_records::routes::ROUTES;
 use synod_backup::{Manifest, Repository, read_keys};
+use synod_cli_base::note;
 use synod_client::Entry;
 use synod_jobs::{ApplicationKeys, Entries, JobSnapshot, etcd_prefix};
 use synod_kv_coordination::JOBS;
 use synod_kv_state::KeyValue;
-use synod_supervisor::note;
 
 /// The state of the applications when a backup was made.
 pub(super) struct Saved {

@@ -14,13 +14,13 @@ use synod_backup::ProgressFn;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::volume_transfer::Reseeder;
 use synod_cli::job::{select_volume, volume_transfer, wait_for_services};
+use synod_cli_base::{line, note, printable};
 use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{
     DEFAULT_APPLICATION, JobSnapshot, SeedSource, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,
     now_ms, volume_label,
 };
 use synod_jobs_placement::{format_bytes, validate_name};
-use synod_supervisor::{line, note, printable};
 use synod_volume_archive::{Exporter, Pass, Spooled, extract, from_tar};
 use tokio::runtime::Runtime;
 

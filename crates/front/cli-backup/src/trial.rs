@@ -18,9 +18,9 @@ use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KE
 use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::{note, printable};
 use synod_client::{Change, Condition, Session, SessionOptions};
 use synod_jobs::{JobSnapshot, now_ms};
-use synod_supervisor::{note, printable};
 
 /// How long to wait for the trials of another command.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);

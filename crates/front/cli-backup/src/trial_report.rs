@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use synod_backup::trials::{Trials, VolumeTrials};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::table;
-use synod_supervisor::{line, note};
+use synod_cli_base::{line, note};
 
 pub(super) fn is_same_volume(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
     saved.has(&trials.volume) || saved.labels().contains(&trials.volume)

@@ -18,12 +18,12 @@ use std::time::Duration;
 use synod_backup::trials::{Trials, VolumeTrials};
 use synod_backup::{Manifest, NewMember, Repository};
 use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_cli_base::{note, printable};
 use synod_consensus::Protocol;
 use synod_jobs_placement::format_bytes;
 use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
 use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
 use synod_server::settings::Settings;
-use synod_supervisor::{note, printable};
 
 const MEMBER_NAME: &str = "verify";
 /// The member's address, which nothing listens on or dials.

@@ -15,12 +15,12 @@ use synod_backup::{
 };
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::{exec, volume_transfer};
+use synod_cli_base::access::connect as connect_client;
+use synod_cli_base::note;
 use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, VolumeOperation};
 use synod_jobs::{
     DumpAction, DumpTarget, Job, JobClient, JobSnapshot, PrimaryCheck, Script, VolumeId,
 };
-use synod_supervisor::access::connect as connect_client;
-use synod_supervisor::note;
 use tokio::io::DuplexStream;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::printable;
 use synod_kv_coordination::{RECORDS_HEADER, REVOKED_PREFIX};
 use synod_server::CertificateArgs;
-use synod_supervisor::printable;
 use synod_tls::{MEMBER_COMMON_NAME, PeerCertificate};
 use tonic::metadata::MetadataValue;
 

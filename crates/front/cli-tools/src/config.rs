@@ -47,7 +47,7 @@ pub fn run(args: &ConfigArgs) -> CliResult {
 
 fn translate(file: &Path, id: Option<String>) -> CliResult {
     let display_path = file.display();
-    let bytes = synod_supervisor::input::read_document(file)
+    let bytes = synod_cli_base::input::read_document(file)
         .map_err(|e| format!("cannot read {display_path}: {e}"))?;
     // Java reads such files as Latin-1, so other bytes in a comment are no error.
     let text = synod_base::decode_text(&bytes)
@@ -71,7 +71,7 @@ fn check(file: &Path) -> bool {
         println!("  FAILED:");
         errors.iter().for_each(|error| println!("    {error}"));
         let text = synod_base::decode_text(
-            &synod_supervisor::input::read_document(file).unwrap_or_default(),
+            &synod_cli_base::input::read_document(file).unwrap_or_default(),
         );
         if text.unwrap_or_default().lines().any(|line| line.starts_with("groups:")) {
             println!("    this is a rule file: use {}", synod_advice::rules_check(file.display()));

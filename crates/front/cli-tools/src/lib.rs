@@ -15,4 +15,4 @@ pub mod takeover;
 pub mod up;
 mod zookeeper;
 
-use synod_supervisor::CliResult;
+use synod_cli_base::CliResult;

@@ -114,7 +114,7 @@ impl SimArgs {
     }
 
     fn sweep(&self, count: u64) -> CliResult {
-        let progress = synod_supervisor::progress::Progress::new("seeds");
+        let progress = synod_cli_base::progress::Progress::new("seeds");
         let started = Instant::now();
         let mut sum: Option<Report> = None;
         for seed in self.seed..self.seed.saturating_add(count) {

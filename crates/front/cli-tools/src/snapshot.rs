@@ -20,6 +20,7 @@ use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::cells_client::CellsClient;
 use synod_cli::client::{CellFlag, ConnectArgs, OutputFormat};
+use synod_cli_base::{note, words};
 use synod_client::Connection;
 use synod_consensus::Protocol;
 use synod_kv_runtime::{RestoreTarget, StartError};
@@ -27,7 +28,6 @@ use synod_kv_services::Error as Refusal;
 use synod_kv_state::{SnapshotHeader, SnapshotReader, Space};
 use synod_server::settings::Settings;
 use synod_supervisor::shell::shell_quote;
-use synod_supervisor::{note, words};
 
 /// Timeout for listing the other cells.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -254,7 +254,7 @@ pub(crate) async fn download(
     })?;
     let mut pieces = response.into_inner();
     let mut bytes_written = 0u64;
-    let bar = synod_supervisor::progress::Progress::new("saving");
+    let bar = synod_cli_base::progress::Progress::new("saving");
     while let Some(piece) = pieces.message().await.map_err(|e| words(&e))? {
         file.write_all(&piece.blob).map_err(io_error)?;
         bytes_written += piece.blob.len() as u64;

@@ -26,10 +26,10 @@ use synod_api_proto::etcdserverpb::{
 use synod_api_proto::mvccpb;
 use synod_api_proto::synod::v1::{self, cells_client::CellsClient};
 use synod_cli::client::{ConnectArgs, unreachable_message};
+use synod_cli_base::{access, note, words};
 use synod_client::Connection;
 use synod_kv_runtime::RestoreTarget;
 use synod_kv_state::{AuthStore, StateImporter};
-use synod_supervisor::{access, note, words};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 

@@ -11,12 +11,12 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_api_zookeeper::jute::{JuteReader, JuteWrite, Malformed};
+use synod_cli_base::note;
+use synod_cli_base::progress::Progress;
 use synod_kv_state::{
     Acl, AclEntry, AuthId, AuthStore, MemStore, PublishedState, StateImporter, StateLimits,
     StateMachine, Store, ZnodeStat, join_path, perms, split_path, znode_pairs,
 };
-use synod_supervisor::note;
-use synod_supervisor::progress::Progress;
 use unwritable::AclMap;
 
 type CliResult<T = ()> = Result<T, String>;

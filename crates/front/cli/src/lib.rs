@@ -30,4 +30,4 @@ fn count(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-use synod_supervisor::CliResult;
+use synod_cli_base::CliResult;

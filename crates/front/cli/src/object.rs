@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{from_slice, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use synod_cli_base::{note, printable, progress::Progress};
 use synod_client::http::anonymous;
 use synod_client::{Client, address_of};
 use synod_jobs_placement::format_bytes;
@@ -27,7 +28,6 @@ use synod_s3_client::cluster::{NODES, NodeRecord};
 use synod_s3_client::records::KEY_PAIR_KEY;
 use synod_s3_client::signing::presign;
 use synod_s3_client::time::now;
-use synod_supervisor::{note, printable, progress::Progress};
 
 /// Lifetime of a presigned request, in seconds.
 const PRESIGN_TTL_SECS: u64 = 60;
@@ -327,7 +327,7 @@ pub async fn call_node(
     let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
     let request = anonymous(method.clone(), url, &path).body(bytes::Bytes::copy_from_slice(body));
     let response =
-        synod_supervisor::access::access().exchange(url, request, MAX_RESPONSE_BYTES).await;
+        synod_cli_base::access::access().exchange(url, request, MAX_RESPONSE_BYTES).await;
     response.map(|r| (r.status().as_u16(), r.into_body().into())).map_err(|e| e.to_string())
 }
 

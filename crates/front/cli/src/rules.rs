@@ -3,10 +3,10 @@
 use crate::CliResult;
 use std::path::{Path, PathBuf};
 use synod_base::decode_text;
+use synod_cli_base::input;
+use synod_cli_base::progress::Progress;
 use synod_monitor_rules::unit::{TestFile, run};
 use synod_monitor_rules::{RuleFile, duplicates, utf8_names};
-use synod_supervisor::input;
-use synod_supervisor::progress::Progress;
 
 /// promtool's exit code for lint warnings.
 const EXIT_LINT: i32 = 3;

@@ -11,7 +11,6 @@ pub mod actions;
 pub mod host;
 mod instances;
 mod pages;
-mod viewer;
 
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -20,9 +19,11 @@ pub use pages::{RootRedirect, is_root};
 use synod_api_records::dashboard::{BUILTIN_DASHBOARDS, builtin_summaries};
 use synod_api_records::dashboard_store;
 use synod_diagnose::Audience;
+use synod_diagnose_collector::viewer::{self, Viewers};
 use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_PATH};
-use synod_http::{Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission};
-pub use viewer::{Viewer, Viewers};
+use synod_http::{
+    Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission, query_param,
+};
 
 /// Path at which a node serves its most recent log lines.
 pub const LOG_PATH: &str = "/synod/log";
@@ -140,12 +141,6 @@ async fn diagnosis(View { recording, request, audience, .. }: View) -> Response<
         Ok(diagnosis) => json(&diagnosis),
         Err(reason) => error_response(StatusCode::BAD_REQUEST, &reason),
     }
-}
-
-/// Returns the value of a query parameter.
-pub fn query_param(request: &Request, name: &str) -> Option<String> {
-    let mut pairs = form_urlencoded::parse(request.uri().query()?.as_bytes());
-    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
 fn member_unreachable() -> Response<Body> {

@@ -10,8 +10,8 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::time::Duration;
+use synod_cli_base::CliResult;
 use synod_client::Access;
-use synod_supervisor::CliResult;
 use tokio::task::JoinSet;
 
 const PREFIX: &str = "synodc1.";

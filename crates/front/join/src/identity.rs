@@ -15,10 +15,10 @@ use std::net::{IpAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use synod_cli_base::access::{MembersArgs, has_explicit_endpoints};
+use synod_cli_base::{CliResult, printable};
 use synod_client::{Access, address_of};
 use synod_jobs::now_ms;
-use synod_supervisor::access::{MembersArgs, has_explicit_endpoints};
-use synod_supervisor::{CliResult, printable};
 use synod_tls::{ClientTls, PublicKey, expires, fingerprints, generate_key};
 
 /// The directory of the identity, in the process's data directory.

@@ -4,9 +4,9 @@ use crate::identity::{Identity, JoinOptions};
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use synod_cli_base::CliResult;
+use synod_cli_base::access::{MembersArgs, has_explicit_endpoints};
 use synod_client::address_of;
-use synod_supervisor::CliResult;
-use synod_supervisor::access::{MembersArgs, has_explicit_endpoints};
 
 const DEFAULT_PORT: u16 = 2378;
 

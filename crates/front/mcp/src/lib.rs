@@ -17,8 +17,8 @@ mod tools;
 
 use clap::Args;
 use std::ffi::OsString;
-use synod_supervisor::CliResult;
-use synod_supervisor::access::MembersArgs;
+use synod_cli_base::CliResult;
+use synod_cli_base::access::MembersArgs;
 
 /// Arguments of `synod mcp`.
 #[derive(Args)]

@@ -6,10 +6,10 @@ use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use synod_cli_base::{CliResult, access};
 use synod_jobs::model::releases::version_directory;
 use synod_jobs::{Job, JobClient};
 use synod_notify::{Secrets, mask};
-use synod_supervisor::{CliResult, access};
 
 const READS_AT_ONCE: usize = 16;
 const READ_TIMEOUT: Duration = Duration::from_secs(15);

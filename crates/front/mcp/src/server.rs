@@ -13,7 +13,7 @@ use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::time::Duration;
-use synod_supervisor::{CliResult, note};
+use synod_cli_base::{CliResult, note};
 use tokio::sync::Semaphore;
 
 const CALLS_MAX: usize = 8;

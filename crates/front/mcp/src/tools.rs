@@ -1,7 +1,7 @@
 //! The tools, their schemas, and the command line of a call.
 
 use serde_json::{Map, Value, json};
-use synod_supervisor::CliResult;
+use synod_cli_base::CliResult;
 
 const ARGUMENT_BYTES_MAX: usize = 4096;
 const LINES_DEFAULT: u64 = 100;

@@ -47,8 +47,8 @@ pub use security::certificates::{CertificateArgs, ClusterFileArgs};
 pub use security::guard::guard;
 pub use worker::{WorkerArgs, run as run_worker};
 
+use synod_cli_base::CliResult;
 use synod_metrics::Family;
-use synod_supervisor::CliResult;
 
 /// The exit status of a node, worker or balancer that its cluster has removed (`EX_CONFIG`). The
 /// systemd units do not restart it.

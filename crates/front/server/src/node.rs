@@ -285,7 +285,7 @@ async fn start_apis(
     let guard = guard(keyspace, etcd.login(), settings.open_metrics);
     let mut router = Router::new(guard, settings.cors.value().clone(), clients.clone());
     let fetch = monitor::peer_fetcher(settings)?;
-    let viewers = synod_console::Viewers::new(handle);
+    let viewers = synod_diagnose_collector::viewer::Viewers::new(handle);
     if let Some(monitor) = monitor {
         monitor::route(&mut router, monitor, &viewers, (&settings.name, handle, &fetch));
     }

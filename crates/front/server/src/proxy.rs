@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_consul::ConsulRegistrar;
 use synod_api_consul::Registrar;
+use synod_cli_base::access::{MembersArgs, access, connect};
 use synod_diagnose::ProbeReport;
 use synod_jobs::model::releases::PortReport;
 use synod_join::identity::{BALANCER_REVOKED, Holder, Identity, Interruption};
@@ -21,7 +22,6 @@ use synod_proxy::{
 };
 use synod_proxy_balance::{BalancerOptions, Policy};
 use synod_public_dns::Presence;
-use synod_supervisor::access::{MembersArgs, access, connect};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;

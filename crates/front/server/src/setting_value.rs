@@ -197,7 +197,7 @@ mod tests {
     use crate::settings::{PartialSettings, Settings};
 
     fn read(text: &str) -> CliResult<Settings> {
-        Ok(synod_supervisor::toml_text::parse::<PartialSettings>(text)?
+        Ok(synod_cli_base::toml_text::parse::<PartialSettings>(text)?
             .merge_over(PartialSettings::default()))
     }
 

@@ -9,12 +9,12 @@ use clap::Args;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_api_jobs::worker_guard::{OutputGuard, Verifier};
+use synod_cli_base::access::{MembersArgs, access};
 use synod_client::Access;
 use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
 use synod_jobs_agent::{AgentStop, MachineSettings};
 use synod_join::identity::Interruption;
 use synod_join::worker_args::{JoinArgs, Presence};
-use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 

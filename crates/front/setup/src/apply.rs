@@ -15,6 +15,7 @@ use std::fs::File;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_client::{Access, Client};
 use synod_jobs::{NodeOffer, Registry};
 use synod_jobs_placement::{CONTAINER_ERROR_ATTRIBUTE, ISOLATION_ATTRIBUTE};
@@ -22,7 +23,6 @@ use synod_join::identity::{ADD_AGAIN, Identity};
 use synod_join::machine::{self, Applicant, Token};
 use synod_join::messages::{Members, NewToken, Returning, TokenRequest};
 use synod_kv_coordination::JOBS;
-use synod_supervisor::note;
 use synod_tls::ClusterCa;
 
 /// How long a service may take to start, and the cluster to reach an expected state.

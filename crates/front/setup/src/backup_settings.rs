@@ -11,7 +11,7 @@ use crate::ssh::Host;
 use crate::system;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_supervisor::note;
+use synod_cli_base::note;
 
 /// The settings that `synod init --backup-to` has stored on a voter.
 #[derive(Serialize, Deserialize, Clone, PartialEq)]

@@ -17,11 +17,11 @@ use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::IsTerminal;
 use std::net::IpAddr;
+use synod_cli_base::{line, note};
 use synod_jobs_placement::validate_name;
 use synod_join::identity::{ADD_AGAIN, Identity};
 use synod_join::machine::Token;
 use synod_join::messages::{Returning, VOTERS};
-use synod_supervisor::{line, note};
 
 /// The lifetime of the token that `synod init` prints.
 const TOKEN_TTL_S: u64 = 3_600;
@@ -220,11 +220,11 @@ impl JoinArgs {
 }
 
 pub(crate) fn read_line() -> Result<String> {
-    synod_supervisor::input::read_line().map_err(system::io_error("read", "standard input"))
+    synod_cli_base::input::read_line().map_err(system::io_error("read", "standard input"))
 }
 
 pub(crate) fn ask_yes_or_no(question: &str) -> Result<bool> {
-    synod_supervisor::input::confirm(question).map_err(system::io_error("read", "standard input"))
+    synod_cli_base::input::confirm(question).map_err(system::io_error("read", "standard input"))
 }
 
 impl Consent {

@@ -16,8 +16,8 @@ use clap::{Args, Subcommand};
 use std::collections::BTreeMap;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::NodesArgs;
+use synod_cli_base::{line, note};
 use synod_join::messages::{NewToken, VOTERS};
-use synod_supervisor::{line, note};
 
 /// Arguments of `synod machine`.
 #[derive(Args)]

@@ -7,7 +7,7 @@ use crate::layout::CLUSTER_FILE;
 use crate::ssh::Host;
 use crate::{inspect, removal, system};
 use synod_cli::client::ConnectArgs;
-use synod_supervisor::note;
+use synod_cli_base::note;
 
 /// Sends the members to these machines. One that misses them works all the same, so it only gets a note.
 pub fn send<'a>(connect: &ConnectArgs, hosts: impl Iterator<Item = &'a Host>) -> Result {

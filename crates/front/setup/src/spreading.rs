@@ -3,8 +3,8 @@
 use crate::apply::{Attempt, wait_within};
 use crate::error::{Error, Result};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::{JobClient, JobSnapshot, NodeState, now_ms};
-use synod_supervisor::note;
 
 /// Fails while the scheduler still avoids a machine that has just returned.
 fn check_recovered(view: &JobSnapshot) -> Attempt<()> {

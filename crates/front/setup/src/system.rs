@@ -7,7 +7,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use synod_supervisor::note;
+use synod_cli_base::note;
 
 /// The search path of systemd's services. The user's own may lack `sbin`, or have programs that the
 /// services would not find.

@@ -13,6 +13,7 @@ mod mtu_probe;
 mod recording;
 mod registry;
 mod sampler;
+pub mod viewer;
 
 use bytes::Bytes;
 pub use changes::{TrackedObjects, encode_setting};

@@ -28,4 +28,4 @@ pub use planted_bugs::is_planted;
 #[cfg(feature = "planted")]
 pub use planted_bugs::plant;
 pub use rng::Rng;
-pub use text::{EncodingError, decode_text, describe_type, explain_serde_error};
+pub use text::{EncodingError, decode_text, describe_type, explain_serde_error, hidden_mistake};

@@ -103,6 +103,17 @@ fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<
     (edits <= 2 && edits < name.chars().count()).then_some(known)
 }
 
+/// Describes a hard-to-see mistake in a config line: a no-break space or a Markdown fence.
+pub fn hidden_mistake(line: &str) -> Option<&'static str> {
+    let before_quotes = line.split(['"', '\'']).next().unwrap_or_default();
+    if before_quotes.contains('\u{a0}') {
+        return Some(
+            "this line contains a no-break space, often copied from a web page: use a plain space",
+        );
+    }
+    line.starts_with("```").then_some("a Markdown code fence (```) is not YAML: remove this line")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,6 +22,7 @@ mod listen;
 mod load;
 mod metrics;
 mod preface;
+mod query;
 mod router;
 mod slow;
 mod stats;
@@ -35,6 +36,7 @@ pub use listen::{
 };
 pub use load::{ClientLoad, LoadKey, LoadTracker, StallGuard};
 pub use metrics::METRICS;
+pub use query::query_param;
 pub use router::{
     Admission, AllowAll, Api, Caller, Guard, MetricSources, Rejection, Request, ResponseFuture,
     RevocationFuture, Router, ServedPaths, is_grpc, is_read_only, node_permission,

@@ -34,7 +34,7 @@ pub use group::{
     RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleHealth, RuleStorage, scheduled_time,
 };
 pub use template::{Template, TemplateContext, TemplateError, exponential};
-pub use yaml::{first_document, hidden_mistake, yaml};
+pub use yaml::{first_document, yaml};
 
 use std::sync::Arc;
 use synod_promql::{

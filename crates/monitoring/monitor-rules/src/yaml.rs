@@ -4,7 +4,7 @@ use crate::{FileError, FilePosition};
 use serde::de::DeserializeOwned;
 use serde_saphyr::Error;
 use std::borrow::Cow;
-use synod_base::{describe_type, explain_serde_error};
+use synod_base::{describe_type, explain_serde_error, hidden_mistake};
 
 /// Maximum number of nulls that are replaced by empty strings.
 const NULLS_MAX: usize = 100;
@@ -60,17 +60,6 @@ fn without_null(text: &str, e: &Error) -> Option<String> {
     let null_literal =
         ["~", "null", "Null", "NULL"].into_iter().find(|null| rest.starts_with(null))?;
     Some(format!("{before}''{}", &rest[null_literal.len()..]))
-}
-
-/// Describes a hard-to-see mistake in a config line: a no-break space or a Markdown fence.
-pub fn hidden_mistake(line: &str) -> Option<&'static str> {
-    let before_quotes = line.split(['"', '\'']).next().unwrap_or_default();
-    if before_quotes.contains('\u{a0}') {
-        return Some(
-            "this line contains a no-break space, often copied from a web page: use a plain space",
-        );
-    }
-    line.starts_with("```").then_some("a Markdown code fence (```) is not YAML: remove this line")
 }
 
 fn describe_error(e: &Error) -> String {

@@ -10,6 +10,7 @@ use crate::releases::{self, certificates::read_record, files};
 use crate::replica::Replica;
 use crate::routes::stored_routes;
 use serde_json::{Value, json};
+use synod_api_records::routes::{ROUTES, RouteKind, certificate_key, host_of};
 use synod_changes::differences::describe_kind;
 use synod_changes::progress::Report;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
@@ -20,7 +21,6 @@ use synod_jobs::{JobError, JobSnapshot, Scope, Visibility, now_ms};
 use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::{key_of_file, prefix_range};
 use synod_kv_state::KeyPermission::{Read, Write};
-use synod_proxy::routes::{ROUTES, RouteKind, certificate_key, host_of};
 
 /// An application that the caller may see.
 struct Reader<'a> {

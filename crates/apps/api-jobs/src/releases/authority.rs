@@ -3,6 +3,7 @@
 use super::certificates::read_record;
 use crate::access::Permissions;
 use crate::replica::Replica;
+use synod_api_records::routes::RouteKind;
 use synod_client::{Change, Condition};
 use synod_diagnose::CertificateRecord;
 use synod_jobs::model::releases::{Authority, Submission};
@@ -14,7 +15,6 @@ use synod_kv_coordination::file::FilePath;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{JOBS, ROUTES, key_of_file, prefix_range};
 use synod_kv_state::KeyPermission::{self, Read, Write};
-use synod_proxy::RouteKind;
 
 pub(super) struct Submitter<'a> {
     permissions: Permissions<'a>,
@@ -86,7 +86,10 @@ impl<'a> Submitter<'a> {
     ) -> Result<(), JobError> {
         let mut routes = std::collections::BTreeMap::new();
         for route in &submission.certificates {
-            routes.insert(synod_proxy::certificate_key(route).map_err(JobError::Invalid)?, route);
+            routes.insert(
+                synod_api_records::routes::certificate_key(route).map_err(JobError::Invalid)?,
+                route,
+            );
         }
         for (key, route) in routes {
             let stored = replica.get(key.as_bytes())?;

@@ -3,6 +3,7 @@
 //! **Invariant**: a private key goes only into its host's secret file, which no application's role covers.
 
 use super::files;
+use super::own_certificate::OwnCertificate;
 use crate::access::{Permissions, granted_hosts};
 use crate::replica::Replica;
 use crate::routes::{console_host, owner_of, stored_routes};
@@ -10,6 +11,10 @@ use crate::service::{JobApi, job_error};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
+use synod_api_records::routes::{
+    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants,
+    host_of, wildcard_of,
+};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_http::Caller;
 use synod_jobs::model::releases::Deployment;
@@ -21,11 +26,6 @@ use synod_kv_services::Keyspace;
 use synod_kv_services::access::run_as;
 use synod_kv_state::KeyPermission::Write;
 use synod_kv_state::{AuthStore, Command, Outcome};
-use synod_proxy::OwnCertificate;
-use synod_proxy::routes::{
-    CERTIFICATE_ORDERS, CertificateRequest, certificate_file, certificate_key, covering_grants,
-    host_of, wildcard_of,
-};
 
 /// A checked change of a host's certificate.
 pub(super) struct CertificateChange {

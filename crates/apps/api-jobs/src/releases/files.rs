@@ -131,7 +131,8 @@ pub(super) async fn finish(
             Command::Txn(txn::change_if(vec![unchanged], vec![txn::delete(txn::single_key(key))]));
         keyspace.commit_if_permitted(&removal, |_| Ok(())).await.map_err(job_error)?;
     }
-    unused.extend(retired_hosts.iter().map(|host| synod_proxy::certificate_file(host)));
+    unused
+        .extend(retired_hosts.iter().map(|host| synod_api_records::routes::certificate_file(host)));
     for path in unused {
         delete(keyspace, replica, path).await?;
     }

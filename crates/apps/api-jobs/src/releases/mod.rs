@@ -5,6 +5,7 @@ mod authority;
 pub(crate) mod certificates;
 pub(crate) mod files;
 mod leader;
+mod own_certificate;
 
 pub(crate) use leader::Releaser;
 
@@ -73,10 +74,14 @@ impl JobApi {
         }
         let mut routes = BTreeMap::new();
         for (route, target) in std::mem::take(&mut deployment.routes) {
-            let key = synod_proxy::route_key(&route).map_err(JobError::Invalid)?;
-            let options: synod_proxy::RouteOptions = crate::service::parse(json!(target.options))?;
+            let key = synod_api_records::routes::route_key(&route).map_err(JobError::Invalid)?;
+            let options: synod_api_records::routes::RouteOptions =
+                crate::service::parse(json!(target.options))?;
             options.validate(&route).map_err(JobError::Invalid)?;
-            if routes.insert(key[synod_proxy::ROUTES.len()..].to_owned(), target).is_some() {
+            if routes
+                .insert(key[synod_api_records::routes::ROUTES.len()..].to_owned(), target)
+                .is_some()
+            {
                 return Err(JobError::Invalid(format!("the route {route} is listed twice")));
             }
         }

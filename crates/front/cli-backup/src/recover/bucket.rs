@@ -10,9 +10,9 @@ use bytes::Bytes;
 use hyper::{Method, Response, StatusCode};
 use std::collections::BTreeMap;
 use synod_backup::BucketReader;
+use synod_cli_base::access::access;
 use synod_client::address_of;
 use synod_s3_client::backup::{ObjectRecord, UnsignedRequest};
-use synod_supervisor::access::access;
 
 /// Larger objects are written in parts of at least this length.
 const PART_BYTES_MIN: u64 = 16 << 20;

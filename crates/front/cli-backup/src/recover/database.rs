@@ -10,13 +10,13 @@ use crate::volumes::RemoteCommand;
 use crate::{describe_copy, progress_printer, replicas};
 use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
 use synod_cli::job::volume_transfer::Reseeder;
+use synod_cli_base::note;
 use synod_jobs::exec::VolumeOperation;
 use synod_jobs::{
     ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
     volume_label,
 };
 use synod_s3_client::time::iso;
-use synod_supervisor::note;
 
 /// Follows the backup's ID in the record of a volume that was rolled forward.
 const ROLLED_FORWARD: &str = "+wal";

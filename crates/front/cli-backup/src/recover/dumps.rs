@@ -10,11 +10,11 @@ use crate::saved::Saved;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::{Duration, Instant};
 use synod_backup::{Manifest, VolumeCopy};
+use synod_cli_base::{note, printable};
 use synod_jobs::{
     DUMP_VARIABLE, Job, JobSnapshot, LoadRequest, LoadStep, VolumeCondition, VolumeKey, now_ms,
     volume_label,
 };
-use synod_supervisor::{note, printable};
 
 /// How long to wait for a volume's node to come back before planning to abandon the volume.
 const NODE_GRACE: Duration = Duration::from_secs(10);

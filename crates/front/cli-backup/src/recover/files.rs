@@ -9,12 +9,12 @@ use crate::{describe_copy, progress_printer};
 use std::collections::BTreeMap;
 use synod_backup::{Manifest, VolumeCopy};
 use synod_cli::job::volume_transfer;
+use synod_cli_base::note;
 use synod_jobs::exec::VolumeOperation;
 use synod_jobs::{
     DEFAULT_APPLICATION, Job, JobSnapshot, VolumeCondition, VolumeKey, VolumeRecord, VolumeSwitch,
     now_ms, volume_label,
 };
-use synod_supervisor::note;
 
 /// The restore of some volumes from one copy.
 pub(super) struct Restore<'a> {

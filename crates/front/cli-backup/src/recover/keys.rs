@@ -10,9 +10,9 @@ use synod_api_proto::etcdserverpb::request_op::Request;
 use synod_api_proto::etcdserverpb::response_op::Response;
 use synod_backup::{BackupError, CellManifest, read_keys};
 use synod_cli::client::CellFlag;
+use synod_cli_base::note;
 use synod_client::Connection;
 use synod_kv_state::{FIRST_CELL, KeyValue};
-use synod_supervisor::note;
 
 /// The prefix of Synod's internal records. They are consistent only as a set, so they are never
 /// recovered individually.

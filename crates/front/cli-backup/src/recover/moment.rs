@@ -11,11 +11,11 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_backup::wal_archive::Window;
 use synod_cli::job::volume_transfer::{self, Reseeder};
+use synod_cli_base::{line, note};
 use synod_jobs::{
     ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeId, VolumeRecord, now_ms,
 };
 use synod_s3_client::time::iso;
-use synod_supervisor::{line, note};
 
 /// How long after a moment its WAL is waited for, and the delay between two looks.
 const ARCHIVE_DELAY_MS: u64 = 90_000;

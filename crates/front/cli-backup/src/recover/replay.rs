@@ -11,10 +11,10 @@ use std::path::Path;
 use synod_backup::Repository;
 use synod_backup::wal_archive::{WalArchive, Window};
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::{note, printable};
 use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
 use synod_jobs::{Job, Script, VolumeSwitch, WAL_ARCHIVE_SCRIPT, volume_label};
 use synod_s3_client::time::{iso, parse_iso};
-use synod_supervisor::{note, printable};
 
 /// The most output that is read when the script is asked for a time.
 const ANSWER_BYTES_MAX: usize = 64;

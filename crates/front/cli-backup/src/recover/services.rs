@@ -6,10 +6,10 @@ use crate::CliResult;
 use crate::load::Loader;
 use crate::saved::Saved;
 use synod_api_records::routes::RouteTarget;
+use synod_cli_base::{note, printable};
 use synod_client::{Change, Condition};
 use synod_jobs::{Job, JobSnapshot};
 use synod_kv_state::KeyValue;
-use synod_supervisor::{note, printable};
 
 fn active_spec<'a>(view: &'a JobSnapshot, name: &str) -> Option<&'a Job> {
     view.jobs.get(name).filter(|stored| !stored.record.stopped).map(|stored| &stored.record.job)

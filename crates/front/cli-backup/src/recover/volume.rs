@@ -20,8 +20,8 @@ use std::time::UNIX_EPOCH;
 use synod_backup::{History, Repository};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::wait_for_services;
+use synod_cli_base::{line, note};
 use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
-use synod_supervisor::{line, note};
 
 #[derive(Args, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -134,7 +134,7 @@ pub fn run(args: DemoArgs) -> CliResult {
 }
 
 async fn connect_to(connect: &ConnectArgs) -> CliResult<Client> {
-    synod_supervisor::access::connect(&connect.endpoints).await
+    synod_cli_base::access::connect(&connect.endpoints).await
 }
 
 async fn set_fault(connect: &ConnectArgs, value: String) -> CliResult {

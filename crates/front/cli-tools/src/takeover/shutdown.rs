@@ -11,8 +11,8 @@ use synod_api_proto::etcdserverpb::{
     maintenance_client::MaintenanceClient,
 };
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::note;
 use synod_client::Connection;
-use synod_supervisor::note;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;

@@ -6,8 +6,8 @@ use synod_api_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
 };
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::note;
 use synod_client::Connection;
-use synod_supervisor::note;
 
 /// Major and minor version of the oldest etcd that can be taken over.
 const OLDEST_ETCD: (u32, u32) = (3, 5);

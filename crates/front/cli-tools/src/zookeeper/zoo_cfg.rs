@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn an_ensemble_becomes_valid_settings() {
         let text = translate(ENSEMBLE, Some("2")).unwrap();
-        let partial: PartialSettings = synod_supervisor::toml_text::parse(&text).unwrap();
+        let partial: PartialSettings = synod_cli_base::toml_text::parse(&text).unwrap();
         let mut settings = partial.merge_over(PartialSettings::default());
         settings.fill_derived();
         assert_eq!(settings.validate(), Ok(()));

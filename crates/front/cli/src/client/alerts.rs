@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::SystemTime;
+use synod_cli_base::{line, printable};
 use synod_promql::format_duration;
-use synod_supervisor::{line, printable};
 
 /// Indentation of an alert's description, in columns.
 const INDENT: usize = 4;

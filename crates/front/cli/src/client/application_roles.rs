@@ -8,6 +8,7 @@ use synod_api_proto::authpb::{Permission, permission::Type};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_api_records::routes::{ROUTES, route_key};
+use synod_cli_base::note;
 use synod_client::Connection;
 use synod_jobs::permission_keys::{
     APPLICATIONS, application_prefix, host_key, image_prefix, jobs_key, network_key,
@@ -16,7 +17,6 @@ use synod_jobs::permission_keys::{
 use synod_jobs::{DEFAULT_APPLICATION, ImageReference, JobClient, JobError, Scope, etcd_prefix};
 use synod_jobs_placement::validate_name;
 use synod_kv_coordination::{file::FILES, matches_pattern, pattern_prefix, prefix_range};
-use synod_supervisor::note;
 
 /// Arguments of `synod role grant-application`.
 #[derive(Args)]

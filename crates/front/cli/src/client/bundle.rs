@@ -16,8 +16,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_diagnose::{Cause, ReportedCause};
-use synod_supervisor::note;
 
 /// Number of past diagnoses to include, one per minute.
 const PAST_DIAGNOSES: u64 = 60;

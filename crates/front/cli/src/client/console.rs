@@ -21,9 +21,9 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use synod_cli_base::access::access;
+use synod_cli_base::note;
 use synod_http_client::{Body, Stream, send_once};
-use synod_supervisor::access::access;
-use synod_supervisor::note;
 use tokio::net::TcpListener;
 
 const LINK_PATH: &str = "/open/";

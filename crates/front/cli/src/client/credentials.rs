@@ -7,11 +7,11 @@ use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_join::credential::{self, Credential};
 use synod_join::messages::{
     CREDENTIALS_PATH, CredentialInfo, IssuedCredential, REVOKE_CREDENTIAL_PATH,
 };
-use synod_supervisor::note;
 
 /// Arguments of `synod credential`.
 #[derive(Args)]

@@ -13,9 +13,9 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use synod_cli_base::note;
 use synod_client::{Change, Client, SessionOptions};
 use synod_public_dns::{HostState, is_name, is_public, keys};
-use synod_supervisor::note;
 
 /// Arguments of `synod dns`.
 #[derive(Args)]

@@ -9,11 +9,11 @@ use super::locks::{
 use super::observe;
 use crate::CliResult;
 use clap::Args;
+use synod_cli_base::print;
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
 use synod_health::{Check, CheckFlags, CheckResult};
 use synod_kv_coordination::HealthTracker;
 use synod_supervisor::guarded::{CommandEnd, run_until};
-use synod_supervisor::print;
 use synod_supervisor::signals::{Signals, interrupted_message};
 use tokio::sync::mpsc;
 

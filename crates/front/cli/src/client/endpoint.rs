@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
-use synod_supervisor::access;
+use synod_cli_base::access;
 use tonic::Code;
 
 /// The key that `etcdctl endpoint health` reads. It need not exist.

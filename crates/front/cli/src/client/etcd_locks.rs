@@ -9,10 +9,10 @@ use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_api_proto::v3electionpb::election_client::ElectionClient;
 use synod_api_proto::v3lockpb::lock_client::LockClient;
 use synod_api_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
+use synod_cli_base::words;
 use synod_client::Connection;
 use synod_supervisor::guarded::{HeldResource, run_held};
 use synod_supervisor::signals::{Signals, interrupted_message};
-use synod_supervisor::words;
 
 /// A lease with a keep-alive task, which exits when the lease is lost.
 pub(crate) struct EtcdSession {

@@ -10,8 +10,8 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_cli_base::{printable, scoped};
 use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
-use synod_supervisor::{printable, scoped};
 
 /// Number of preceding events to show.
 const EVENTS_SHOWN: usize = 12;
@@ -240,7 +240,7 @@ impl DoctorArgs {
         let mut diagnosis = match fetch_with_exit_code(&self.connect, "/synod/diagnosis").await {
             Ok(diagnosis) => diagnosis,
             Err((code, reason)) => {
-                synod_supervisor::note(&reason);
+                synod_cli_base::note(&reason);
                 std::process::exit(code);
             }
         };
@@ -327,7 +327,7 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> CliResult<Value> {
     let mut diagnosis = analyze_with(nodes, &services, &findings);
     match load_timeline(&recorder) {
         Ok(timeline) => timeline.attach_suspects(&mut diagnosis, last.at_ms),
-        Err(reason) => synod_supervisor::note(&format!("warning: {reason}")),
+        Err(reason) => synod_cli_base::note(&format!("warning: {reason}")),
     }
     let mut diagnosis = serde_json::json!(diagnosis);
     diagnosis["by"] = last.recorded_by.clone().into();

@@ -6,7 +6,7 @@ use super::node_http::get_plain;
 use super::query::{as_text, items};
 use crate::CliResult;
 use serde_json::Value;
-use synod_supervisor::printable;
+use synod_cli_base::printable;
 
 /// Fetches and prints the request's trace from the admin address `proxy`.
 pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> CliResult {

@@ -8,11 +8,11 @@ use crate::CliResult;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use synod_api_records::usage::{StatementUsage, Statements};
+use synod_cli_base::{line, printable};
 use synod_client::Change;
 use synod_diagnose::{
     Cause, INCIDENT_NOTES, KnownIncident, NOTE_BYTES_MAX, NOTES_MAX, ReportedCause, ServiceVerdict,
 };
-use synod_supervisor::{line, printable};
 
 /// The number of latest changes shown.
 const CHANGES_SHOWN: usize = 5;

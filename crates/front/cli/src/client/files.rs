@@ -181,7 +181,7 @@ impl FileArgs {
     async fn set(&self, mut files: FileClient<Connection>, args: &SetArgs) -> CliResult {
         let contents = match &args.contents {
             Some(text) => text.clone().into_bytes(),
-            None => synod_supervisor::input::read(std::io::stdin(), CONTENTS_BYTES_MAX)
+            None => synod_cli_base::input::read(std::io::stdin(), CONTENTS_BYTES_MAX)
                 .map_err(|e| format!("cannot read standard input: {e}"))?,
         };
         let set = v1::FileSetRequest {

@@ -7,10 +7,10 @@ use crate::CliResult;
 use clap::Args;
 use serde_json::json;
 use std::time::Duration;
+use synod_cli_base::{printable, scoped};
 use synod_jobs::now_ms;
 use synod_notify::api::{INCIDENTS_PATH, IncidentInfo, IncidentState};
 use synod_notify::{Ending, RETENTION_DAYS, format_duration};
-use synod_supervisor::{printable, scoped};
 
 const DAY_MS: u64 = 86_400_000;
 /// The most past incidents that `synod explain` lists, and the time that it waits for them.

@@ -6,11 +6,11 @@ use crate::CliResult;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::now_ms;
 use synod_join::messages::{
     NewToken, REVOKE_PATH, Revocation, TOKENS_PATH, TokenInfo, TokenRequest, TokenScope,
 };
-use synod_supervisor::note;
 
 /// Arguments of `synod join-token`.
 #[derive(Args)]

@@ -9,8 +9,8 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_cli_base::{note, words};
 use synod_client::Connection;
-use synod_supervisor::{note, words};
 use tokio_stream::StreamExt;
 
 // Not a doc comment, which clap would take for the command's description.

@@ -7,8 +7,8 @@ use serde_json::json;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_cli_base::{print, words};
 use synod_client::Connection;
-use synod_supervisor::{print, words};
 
 pub(crate) fn parse_id(text: &str) -> CliResult<i64> {
     let digits = text.trim_start_matches("0x");

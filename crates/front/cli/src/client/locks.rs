@@ -11,12 +11,13 @@ use serde_json::json;
 use std::convert::Infallible;
 use std::time::Duration;
 use synod_api_proto::synod::v1;
+use synod_cli_base::print;
 use synod_client::{
     Client, Error, Lock, LockOptions, Mode, Sequencer, Session, SessionOptions, SessionState, Wait,
 };
 use synod_supervisor::guarded::{HeldResource, run_held};
 use synod_supervisor::signals::{Signals, interrupted_message};
-use synod_supervisor::{print, terminal};
+use synod_supervisor::terminal;
 use tokio::time::Instant;
 use tonic::Code;
 

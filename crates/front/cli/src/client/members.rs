@@ -7,8 +7,8 @@ use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_cli_base::note;
 use synod_client::Connection;
-use synod_supervisor::note;
 use synod_supervisor::shell::shell_quote;
 
 /// Arguments of `synod member`.

@@ -5,8 +5,8 @@ use crate::CliResult;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;
+use synod_cli_base::access::access;
 use synod_client::Access;
-use synod_supervisor::access::access;
 use tokio::task::JoinSet;
 
 /// Returns the body of a 200 response, with a two-second timeout.

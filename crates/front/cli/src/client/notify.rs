@@ -7,12 +7,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_notify::Format;
 use synod_notify::api::{
     ADD_PATH, AddRequest, AddResponse, RECEIVERS_PATH, REMOVE_PATH, ReceiverInfo, SEND_TIMEOUT_S,
     TEST_PATH,
 };
-use synod_supervisor::note;
 
 /// Arguments of `synod notify`.
 #[derive(Args)]
@@ -119,7 +119,7 @@ fn read_url() -> CliResult<String> {
     if std::io::stdin().is_terminal() {
         eprint!("URL: ");
     }
-    synod_supervisor::input::read_line().map_err(|e| format!("cannot read the URL: {e}"))
+    synod_cli_base::input::read_line().map_err(|e| format!("cannot read the URL: {e}"))
 }
 
 fn print_list(connect: &ConnectArgs, receivers: Vec<ReceiverInfo>) {

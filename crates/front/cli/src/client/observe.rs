@@ -7,8 +7,8 @@ use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::synod::v1;
 use synod_api_proto::v3electionpb;
 use synod_api_proto::v3electionpb::election_client::ElectionClient;
+use synod_cli_base::words;
 use synod_client::{Client, Error};
-use synod_supervisor::words;
 use tonic::Code;
 
 /// Prints each leader change, surviving member failures. With `once`, prints the leader and all

@@ -3,7 +3,7 @@
 use super::{ConnectArgs, table};
 use serde_json::Value;
 use std::fmt::Display;
-use synod_supervisor::{printable, scoped};
+use synod_cli_base::{printable, scoped};
 
 impl ConnectArgs {
     /// Prints a result as JSON, or as one line of text with its control characters escaped.

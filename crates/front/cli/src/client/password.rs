@@ -65,7 +65,7 @@ fn prompt(question: &str, interrupt: u8) -> CliResult<String> {
 }
 
 fn read_stdin_line() -> CliResult<String> {
-    let line = synod_supervisor::input::read_line().map_err(read_error)?;
+    let line = synod_cli_base::input::read_line().map_err(read_error)?;
     let password = line.trim_end_matches(['\r', '\n']);
     match password.len() as u64 > BYTES_MAX {
         true => Err(format!("a password is limited to {BYTES_MAX} bytes")),

@@ -5,8 +5,8 @@ use crate::CliResult;
 use clap::Args;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
+use synod_cli_base::line;
 use synod_monitor_rules::NODE;
-use synod_supervisor::line;
 
 /// Default number of steps in a range query, chosen to fit one line.
 const DEFAULT_STEPS: f64 = 60.0;
@@ -48,7 +48,7 @@ pub(super) async fn print_data(
     print_text: impl FnOnce(&Value),
 ) -> CliResult {
     let (data, warnings) = fetch_with_warnings(connect, path, params).await?;
-    warnings.iter().for_each(|warning| synod_supervisor::note(warning));
+    warnings.iter().for_each(|warning| synod_cli_base::note(warning));
     if connect.is_json() {
         println!("{data}")
     } else {

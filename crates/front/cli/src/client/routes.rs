@@ -16,8 +16,8 @@ use synod_api_records::routes::{
 };
 pub(crate) use synod_changes::routes::is_denied;
 use synod_changes::routes::{check_balancers, list, store, visible_routes};
+use synod_cli_base::note;
 use synod_client::Client;
-use synod_supervisor::note;
 
 /// Arguments of `synod route`.
 #[derive(Args)]

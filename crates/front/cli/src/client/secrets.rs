@@ -5,8 +5,8 @@ use super::node_http::{HedgeFailure, get_hedged};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_api_records::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
+use synod_cli_base::access::access;
 use synod_client::http::text_of;
-use synod_supervisor::access::access;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -43,7 +43,7 @@ impl SecretsArgs {
                 |_| "the request timed out: the secrets may or may not have been rotated",
             )??;
             let _ = tokio::time::timeout(timeout, confirm(&self.connect)).await;
-            synod_supervisor::note(
+            synod_cli_base::note(
                 "all earlier login tokens, S3 key pairs and presigned URLs are invalid now; \
                  `synod object key` prints the new S3 key pair",
             );

@@ -7,12 +7,12 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use std::io::IsTerminal;
 use std::time::Duration;
+use synod_cli_base::{access, print};
 use synod_client::{Client, Error, Instance};
 use synod_health::CheckFlags;
 use synod_kv_coordination::{ServiceMode, check_service_name};
 use synod_supervisor::heartbeats::PhiFlags;
 use synod_supervisor::service::{self as agent, InstanceConfig};
-use synod_supervisor::{access, print};
 use tonic::Code;
 
 /// Exit code when the cluster does not respond (`EX_UNAVAILABLE`).

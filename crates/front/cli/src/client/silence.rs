@@ -6,11 +6,11 @@ use crate::CliResult;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::json;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_notify::api::{
     SILENCE_ADD_PATH, SILENCE_REMOVE_PATH, SILENCES_PATH, SilenceRequest, SilenceResponse,
 };
 use synod_notify::{Matchers, Silence};
-use synod_supervisor::note;
 
 /// Arguments of `synod silence`.
 #[derive(Args)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_supervisor::line;
+use synod_cli_base::line;
 
 /// Arguments of `synod status`.
 #[derive(Args)]

@@ -2,7 +2,7 @@
 
 use std::borrow::Borrow;
 use std::io::IsTerminal;
-use synod_supervisor::printable;
+use synod_cli_base::printable;
 
 /// Default width when the terminal's is unknown.
 const DEFAULT_WIDTH: usize = 100;

@@ -4,8 +4,8 @@ use super::query::fetch_with_warnings;
 use super::{ConnectArgs, table};
 use crate::CliResult;
 use synod_api_records::usage::{CallUsage, InstanceUsage, PeerUsage, ServiceUsage, USAGE_PATH};
+use synod_cli_base::printable;
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::printable;
 
 /// Fetches a service's usage, now or at a past time in Unix milliseconds.
 pub(super) async fn fetch(

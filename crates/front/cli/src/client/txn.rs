@@ -11,8 +11,8 @@ use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::transaction_client::TransactionClient;
+use synod_cli_base::input;
 use synod_kv_twophase::CROSS_CELL_HEADER;
-use synod_supervisor::input;
 
 /// Arguments of `synod txn`.
 ///

@@ -123,7 +123,7 @@ impl ResolveArgs {
             let Some(seconds) = self.every else { return result };
             // The database or cluster may be down only temporarily, so keep polling.
             if let Err(reason) = result {
-                synod_supervisor::note(&reason);
+                synod_cli_base::note(&reason);
             }
             tokio::time::sleep(Duration::from_secs(seconds.max(1))).await;
         }

@@ -3,7 +3,7 @@
 use super::ConnectArgs;
 use super::node_http::get_json;
 use synod_api_records::zones::{ZONES_PATH, ZoneLoss, ZoneReport};
-use synod_supervisor::printable;
+use synod_cli_base::printable;
 
 /// Maximum number of services listed per zone in text output.
 const SERVICES_SHOWN: usize = 5;

@@ -9,13 +9,13 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::api::ApplicationStatus;
 use synod_jobs::model::releases::Intent;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
 use synod_jobs_placement::format_bytes;
 use synod_oci::ContainerOptions;
-use synod_supervisor::note;
 
 /// Arguments of `synod application`.
 #[derive(Args)]
@@ -268,7 +268,7 @@ async fn remove(
         if !std::io::stdin().is_terminal() {
             return Err("nothing was deleted: pass --yes to confirm without a terminal".into());
         }
-        synod_supervisor::input::require_yes(&format!("Remove {name}?"), "nothing was deleted")?;
+        synod_cli_base::input::require_yes(&format!("Remove {name}?"), "nothing was deleted")?;
     }
     application.follow(&application.submit(intent, false).await?, false).await?;
     note(&format!("{name} is removed"));

@@ -22,11 +22,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
+use synod_cli_base::{line, note, printable};
 use synod_compose::{Finding, Findings, Project, Service};
 use synod_jobs::JobSnapshot;
 use synod_jobs::model::releases::{Action, Deployment, Intent, Plan, PlannedStep};
 use synod_jobs_placement::{INIT_ATTRIBUTE, ISOLATION_ATTRIBUTE};
-use synod_supervisor::{line, note, printable};
 
 /// Deploys or stops an application.
 pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {

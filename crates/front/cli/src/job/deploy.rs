@@ -14,11 +14,11 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_jobs::model::releases::{Aftermath, Failure, Progress};
 use synod_jobs::{
     Job, JobClient, JobRecord, JobSnapshot, PinnedImage, Stored, TaskState, now_ms, qualified_name,
 };
-use synod_supervisor::note;
 
 /// Stands for the Compose file in the current directory. No service can have this name.
 const CURRENT_DIRECTORY: &str = ".";

@@ -8,8 +8,8 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms};
-use synod_supervisor::note;
 
 /// Polling interval for time-based conditions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,7 +134,7 @@ impl DrainArgs {
 fn print_result(connect: &ConnectArgs, node: &str, drained: bool, message: &str) -> CliResult {
     match connect.is_json() {
         true => println!("{}", json!({ "node": node, "drained": drained })),
-        false => println!("{}", synod_supervisor::scoped(message)),
+        false => println!("{}", synod_cli_base::scoped(message)),
     }
     Ok(())
 }

@@ -27,9 +27,10 @@ use super::{variables, with_timeout};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use synod_cli_base::note;
 use synod_compose::Variables;
 use synod_jobs::exec::Builtin;
-use synod_supervisor::{note, terminal};
+use synod_supervisor::terminal;
 use target::{Intent, ProjectArgs};
 
 /// The everyday commands.

@@ -7,11 +7,11 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod_cli_base::{note, printable, scoped};
 use synod_jobs::model::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target,
 };
 use synod_jobs::{JobClient, JobSnapshot, Scope, now_ms};
-use synod_supervisor::{note, printable, scoped};
 
 /// One application in the cluster.
 #[derive(Clone, Copy)]

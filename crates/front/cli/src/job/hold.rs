@@ -7,13 +7,13 @@ use crate::client::{ConnectArgs, locks};
 use clap::Args;
 use serde_json::json;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_client::{
     Client, GpuNeeds, Grant, NodeConstraint, ResourceGrant, ResourceNeeds, ResourceOptions,
     Session, SessionOptions,
 };
 use synod_jobs::{Job, JobClient, now_ms};
 use synod_supervisor::guarded::{HeldResource, run_held};
-use synod_supervisor::note;
 use synod_supervisor::signals::{Signals, interrupted_message};
 
 /// Delay before explaining why the request is waiting.

@@ -18,9 +18,9 @@ use resources::parse_resources;
 use std::collections::BTreeSet;
 use std::path::Path;
 use synod_base::decode_text;
+use synod_cli_base::note;
 use synod_jobs::{CheckSettings, Job, PinnedImage};
 use synod_jobs_placement::Input;
-use synod_supervisor::note;
 
 /// Maximum groups in a file.
 const GROUPS_MAX: usize = 100;
@@ -100,7 +100,7 @@ pub(crate) fn read_job_file(path: &Path) -> std::io::Result<CliResult<String>> {
         return Ok(Err(format!("the job file is too large: {size} bytes, limit {BYTES_MAX}")));
     }
     // A pipe or a device has no size.
-    let bytes = synod_supervisor::input::read(std::fs::File::open(path)?, BYTES_MAX)?;
+    let bytes = synod_cli_base::input::read(std::fs::File::open(path)?, BYTES_MAX)?;
     Ok(decode_text(&bytes).map_err(|e| e.to_string()))
 }
 

@@ -31,7 +31,7 @@ fn s3_account(job: &Job) -> Option<S3Account> {
         false => std::env::var(name).ok(),
     };
     variable("AWS_ENDPOINT_URL_S3").or_else(|| variable("AWS_ENDPOINT_URL"))?;
-    let cluster_ca = synod_supervisor::access::default_ca_file().map(Into::into);
+    let cluster_ca = synod_cli_base::access::default_ca_file().map(Into::into);
     Some(S3Account { cluster_ca, ..S3Account::from_env(variable).ok()? })
 }
 

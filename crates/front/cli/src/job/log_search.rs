@@ -9,9 +9,9 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 pub(super) use synod_base::format_timestamp_ms as format_time;
+use synod_cli_base::{note, printable};
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
 use synod_jobs::{JobClient, JobError, JobSnapshot, TaskState, now_ms};
-use synod_supervisor::{note, printable};
 
 /// Polling interval for new lines.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -8,11 +8,11 @@ use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_client::{Error, address_of};
 use synod_jobs::api::OFFSET_HEADER;
 use synod_jobs::logs::{LogFilter, OutputStream, parse_run};
 use synod_jobs::{Job, JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
-use synod_supervisor::note;
 use synod_supervisor::terminal::EXIT_INTERRUPTED;
 use tokio::sync::watch;
 

@@ -50,11 +50,12 @@ pub use node_list::NodesArgs;
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
+use synod_cli_base::note;
 pub(crate) use synod_jobs::model::units::parse_bytes;
 use synod_jobs::{Job, JobClient, JobError, JobRecord, JobSnapshot, QueueShare, Scope, Stored};
 use synod_jobs_placement::Explanation;
 use synod_join::messages::Revocation;
-use synod_supervisor::{note, terminal};
+use synod_supervisor::terminal;
 pub use volume_command::{VolumeCommand, run as run_volume};
 pub use volume_move::{
     VolumeMove, hand_over_volumes, move_before_reboot, select as select_volume, wait_for_services,

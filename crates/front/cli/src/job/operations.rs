@@ -6,9 +6,9 @@ use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Args;
 use serde::Serialize;
 use std::time::{Duration, Instant};
+use synod_cli_base::{line, note, printable};
 use synod_jobs::model::volumes::operations::{Kind, Line, Operation, OperationQuery, State};
 use synod_jobs::{JobClient, JobError};
-use synod_supervisor::{line, note, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a watch outlasts a cluster that does not answer.
@@ -51,7 +51,7 @@ fn print(line: &Line) {
         Line::Stdout(text) if text.starts_with('{') && !text.contains(|c: char| c < ' ') => {
             println!("{text}")
         }
-        Line::Stdout(text) => line!("{}", synod_supervisor::scoped(text)),
+        Line::Stdout(text) => line!("{}", synod_cli_base::scoped(text)),
         Line::Stderr(text) => note(text.strip_prefix("synod: ").unwrap_or(text)),
     }
 }
@@ -135,7 +135,7 @@ pub struct OperationsArgs {
 impl OperationsArgs {
     pub async fn run(&self) -> CliResult {
         let OperationsArgs { id, cancel, connect } = self;
-        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let jobs = JobClient::new(synod_cli_base::access::connect(&connect.endpoints).await?);
         let query = OperationQuery { id: id.clone(), after: usize::MAX };
         let found = with_timeout(connect, jobs.call("operations", &query, None)).await?;
         let found: Vec<Operation> = found.ok_or(TOO_OLD)?;

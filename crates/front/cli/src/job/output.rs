@@ -5,10 +5,10 @@ use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use synod_cli_base::access::access;
 use synod_client::{Access, Page, address_of};
 use synod_jobs::api::{ARCHIVE_PATH, ISSUE_PATH, OUTPUT_PATH};
 use synod_jobs::logs::{LogFilter, LogPage, OutputStream};
-use synod_supervisor::access::access;
 use tokio::sync::OnceCell;
 
 /// Bound on the ticket cache, because a command may follow a service for months.

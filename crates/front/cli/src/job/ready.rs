@@ -4,9 +4,9 @@ use super::with_timeout;
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::time::Duration;
+use synod_cli_base::{access, note};
 use synod_client::{Error, NO_GRPC};
 use synod_jobs::{JobClient, JobError, JobSnapshot};
-use synod_supervisor::{access, note};
 use tokio::time::{Instant, sleep};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);

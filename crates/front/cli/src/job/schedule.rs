@@ -5,8 +5,8 @@ use super::show;
 use crate::CliResult;
 use clap::Args;
 use hcl::{Block, Expression, Structure};
+use synod_cli_base::{line, printable};
 use synod_jobs::{Job, JobRecord, JobSnapshot, MissedRuns, Overlap, Schedule, now_ms};
-use synod_supervisor::{line, printable};
 
 /// When a job runs.
 #[derive(Args)]

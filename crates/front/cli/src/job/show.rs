@@ -4,12 +4,12 @@ use super::compose::scope::target_of;
 use crate::CliResult;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::json;
+use synod_cli_base::{line, printable, scoped};
 use synod_jobs::{
     Attempt, CustomMetric, DEFAULT_APPLICATION, DryRun, Job, JobClient, JobRecord, JobSnapshot,
     ReleaseStep, Rollout, ScalingPolicy, explanation_json, now_ms,
 };
 use synod_jobs_placement::Explanation;
-use synod_supervisor::{line, printable, scoped};
 
 /// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;

@@ -8,12 +8,12 @@ use clap::Args;
 use std::hash::{BuildHasher, RandomState};
 use std::io::IsTerminal;
 use std::path::PathBuf;
+use synod_cli_base::note;
 use synod_jobs::model::units::{self, parse_bytes};
 use synod_jobs::{
     GpuRequest, Job, JobConstraint, JobSnapshot, PinnedImage, Port, Preferences, Strategy,
 };
 use synod_jobs_placement::{Affinity, Input};
-use synod_supervisor::note;
 
 /// A job from a file, or from the command line.
 #[derive(Args)]

@@ -2,11 +2,11 @@
 
 use crate::CliResult;
 use std::path::Path;
+use synod_cli_base::note;
 use synod_client::Client;
 use synod_jobs::{Archive, Job, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_oci::{Content, Mount, MountSource};
-use synod_supervisor::note;
 
 /// These hold secrets, which every reader of the registry would get. The second is the data of
 /// `synod up`.

@@ -4,8 +4,8 @@ use crate::CliResult;
 use std::fmt::Display;
 use std::fs::File;
 use std::path::PathBuf;
+use synod_cli_base::{input, note};
 use synod_compose::{FILE_BYTES_MAX, Variables, read_env_file, uses_unset_variable};
-use synod_supervisor::{input, note};
 
 /// Returns this process's variables.
 pub(super) fn environment() -> Variables {

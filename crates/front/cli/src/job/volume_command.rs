@@ -9,13 +9,13 @@ use clap::Subcommand;
 use serde_json::json;
 use std::io::{IsTerminal, stderr, stdin};
 use std::time::Duration;
+use synod_cli_base::{line, note, printable};
 use synod_jobs::JobChange;
 use synod_jobs::{
     Job, JobClient, JobSnapshot, SeedSource, Stored, VolumeCondition, VolumeId, VolumeKey,
     VolumeRecord, volume_label as label,
 };
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::{line, note, printable};
 
 /// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
@@ -86,7 +86,7 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(async {
-        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+        let jobs = JobClient::new(synod_cli_base::access::connect(&connect.endpoints).await?);
         let jobs = jobs.scoped(synod_jobs::Scope::Volumes);
         let view = with_timeout(&connect, jobs.view()).await?;
         match command {
@@ -396,7 +396,7 @@ fn confirm_removal(labels: &[String]) -> CliResult {
         "This deletes the current data of {}, and keeps no copy. Continue?",
         labels.join(", ")
     );
-    synod_supervisor::input::require_yes(&question, "nothing was deleted")
+    synod_cli_base::input::require_yes(&question, "nothing was deleted")
 }
 
 async fn remove(

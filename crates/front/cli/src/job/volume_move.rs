@@ -11,11 +11,11 @@ use crate::client::ConnectArgs;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::{Duration, Instant};
+use synod_cli_base::{line, note};
 use synod_jobs::exec::{FrameKind, VolumeOperation};
 use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, VolumeSwitch, now_ms, volume_label};
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::{line, note};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 

@@ -7,10 +7,10 @@ use super::with_timeout;
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_client::SessionOptions;
 use synod_jobs::exec::{FrameKind, VolumeOperation, VolumeRequest};
 use synod_jobs::{JobClient, JobSnapshot, SwitchStep, VolumeId, VolumeSwitch, now_ms};
-use synod_supervisor::note;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 

@@ -2,8 +2,8 @@
 
 use crate::client::ConnectArgs;
 use std::path::Path;
+use synod_cli_base::{note, printable};
 use synod_jobs::{Job, JobClient, JobSnapshot, Registry};
-use synod_supervisor::{note, printable};
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;

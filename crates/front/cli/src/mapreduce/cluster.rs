@@ -10,6 +10,7 @@ use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_jobs::{JobClient, JobConstraint, JobSnapshot, RunEnd, Scope, TaskState};
 use synod_mapreduce::{
     Attempt, FailureCause, JobStatus, Phase, TaskFailure, TaskReport, TaskTracker,
@@ -18,7 +19,6 @@ use synod_mapreduce_runner::{
     AttemptBatch as Together, JobError, PreparedJob, ProgressObserver, SharedStore,
 };
 use synod_s3_client::ENV_VARIABLES;
-use synod_supervisor::note;
 use tokio::task::JoinSet;
 
 /// Polling interval for task state.

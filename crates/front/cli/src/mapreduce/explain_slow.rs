@@ -5,9 +5,9 @@ use super::{Backend, job_file};
 use crate::CliResult;
 use serde_json::json;
 use std::path::Path;
+use synod_cli_base::printable;
 use synod_mapreduce::SlowCause;
 use synod_mapreduce_runner::load_summary;
-use synod_supervisor::printable;
 
 /// Prints what cost the most time in the job that writes to `output`.
 pub fn run(output: &str, as_json: bool) -> CliResult {
@@ -48,7 +48,7 @@ pub fn run(output: &str, as_json: bool) -> CliResult {
     if let Some(task) = failed_task(output) {
         println!(
             "  the job failed at {task}: {} reruns that task",
-            synod_supervisor::scoped(&synod_advice::mapreduce_replay(output, &task).to_string())
+            synod_cli_base::scoped(&synod_advice::mapreduce_replay(output, &task).to_string())
         );
         return Ok(());
     }

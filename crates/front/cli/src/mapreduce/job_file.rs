@@ -5,9 +5,9 @@ use crate::job::{parse_bytes, parse_seconds, read_job_file};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::Path;
+use synod_cli_base::toml_text;
 use synod_mapreduce::{Job, KeyFormat, split_command};
 use synod_mapreduce_runner::{JobError, JobRequest};
-use synod_supervisor::toml_text;
 
 /// Default attempts for local runs. Failures repeat there; one retry finds the bad line.
 const LOCAL_ATTEMPTS: u32 = 2;

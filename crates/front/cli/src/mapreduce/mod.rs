@@ -20,11 +20,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
+use synod_cli_base::note;
 use synod_mapreduce::{JobTotals, TaskFailure, TaskId, TaskReport};
 use synod_mapreduce_runner::{
     CancelHandle, JobError, JobRequest, LocalRunner, PreparedJob, prepare,
 };
-use synod_supervisor::note;
 use synod_supervisor::terminal::EXIT_INTERRUPTED;
 
 /// The Synod version recorded in plans. Nodes must run the same version.

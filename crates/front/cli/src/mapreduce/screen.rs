@@ -5,11 +5,11 @@ use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use synod_cli_base::{note, printable};
 use synod_mapreduce::{
     BadRecord, FailureCause, InputSplit, JobTotals, Phase, Plan, TaskFailure, TaskId, TaskTracker,
 };
 use synod_mapreduce_runner::{ProgressObserver, StatsWriter, WorkDir, locate_line};
-use synod_supervisor::{note, printable};
 
 /// Refresh interval of the progress line.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);

@@ -141,5 +141,5 @@ fn last_lines(log: &Path) -> String {
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
     let tail = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-    tail.iter().map(|line| format!("  {}\n", synod_supervisor::printable(line))).collect()
+    tail.iter().map(|line| format!("  {}\n", synod_cli_base::printable(line))).collect()
 }

@@ -8,11 +8,11 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_mapreduce::{Attempt, Plan};
 use synod_mapreduce_runner::{
     AttemptBatch, CancelHandle, SharedStore, TaskContext, WorkDir, s3_client_for,
 };
-use synod_supervisor::note;
 
 /// Exit code of a task whose job cannot run on its node.
 pub const EXIT_CANNOT_RUN: i32 = 78;

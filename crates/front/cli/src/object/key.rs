@@ -51,7 +51,7 @@ fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
 async fn rotate(store: &Store<'_>) -> CliResult<KeyPair> {
     let () = store.call(Method::POST, "/", ("synod-rotate", ""), &[]).await?;
     let new_pair = confirm_rotation(&store.client).await?;
-    synod_supervisor::note("all earlier S3 key pairs and presigned URLs are invalid now");
+    synod_cli_base::note("all earlier S3 key pairs and presigned URLs are invalid now");
     Ok(new_pair)
 }
 

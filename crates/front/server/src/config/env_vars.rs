@@ -1,7 +1,7 @@
 //! Warns about unknown environment variables, so that misspelled settings are not silently ignored.
 
 use std::collections::BTreeSet;
-use synod_supervisor::access::PASSWORD_VARIABLE;
+use synod_cli_base::access::PASSWORD_VARIABLE;
 
 /// Variables that Synod's commands pass to their child processes, which may be nodes.
 const PASSED_TO_CHILDREN: [&str; 13] = [

@@ -29,7 +29,7 @@ impl EtcdFile {
     pub fn read(path: &Path) -> CliResult<EtcdFile> {
         let file_error = |reason: String| format!("--config-file {}: {reason}", path.display());
         let bytes =
-            synod_supervisor::input::read_document(path).map_err(|e| file_error(e.to_string()))?;
+            synod_cli_base::input::read_document(path).map_err(|e| file_error(e.to_string()))?;
         let text = decode_text(&bytes).map_err(|e| file_error(e.to_string()))?;
         EtcdFile::parse(&text).map_err(file_error)
     }

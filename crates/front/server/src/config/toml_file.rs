@@ -4,12 +4,12 @@ use crate::CliResult;
 use serde::de::DeserializeOwned;
 use std::path::Path;
 use synod_base::decode_text;
-use synod_supervisor::toml_text::parse;
+use synod_cli_base::toml_text::parse;
 
 /// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> CliResult<T> {
     let path_text = path.display();
-    let bytes = synod_supervisor::input::read_document(path)
+    let bytes = synod_cli_base::input::read_document(path)
         .map_err(|e| format!("cannot read {path_text}: {e}"))?;
     let text = decode_text(&bytes).map_err(|e| format!("{path_text}: {e}"))?;
     parse(&text).map_err(|reason| format!("{path_text}: {reason}"))

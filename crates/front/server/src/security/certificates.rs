@@ -88,7 +88,7 @@ impl CertificateArgs {
             write_private_file(Path::new(file), text, overwrite())?;
         }
         write_private_file(Path::new("ca.pem"), &authority.pem(), overwrite())?;
-        synod_supervisor::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
+        synod_cli_base::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
         Ok(())
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn read_private(path: &Path) -> CliResult<String> {
     if std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o007 != 0 {
         return Err(format!("{path_text} is world-readable: run `chmod 600 {path_text}`"));
     }
-    let bytes = synod_supervisor::input::read_document(path).map_err(failed)?;
+    let bytes = synod_cli_base::input::read_document(path).map_err(failed)?;
     // A key may consist of any bytes, and must always read the same.
     Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }

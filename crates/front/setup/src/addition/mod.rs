@@ -16,10 +16,10 @@ use plan::{Candidate, Course};
 use std::net::SocketAddr;
 use synod_api_proto::etcdserverpb::Member;
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::access::access;
+use synod_cli_base::note;
 use synod_join::machine;
 use synod_join::messages::{CLIENT_PORT, PEER_PORT, TokenRequest};
-use synod_supervisor::access::access;
-use synod_supervisor::note;
 
 /// The lifetime of a token that is used at once.
 const TOKEN_TTL_S: u64 = 3_600;

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use synod_cli::client::{ask_hidden, table};
+use synod_cli_base::{line, note};
 use synod_jobs::now_ms;
 use synod_join::credential::{self, Credential, Standing};
 use synod_supervisor::shell::shell_quote;
-use synod_supervisor::{line, note};
 
 /// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
 const REHEARSAL: &str = "rehearsal";

@@ -82,7 +82,7 @@ pub fn reach(credential: &Credential, access: &Access, gateways: Gateways) -> Re
         tunnel::set_members(endpoints);
     }
     if let (Standing::Unknown(_), Some(failure)) = (&standing, failure) {
-        synod_supervisor::note(&format!(
+        synod_cli_base::note(&format!(
             "the cluster answers neither directly nor through ssh ({failure})"
         ));
     }

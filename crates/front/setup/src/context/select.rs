@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::sync::OnceLock;
 use std::time::Duration;
-use synod_jobs::now_ms;
-use synod_join::credential::{Credential, Standing};
-use synod_supervisor::access::{
+use synod_cli_base::access::{
     DEFAULT_ENDPOINTS, DefaultCluster, has_explicit_cluster, has_explicit_endpoints, was_empty,
 };
-use synod_supervisor::{CliResult, note, scope};
+use synod_cli_base::{CliResult, note, scope};
+use synod_jobs::now_ms;
+use synod_join::credential::{Credential, Standing};
 
 const CONTEXT_VARIABLE: &str = "SYNOD_CONTEXT";
 const CREDENTIAL_VARIABLE: &str = "SYNOD_CREDENTIAL";

@@ -13,8 +13,8 @@ use crate::report::{Plan, PlannedStep};
 use crate::ssh::{Host, Session};
 use clap::Args;
 use probe::{Arrivals, Request};
+use synod_cli_base::{line, note};
 use synod_jobs::now_ms;
-use synod_supervisor::{line, note};
 use verdict::{Clock, Observation, Station, Verdict};
 
 /// The option of the commands that set up machines through SSH.

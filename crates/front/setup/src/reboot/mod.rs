@@ -14,10 +14,10 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_cli::client::{ConnectArgs, dns};
+use synod_cli_base::access::access;
+use synod_cli_base::{line, note};
 use synod_client::Wait;
 use synod_jobs::{JobClient, JobSnapshot};
-use synod_supervisor::access::access;
-use synod_supervisor::{line, note};
 
 /// The cluster's lock outlasts a killed command until that command's machine is seen to be down.
 const LOCK_TTL: Duration = Duration::from_secs(90);

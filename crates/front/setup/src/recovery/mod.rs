@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::time::Duration;
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::CliResult;
+use synod_cli_base::access::access;
 use synod_join::machine;
 use synod_join::messages::Roster;
-use synod_supervisor::CliResult;
-use synod_supervisor::access::access;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 use synod_api_proto::etcdserverpb::RangeRequest;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_cli::client::ConnectArgs;
+use synod_cli_base::{CliResult, note};
 use synod_client::Entry;
 use synod_jobs::{Entries, JobSnapshot, VolumeKey, etcd_prefix};
 use synod_kv_coordination::{JOBS, prefix_range};
-use synod_supervisor::{CliResult, note};
 
 /// The stored [`Recovery`].
 const RECOVERY_FILE: &str = "/etc/synod/recovery.json";

@@ -16,12 +16,12 @@ use synod_api_proto::etcdserverpb::auth_client::AuthClient;
 use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
 use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveRequest};
 use synod_cli::client::{ConnectArgs, dns};
+use synod_cli_base::access::{self, access};
+use synod_cli_base::{CliResult, line, note};
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms, volume_label};
 use synod_join::identity::CHECK_INTERVAL;
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
-use synod_supervisor::access::{self, access};
-use synod_supervisor::{CliResult, line, note};
 
 /// The time in which a balancer notices its revocation, and answers the requests that it has.
 const BALANCER_STOP_TIME: Duration = CHECK_INTERVAL.saturating_add(Duration::from_secs(5));

@@ -12,12 +12,12 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_client::Client;
 use synod_jobs::{JobClient, JobSnapshot, volume_label};
 use synod_join::machine;
 use synod_join::messages::PEER_PORT;
 use synod_kv_coordination::JOINS;
-use synod_supervisor::note;
 
 /// The stored progress, with the recovery file while the node is restored. Only root can read it.
 const RECORD_FILE: &str = "/etc/synod/restore.json";

@@ -5,8 +5,8 @@ use crate::system::{block_on, exists, io_error};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use synod_cli_base::note;
 use synod_s3_client::outbound::download;
-use synod_supervisor::note;
 
 const CHECKSUMS: &str = "SHA256SUMS";
 const CHECKSUMS_BYTES_MAX: usize = 1 << 20;

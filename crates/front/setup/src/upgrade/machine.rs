@@ -13,11 +13,11 @@ use crate::system::{self, UnitState, run as run_program};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb::StatusRequest;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_cli_base::note;
 use synod_client::{Access, Client};
 use synod_jobs::{Entries, JobSnapshot, TaskRecord, TaskState, now_ms};
 use synod_join::messages::VOTERS;
 use synod_kv_coordination::JOBS;
-use synod_supervisor::note;
 
 /// How long a check before the upgrade waits for a passing problem to end.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,8 +13,8 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use synod_cli_base::{line, note};
 use synod_client::Wait;
-use synod_supervisor::{line, note};
 
 pub(crate) use machine::restart_node;
 pub(crate) use plan::Report;

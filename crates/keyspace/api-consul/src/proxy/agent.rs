@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use synod_cli_base::CliResult;
 use synod_client::Client;
 use synod_health::{Check, CheckFlags, CheckRules};
 use synod_kv_coordination::{HealthReport, ServiceMode, check_service_name};
-use synod_supervisor::CliResult;
 use synod_supervisor::heartbeats::PhiFlags;
 use synod_supervisor::service::{InstanceConfig, run_until};
 use tokio::sync::{mpsc, watch};
@@ -344,7 +344,7 @@ fn run_agents(mut starts: mpsc::Receiver<AgentStart>, endpoints: Vec<String>) {
     };
     let agents = LocalSet::new();
     agents.block_on(&runtime, async {
-        let client = match synod_supervisor::access::connect(&endpoints).await {
+        let client = match synod_cli_base::access::connect(&endpoints).await {
             Ok(client) => client,
             Err(e) => return tracing::error!(error = e, "cannot start the thread that keeps service instances registered"),
         };

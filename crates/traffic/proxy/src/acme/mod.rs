@@ -31,8 +31,6 @@ use bytes::Bytes;
 use http::StatusCode;
 use instant_acme::CertificateIdentifier;
 use rustls::ServerConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::collections::BTreeMap;
@@ -40,6 +38,7 @@ use std::io;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 pub use synod_api_records::routes::{certificate_file, certificate_key};
 use synod_diagnose::CertificateRecord;
+use synod_tls::SiteCertificate;
 use tokio_rustls::TlsAcceptor;
 
 /// The directory of Let's Encrypt, the default certificate authority.
@@ -61,25 +60,13 @@ pub(crate) struct Loaded {
 
 impl Loaded {
     pub fn parse(pem: &[u8]) -> Result<Loaded, String> {
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-        let chain = chain.map_err(|e| format!("invalid certificate: {e}"))?;
-        let leaf = chain.first().ok_or("no certificate found")?;
+        let SiteCertificate { key, issuer, not_before, not_after, .. } =
+            SiteCertificate::parse(pem)?;
+        let leaf = key.end_entity_cert().map_err(|e| e.to_string())?;
         let id = CertificateIdentifier::try_from(leaf).ok().map(CertificateIdentifier::into_owned);
-        let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
-            .map_err(|e| format!("invalid certificate: {e}"))?;
-        let is_staging = leaf.issuer().to_string().contains("(STAGING)");
-        let validity = leaf.validity();
-        let (not_before, not_after) =
-            (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| "no private key found")?;
-        let key = CertifiedKey::from_der(chain.clone(), key, &synod_tls::provider());
-        Ok(Loaded {
-            key: Arc::new(key.map_err(|e| e.to_string())?),
-            not_before,
-            not_after,
-            id,
-            is_staging,
-        })
+        let is_staging = issuer.contains("(STAGING)");
+
+        Ok(Loaded { key: Arc::new(key), not_before, not_after, id, is_staging })
     }
 }
 

@@ -5,8 +5,8 @@ use crate::CliResult;
 use crate::load::{Loader, POLL_INTERVAL};
 use std::time::{Duration, Instant};
 use synod_cli::job::volume_transfer::{self, Reseeder};
+use synod_cli_base::note;
 use synod_jobs::SeedSource;
-use synod_supervisor::note;
 
 /// How long a node may take to report the replaced directory as an orphan.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(90);

@@ -10,10 +10,10 @@ use synod_backup::History;
 use synod_base::format_timestamp;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::volume_transfer;
+use synod_cli_base::note;
 use synod_jobs::exec::VolumeOperation;
 use synod_jobs::model::volumes::standby::StandbyCopy;
 use synod_jobs::{JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, now_ms, volume_label};
-use synod_supervisor::note;
 use tokio::sync::mpsc;
 
 fn names(group: &BTreeSet<VolumeKey>) -> String {

@@ -9,9 +9,9 @@ use serde_json::json;
 use synod_backup::Manifest;
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::wait_for_services;
+use synod_cli_base::line;
 use synod_jobs::model::volumes::operations::Kind;
 use synod_jobs::{Job, JobSnapshot, VolumeKey, volume_label};
-use synod_supervisor::line;
 
 /// No quota counts orphans, so a team's restores must not pile them up.
 const ORPHANS_MAX: usize = 3;

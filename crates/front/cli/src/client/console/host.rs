@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use synod_api_records::console::{BalancerReport, HOST_PATH, REPORTS, parse_host, url};
 use synod_api_records::routes::certificate_key;
 use synod_changes::routes::check_balancers;
+use synod_cli_base::note;
 use synod_client::Client;
 use synod_diagnose::CertificateRecord;
 use synod_public_dns::{Presence, keys};
-use synod_supervisor::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use synod_api_records::console::{
     END_PATH, LINK_PATH, Link, LinkRequest, STATUS_PATH, SessionInfo, Status,
 };
-use synod_supervisor::note;
+use synod_cli_base::note;
 
 /// The light border that scanners need around a QR code, in modules.
 const QUIET_ZONE: i32 = 4;

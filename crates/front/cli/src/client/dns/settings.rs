@@ -49,8 +49,9 @@ pub(super) struct SetArgs {
 fn read_token() -> CliResult<String> {
     let line = match std::io::stdin().is_terminal() {
         true => ask_hidden("the provider's token")?,
-        false => synod_supervisor::input::read_line()
-            .map_err(|e| format!("cannot read the token: {e}"))?,
+        false => {
+            synod_cli_base::input::read_line().map_err(|e| format!("cannot read the token: {e}"))?
+        }
     };
     let token = line.trim();
     if !(1..=TOKEN_BYTES_MAX).contains(&token.len()) || !token.bytes().all(|b| b.is_ascii_graphic())
@@ -121,7 +122,7 @@ impl SetArgs {
         if let Some(error) = zones.get(zone).and_then(|(_, status)| status.error.as_deref())
             && let Some((settings, token)) = working
         {
-            let error = synod_supervisor::printable(error);
+            let error = synod_cli_base::printable(error);
             let restored = connect.in_time(store(client, zone, &settings, token)).await;
             let revision = restored.map_err(|e| {
                 format!("{zone}: {error}. Cannot restore the earlier settings: {e}")

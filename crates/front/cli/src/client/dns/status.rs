@@ -5,11 +5,11 @@ use crate::client::{ConnectArgs, format_timestamp, table};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use synod_cli_base::{note, printable};
 use synod_client::Client;
 use synod_public_dns::{
     HostState, HostStatus, MachineState, Zone, ZoneStatus, host_of_route, keys, zone_of,
 };
-use synod_supervisor::{note, printable};
 
 /// The time for the leader's current attempt, and for the next one.
 const ATTEMPTS_TIMEOUT: Duration = Duration::from_secs(100);

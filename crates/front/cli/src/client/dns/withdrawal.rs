@@ -3,9 +3,9 @@
 use super::{status, write};
 use crate::CliResult;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_client::{Change, Client, Session, SessionOptions};
 use synod_public_dns::{Presence, keys};
-use synod_supervisor::note;
 
 /// The time for which a withdrawal outlasts a command that does not close its session.
 const SESSION_TTL: Duration = Duration::from_secs(60);

@@ -7,10 +7,10 @@ use clap::Args;
 use serde_json::json;
 use std::path::PathBuf;
 use synod_api_records::routes::{CertificateRequest, certificate_file, certificate_key};
+use synod_cli_base::printable;
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use synod_jobs::JobClient;
-use synod_supervisor::printable;
 
 /// Maximum size of a file with a chain or a key.
 const PEM_BYTES_MAX: usize = 64 << 10;

@@ -6,8 +6,8 @@ use clap::Args;
 use serde_json::json;
 use std::time::Duration;
 use synod_changes::routes::set_maintenance;
+use synod_cli_base::note;
 use synod_client::Client;
-use synod_supervisor::note;
 
 #[derive(Args)]
 pub(super) struct MaintenanceArgs {

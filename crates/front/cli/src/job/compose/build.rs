@@ -5,11 +5,11 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use synod_cli_base::note;
 use synod_compose::Build;
 use synod_jobs::Registry;
 use synod_jobs_placement::format_bytes;
 use synod_oci::Digest;
-use synod_supervisor::note;
 
 /// The programs that can build, in order of preference.
 const ENGINES: [&str; 2] = ["docker", "podman"];

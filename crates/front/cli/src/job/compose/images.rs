@@ -8,12 +8,12 @@ use crate::client::ConnectArgs;
 use crate::job::{DeployArgs, with_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use synod_cli_base::{note, printable};
 use synod_compose::{Build, ImageSource, Project, Service};
 use synod_jobs::{JobClient, JobSnapshot, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_oci::Digest;
 use synod_s3_client::PullEvent;
-use synod_supervisor::{note, printable};
 
 /// When to copy an image from the registry that its name refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]

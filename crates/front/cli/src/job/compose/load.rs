@@ -6,8 +6,8 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use synod_cli_base::{input, note};
 use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
-use synod_supervisor::{input, note};
 
 /// File stems for which Docker Compose looks for an override file in the same directory.
 const DEFAULT_STEMS: [&str; 2] = ["compose", "docker-compose"];

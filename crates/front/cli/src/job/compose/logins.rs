@@ -26,7 +26,7 @@ fn config_files() -> Vec<PathBuf> {
 /// Returns the stored login for a registry's `HOST` or `HOST:PORT`, if there is one.
 pub(super) fn find(host: &str) -> CliResult<Option<RegistryLogin>> {
     for file in config_files() {
-        let text = match synod_supervisor::input::read_document(&file) {
+        let text = match synod_cli_base::input::read_document(&file) {
             Ok(text) => text,
             Err(e) if e.kind() == std::io::ErrorKind::FileTooLarge => {
                 return Err(format!("{}: {e}", file.display()));

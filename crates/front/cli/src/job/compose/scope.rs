@@ -6,9 +6,9 @@ use super::load::{load_in, override_file};
 use crate::job::variables::environment;
 use std::path::{Path, PathBuf};
 use synod_advice::{quote, quote_path};
+use synod_cli_base::scope;
 use synod_compose::Variables;
 use synod_jobs::{DEFAULT_APPLICATION, Job};
-use synod_supervisor::scope;
 
 fn is_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())

@@ -5,11 +5,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
+use synod_cli_base::note;
 use synod_client::Client;
 use synod_compose::{Project, Service, Source, Upload};
 use synod_jobs::{Archive, JobSnapshot, Registry};
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::note;
 
 /// Maximum size of a secret or config in bytes. Equals the size limit of the cluster's files.
 const FILE_BYTES_MAX: u64 = 256 << 10;

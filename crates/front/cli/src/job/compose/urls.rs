@@ -4,10 +4,10 @@ use super::balancers;
 use crate::client::routes::certificates;
 use crate::job::follow::Application;
 use synod_api_records::routes::{ANY_HOST, RouteKind};
+use synod_cli_base::{line, note};
 use synod_compose::{Project, Service};
 use synod_jobs::model::releases::{Action, Plan};
 use synod_jobs::model::spec::routed::{HTTP, HTTPS};
-use synod_supervisor::{line, note};
 
 /// The ports at which a container probably serves HTTP.
 const HTTP_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];

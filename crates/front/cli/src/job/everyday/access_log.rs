@@ -6,8 +6,8 @@ use crate::job::output::OutputClient;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogLine};
-use synod_supervisor::note;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How far a search goes back before the newest line, because each balancer sends at its own time.

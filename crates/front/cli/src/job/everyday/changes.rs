@@ -14,9 +14,9 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_changes::lifecycle;
+use synod_cli_base::note;
 use synod_jobs::model::releases;
 use synod_jobs::{DEFAULT_APPLICATION, JobChange, JobClient, JobSnapshot, TaskState, now_ms};
-use synod_supervisor::note;
 
 /// Arguments of the commands that take any number of services.
 #[derive(Args)]

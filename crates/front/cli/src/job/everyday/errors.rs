@@ -10,9 +10,9 @@ use crate::job::output::OutputClient;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
+use synod_cli_base::{line, note};
 use synod_jobs::logs::{ErrorGroup, LogFilter, LoggedError, group_errors};
 use synod_notify::api::{ERRORS_PATH, ErrorInfo, IGNORE_PATH, IgnoreRequest};
-use synod_supervisor::{line, note};
 
 /// Arguments of `synod errors`.
 #[derive(Args)]

@@ -134,7 +134,7 @@ impl Feed {
             false => view.jobs.get(named).into_iter().chain(view.runs_of(named)).collect(),
         };
         if follow && records.is_empty() && !self.sources.is_empty() {
-            synod_supervisor::note(&format!("{named} was removed, or you may no longer read it"));
+            synod_cli_base::note(&format!("{named} was removed, or you may no longer read it"));
         }
         self.sources.retain(|name, _| view.jobs.contains_key(name));
         self.is_active = false;

@@ -7,8 +7,8 @@ use crate::job::follow::describe_standing;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use synod_cli_base::{line, note, scoped};
 use synod_jobs::{Grant, RELAY_PORT, TaskRecord, TaskState, now_ms};
-use synod_supervisor::{line, note, scoped};
 
 /// Arguments of `synod ps`.
 #[derive(Args)]

@@ -11,10 +11,10 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_changes::differences::{compare, describe_kind};
+use synod_cli_base::{line, note, printable};
 use synod_jobs::Scope;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs::model::releases;
-use synod_supervisor::{line, note, printable};
 
 /// The subcommands of `synod release`.
 #[derive(Subcommand)]

@@ -9,8 +9,8 @@ use clap::Args;
 use serde_json::{Value, json};
 use std::iter::repeat;
 use synod_changes::differences::{HIDDEN, differences};
+use synod_cli_base::note;
 use synod_jobs::Release;
-use synod_supervisor::note;
 
 /// Arguments of `synod releases`.
 #[derive(Args)]

@@ -7,8 +7,8 @@ use crate::CliResult;
 use crate::job::deploy;
 use crate::job::follow::print_notices;
 use clap::Args;
+use synod_cli_base::note;
 use synod_jobs::model::releases::{self, Action};
-use synod_supervisor::note;
 
 /// Arguments of `synod rollback`.
 #[derive(Args)]

@@ -11,10 +11,11 @@ use crate::job::{ready, show, with_timeout};
 use clap::Args;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
+use synod_cli_base::note;
 use synod_jobs::exec::Builtin;
 use synod_jobs::{Job, JobSnapshot, NAME_MAX, RunEnd, TaskState, VolumeMount, qualified_name};
 use synod_supervisor::signals::{Signals, interrupted_message};
-use synod_supervisor::{note, terminal};
+use synod_supervisor::terminal;
 
 /// Delay before reporting why the job has not started.
 const REPORT_DELAY: Duration = Duration::from_secs(3);

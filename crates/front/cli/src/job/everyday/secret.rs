@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use synod_base::decode_text;
 use synod_changes::secrets::{self, VALUE_BYTES_MAX, check_name, check_removal, uses};
+use synod_cli_base::note;
 use synod_client::{Session, SessionOptions};
 use synod_compose::read_secrets;
 use synod_jobs::model::releases::secret_file;
 use synod_jobs_placement::validate_name;
-use synod_supervisor::note;
 
 const USAGE: &str = "expected NAME=VALUE, or NAME with the value on stdin, or NAME FILE";
 

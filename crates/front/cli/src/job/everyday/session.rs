@@ -5,9 +5,9 @@ use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::exec::{explain_start_failure, find_run, start_session};
 use crate::job::with_timeout;
+use synod_cli_base::printable;
 use synod_jobs::JobClient;
 use synod_jobs::exec::{Builtin, ExecRequest, FrameKind};
-use synod_supervisor::printable;
 use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 

@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 pub(super) use synod_changes::{label, short_name};
+use synod_cli_base::note;
 use synod_compose::Project;
 use synod_jobs::{Job, JobClient, JobRecord, JobSnapshot, qualified_name};
-use synod_supervisor::note;
 
 /// Maximum names in an error message.
 const LISTED_MAX: usize = 10;

@@ -3,9 +3,9 @@
 use super::{HEALTH_TIMEOUT, Relay, Remote, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use synod_cli_base::note;
 use synod_jobs::exec::{FrameKind, MOVER_SILENCE_MAX, VolumeOperation};
 use synod_jobs::{JobClient, JobSnapshot, Scope, VolumeId, VolumeSwitch, now_ms, volume_label};
-use synod_supervisor::note;
 use tokio::sync::mpsc::WeakSender;
 
 /// Tells a node that this process is alive, until the operation is dropped.

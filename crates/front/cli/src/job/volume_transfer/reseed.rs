@@ -5,11 +5,11 @@ use crate::client::ConnectArgs;
 use crate::job::with_timeout;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use synod_cli_base::note;
 use synod_jobs::{
     ApplicationKeys, Job, JobClient, JobSnapshot, Reseed, ReseedProgress, SeedSource, VolumeId,
     VolumeSwitch, etcd_prefix, now_ms, volume_label,
 };
-use synod_supervisor::note;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);

@@ -8,10 +8,10 @@ use super::{Missing, NEEDS_RIGHT_TO_PULL, PullPolicy};
 use crate::CliResult;
 use crate::job::{DeployArgs, with_timeout};
 use std::collections::BTreeMap;
+use synod_cli_base::{note, printable};
 use synod_compose::{Build, ImageSource, Project};
 use synod_jobs::api::ImageResponse;
 use synod_jobs::{ImageReference, JobClient, JobSnapshot, PinnedImage, Registry};
-use synod_supervisor::{note, printable};
 
 struct Team<'a> {
     deploy: &'a DeployArgs,

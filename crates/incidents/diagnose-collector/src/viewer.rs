@@ -37,7 +37,7 @@ pub struct Viewers {
     owners: Arc<Mutex<Owners>>,
 }
 
-pub(crate) fn allows(users: &AuthStore, caller: &Principal, action: AuthAction<'_>) -> bool {
+pub fn allows(users: &AuthStore, caller: &Principal, action: AuthAction<'_>) -> bool {
     check_access(users, caller, action, ResourcePolicy::Abstains).is_ok()
 }
 
@@ -74,7 +74,7 @@ impl Viewers {
         Viewers { handle: handle.clone(), owners: Arc::default() }
     }
 
-    pub(crate) fn handle(&self) -> &MemberHandle {
+    pub fn handle(&self) -> &MemberHandle {
         &self.handle
     }
 
@@ -115,12 +115,12 @@ impl Viewers {
     }
 
     /// Returns the application of a job.
-    pub(crate) async fn application_of(&self, job: String) -> Option<String> {
+    pub async fn application_of(&self, job: String) -> Option<String> {
         self.with_owners(move |owners| Some(owners.by_job.get(&job)?.1.clone())).await?
     }
 
     /// Returns the applications that have a job.
-    pub(crate) async fn applications(&self) -> BTreeSet<String> {
+    pub async fn applications(&self) -> BTreeSet<String> {
         let all =
             |owners: &Owners| BTreeSet::from_iter(owners.by_job.values().map(|it| it.1.clone()));
         self.with_owners(all).await.unwrap_or_default()

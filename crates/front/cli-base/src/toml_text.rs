@@ -11,11 +11,8 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> CliResult<T> {
         let (before, rest) = text.split_at_checked(start).unwrap_or_default();
         let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
         let line = line.unwrap_or_default();
-        let mistake_hint = text
-            .lines()
-            .nth(number)
-            .and_then(synod_monitor_rules::hidden_mistake)
-            .map(str::to_owned);
+        let mistake_hint =
+            text.lines().nth(number).and_then(synod_base::hidden_mistake).map(str::to_owned);
         let reason =
             mistake_hint.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
                 if e.message().starts_with("duplicate key") {

@@ -1,0 +1,17 @@
+//! Provides what every command needs: access to the cluster, questions, progress and messages.
+//!
+//! **Must not know**: any command, or the server.
+
+pub mod access;
+pub mod input;
+pub mod print;
+pub mod progress;
+pub mod scope;
+pub mod toml_text;
+
+pub use print::{note, printable};
+pub use scope::scoped;
+pub use synod_client::reason as words;
+
+/// A result whose error is a message for the user.
+pub type CliResult<T = ()> = Result<T, String>;
