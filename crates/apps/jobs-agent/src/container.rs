@@ -65,7 +65,12 @@ impl ContainerSupport {
         adopted: &BTreeSet<String>,
     ) -> Result<ContainerSupport, String> {
         if !rustix::process::geteuid().is_root() {
-            return Err("containers need root: start the node as root".into());
+            // sudo resets PATH, and root's files would lock this user out of the data directory.
+            let program = std::env::current_exe().unwrap_or_else(|_| "synod".into());
+            return Err(format!(
+                "containers need root: start the node as root. For a local cluster, stop it and run \
+                 `sudo {program:?} up --jobs --data-dir synod-root`"
+            ));
         }
         let parent_cgroup = cgroups.runtime_path().ok_or(
             "the node cannot create cgroups: it needs a writable /sys/fs/cgroup with the memory, \

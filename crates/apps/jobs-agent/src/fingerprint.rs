@@ -83,6 +83,14 @@ fn offered_memory(total: u64, cache_bytes: u64) -> u64 {
     (total / 10 * OFFERED_TENTHS).saturating_sub(cache_bytes.min(total / 2))
 }
 
+/// Identifies this process's network namespace among those of all machines. Processes with the same
+/// result compete for ports.
+pub fn port_space() -> Option<String> {
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
+    Some(format!("{} {}", boot_id.trim(), namespace.display()))
+}
+
 /// Builds the node's offer from the configured values, detecting the rest.
 pub(crate) async fn build_offer(
     node: &str,
@@ -134,6 +142,8 @@ pub(crate) async fn build_offer(
             None => detect_gpus().await,
         },
         ports: overrides.ports.unwrap_or(DYNAMIC_PORTS),
+        port_space: port_space(),
+        own_ports: overrides.own_ports.clone(),
         started_ms: now_ms(),
     }
 }

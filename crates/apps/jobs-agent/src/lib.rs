@@ -62,6 +62,7 @@ mod volumes;
 mod wakeups;
 
 pub use connections::Connections;
+pub use fingerprint::port_space;
 pub use machine_settings::MachineSettings;
 pub use node::{
     AgentStop, DEFAULT_SESSION_TTL_S, NodeSettings, run_node, run_scheduler, session_ttl,

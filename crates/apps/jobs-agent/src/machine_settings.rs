@@ -26,6 +26,8 @@ pub struct MachineSettings {
     pub bandwidth: Option<u64>,
     /// The dynamic port range, inclusive.
     pub ports: Option<(u16, u16)>,
+    /// The ports at which the node itself listens.
+    pub own_ports: Vec<u16>,
     /// All GPUs.
     pub gpus: Option<Vec<Gpu>>,
     /// Custom attributes for job constraints.

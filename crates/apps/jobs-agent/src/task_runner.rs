@@ -102,6 +102,23 @@ fn first_busy_port(ports: &[u16]) -> Option<u16> {
     ports.iter().copied().find(is_in_use)
 }
 
+/// Like [`first_busy_port`], but gives the holder of a fixed port time to close it. A balancer that
+/// makes way for a job learns of the job no earlier than this node does.
+async fn wait_for_ports(job: &Job, ports: &[u16]) -> Option<u16> {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+    let started = Instant::now();
+    loop {
+        let port = first_busy_port(ports)?;
+        let is_fixed = job.extras.ports.iter().any(|wanted| wanted.number == Some(port));
+        if !is_fixed || started.elapsed() > TIMEOUT {
+            return Some(port);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// A task placed on this node.
 pub(crate) struct TaskRunner {
     pub shared: Arc<AgentContext>,
@@ -161,7 +178,7 @@ impl TaskRunner {
             self.write(vec![Change::Put(key, waiting_record, 0)], true).await;
             return None;
         };
-        if let Some(port) = first_busy_port(&self.grant.extras.ports) {
+        if let Some(port) = wait_for_ports(job, &self.grant.extras.ports).await {
             self.handle_busy_port(job, previous.as_ref(), port).await;
             return None;
         }
@@ -201,8 +218,9 @@ impl TaskRunner {
     /// replaced by rescheduling.
     async fn handle_busy_port(&self, job: &Job, previous: Option<&TaskRecord>, port: u16) {
         let node = self.shared.settings.name.clone();
-        let error =
-            format!("port {port} of {node} is in use by a process that Synod did not start");
+        let error = format!(
+            "port {port} of {node} is in use by another process, which `ss -ltnp 'sport = :{port}'` names there"
+        );
         let end = RunEnd::NotStarted { error };
         let key = keys::task(&self.job, self.task);
         // An instance with volumes keeps its ports, because its peers know them.

@@ -1,10 +1,13 @@
 //! `synod up`: runs a local cluster with one process per node.
 
 mod banner;
+mod ownership;
+mod port_claims;
 
 use crate::CliResult;
 use banner::{print_banner, s3_banner_lines};
 use clap::Args;
+use port_claims::ProxyMover;
 use std::fs::File;
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
@@ -136,6 +139,8 @@ pub(crate) fn run_with(args: UpArgs, workload: Option<fn(LocalCluster) -> Worklo
     if args.nodes == 0 || args.nodes > NODES_MAX {
         return Err(format!("--nodes must be from 1 to {NODES_MAX}"));
     }
+    ownership::check(&args, workload.is_some())?;
+
     let offset = port_offset(&args)?;
     let mut nodes: Vec<Node> = (0..args.nodes).map(|i| node(i, &args.data_dir, offset)).collect();
     check_ports(&nodes)?;
@@ -264,6 +269,7 @@ enum ProxyPlan {
 }
 
 /// The proxy's listen addresses.
+#[derive(Clone)]
 struct ProxyPorts {
     /// The address for service traffic.
     listen: String,
@@ -415,7 +421,7 @@ fn spawn(args: &[String], log: &Path) -> CliResult<Child> {
 async fn supervise(
     args: &UpArgs,
     nodes: &[Node],
-    proxy_plan: ProxyPlan,
+    mut proxy_plan: ProxyPlan,
     s3_disabled: Option<String>,
     apis: &[(&str, String)],
     workload: Option<fn(LocalCluster) -> Workload>,
@@ -444,8 +450,14 @@ async fn supervise(
         // A node that has exited never registers, and is reported below.
         let _ = tokio::time::timeout(AGENTS_TIMEOUT, wait_for_agents(nodes)).await;
     }
-    let mut proxy = match &proxy_plan {
+
+    let mut mover: Option<ProxyMover> = None;
+    let mut proxy = match &mut proxy_plan {
         ProxyPlan::Enabled(ports) => {
+            // A workload's services know the proxy's address, so it has to stay there.
+            if args.jobs && workload.is_none() {
+                mover.insert(ProxyMover::start(args, nodes, ports.clone()).await).update(ports);
+            }
             Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?)
         }
         ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
@@ -463,12 +475,10 @@ async fn supervise(
     };
     let outcome = loop {
         report_exits(args, nodes, &mut children, &mut reported);
-        if let (Some(Ok(Some(status))), ProxyPlan::Enabled(ports)) =
-            (proxy.as_mut().map(Child::try_wait), &proxy_plan)
+        if let ProxyPlan::Enabled(ports) = &mut proxy_plan
+            && let Some(child) = proxy.take()
         {
-            proxy = None;
-            print_line(&exit_message("the proxy", &proxy_log(args), &status));
-            print_line(&restart_hint(&proxy_args(args, ports, nodes)));
+            proxy = supervise_proxy(args, nodes, ports, mover.as_ref(), child).await;
         }
         if reported.iter().all(|t| *t) {
             return Err("all nodes have exited; see their logs".into());
@@ -486,6 +496,31 @@ async fn supervise(
     children.extend(proxy);
     stop(&mut children).await;
     outcome
+}
+
+/// Reports the proxy's exit, or restarts it if it has to move. Returns the proxy that runs afterwards.
+async fn supervise_proxy(
+    args: &UpArgs,
+    nodes: &[Node],
+    ports: &mut ProxyPorts,
+    mover: Option<&ProxyMover>,
+    mut proxy: Child,
+) -> Option<Child> {
+    if let Ok(Some(status)) = proxy.try_wait() {
+        print_line(&exit_message("the proxy", &proxy_log(args), &status));
+        print_line(&restart_hint(&proxy_args(args, ports, nodes)));
+        return None;
+    }
+
+    let moves = mover.map(|mover| mover.update(ports)).unwrap_or_default();
+    if moves.is_empty() {
+        return Some(proxy);
+    }
+
+    stop(&mut [proxy]).await;
+    print_line(&moves.join("\n"));
+    let restarted = spawn(&proxy_args(args, ports, nodes), &proxy_log(args));
+    restarted.inspect_err(|e| print_line(&format!("cannot start the proxy: {e}"))).ok()
 }
 
 /// Reports nodes that exited or were killed, for example as a failure drill. The other nodes keep

@@ -78,6 +78,23 @@ fn access_to_peers(settings: &Settings) -> Access {
     })
 }
 
+/// Returns the TCP ports at which a member listens.
+fn own_ports(settings: &Settings) -> Vec<u16> {
+    let lists = [
+        &settings.listen_client_urls,
+        &settings.listen_peer_urls,
+        &settings.listen_http_urls,
+        &settings.listen_metrics_urls,
+        &settings.listen_s3_urls,
+        &settings.listen_zookeeper_urls,
+        &settings.listen_consul_urls,
+    ];
+    let urls = lists.into_iter().flat_map(|list| split_list(list));
+    urls.filter(|url| !url.starts_with("unix"))
+        .filter_map(|url| url.trim_end_matches('/').rsplit_once(':')?.1.parse::<u16>().ok())
+        .collect()
+}
+
 /// Starts the node's job agent, if enabled.
 pub fn start(
     settings: &Settings,
@@ -98,7 +115,11 @@ pub fn start(
     let address =
         split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
-    let overrides = MachineSettings { cache_bytes: settings.cache_bytes, ..overrides };
+    let overrides = MachineSettings {
+        cache_bytes: settings.cache_bytes,
+        own_ports: own_ports(settings),
+        ..overrides
+    };
     let session_ttl = synod_jobs_agent::session_ttl(settings.job_session_ttl_s)?;
     let (name, advertised) = (settings.name.clone(), vec![advertised]);
     spawn_agent(

@@ -404,7 +404,8 @@ fn presence(identity: Option<&Identity>, public: &Proxy) -> Presence {
 fn own_ports(identity: Option<&Identity>, listeners: [&Option<Proxy>; 2]) -> PortReport {
     let [http, https] = listeners.map(|listener| listener.as_ref().map(|one| one.address().port()));
     let machine = identity.map_or_else(host_name, |own| own.name.clone());
-    PortReport { machine, http, https, ..PortReport::default() }
+    let port_space = synod_jobs_agent::port_space();
+    PortReport { machine, port_space, http, https, ..PortReport::default() }
 }
 
 /// Returns the prober of the public and the HTTPS listener, if there are any, and its first report.

@@ -202,7 +202,7 @@ fn gpus_ports_and_licences_are_allocated_exclusively() {
     let port_spec = format!("web={}", first + 1);
     let (ok, _, err) =
         job(&cluster, &["run", "--name", "d", "--port", &port_spec, "--command", "true"]);
-    assert!(!ok && err.contains("in use by a process that Synod did not start"), "{err}");
+    assert!(!ok && err.contains("in use by another process, which `ss -ltnp"), "{err}");
     drop(listener);
     done(&cluster, &["stop", "holder"]);
     end(cluster);

@@ -73,6 +73,9 @@ pub(super) fn print_banner(
         print_line(&format!("  {title:<12}  {line}"));
     }
     print_line(&format!("  data, logs    {}", args.data_dir.display()));
+    if args.jobs && !rustix::process::geteuid().is_root() {
+        print_line("  containers    disabled, because they need root; other jobs run");
+    }
     let synod = this_program();
     let examples = ["put greeting hello", "keyspace watch greeting --from 1", "status"];
     let mut hints: Vec<String> =

@@ -22,6 +22,9 @@ use synod_kv_coordination::ROUTES;
 #[serde(default)]
 pub struct PortReport {
     pub machine: String,
+    /// See [`crate::NodeOffer::port_space`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port_space: Option<String>,
     /// The ports at which the balancer serves routes, without and with TLS.
     pub http: Option<u16>,
     pub https: Option<u16>,
@@ -93,9 +96,44 @@ fn refuse(reason: String) -> Result<(), JobError> {
 }
 
 impl Cluster<'_> {
+    /// Returns each balancer's report, once for every node that shares its ports, under that node's name.
+    /// A balancer that was started by hand knows only its host's name, which need not be a node's.
     pub fn port_reports(&self) -> Result<Vec<PortReport>, JobError> {
         let entries = read_prefix(self.read, &keys::load("ports/"))?;
-        Ok(entries.values().filter_map(|entry| decode(&entry.value)).collect())
+
+        let mut reports = Vec::new();
+        for report in entries.values().filter_map(|entry| decode::<PortReport>(&entry.value)) {
+            let mut names = self.nodes_in(report.port_space.as_deref());
+            if names.is_empty() || self.jobs.offers.contains_key(&report.machine) {
+                names.insert(report.machine.clone());
+            }
+            reports
+                .extend(names.into_iter().map(|machine| PortReport { machine, ..report.clone() }));
+        }
+        Ok(reports)
+    }
+
+    /// Returns the nodes that are known to be in a network namespace.
+    fn nodes_in(&self, port_space: Option<&str>) -> BTreeSet<String> {
+        let offers = self.jobs.offers.iter().filter(|(_, offer)| {
+            port_space.is_some() && offer.record.port_space.as_deref() == port_space
+        });
+        offers.map(|(node, _)| node.clone()).collect()
+    }
+
+    /// Returns whether a node listens at a port on every machine that could run a job.
+    fn is_port_of_nodes(&self, job: &Job, number: u16) -> bool {
+        let mut blocked = BTreeSet::new();
+        for (node, offer) in &self.jobs.offers {
+            if offer.record.own_ports.contains(&number) {
+                blocked.insert(node.clone());
+                blocked.extend(self.nodes_in(offer.record.port_space.as_deref()));
+            }
+        }
+
+        let eligible =
+            Vec::from_iter(self.jobs.offers.keys().filter(|node| self.may_run_on(job, node)));
+        !eligible.is_empty() && eligible.into_iter().all(|node| blocked.contains(node))
     }
 
     /// Sums up the balancers' reports. `has_user` says whether the cluster has a user of some name.
@@ -316,6 +354,12 @@ impl Draft<'_> {
         if self.cluster.jobs.holds_fixed_port(name, number) {
             return Ok(());
         }
+        if self.cluster.is_port_of_nodes(job, number) {
+            return refuse(format!(
+                "{name}: Synod itself listens at port {number}. Publish another port (\"PORT:{target}\"), or start a new local cluster with `--port-offset 1000`"
+            ));
+        }
+
         let address = isolation.addresses.get(&port.name).copied();
         // An instance that fails, or has just stopped, must not keep its own fix from being deployed.
         let mut machines = self.cluster.machines_using(number, address, |_| true)?;

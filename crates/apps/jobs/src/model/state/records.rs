@@ -40,6 +40,12 @@ pub struct NodeOffer {
     /// The dynamic port range, inclusive; `(0, 0)` if there is none.
     #[serde(default)]
     pub ports: (u16, u16),
+    /// The node's network namespace, whose ports other nodes and balancers may share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_space: Option<String>,
+    /// The ports at which the node itself listens.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub own_ports: Vec<u16>,
     /// The start time of the node's process; 0 if unknown.
     #[serde(rename = "begun_ms", default, skip_serializing_if = "is_zero")]
     pub started_ms: u64,

@@ -140,3 +140,39 @@ fn port_is_called_open_only_where_a_balancer_has_reported_it() {
     put(&mut world, PortReport::key(2), json!({ "machine": "n", "routed": [22] }), 0);
     assert_eq!(describe(&mut world), "port 22 of every machine");
 }
+
+/// Adds or replaces a node that is like `n`.
+fn put_node(world: &mut World, name: &str, port_space: &str, own_ports: &[u16]) {
+    let mut offer = world.view.offers["n"].record.clone();
+    offer.port_space = Some(port_space.into());
+    offer.own_ports = own_ports.to_vec();
+    put(world, keys::offer(name), json!(offer), 1);
+}
+
+#[test]
+fn balancer_of_another_name_holds_the_ports_of_its_network_namespace() {
+    for (port_space, is_beside) in [(Some("here"), true), (Some("there"), false), (None, false)] {
+        let mut world = World::new();
+        put_node(&mut world, "n", "here", &[]);
+        let report = json!({
+            "machine": "laptop", "port_space": port_space, "http": 80, "listening": ["0.0.0.0:22"],
+        });
+        put(&mut world, PortReport::key(1), report, 0);
+
+        let ports = world.with_cluster(|cluster| cluster.balancer_ports(|_| false)).unwrap();
+        assert_eq!(ports.must_route(&world.view, "shop-web", 80), is_beside);
+        assert_eq!(submit(&mut world, fixed(22), "a.test", json!({})).is_err(), is_beside);
+    }
+}
+
+#[test]
+fn port_of_a_node_is_refused_unless_another_machine_has_it_free() {
+    let mut world = World::new();
+    put_node(&mut world, "n", "here", &[9000]);
+    put_node(&mut world, "o", "here", &[29_000]);
+    let refusal = submit(&mut world, fixed(9000), "a.test", json!({})).unwrap_err();
+    assert!(refusal.contains("Synod itself listens at port 9000"), "{refusal}");
+
+    put_node(&mut world, "o", "there", &[29_000]);
+    assert_eq!(submit(&mut world, fixed(9000), "a.test", json!({})), Ok(()));
+}
