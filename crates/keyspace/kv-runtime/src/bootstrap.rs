@@ -185,18 +185,19 @@ async fn run(
 pub(crate) struct DirLock(#[allow(dead_code)] File);
 
 pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
-    std::fs::create_dir_all(dir)
-        .map_err(with_context(format!("cannot create the data directory {}", dir.display())))?;
-    let path = dir.join("LOCK");
-    let file = File::create(&path).map_err(|e| {
+    let explain = |action: &str, path: &Path, e: std::io::Error| {
         let advice = match e.kind() {
             std::io::ErrorKind::PermissionDenied => {
                 "; run the node as the owner of its data directory, or use another --data-dir"
             }
             _ => "",
         };
-        StartError(format!("cannot open {}: {e}{advice}", path.display()))
-    })?;
+        StartError(format!("cannot {action} {}: {e}{advice}", path.display()))
+    };
+
+    std::fs::create_dir_all(dir).map_err(|e| explain("create the data directory", dir, e))?;
+    let path = dir.join("LOCK");
+    let file = File::create(&path).map_err(|e| explain("open", &path, e))?;
     file.try_lock().map_err(|_| {
         StartError(format!("another process is using the data directory {}", dir.display()))
     })?;

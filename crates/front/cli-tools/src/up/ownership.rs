@@ -39,6 +39,14 @@ pub(super) fn check(args: &UpArgs, is_demo: bool) -> CliResult {
 
 /// Returns a file of the cluster that this user neither owns nor may write, and its owner.
 fn find_foreign_file(args: &UpArgs) -> Option<(PathBuf, u32)> {
+    // A data directory that `synod up` has created hides its files from other users.
+    if let Ok(metadata) = args.data_dir.metadata()
+        && metadata.uid() != geteuid().as_raw()
+        && access(args.data_dir.as_path(), Access::EXEC_OK).is_err()
+    {
+        return Some((args.data_dir.clone(), metadata.uid()));
+    }
+
     let mut queue: VecDeque<_> = (0..NODES_MAX).map(|i| node_dir(i, &args.data_dir)).collect();
     queue.extend([args.data_dir.join(OFFSET_FILE), proxy_log(args)]);
 
