@@ -11,3 +11,18 @@ synod status --ready
 stop_all
 ## before: synod put
 up
+## sample: probably
+## before: synod demo$
+stop_all
+mkdir -p target/debug
+ln -s "$(command -v synod)" target/debug/synod
+## background: synod demo$
+## after: synod demo$
+patience=100 eventually "grep -q 'Ctrl-C stops the demo' ~/.screen"
+## after: synod explain$
+eventually "synod explain | grep 'at payment'"
+eventually "synod explain | grep 'the connection pool is exhausted'"
+## elsewhere cluster: sudo target/debug/synod
+# `scenarios.compose.first_run` reads these lines from the README, and has a mirror of Docker Hub.
+## elsewhere cluster: counter
+## elsewhere cluster: curl 127.0.0.1:8000

@@ -139,6 +139,57 @@ fn services_use_their_machine_as_under_docker() {
     compare_lifecycle("live_directories loopback devices overlap");
 }
 
+/// Runs a module that deploys projects of `examples/`.
+fn with_examples(script: &str, case: &str) {
+    require_program("iptables", "apt-get install iptables");
+    require_program("nft", "apt-get install nftables");
+    require_program("mmdebstrap", "apt-get install mmdebstrap");
+    require_program("zstd", "apt-get install zstd");
+    let needs = [COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/docker-registry"];
+    run(script, &needs, &[case.to_owned()]);
+}
+
+#[test]
+fn example_of_the_readme_serves_with_its_commands() {
+    require_program("curl", "apt-get install curl");
+    with_examples("compose.first_run", "readme");
+}
+
+#[test]
+fn example_counter_keeps_its_data_as_under_docker() {
+    with_examples("compose.examples", "counter");
+}
+
+#[test]
+fn example_wordpress_keeps_its_data_as_under_docker() {
+    with_examples("compose.examples", "wordpress");
+}
+
+#[test]
+fn example_shop_keeps_its_data_as_under_docker() {
+    with_examples("compose.examples", "shop");
+}
+
+#[test]
+fn example_shop_survives_the_machine_of_its_primary() {
+    with_examples("compose.examples", "failover");
+}
+
+fn first_run(cases: [&str; 2]) {
+    require_program("nft", "apt-get install nftables");
+    run("compose.first_run", &["deb/runc", "deb/busybox-static"], &cases.map(String::from));
+}
+
+#[test]
+fn local_cluster_explains_what_needs_root_and_what_root_has_left() {
+    first_run(["without_root", "after_root"]);
+}
+
+#[test]
+fn port_of_synod_serves_a_container_or_is_refused_in_the_plan() {
+    first_run(["ports_of_up", "balancer_by_hand"]);
+}
+
 #[test]
 fn seed_without_a_restart_policy_runs_once() {
     run("compose.seed", &["deb/busybox-static"], &[]);

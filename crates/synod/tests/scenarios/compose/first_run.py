@@ -1,0 +1,139 @@
+"""first_run.py SYNOD PEERS [CASE...]: a newcomer's first containers on `synod up`, and the usual mistakes."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+from scenarios.harness import hub
+from scenarios.harness.base import ROOT, SCALE, STOP_AT_EXIT, SYNOD, get, key_pair, main, run, start, synod, wait_for
+from scenarios.harness.boxes import box, push_box, serve
+from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.local import local_cluster
+
+AS_USER = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+PROGRAM = "target/debug/synod"
+
+
+def checkout(name: str) -> Path:
+    """Returns an ordinary user's private directory, with the examples and the binary."""
+    home = Path(name).resolve()
+    home.parent.chmod(0o755)
+    shutil.copytree(ROOT / "examples", home / "examples")
+    run("install", "-D", SYNOD, home / PROGRAM)
+    run("chown", "-R", "65534:65534", home)
+    home.chmod(0o700)
+    return home
+
+
+def as_user(home: Path, script: str, check: bool = True) -> str:
+    variables = os.environ | {"HOME": str(home), "PATH": f"{home}/target/debug:{os.defpath}"}
+    return run(*AS_USER, "sh", "-ec", script, cwd=home, env=variables, check=check, timeout=300 * SCALE)
+
+
+def readme() -> None:
+    """Runs the README's own lines."""
+    section = (ROOT / "README.md").read_text().split("## Deploy an example\n")[1].split("\n## ")[0]
+    [up] = map(shlex.split, re.findall(r"^    sudo (.*)", section, re.MULTILINE))
+    commands = re.findall(r"^    \$ (.*)", section, re.MULTILINE)
+    [shown] = re.findall(r"^    (Hello.*)", section, re.MULTILINE)
+    home = checkout("readme")
+    hub.serve("counter")
+
+    with local_cluster(*up, cwd=home):
+        printed = as_user(home, "\n".join(commands))
+        print(printed)
+        assert shown in printed
+
+    with local_cluster(*up, cwd=home):
+        assert "number 2." in wait_for("the page after a restart", lambda: get("127.0.0.1:8000", "/"), 90)
+
+    with local_cluster(*AS_USER, PROGRAM, "up", cwd=home):
+        as_user(home, "synod put greeting hello")
+
+
+def without_root() -> None:
+    home = checkout("without_root")
+    with local_cluster(*AS_USER, PROGRAM, "up", "--jobs", cwd=home) as log:
+        said = as_user(home, "synod deploy examples/counter/compose.yaml", check=False)
+        print(said)
+        assert "nothing was deployed" in said and "containers need root" in said
+        assert "they need root" in log.read_text()
+
+    [advised] = set(re.findall(r"`sudo ([^`]*)`", said))
+    with local_cluster(*shlex.split(advised), cwd=home):
+        as_user(home, "synod deploy examples/counter/compose.yaml --dry-run")
+
+
+def after_root() -> None:
+    home = checkout("after_root")
+    with local_cluster(PROGRAM, "up", cwd=home):
+        pass
+
+    shutil.copytree(home / "synod-data", home / "synod-demo")
+    for command in ("up", "up --fresh", "demo"):
+        said = as_user(home, f"synod {command}", check=False)
+        assert "has run as root" in said and "with sudo" in said, said
+    said = as_user(home, "synod server --data-dir synod-data/n1", check=False)
+    assert "as the owner of its data directory" in said, said
+
+    # Here root leaves only some files among the user's.
+    own = [PROGRAM, "up", "--data-dir=own"]
+    with local_cluster(*AS_USER, *own, cwd=home):
+        pass
+    with local_cluster(*own, "--jobs", cwd=home) as log:
+        assert "another user's cluster" in log.read_text()
+    assert "has run as root" in as_user(home, shlex.join(own), check=False)
+
+
+def publish(port: int) -> tuple[bool, str]:
+    web = box(f"mkdir /www; echo served >/www/index.html; {serve('/www')}", image="box:1", pull_policy="never", ports=[f"{port}:80"])
+    Path("compose.yaml").write_text(json.dumps({"name": f"at{port}", "services": {"web": web}}))
+    push_box("127.0.0.1:9000", key_pair())
+    return attempt("deploy", "--min-healthy-time=1s")
+
+
+def assert_serves(port: int) -> None:
+    is_deployed, said = publish(port)
+    assert is_deployed, said
+    assert wait_for("the page", lambda: get(f"127.0.0.1:{port}", "/")) == "served\n"
+
+
+def ports_of_up() -> None:
+    def balancer_is_at(port: int) -> bool:
+        return get(f"127.0.0.1:{port}", "/plain/compose.yaml") == Path("compose.yaml").read_text()
+
+    with local_cluster() as log:
+        server = f"exec {sys.executable} -m http.server --directory {Path.cwd()} $PORT"
+        synod("deploy", "plain", "--min-healthy-time=0s", "--command", "sh", "-c", server)
+        assert_serves(8080)
+        assert "the balancer moves to 127.0.0.1:18080" in log.read_text()
+        wait_for("the balancer", lambda: balancer_is_at(18080))
+
+    with local_cluster() as log:
+        assert "http://127.0.0.1:18080/NAME/" in log.read_text()
+        wait_for("the page after a restart", lambda: get("127.0.0.1:8080", "/") == "served\n", 90)
+        synod("deploy", "--down")
+        wait_for("the balancer's return", lambda: balancer_is_at(8080))
+
+        assert_serves(8404)
+        is_deployed, said = publish(9000)
+        assert not is_deployed and "nothing was deployed" in said and "Synod itself listens at port 9000" in said, said
+
+
+def balancer_by_hand() -> None:
+    with local_cluster(SYNOD, "up", "--jobs", "--proxy=off", "--data-dir=by-hand"):
+        STOP_AT_EXIT.append(start("proxy", SYNOD, "proxy", "--public-listen=0.0.0.0:80"))
+        wait_for("its report", lambda: synod("get", "--prefix", "synod/job/load/ports/").strip())
+        assert_serves(80)
+
+        is_deployed, said = publish(8080)
+        assert not is_deployed and "nothing was deployed" in said and "port 8080 is in use on n1" in said, said
+
+
+if "readme" in (sys.argv[3:] or ["readme"]):
+    hub.build("counter")
+main(lambda: run_cases(readme, without_root, after_root, ports_of_up, balancer_by_hand))
