@@ -121,6 +121,8 @@ fn clear_cargo_env(command: &mut Command) {
             command.env_remove(name);
         }
     }
+    // This is for the compiler. Redis and other programs under test would obey it too.
+    command.env_remove("MALLOC_CONF");
     // A test must never reach the cluster that its developer has logged in to.
     command.env("SYNOD_CONTEXT", "local").env_remove("SYNOD_CREDENTIAL");
 }

@@ -12,6 +12,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
     ("synod-kv-state", 1, &[]),
     ("synod-kv-coordination", 1, &["synod-kv-state"]),
@@ -167,13 +168,14 @@ pub const PURE: &[&str] = &[
 ];
 
 /// Names banned in pure crates, with the reasons.
-const BANNED: [(&str, &str); 10] = [
+const BANNED: [(&str, &str); 11] = [
     ("std::time", "time comes in as a Tick"),
     ("Instant::now", "time comes in as a Tick"),
     ("SystemTime", "time comes in as a Tick"),
     ("std::fs", "files belong to the host"),
     ("std::net", "sockets belong to the host"),
     ("std::thread", "threads belong to the host"),
+    ("synod_task::", "runtimes belong to the host"),
     ("tokio", "runtimes belong to the host"),
     ("HashMap::new", "its order differs from run to run: BTreeMap"),
     ("thread_rng", "randomness is seeded: synod_base::Rng"),

@@ -8,6 +8,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use synod_task::BoxFuture;
 use synod_tls::{ClientTls, ClusterCa, Stream};
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
@@ -193,24 +194,30 @@ impl Access {
 
     /// Connects to `host:port`, `http://host:port` or `https://host:port`. Without a scheme, uses
     /// TLS if certificates are configured.
-    pub async fn dial(&self, endpoint: &str, protocol: &str) -> io::Result<Stream> {
-        let ParsedEndpoint { address, tls: wants_tls, .. } = ParsedEndpoint::parse(endpoint);
-        let tls = match (wants_tls, &self.tls) {
-            (Some(false), _) | (None, None) => None,
-            (_, Some(tls)) => Some(tls),
-            (Some(true), None) => {
-                return Err(io::Error::other(
-                    "the endpoint requires TLS: specify a trusted CA certificate",
-                ));
+    pub fn dial<'a>(
+        &'a self,
+        endpoint: &'a str,
+        protocol: &'a str,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        Box::pin(async move {
+            let ParsedEndpoint { address, tls: wants_tls, .. } = ParsedEndpoint::parse(endpoint);
+            let tls = match (wants_tls, &self.tls) {
+                (Some(false), _) | (None, None) => None,
+                (_, Some(tls)) => Some(tls),
+                (Some(true), None) => {
+                    return Err(io::Error::other(
+                        "the endpoint requires TLS: specify a trusted CA certificate",
+                    ));
+                }
+            };
+            let stream = connect_tcp(address).await?;
+            stream.set_nodelay(true)?;
+            let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+            match tls {
+                None => Ok(Stream::Plain(stream)),
+                Some(tls) => tls.connect(host, protocol, stream).await,
             }
-        };
-        let stream = connect_tcp(address).await?;
-        stream.set_nodelay(true)?;
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        match tls {
-            None => Ok(Stream::Plain(stream)),
-            Some(tls) => tls.connect(host, protocol, stream).await,
-        }
+        })
     }
 
     /// Creates a connection with the given transport settings that connects on first use.
@@ -233,14 +240,24 @@ impl Access {
         };
         let transport =
             Endpoint::from_shared(format!("http://{address}")).map_err(invalid_endpoint)?;
-        let transport = settings(transport);
+
+        Ok(self.lazy_connection(endpoint, settings(transport), wants_tls))
+    }
+
+    // Not generic, because each connector's type compiles a whole HTTP/2 client.
+    fn lazy_connection(
+        &self,
+        endpoint: &str,
+        transport: Endpoint,
+        wants_tls: Option<bool>,
+    ) -> Connection {
         if let Some(connect) = self.in_process_connector.clone() {
             let connect = tower::service_fn(move |_: Uri| {
                 let stream = TokioIo::new(connect());
                 async move { Ok::<_, io::Error>(stream) }
             });
             let channel = transport.connect_with_connector_lazy(connect);
-            return Ok(InterceptedService::new(channel, self.credentials.clone()));
+            return InterceptedService::new(channel, self.credentials.clone());
         }
         let is_plaintext =
             wants_tls != Some(true) && (wants_tls == Some(false) || self.tls.is_none());
@@ -255,7 +272,7 @@ impl Access {
                 }))
             }
         };
-        Ok(InterceptedService::new(channel, self.credentials.clone()))
+        InterceptedService::new(channel, self.credentials.clone())
     }
 }
 

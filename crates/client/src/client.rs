@@ -17,6 +17,7 @@ use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_api_proto::synod::v1::service_client::ServiceClient;
 use synod_api_proto::synod::v1::session_client::SessionClient;
+use synod_task::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -130,20 +131,22 @@ impl Client {
 
     /// Like [`Client::report`], but also takes a message when healthy. For instances registered
     /// through Consul's API, that message counts as a warning.
-    pub async fn report_with(
-        &self,
-        service: &str,
-        instance: &str,
+    pub fn report_with<'a>(
+        &'a self,
+        service: &'a str,
+        instance: &'a str,
         healthy: bool,
-        message: &str,
-    ) -> Result<(), Error> {
-        let (service, instance, message) = (service.into(), instance.into(), message.into());
-        let report = v1::ServiceReportRequest { service, instance, healthy, why: message };
-        let report = |channel| {
-            let report = report.clone();
-            async move { ServiceClient::new(channel).report(report).await }
-        };
-        self.call_with_retry(report).await.map(drop)
+        message: &'a str,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let (service, instance, message) = (service.into(), instance.into(), message.into());
+            let report = v1::ServiceReportRequest { service, instance, healthy, why: message };
+            let report = |channel| {
+                let report = report.clone();
+                async move { ServiceClient::new(channel).report(report).await }
+            };
+            self.call_with_retry(report).await.map(drop)
+        })
     }
 
     /// Writes a key if the sequencer is valid at commit time, and returns the revision. Otherwise
@@ -177,15 +180,20 @@ impl Client {
     }
 
     /// Returns the key-value pairs under a prefix, in key order.
-    pub async fn list(&self, prefix: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let range = synod_kv_coordination::prefix_range(prefix.as_bytes());
-        let list = |channel| {
-            let (key, range_end) = (range.key.clone(), range.end.clone());
-            let get = pb::RangeRequest { key, range_end, ..Default::default() };
-            async move { KvClient::new(channel).range(get).await }
-        };
-        let found = self.call_with_retry(list).await?.kvs;
-        Ok(found.into_iter().map(|kv| (kv.key, kv.value)).collect())
+    pub fn list<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<(Bytes, Bytes)>, Error>> {
+        Box::pin(async move {
+            let range = synod_kv_coordination::prefix_range(prefix.as_bytes());
+            let list = |channel| {
+                let (key, range_end) = (range.key.clone(), range.end.clone());
+                let get = pb::RangeRequest { key, range_end, ..Default::default() };
+                async move { KvClient::new(channel).range(get).await }
+            };
+            let found = self.call_with_retry(list).await?.kvs;
+            Ok(found.into_iter().map(|kv| (kv.key, kv.value)).collect())
+        })
     }
 
     /// Watches a key for future writes.
@@ -194,13 +202,15 @@ impl Client {
     }
 
     /// Returns a key's value.
-    pub async fn get(&self, key: &str) -> Result<Option<Bytes>, Error> {
-        let key = Bytes::copy_from_slice(key.as_bytes());
-        let get = |channel| {
-            let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-            async move { KvClient::new(channel).range(get).await }
-        };
-        Ok(self.call_with_retry(get).await?.kvs.into_iter().next().map(|kv| kv.value))
+    pub fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, Error>> {
+        Box::pin(async move {
+            let key = Bytes::copy_from_slice(key.as_bytes());
+            let get = |channel| {
+                let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+                async move { KvClient::new(channel).range(get).await }
+            };
+            Ok(self.call_with_retry(get).await?.kvs.into_iter().next().map(|kv| kv.value))
+        })
     }
 
     /// Makes an idempotent call, retrying across endpoints until one responds.

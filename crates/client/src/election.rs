@@ -145,7 +145,8 @@ impl Drop for Candidate<'_> {
             let (client, id) = (self.session.client().clone(), self.session.id());
             let name = std::mem::take(&mut self.name);
             // If this fails, the candidacy ends with the session.
-            self.runtime.spawn(async move { withdraw(&client, &name, id).await });
+            self.runtime
+                .spawn(synod_task::boxed(async move { withdraw(&client, &name, id).await }));
         }
     }
 }
@@ -265,7 +266,7 @@ impl Drop for Leadership<'_> {
         if self.is_leader {
             let (client, s) = (self.session.client().clone(), self.sequencer.clone());
             // If this fails, leadership ends with the session.
-            self.runtime.spawn(async move { resign(&client, &s).await });
+            self.runtime.spawn(synod_task::boxed(async move { resign(&client, &s).await }));
         }
     }
 }

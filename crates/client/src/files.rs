@@ -13,6 +13,7 @@ use synod_kv_coordination::file::{
     CacheKey, CacheKeyKind, CacheLimits, CacheStats, CachedValue, Child, Expect, FileCache,
     FilePath, FillId, Node, Registration, SECRET_HEADER,
 };
+use synod_task::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
@@ -100,7 +101,7 @@ impl Shared {
         let object = if r.children { CacheKey::children(path) } else { CacheKey::contents(path) };
         let registration = self.cache().invalidate(&object, r.registered);
         let shared = self.clone();
-        tokio::spawn(async move { shared.release(vec![registration]).await });
+        synod_task::spawn(async move { shared.release(vec![registration]).await });
     }
 
     /// Processes invalidations until the session ends.
@@ -156,28 +157,30 @@ impl Shared {
         Ok((CachedValue::Children(children), response.registered))
     }
 
-    async fn read(self: &Arc<Shared>, object: CacheKey) -> Result<CachedValue, Error> {
-        if let Some(seen) = self.cache().get(&object, self.session_state.is_safe()) {
-            return Ok(seen.clone());
-        }
-        if !self.session_state.is_safe() {
-            return Ok(self.fetch(&object, 0).await?.0);
-        }
-        let fill = self.cache().begin_fill(object.clone());
-        let fill_guard = FillGuard { shared: self, fill, key: object.clone() };
-        let (seen, registered) = match self.fetch(&object, self.session).await {
-            Err(Error::SessionOver) => self.fetch(&object, 0).await?,
-            response => response?,
-        };
-        let response = (registered > 0).then(|| (registered, seen.clone()));
-        let released =
-            self.cache().finish_fill(fill, object, response, self.session_state.is_safe());
-        drop(fill_guard);
-        if !released.is_empty() {
-            let shared = self.clone();
-            tokio::spawn(async move { shared.release(released).await });
-        }
-        Ok(seen)
+    fn read(self: &Arc<Shared>, object: CacheKey) -> BoxFuture<'_, Result<CachedValue, Error>> {
+        Box::pin(async move {
+            if let Some(seen) = self.cache().get(&object, self.session_state.is_safe()) {
+                return Ok(seen.clone());
+            }
+            if !self.session_state.is_safe() {
+                return Ok(self.fetch(&object, 0).await?.0);
+            }
+            let fill = self.cache().begin_fill(object.clone());
+            let fill_guard = FillGuard { shared: self, fill, key: object.clone() };
+            let (seen, registered) = match self.fetch(&object, self.session).await {
+                Err(Error::SessionOver) => self.fetch(&object, 0).await?,
+                response => response?,
+            };
+            let response = (registered > 0).then(|| (registered, seen.clone()));
+            let released =
+                self.cache().finish_fill(fill, object, response, self.session_state.is_safe());
+            drop(fill_guard);
+            if !released.is_empty() {
+                let shared = self.clone();
+                synod_task::spawn(async move { shared.release(released).await });
+            }
+            Ok(seen)
+        })
     }
 
     /// Releases our own cache entries for `path` so that they do not block our write.
@@ -226,7 +229,7 @@ impl Files {
     ) -> Files {
         let cache = Mutex::new(FileCache::new(limits));
         let shared = Arc::new(Shared { client, session, session_state, cache });
-        let listener = tokio::spawn(shared.clone().listen());
+        let listener = synod_task::spawn(shared.clone().listen());
         Files { shared, listener }
     }
 
@@ -291,37 +294,39 @@ impl Files {
         }
     }
 
-    async fn write(
-        &self,
-        path: &str,
+    fn write<'a>(
+        &'a self,
+        path: &'a str,
         contents: Bytes,
         options: SetOptions,
         is_secret: bool,
-    ) -> Result<i64, Error> {
-        self.shared.evict_own(&parse_path(path)?).await;
-        let (absent, generation) = match options.expect {
-            Expect::Anything => (false, 0),
-            Expect::Absent => (true, 0),
-            Expect::Generation(generation) => (false, generation),
-        };
-        let set = v1::FileSetRequest {
-            path: path.into(),
-            contents,
-            absent,
-            generation,
-            session: if options.ephemeral { self.shared.session } else { 0 },
-            sequencer: options.sequencer.map_or(String::new(), |s| s.to_string()),
-            parents: options.parents,
-            wait_ms: options.wait.map_or(0, |w| (w.as_millis() as u64).max(1)),
-        };
-        let set = |channel| {
-            let mut set = Request::new(set.clone());
-            if is_secret {
-                set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
-            }
-            async move { FileClient::new(channel).set(set).await }
-        };
-        Ok(self.shared.client.call_once(set).await?.generation)
+    ) -> BoxFuture<'a, Result<i64, Error>> {
+        Box::pin(async move {
+            self.shared.evict_own(&parse_path(path)?).await;
+            let (absent, generation) = match options.expect {
+                Expect::Anything => (false, 0),
+                Expect::Absent => (true, 0),
+                Expect::Generation(generation) => (false, generation),
+            };
+            let set = v1::FileSetRequest {
+                path: path.into(),
+                contents,
+                absent,
+                generation,
+                session: if options.ephemeral { self.shared.session } else { 0 },
+                sequencer: options.sequencer.map_or(String::new(), |s| s.to_string()),
+                parents: options.parents,
+                wait_ms: options.wait.map_or(0, |w| (w.as_millis() as u64).max(1)),
+            };
+            let set = |channel| {
+                let mut set = Request::new(set.clone());
+                if is_secret {
+                    set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
+                }
+                async move { FileClient::new(channel).set(set).await }
+            };
+            Ok(self.shared.client.call_once(set).await?.generation)
+        })
     }
 
     /// Deletes a childless node if its contents have this generation (0 matches any). Not retried.

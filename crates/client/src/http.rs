@@ -152,7 +152,7 @@ pub async fn handshake<B: RequestBody>(
 ) -> Result<SendRequest<B>> {
     let (sender, driver) =
         http1::handshake(TokioIo::new(stream)).await.map_err(|e| describe(&e))?;
-    tokio::spawn(driver);
+    synod_task::spawn(driver);
     Ok(sender)
 }
 

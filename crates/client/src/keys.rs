@@ -11,6 +11,7 @@ use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use synod_api_proto::mvccpb::KeyValue;
 use synod_api_proto::mvccpb::event::EventType;
 use synod_kv_coordination::{JOBS, JOBS_HEADER};
+use synod_task::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -132,65 +133,73 @@ impl Client {
         self.commit_if(all, changes, None).await
     }
 
-    async fn commit_if(
-        &self,
+    fn commit_if<'a>(
+        &'a self,
         conditions: Vec<pb::Compare>,
         changes: Vec<Change>,
-        sequencer: Option<&Sequencer>,
-    ) -> Result<Option<i64>, Error> {
-        let writes_jobs = changes.iter().any(|change| match change {
-            Change::Put(key, ..) | Change::Delete(key) | Change::DeleteAll(key) => {
-                key.starts_with(JOBS)
-            }
-        });
-        let txn = pb::TxnRequest {
-            compare: conditions,
-            success: changes.into_iter().map(operation).collect(),
-            failure: Vec::new(),
-        };
-        let write = |channel| {
-            let mut request = match sequencer {
-                Some(sequencer) => fenced(txn.clone(), sequencer),
-                None => Request::new(txn.clone()),
+        sequencer: Option<&'a Sequencer>,
+    ) -> BoxFuture<'a, Result<Option<i64>, Error>> {
+        Box::pin(async move {
+            let writes_jobs = changes.iter().any(|change| match change {
+                Change::Put(key, ..) | Change::Delete(key) | Change::DeleteAll(key) => {
+                    key.starts_with(JOBS)
+                }
+            });
+            let txn = pb::TxnRequest {
+                compare: conditions,
+                success: changes.into_iter().map(operation).collect(),
+                failure: Vec::new(),
             };
-            if writes_jobs {
-                request.metadata_mut().insert(JOBS_HEADER, MetadataValue::from_static("write"));
-            }
-            async move { KvClient::new(channel).txn(request).await }
-        };
-        let response = self.call_once(write).await?;
-        Ok(response.succeeded.then(|| response.header.map_or(0, |h| h.revision)))
+            let write = |channel| {
+                let mut request = match sequencer {
+                    Some(sequencer) => fenced(txn.clone(), sequencer),
+                    None => Request::new(txn.clone()),
+                };
+                if writes_jobs {
+                    request.metadata_mut().insert(JOBS_HEADER, MetadataValue::from_static("write"));
+                }
+                async move { KvClient::new(channel).txn(request).await }
+            };
+            let response = self.call_once(write).await?;
+            Ok(response.succeeded.then(|| response.header.map_or(0, |h| h.revision)))
+        })
     }
 
     /// Reads all keys under a prefix at one revision, and returns that revision too.
-    pub async fn read_all(&self, prefix: &str) -> Result<(i64, BTreeMap<Bytes, Entry>), Error> {
-        let (mut revision, mut pairs) = (0, BTreeMap::new());
-        let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
-        loop {
-            let get = pb::RangeRequest {
-                key: key.clone(),
-                range_end: end.clone(),
-                limit: KEYS_PAGE_SIZE,
-                revision,
-                ..Default::default()
-            };
-            let get = |channel| {
-                let get = get.clone();
-                let client = KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-                async move { { client }.range(get).await }
-            };
-            let found = self.call_with_retry(get).await?;
-            if revision == 0 {
-                revision = found.header.map_or(0, |h| h.revision);
+    pub fn read_all<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> BoxFuture<'a, Result<(i64, BTreeMap<Bytes, Entry>), Error>> {
+        Box::pin(async move {
+            let (mut revision, mut pairs) = (0, BTreeMap::new());
+            let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
+            loop {
+                let get = pb::RangeRequest {
+                    key: key.clone(),
+                    range_end: end.clone(),
+                    limit: KEYS_PAGE_SIZE,
+                    revision,
+                    ..Default::default()
+                };
+                let get = |channel| {
+                    let get = get.clone();
+                    let client =
+                        KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+                    async move { { client }.range(get).await }
+                };
+                let found = self.call_with_retry(get).await?;
+                if revision == 0 {
+                    revision = found.header.map_or(0, |h| h.revision);
+                }
+                // The next possible key is the last key plus a zero byte.
+                let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
+                pairs.extend(found.kvs.into_iter().map(Entry::from_kv));
+                match last {
+                    Some(last) if found.more => key = last.into(),
+                    _ => return Ok((revision, pairs)),
+                }
             }
-            // The next possible key is the last key plus a zero byte.
-            let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
-            pairs.extend(found.kvs.into_iter().map(Entry::from_kv));
-            match last {
-                Some(last) if found.more => key = last.into(),
-                _ => return Ok((revision, pairs)),
-            }
-        }
+        })
     }
 
     /// Creates a local copy of the keys under a prefix, kept current by a watch.
@@ -246,28 +255,31 @@ impl Mirror {
     }
 
     /// Like [`Mirror::changed`], but also returns the change. Cancel-safe.
-    pub async fn next_update(&mut self) -> Result<MirrorUpdate, Error> {
-        if self.stream.is_none() {
-            let (revision, entries) = self.client.read_all(&self.prefix).await?;
-            let open = self.open_watch(revision + 1).await?;
-            (self.revision, self.entries, self.stream) = (revision, entries, Some(open));
-            return Ok(MirrorUpdate::Reloaded);
-        }
-        let Some(open) = &mut self.stream else { return Ok(MirrorUpdate::Keys(Vec::new())) };
-        let response =
-            match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
-                Ok(response) if response.canceled => {
-                    Err(Error::Unavailable(format!("the watch ended: {}", response.cancel_reason)))
-                }
-                response => response,
-            };
-        match response {
-            Ok(response) => Ok(MirrorUpdate::Keys(self.apply(response))),
-            Err(e) => {
-                self.stream = None;
-                Err(e)
+    pub fn next_update(&mut self) -> BoxFuture<'_, Result<MirrorUpdate, Error>> {
+        Box::pin(async move {
+            if self.stream.is_none() {
+                let (revision, entries) = self.client.read_all(&self.prefix).await?;
+                let open = self.open_watch(revision + 1).await?;
+                (self.revision, self.entries, self.stream) = (revision, entries, Some(open));
+                return Ok(MirrorUpdate::Reloaded);
             }
-        }
+            let Some(open) = &mut self.stream else { return Ok(MirrorUpdate::Keys(Vec::new())) };
+            let response =
+                match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
+                    Ok(response) if response.canceled => Err(Error::Unavailable(format!(
+                        "the watch ended: {}",
+                        response.cancel_reason
+                    ))),
+                    response => response,
+                };
+            match response {
+                Ok(response) => Ok(MirrorUpdate::Keys(self.apply(response))),
+                Err(e) => {
+                    self.stream = None;
+                    Err(e)
+                }
+            }
+        })
     }
 
     /// Applies the events, and returns their keys.

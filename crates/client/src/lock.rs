@@ -250,11 +250,11 @@ impl Drop for AcquireGuard {
         let Some(request) = self.request.take() else { return };
         let (client, leaving) = (self.client.clone(), self.cleanups.clone());
         leaving.send_modify(|l| l.pending += 1);
-        self.runtime.spawn(async move {
+        self.runtime.spawn(synod_task::boxed(async move {
             abandon(&client, v1::LockAcquireRequest { r#try: true, wait_ms: 0, ..request }).await;
             leaving
                 .send_modify(|l| *l = CleanupCounts { pending: l.pending - 1, done: l.done + 1 });
-        });
+        }));
     }
 }
 
@@ -317,7 +317,8 @@ impl Drop for Lock {
         if self.is_held {
             let (client, sequencer) = (self.client.clone(), self.sequencer.clone());
             // If this fails, the lock is released when the session ends.
-            self.runtime.spawn(async move { release(&client, &sequencer).await });
+            self.runtime
+                .spawn(synod_task::boxed(async move { release(&client, &sequencer).await }));
         }
     }
 }

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
+use synod_task::BoxFuture;
 use tonic::codegen::{Body, http};
 use tonic::{Response, Status};
 use tower::ServiceExt;
@@ -47,22 +48,30 @@ async fn post(connection: Connection, path: &str, json: &str) -> Result<Response
 
 impl Client {
     /// Sends an idempotent request, retrying across endpoints until one responds.
-    pub async fn post_with_retry(&self, path: &str, json: &str) -> Result<Reply, Error> {
-        self.call_with_retry(|connection| post(connection, path, json)).await
+    pub fn post_with_retry<'a>(
+        &'a self,
+        path: &'a str,
+        json: &'a str,
+    ) -> BoxFuture<'a, Result<Reply, Error>> {
+        Box::pin(
+            async move { self.call_with_retry(|connection| post(connection, path, json)).await },
+        )
     }
 
     /// Sends a request once. After [`Error::Unavailable`] its outcome is unknown, and the next
     /// request goes to another endpoint.
-    pub async fn post_once(
-        &self,
-        path: &str,
-        json: &str,
+    pub fn post_once<'a>(
+        &'a self,
+        path: &'a str,
+        json: &'a str,
         timeout: Duration,
-    ) -> Result<Reply, Error> {
-        let call = |connection| async move {
-            let reply = tokio::time::timeout(timeout, post(connection, path, json)).await;
-            reply.unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))
-        };
-        self.call_once(call).await
+    ) -> BoxFuture<'a, Result<Reply, Error>> {
+        Box::pin(async move {
+            let call = |connection| async move {
+                let reply = tokio::time::timeout(timeout, post(connection, path, json)).await;
+                reply.unwrap_or_else(|_| Err(Status::unavailable("the request timed out")))
+            };
+            self.call_once(call).await
+        })
     }
 }

@@ -57,7 +57,8 @@ impl Drop for GrantGuard {
         if self.armed {
             let (client, session, attempt) = (self.client.clone(), self.session, self.attempt);
             // If this fails, the request ends with the session.
-            self.runtime.spawn(async move { release(&client, session, attempt).await });
+            self.runtime
+                .spawn(synod_task::boxed(async move { release(&client, session, attempt).await }));
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::session_client::SessionClient;
 use synod_kv_coordination::{SessionClock, SessionState};
+use synod_task::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -190,32 +191,34 @@ impl SessionShared {
 }
 
 impl Session {
-    pub(crate) async fn open(
+    pub(crate) fn open(
         client: Client,
         options: SessionOptions,
         parent_session: i64,
-    ) -> Result<Session, Error> {
-        let open = v1::SessionOpenRequest {
-            ttl_s: options.ttl.as_secs_f64().ceil() as i64,
-            lock_delay_s: options.lock_delay.as_secs_f64().ceil() as i64,
-            name: options.name.clone(),
-            within: parent_session,
-        };
-        let started = since_boot();
-        // Safe to retry: an orphaned session simply expires.
-        let opening = |channel| {
-            let open = open.clone();
-            async move {
-                // Record the send time per attempt: the TTL counts from the one that succeeds.
-                let sent_ms = (since_boot() - started).as_millis() as u64;
-                let opened = SessionClient::new(channel).open(open).await;
-                opened.map(|response| response.map(|opened| (sent_ms, opened)))
-            }
-        };
-        let (sent_ms, opened) = client.call_with_retry(opening).await?;
-        let clock = new_clock(&options, sent_ms, opened.ttl_s);
-        let left = LeftSession { id: opened.session, acquisitions: 0 };
-        Ok(Session::start(client, left, started, clock, options.cache))
+    ) -> BoxFuture<'static, Result<Session, Error>> {
+        Box::pin(async move {
+            let open = v1::SessionOpenRequest {
+                ttl_s: options.ttl.as_secs_f64().ceil() as i64,
+                lock_delay_s: options.lock_delay.as_secs_f64().ceil() as i64,
+                name: options.name.clone(),
+                within: parent_session,
+            };
+            let started = since_boot();
+            // Safe to retry: an orphaned session simply expires.
+            let opening = |channel| {
+                let open = open.clone();
+                async move {
+                    // Record the send time per attempt: the TTL counts from the one that succeeds.
+                    let sent_ms = (since_boot() - started).as_millis() as u64;
+                    let opened = SessionClient::new(channel).open(open).await;
+                    opened.map(|response| response.map(|opened| (sent_ms, opened)))
+                }
+            };
+            let (sent_ms, opened) = client.call_with_retry(opening).await?;
+            let clock = new_clock(&options, sent_ms, opened.ttl_s);
+            let left = LeftSession { id: opened.session, acquisitions: 0 };
+            Ok(Session::start(client, left, started, clock, options.cache))
+        })
     }
 
     /// Resumes a session that another process detached.
@@ -254,7 +257,7 @@ impl Session {
             clock: Mutex::new(clock),
             state: watch::Sender::new(SessionState::Safe),
         });
-        let renew_task = tokio::spawn(keep_alive(client.clone(), id, shared.clone()));
+        let renew_task = synod_task::spawn(keep_alive(client.clone(), id, shared.clone()));
         let acquisitions = Acquisitions::starting_after(acquisitions);
         Session { client, id, shared, renew_task, acquisitions, cache, files: OnceLock::new() }
     }
@@ -380,15 +383,17 @@ impl Session {
     }
 
     /// Closes the session and releases everything it holds.
-    pub async fn close(self) -> Result<(), Error> {
-        self.renew_task.abort();
-        let close = v1::SessionCloseRequest { session: self.id };
-        let closing = |channel| async move { SessionClient::new(channel).close(close).await };
-        match self.client.call_with_retry(closing).await {
-            // An earlier attempt may have succeeded.
-            Ok(_) | Err(Error::SessionOver) => Ok(()),
-            Err(e) => Err(e),
-        }
+    pub fn close(self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(async move {
+            self.renew_task.abort();
+            let close = v1::SessionCloseRequest { session: self.id };
+            let closing = |channel| async move { SessionClient::new(channel).close(close).await };
+            match self.client.call_with_retry(closing).await {
+                // An earlier attempt may have succeeded.
+                Ok(_) | Err(Error::SessionOver) => Ok(()),
+                Err(e) => Err(e),
+            }
+        })
     }
 }
 

@@ -37,7 +37,7 @@ pub fn route(router: &mut Router, handle: MemberHandle) {
             Ok(page.ok().flatten())
         };
         async move {
-            match tokio::task::spawn_blocking(page).await.unwrap_or(Err("the request failed")) {
+            match synod_task::spawn_blocking(page).await.unwrap_or(Err("the request failed")) {
                 Ok(Some(text)) => respond(StatusCode::OK, "application/json", text),
                 Ok(None) => respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n"),
                 Err(reason) => {

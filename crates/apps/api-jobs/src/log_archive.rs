@@ -158,7 +158,7 @@ impl Archive {
         if is_upload && job.ends_with(ACCESS_SUFFIX) {
             let (keyspace, name) = (self.keyspace.clone(), job_of(&job).to_owned());
             let pack = move || crate::access_log::pack(&keyspace, &name, &segment);
-            let packed = tokio::task::spawn_blocking(pack).await.map_err(unavailable)?;
+            let packed = synod_task::spawn_blocking(pack).await.map_err(unavailable)?;
             segment = packed.map_err(unavailable)?.into();
             if segment.is_empty() {
                 return Ok(respond(StatusCode::NO_CONTENT, "text/plain", Body::empty()));
@@ -176,7 +176,7 @@ impl Archive {
         }
         if !segment.is_empty() {
             let copy = segment.clone();
-            let info = tokio::task::spawn_blocking(move || inspect_segment(job, &copy)).await;
+            let info = synod_task::spawn_blocking(move || inspect_segment(job, &copy)).await;
             let info = info.map_err(unavailable)?.map_err(bad_request)?;
             bucket.put(info.key(), segment, CONTENT_TYPE).await.map_err(unavailable)?;
         }
@@ -188,7 +188,7 @@ impl Archive {
         let mut objects = list(bucket, "").await?;
         objects.sort();
         let keyspace = self.keyspace.clone();
-        let owners = tokio::task::spawn_blocking(move || JobOwners::read(&keyspace)).await?;
+        let owners = synod_task::spawn_blocking(move || JobOwners::read(&keyspace)).await?;
         let owners = owners.map_err(|e| io::Error::other(e.to_string()))?;
         let quota_of = |name: &str| {
             crate::find_quota(self.keyspace.handle(), name, QuotaKind::Logs).map(|(bytes, _)| bytes)
@@ -313,7 +313,7 @@ async fn search(
             let (data, filter) =
                 (bucket.get(segment.key(), SEGMENT_BYTES_MAX).await?, filter.clone());
             io::Result::Ok(
-                tokio::task::spawn_blocking(move || search_segment(&data, &filter)).await?,
+                synod_task::spawn_blocking(move || search_segment(&data, &filter)).await?,
             )
         };
         for page in join_all(batch.into_iter().map(read)).await {

@@ -165,7 +165,7 @@ impl Searcher {
         // A change of roles after this point invalidates the tickets.
         let signer = TicketSigner::from_keyspace(&self.keyspace);
         let (keyspace, copy) = (self.keyspace.clone(), filter.clone());
-        let planned = tokio::task::spawn_blocking(move || {
+        let planned = synod_task::spawn_blocking(move || {
             let ((view, _), users) = (read_snapshot(keyspace.handle())?, keyspace.users());
             let permissions = Permissions { users: &users, principal: &caller.identity };
             let plan =
@@ -254,7 +254,7 @@ impl Searcher {
         let mut page = match response.status().as_u16() {
             200 => {
                 let decode = move || serde_json::from_slice::<LogPage>(response.body());
-                tokio::task::spawn_blocking(decode).await.ok()?.ok()?
+                synod_task::spawn_blocking(decode).await.ok()?.ok()?
             }
             // The node has removed the run's output.
             404 => LogPage::default(),

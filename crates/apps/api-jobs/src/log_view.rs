@@ -65,7 +65,7 @@ async fn handle(
         body["warnings"] = json!(warnings);
         body.to_string()
     };
-    match tokio::task::spawn_blocking(render).await {
+    match synod_task::spawn_blocking(render).await {
         Ok(body) => respond(StatusCode::OK, "application/json", body),
         Err(e) => refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()),
     }

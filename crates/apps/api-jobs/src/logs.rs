@@ -59,7 +59,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, config: &Config) {
             if let Err(rejection) = allowed {
                 return rejection.to_response();
             }
-            let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
+            let Ok(Some(sources)) = synod_task::spawn_blocking(sources).await else {
                 return respond(StatusCode::NOT_FOUND, "text/plain", "job not found\n");
             };
             let outputs = sources.iter().map(|(task, (address, run))| {

@@ -37,7 +37,7 @@ pub fn route(router: &mut Router, dir: PathBuf, authority: crate::Authority) {
         let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
         let (keyspace, run) = (keyspace.clone(), query_param(&request, "task"));
         let ticket = query_param(&request, "ticket");
-        let read = tokio::task::spawn_blocking(move || {
+        let read = synod_task::spawn_blocking(move || {
             let check =
                 |keyspace| match TicketSigner::from_keyspace(keyspace).verdict(&run, &ticket) {
                     VALID => Ok(()),

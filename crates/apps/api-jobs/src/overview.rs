@@ -78,7 +78,7 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace) {
     router.route(PATH, output::permission, move |request: Request, caller: Caller| {
         let [name, job] = ["name", "job"].map(|name| query_param(&request, name));
         let keyspace = keyspace.clone();
-        let work = tokio::task::spawn_blocking(move || report(&keyspace, &caller, name, job));
+        let work = synod_task::spawn_blocking(move || report(&keyspace, &caller, name, job));
         async move {
             match work.await.ok().flatten() {
                 Some(all) => respond(StatusCode::OK, "application/json", all.to_string()),

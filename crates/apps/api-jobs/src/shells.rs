@@ -101,7 +101,7 @@ impl Shells {
         command_history::record_start(&id, &shell);
         self.running().insert(id.clone(), (Shell { id: id.clone(), ..shell }, end.clone()));
         let (output, mut frames) = mpsc::channel(1);
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let reason = tokio::select! {
                 () = copy_frames(request, shim, &output) => None,
                 () = end.notified() => Some("an administrator has ended this command"),

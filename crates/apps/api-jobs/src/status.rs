@@ -307,7 +307,7 @@ impl JobScanner {
         let weak_scan = Arc::downgrade(&last_scan);
         let in_process = Arc::<OnceLock<InProcess>>::default();
         let connection = in_process.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let mut due_ms: Option<u64> = None;
             let (mut seen, mut is_ageing) = (None, false);
             let (mut stall, progress) =
@@ -328,7 +328,7 @@ impl JobScanner {
                         scan(&handle, &mut detector).map(|(scan, upkeep)| (scan, upkeep, detector))
                     };
                     let scanned = match revision {
-                        Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
+                        Some(_) => synod_task::spawn_blocking(scan).await.ok().flatten(),
                         None => Some(Default::default()),
                     };
                     // An empty scan would end every incident. The last one stands, until the lack of
@@ -349,7 +349,7 @@ impl JobScanner {
                     *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = scanned;
                     due_ms = upkeep.due_ms;
                     if let Some(in_process) = connection.get().filter(|_| !upkeep.is_empty()) {
-                        tokio::spawn(workers::maintain(in_process.clone(), upkeep));
+                        synod_task::spawn(workers::maintain(in_process.clone(), upkeep));
                     }
                 }
                 drop(last_scan);

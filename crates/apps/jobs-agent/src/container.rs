@@ -151,7 +151,7 @@ impl ContainerSupport {
         let isolation = job.isolation.as_ref().filter(|_| !job.has_host_network())?;
         let mut tasks = self.directory.publish(&shared.client, isolation, bundle);
         if let Some(gateway) = GatewayWriter::new(shared, job, bundle) {
-            tasks.spawn(gateway.refresh());
+            tasks.spawn(synod_task::boxed(gateway.refresh()));
         }
         Some(tasks)
     }
@@ -291,7 +291,7 @@ impl Container {
             registry,
         };
         let (runtime, unpacked) = (containers.runtime.clone(), cached_image.clone());
-        let prepared = tokio::task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
+        let prepared = synod_task::spawn_blocking(move || runtime.prepare(&unpacked, &task)).await;
         let (start, env) = prepared.map_err(|e| e.to_string())?.map_err(failed)?;
         if let Some(((isolated, peers), isolation)) = isolated.zip(job.isolation.as_ref()) {
             let saved = isolated.save(isolation, &peers);

@@ -74,7 +74,7 @@ impl Directory {
         let start = || {
             let (sender, updates) = watch::channel(None);
             let client = client.clone();
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 tokio::select! {
                     () = follow(&client, &sender) => {}
                     () = sender.closed() => {}
@@ -103,7 +103,11 @@ impl Directory {
         let mut task = JoinSet::new();
         let has_own_table = NameTable::load(bundle).is_ok_and(|table| table.membership.is_none());
         let isolation = has_own_table.then(|| isolation.clone());
-        task.spawn(publish(self.subscribe(client), isolation, bundle.to_owned()));
+        task.spawn(synod_task::boxed(publish(
+            self.subscribe(client),
+            isolation,
+            bundle.to_owned(),
+        )));
         task
     }
 }
@@ -171,9 +175,9 @@ async fn follow(client: &Client, sender: &watch::Sender<Option<Listing>>) {
     let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
     let (secret_sender, mut secrets) = watch::channel(None);
     let mut poller = JoinSet::new();
-    poller.spawn(poll_secret(client.clone(), secret_sender));
+    poller.spawn(synod_task::boxed(poll_secret(client.clone(), secret_sender)));
     let (old_sender, mut old_relays) = watch::channel(None);
-    poller.spawn(watch_old_relays(client.mirror(OFFERS), old_sender));
+    poller.spawn(synod_task::boxed(watch_old_relays(client.mirror(OFFERS), old_sender)));
     let (mut jobs, mut decoded_revision) = (Vec::new(), 0);
     let (mut is_outdated, mut due) = (false, Instant::now());
     loop {

@@ -163,7 +163,7 @@ pub(crate) async fn admit(runner: &TaskRunner) -> Result<(), String> {
         }
         Cause::Disk(bytes) => {
             let dir = runner.shared.settings.dir.clone();
-            let made = tokio::task::spawn_blocking(move || synod_disk::make_room(&dir, bytes));
+            let made = synod_task::spawn_blocking(move || synod_disk::make_room(&dir, bytes));
             matches!(made.await, Ok(Ok(false)))
         }
     };
@@ -352,7 +352,7 @@ pub(crate) async fn guard(
                 let mut scanner = scanner.lock().unwrap_or_else(PoisonError::into_inner);
                 scanner.poll(&users, &volumes)
             };
-            if let Ok(Err(e)) = tokio::task::spawn_blocking(poll).await {
+            if let Ok(Err(e)) = synod_task::spawn_blocking(poll).await {
                 tracing::debug!(error = %e, "cannot measure the tasks' use of the disk");
             }
         }

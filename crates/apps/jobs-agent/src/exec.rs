@@ -60,7 +60,12 @@ pub(crate) async fn serve(
     {
         while sessions.try_join_next().is_some() {}
         let is_full = sessions.len() >= SESSIONS_MAX;
-        sessions.spawn(session(stream, exec_args.to_vec(), spec.clone(), is_full));
+        sessions.spawn(synod_task::boxed(session(
+            stream,
+            exec_args.to_vec(),
+            spec.clone(),
+            is_full,
+        )));
     }
     std::future::pending().await
 }

@@ -29,12 +29,12 @@ pub(crate) async fn monitor(
     let cache = Arc::new(OutputCache(dir));
     let registered = cache.clone();
     // Registering blocks until any eviction in progress finishes.
-    let _ = tokio::task::spawn_blocking(move || synod_disk::register(&registered)).await;
+    let _ = synod_task::spawn_blocking(move || synod_disk::register(&registered)).await;
     let mut is_full = false;
     loop {
         let cache = cache.clone();
         let evict = move || synod_disk::keep_headroom(&cache.0);
-        match tokio::task::spawn_blocking(evict).await {
+        match synod_task::spawn_blocking(evict).await {
             Ok(Ok(space)) if space.is_full(is_full) != is_full => {
                 is_full = !is_full;
                 log_disk_change(is_full, space.free);

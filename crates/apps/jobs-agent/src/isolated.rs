@@ -237,7 +237,7 @@ impl IsolatedTask {
     ) -> Option<mpsc::Receiver<bool>> {
         let check = self.primary_check.clone()?;
         let (sender, roles) = mpsc::channel(1);
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let pause = Duration::from_millis(check.interval_millis());
             while let Ok(permit) = sender.reserve().await {
                 permit.send(self.is_primary(&check, &runtime, &name).await);
@@ -334,7 +334,7 @@ impl IsolatedInstance {
         let Some(check) = task.check.clone().or(instead_of_http) else { return Some(instance) };
         let (sender, verdicts) = mpsc::channel(1);
         // A check is never cancelled, since that would leave its process in the container.
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let (started, mut history) = (Instant::now(), CheckHistory::new(is_healthy));
             loop {
                 let result = task.check_once(&check, &runtime, &name).await;

@@ -80,8 +80,8 @@ impl LoadGate {
         checks: Option<mpsc::Receiver<CheckResult>>,
     ) -> LoadGate {
         let ((sender, events), mut tasks) = (mpsc::channel(1), JoinSet::new());
-        tasks.spawn(report_readiness(checks, sender.clone()));
-        tasks.spawn(async move {
+        tasks.spawn(synod_task::boxed(report_readiness(checks, sender.clone())));
+        tasks.spawn(synod_task::boxed(async move {
             let mut marks = client.mirror(keys::PENDING_LOADS);
             loop {
                 match marks.changed().await {
@@ -94,7 +94,7 @@ impl LoadGate {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             let _ = sender.send(GateEvent::Opened).await;
-        });
+        }));
         LoadGate { events, _tasks: tasks }
     }
 }

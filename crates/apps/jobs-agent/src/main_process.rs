@@ -31,7 +31,7 @@ impl<'a> Supervised<'a> {
         match spec.pid_file.as_deref() {
             Some(file) if spec.is_detached => Supervised::Detached(Detached::new(program, file)),
             file => {
-                tokio::spawn(process_tree::reap_orphans());
+                synod_task::spawn(process_tree::reap_orphans());
                 Supervised::Child(program, file)
             }
         }

@@ -22,7 +22,7 @@ pub(crate) async fn run(cgroups: Arc<ParentCgroup>, total: u64) -> Infallible {
     let mut written = Written::new();
     loop {
         let cgroups = cgroups.clone();
-        let pass = tokio::task::spawn_blocking(move || adjust(&cgroups, total, &written));
+        let pass = synod_task::spawn_blocking(move || adjust(&cgroups, total, &written));
         let free;
         (written, free) = pass.await.unwrap_or_default();
         let pause_ms = (free / BYTES_PER_MS).clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX);

@@ -33,7 +33,7 @@ impl<T: Send + Sync + 'static> Source<T> {
     /// unreachable, and a record that becomes unreadable keeps its last value.
     pub fn follow(self, client: &Client) -> Mirrored<T> {
         let ((sender, records), mut mirror) = (watch::channel(None), client.mirror(self.prefix));
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             loop {
                 let update = tokio::select! {
                     update = mirror.next_update() => update,

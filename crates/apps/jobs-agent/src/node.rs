@@ -134,7 +134,7 @@ pub async fn run_node(
         let mut agent =
             Agent::new(shared, std::mem::take(&mut tasks), |run| granted.contains_key(run));
         for earlier in granted.into_values().collect::<BTreeSet<_>>() {
-            tokio::spawn(close_old_session(client.clone(), earlier));
+            synod_task::spawn(close_old_session(client.clone(), earlier));
         }
         let recovering_until = lost_session.then(|| Instant::now() + RECOVERY_TIME);
         let mut stopped = None;
@@ -154,7 +154,12 @@ pub async fn run_node(
             () = leader::run(&client, &session, &settings), if settings.schedules => {}
         }
         let recording = stopped.map(|stop| {
-            tokio::spawn(record_stop(client.clone(), settings.name.clone(), session.id(), stop))
+            synod_task::spawn(record_stop(
+                client.clone(),
+                settings.name.clone(),
+                session.id(),
+                stop,
+            ))
         });
         let handovers = agent.shut_down(stopped.unwrap_or(AgentStop::Shutdown)).await;
         let released = async {
@@ -358,9 +363,9 @@ async fn release_session(
         handovers.iter().filter_map(|handover| Some(handover.registration_session.as_ref()?.id()))
     {
         let client = client.clone();
-        renewals.spawn(async move {
+        renewals.spawn(synod_task::boxed(async move {
             registration::resume_session(&client, id, SessionOptions::default()).await
-        });
+        }));
     }
     tokio::join!(session.close(), renewals.join_all()).0
 }

@@ -19,6 +19,7 @@ use synod_jobs::model::state::runs::run_name;
 use synod_jobs::{JobEvent, JobSnapshot, NodeRecord, Stored, now_ms};
 use synod_jobs_network::NodeNetwork;
 use synod_jobs_output::files::may_be_running;
+use synod_task::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -80,7 +81,7 @@ impl Agent {
                 drop(sender);
             }
             let runner = TaskRunner { shared, job: name, task, token, grant };
-            agent.runners.spawn(runner.adopt(job, shim, receiver));
+            agent.runners.spawn(synod_task::boxed(runner.adopt(job, shim, receiver)));
         }
         agent
     }
@@ -98,94 +99,110 @@ impl Agent {
 
     /// Runs tasks until the session ends. Shims kill the tasks that must not outlive the session.
     /// Until `recovering_until`, the scheduler is asked to prefer other nodes.
-    pub async fn run(&mut self, recovering_until: Option<Instant>) {
-        let shared = self.shared.clone();
-        let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-        let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
-        let (sender, mut states) = watch::channel(None);
-        let mut background = JoinSet::new();
-        background.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
-        let (sender, mut scans) = watch::channel(volumes::Scan::default());
-        background.spawn(volumes::maintain(shared.client.clone(), shared.settings.clone(), sender));
-        background.spawn(volume_transfer::serve(shared.clone()));
-        let (sender, mut standbys) = watch::channel(standby::Reports::new());
-        background.spawn(standby::maintain(shared.clone(), sender));
-        let (sender, mut usages) = watch::channel(Default::default());
-        let (client, settings, users) =
-            (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
-        background.spawn(disk_pressure::guard(client, settings, users, scans.clone(), sender));
-        let mut reports = shared.network_reports();
-        let mut reboot_checks = tokio::time::interval(REBOOT_CHECK_INTERVAL);
-        // When the node entered its current state. No offer is published before the disk has been
-        // measured.
-        let (mut since_ms, mut retry_delay) = (None::<u64>, RETRY_DELAY);
-        loop {
-            let result = tokio::select! {
-                () = shared.session.over() => return,
-                Some(_) = self.runners.join_next(), if !self.runners.is_empty() => {
-                    if self.advertise_relay_tls() {
-                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    }
-                    Ok(())
-                }
-                Ok(()) = states.changed() => {
-                    if let Some(state) = *states.borrow_and_update() {
-                        shared.offer.lock().unwrap_or_else(PoisonError::into_inner).set_state(state);
-                        since_ms = Some(now_ms());
-                    }
-                    // A new mirror triggers a comparison with the stored offer.
-                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    Ok(())
-                }
-                Ok(()) = scans.changed() => {
-                    volumes::add_to_offer(&shared, scans.borrow_and_update().clone());
-                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    Ok(())
-                }
-                Ok(()) = usages.changed() => {
-                    disk_pressure::add_to_offer(&shared, usages.borrow_and_update().clone());
-                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    Ok(())
-                }
-                Ok(()) = standbys.changed() => {
-                    standby::add_to_offer(&shared, &standbys.borrow_and_update());
-                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    Ok(())
-                }
-                _ = reboot_checks.tick() => {
-                    let is_needed = fingerprint::needs_reboot();
-                    let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
-                    if std::mem::replace(&mut offer.needs_reboot, is_needed) != is_needed {
-                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    }
-                    Ok(())
-                }
-                Some(()) = async { reports.as_mut()?.changed().await.ok() } => {
-                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
-                    Ok(())
-                }
-                result = offers.changed(), if since_ms.is_some() => match result {
-                    Ok(()) => {
-                        let view = JobSnapshot::from_entries(offers.entries());
-                        let offered = self.publish_offer(&view, since_ms.unwrap_or_default()).await;
-                        if offered.is_err() {
-                            // A new mirror triggers another read and another attempt.
+    pub fn run(&mut self, recovering_until: Option<Instant>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let shared = self.shared.clone();
+            let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+            let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
+            let (sender, mut states) = watch::channel(None);
+            let mut background = JoinSet::new();
+            background.spawn(synod_task::boxed(health::monitor(
+                shared.settings.dir.clone(),
+                recovering_until,
+                sender,
+            )));
+            let (sender, mut scans) = watch::channel(volumes::Scan::default());
+            background.spawn(synod_task::boxed(volumes::maintain(
+                shared.client.clone(),
+                shared.settings.clone(),
+                sender,
+            )));
+            background.spawn(synod_task::boxed(volume_transfer::serve(shared.clone())));
+            let (sender, mut standbys) = watch::channel(standby::Reports::new());
+            background.spawn(synod_task::boxed(standby::maintain(shared.clone(), sender)));
+            let (sender, mut usages) = watch::channel(Default::default());
+            let (client, settings, users) =
+                (shared.client.clone(), shared.settings.clone(), shared.disk_users.clone());
+            background.spawn(synod_task::boxed(disk_pressure::guard(
+                client,
+                settings,
+                users,
+                scans.clone(),
+                sender,
+            )));
+            let mut reports = shared.network_reports();
+            let mut reboot_checks = tokio::time::interval(REBOOT_CHECK_INTERVAL);
+            // When the node entered its current state. No offer is published before the disk has been
+            // measured.
+            let (mut since_ms, mut retry_delay) = (None::<u64>, RETRY_DELAY);
+            loop {
+                let result = tokio::select! {
+                    () = shared.session.over() => return,
+                    Some(_) = self.runners.join_next(), if !self.runners.is_empty() => {
+                        if self.advertise_relay_tls() {
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         }
-                        offered
+                        Ok(())
                     }
-                    Err(e) => Err(e),
-                },
-                result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
-            };
-            if let Err(e) = result {
-                tracing::debug!(error = %e, "the job agent failed to sync; retrying");
-                tokio::time::sleep(retry_delay).await;
-                retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
-            } else {
-                retry_delay = RETRY_DELAY;
+                    Ok(()) = states.changed() => {
+                        if let Some(state) = *states.borrow_and_update() {
+                            shared.offer.lock().unwrap_or_else(PoisonError::into_inner).set_state(state);
+                            since_ms = Some(now_ms());
+                        }
+                        // A new mirror triggers a comparison with the stored offer.
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    Ok(()) = scans.changed() => {
+                        volumes::add_to_offer(&shared, scans.borrow_and_update().clone());
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    Ok(()) = usages.changed() => {
+                        disk_pressure::add_to_offer(&shared, usages.borrow_and_update().clone());
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    Ok(()) = standbys.changed() => {
+                        standby::add_to_offer(&shared, &standbys.borrow_and_update());
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    _ = reboot_checks.tick() => {
+                        let is_needed = fingerprint::needs_reboot();
+                        let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+                        if std::mem::replace(&mut offer.needs_reboot, is_needed) != is_needed {
+                            offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        }
+                        Ok(())
+                    }
+                    Some(()) = async { reports.as_mut()?.changed().await.ok() } => {
+                        offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        Ok(())
+                    }
+                    result = offers.changed(), if since_ms.is_some() => match result {
+                        Ok(()) => {
+                            let view = JobSnapshot::from_entries(offers.entries());
+                            let offered = self.publish_offer(&view, since_ms.unwrap_or_default()).await;
+                            if offered.is_err() {
+                                // A new mirror triggers another read and another attempt.
+                                offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                            }
+                            offered
+                        }
+                        Err(e) => Err(e),
+                    },
+                    result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
+                };
+                if let Err(e) = result {
+                    tracing::debug!(error = %e, "the job agent failed to sync; retrying");
+                    tokio::time::sleep(retry_delay).await;
+                    retry_delay = RETRY_DELAY_MAX.min(2 * retry_delay);
+                } else {
+                    retry_delay = RETRY_DELAY;
+                }
             }
-        }
+        })
     }
 
     /// Publishes the node's offer and record if either is missing or out of date.
@@ -232,7 +249,7 @@ impl Agent {
                     (self.shared.clone(), job.clone(), stored.record.clone());
                 let runner = TaskRunner { shared, job, task: *task, token: stored.created, grant };
                 let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
-                self.runners.spawn(runner.run(receiver));
+                self.runners.spawn(synod_task::boxed(runner.run(receiver)));
                 sender
             });
             if let Some(stop_reason) = &stored.record.stop_reason {
@@ -270,14 +287,14 @@ impl Agent {
         let (client, settings) = (self.shared.client.clone(), &self.shared.settings);
         let (node, session) = (settings.name.clone(), self.shared.session.id());
         let mut withdrawal = JoinSet::new();
-        withdrawal.spawn(async move {
+        withdrawal.spawn(synod_task::boxed(async move {
             let delete = vec![Change::Delete(keys::offer(&node))];
             // The node would count as lost if its offer disappeared before the stop is recorded.
             health::record_stop(client.clone(), node, session, AgentStop::MachineShutdown).await;
             while client.write_if(Vec::new(), delete.clone(), None).await.is_err() {
                 tokio::time::sleep(RETRY_DELAY_MAX).await;
             }
-        });
+        }));
         if tokio::time::timeout(WITHDRAW_TIMEOUT, withdrawal.join_next()).await.is_err() {
             tracing::warn!("cannot tell the cluster yet that this machine shuts down");
         }

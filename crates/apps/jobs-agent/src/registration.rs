@@ -184,7 +184,7 @@ impl Registration {
             status: statuses,
             was_healthy,
             stop,
-            registrar: tokio::spawn(registrar.run()),
+            registrar: synod_task::spawn(registrar.run()),
         }
     }
 

@@ -384,9 +384,9 @@ async fn run_task(
     let copied = match terminal {
         Some(terminal) => {
             let writer = OutputWriter::new(&spec.dir, OutputStream::Stdout);
-            tokio::spawn(copy_output(Some(terminal), writer, gap))
+            synod_task::spawn(copy_output(Some(terminal), writer, gap))
         }
-        None => tokio::spawn(async { tokio::join!(stdout, stderr).1 }),
+        None => synod_task::spawn(async { tokio::join!(stdout, stderr).1 }),
     };
     agent.send(&ShimReport::Started).await;
     let program = Supervised::new(&program, spec);

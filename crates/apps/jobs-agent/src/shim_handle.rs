@@ -112,7 +112,7 @@ impl ShimHandle {
         // An adopted shim may not be our child.
         let Some(pid) = Pid::from_raw(self.pid) else { return };
         let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
-        let _ = tokio::task::spawn_blocking(wait).await;
+        let _ = synod_task::spawn_blocking(wait).await;
     }
 }
 

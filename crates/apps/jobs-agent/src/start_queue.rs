@@ -14,7 +14,7 @@ pub(crate) async fn run<T: Send + 'static>(
     step: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let _slot = SLOTS.acquire().await.map_err(io::Error::other)?;
-    tokio::task::spawn_blocking(step).await.map_err(io::Error::other)?
+    synod_task::spawn_blocking(step).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]

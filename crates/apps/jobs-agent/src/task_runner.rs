@@ -314,7 +314,7 @@ impl TaskRunner {
             cgroup.kill();
             let _ = std::fs::remove_dir_all(work);
         };
-        let _ = tokio::task::spawn_blocking(clean).await;
+        let _ = synod_task::spawn_blocking(clean).await;
         if let Some(container) = container {
             container.delete().await;
         }

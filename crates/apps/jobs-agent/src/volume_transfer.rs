@@ -54,14 +54,14 @@ pub(crate) async fn serve(shared: Arc<AgentContext>) {
     // Standbys have a limit of their own, so that they never make a backup fail.
     let transfers = [(); 2].map(|()| Arc::new(Semaphore::new(TRANSFERS_MAX)));
     let swept = dir.join(VOLUMES_DIR);
-    let _ = tokio::task::spawn_blocking(move || delete_unfinished(&swept)).await;
+    let _ = synod_task::spawn_blocking(move || delete_unfinished(&swept)).await;
     let _expiry = JoinSet::from_iter([watched::expire()]);
     loop {
         let _ = fs::create_dir_all(&dir);
         let _ = fs::remove_file(dir.join(synod_jobs::exec::SOCKET));
         if let Ok(listener) = crate::exec::listen(&dir) {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(session(shared.clone(), stream, transfers.clone()));
+                synod_task::spawn(session(shared.clone(), stream, transfers.clone()));
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;

@@ -84,7 +84,7 @@ async fn try_open(shared: &AgentContext, key: &VolumeKey) -> Result<PathBuf, Ope
     };
     let dir = volume_dir(&shared.settings.dir, key, &record);
     let (target, initialized) = (dir.clone(), record.initialized);
-    let ensured = tokio::task::spawn_blocking(move || ensure_dir(&target, initialized)).await;
+    let ensured = synod_task::spawn_blocking(move || ensure_dir(&target, initialized)).await;
     let ensured = ensured.unwrap_or_else(|e| Err(io::Error::other(e)));
     ensured.map_err(|e| OpenError::Unusable(format!("{}: {e}", dir.display())))?;
     if !initialized {
@@ -273,7 +273,7 @@ async fn remove(
 ) -> Result<(), String> {
     let dir = volume_dir(jobs_dir, key, &stored.record);
     let file = dir.display().to_string();
-    let deleted = tokio::task::spawn_blocking(move || delete_dir(&dir)).await;
+    let deleted = synod_task::spawn_blocking(move || delete_dir(&dir)).await;
     deleted.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(|e| format!("{file}: {e}"))?;
     let key = keys::volume(&key.0, key.1);
     let unchanged = Condition::Modified(key.clone(), stored.modified);

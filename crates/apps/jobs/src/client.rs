@@ -23,6 +23,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror};
 use synod_jobs_placement::{Explanation, QueueShare};
+use synod_task::BoxFuture;
 
 /// Maximum attempts at a write that conflicts with concurrent changes.
 pub const ATTEMPTS_MAX: usize = 10;
@@ -130,15 +131,17 @@ impl JobClient {
         Ok(view)
     }
 
-    async fn read(&self, scope: Scope, explain: bool) -> Result<JobSnapshot, JobError> {
-        let request = ReadRequest { scope, explain, ..ReadRequest::default() };
-        if request.scope != Scope::All
-            && let Some(response) = self.call::<ReadResponse>("read", &request, None).await?
-            && let Some(entries) = response.complete(&Entries::new())
-        {
-            return Ok(response.into_snapshot(&entries));
-        }
-        Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
+    fn read(&self, scope: Scope, explain: bool) -> BoxFuture<'_, Result<JobSnapshot, JobError>> {
+        Box::pin(async move {
+            let request = ReadRequest { scope, explain, ..ReadRequest::default() };
+            if request.scope != Scope::All
+                && let Some(response) = self.call::<ReadResponse>("read", &request, None).await?
+                && let Some(entries) = response.complete(&Entries::new())
+            {
+                return Ok(response.into_snapshot(&entries));
+            }
+            Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
+        })
     }
 
     /// Reads the jobs whose names sort after `after`, and returns the cursor of the next page, if

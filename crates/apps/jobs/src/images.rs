@@ -14,7 +14,7 @@ pub async fn pin_image(client: &Client, mut job: Job, ca: Option<&Path>) -> Resu
     };
     let registry = Registry::discover_with_ca(client, "", ca).await.map_err(JobError::Invalid)?;
     let reference = name.clone();
-    let digest = tokio::task::spawn_blocking(move || registry.resolve(&reference)).await;
+    let digest = synod_task::spawn_blocking(move || registry.resolve(&reference)).await;
     let digest = digest.map_err(|e| e.to_string()).and_then(|found| found);
     job.image = Some(PinnedImage { name, digest: Some(digest.map_err(JobError::Invalid)?) });
     Ok(job)
@@ -27,6 +27,6 @@ pub async fn image_volumes(
     ca: Option<&Path>,
 ) -> Result<Vec<String>, JobError> {
     let registry = Registry::discover_with_ca(client, "", ca).await.map_err(JobError::Invalid)?;
-    let paths = tokio::task::spawn_blocking(move || registry.volumes(&image)).await;
+    let paths = synod_task::spawn_blocking(move || registry.volumes(&image)).await;
     paths.map_err(|e| e.to_string()).and_then(|found| found).map_err(JobError::Invalid)
 }

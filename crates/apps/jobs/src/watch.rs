@@ -88,7 +88,7 @@ impl JobClient {
             }
         };
         let (sender, views) = watch::channel(first);
-        tokio::spawn(watcher.publish(sender));
+        synod_task::spawn(watcher.publish(sender));
         Ok(views)
     }
 }

@@ -68,7 +68,7 @@ impl ImageCache {
     ) -> Result<Arc<Image>, String> {
         let (images, digest) = (self.clone(), digest.clone());
         // The pull continues if the caller is cancelled, so the next task finds the image.
-        let pulled = tokio::spawn(async move {
+        let pulled = synod_task::spawn(async move {
             let mut slot = images.unpacked.slot(&digest).lock_owned().await;
             if let Some(image) = &*slot {
                 return Ok(image.clone());
@@ -77,7 +77,7 @@ impl ImageCache {
                 Ok(image) => return Ok(slot.insert(Arc::new(image)).clone()),
                 Err(_) => registry.await?,
             };
-            let pulling = tokio::task::spawn_blocking(move || {
+            let pulling = synod_task::spawn_blocking(move || {
                 let image = Arc::new(images.pull(&registry, &digest).map_err(|e| e.to_string())?);
                 *slot = Some(image.clone());
                 drop(slot);

@@ -157,7 +157,7 @@ mod tests {
     async fn relay(keys: &RelayKeys) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, acceptor) = (listener.local_addr().unwrap(), Acceptor::new(keys).unwrap());
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let answer = async {
                     let (request, mut stream) = acceptor.accept(stream).await?;

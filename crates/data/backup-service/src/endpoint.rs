@@ -61,7 +61,7 @@ struct Export {
 }
 
 async fn next_frame(mut export: Export) -> io::Result<Option<(Frame<Bytes>, Export)>> {
-    let read = tokio::task::spawn_blocking(move || (export.writer.next_frame(), export));
+    let read = synod_task::spawn_blocking(move || (export.writer.next_frame(), export));
     let (data, export) = read.await.map_err(io::Error::other)?;
     Ok(data?.map(|data| (Frame::data(data), export)))
 }

@@ -83,7 +83,7 @@ pub fn start(
         keyspace: keyspace.clone(),
         access: Access::default().with_inside(move || in_process.connect()),
     });
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let progress = Progress::new("the queue of backups, moves and restores");
         loop {
             progress.expect_within(STALLED_AFTER);
@@ -162,7 +162,7 @@ impl Runner {
         ];
         let claimed = client.write_if(conditions, changes, None).await.map_err(message);
         let revision = claimed.clone().ok().flatten();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             if let Some(revision) = revision {
                 self.run(&client, (&session, revision), next, &cluster).await;
             }

@@ -178,7 +178,11 @@ pub fn start(
 ) -> Result<(), String> {
     let access = Access::default().with_inside(move || in_process.connect());
     if let Some(endpoint) = endpoint.clone() {
-        tokio::spawn(super::trials::supervise(keyspace.handle().clone(), endpoint, access.clone()));
+        synod_task::spawn(super::trials::supervise(
+            keyspace.handle().clone(),
+            endpoint,
+            access.clone(),
+        ));
     }
     if config.target.is_empty() {
         return Ok(());
@@ -195,9 +199,9 @@ pub fn start(
     };
     if config.trial_schedule.is_some() {
         let trials = Scheduler { lane: TRIALS, ..scheduler.clone() };
-        tokio::spawn(trials.run_forever("the schedule of trials"));
+        synod_task::spawn(trials.run_forever("the schedule of trials"));
     }
-    tokio::spawn(scheduler.run_forever("the backup schedule"));
+    synod_task::spawn(scheduler.run_forever("the backup schedule"));
     Ok(())
 }
 
@@ -347,7 +351,7 @@ impl Scheduler {
             return;
         }
         let dir = self.config.data_dir.join(VERIFY_DIR);
-        let _ = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
+        let _ = synod_task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
     }
 }
 

@@ -50,7 +50,7 @@ async fn sweep(handle: &MemberHandle, endpoint: &str, access: &Access) -> Result
         true => view.end_trials(now_ms()),
         false => Vec::new(),
     };
-    for mut write in tokio::task::spawn_blocking(decide).await.map_err(|e| e.to_string())? {
+    for mut write in synod_task::spawn_blocking(decide).await.map_err(|e| e.to_string())? {
         let reason = if lock == 0 { "its command has ended" } else { "production needs its room" };
         tracing::info!(reason, "removing the trial of a backup");
         write.conditions.push(Condition::Modified(TRIAL_LOCK_KEY.into(), lock));

@@ -185,7 +185,7 @@ impl Gateway {
             None => Vec::new(),
         };
         let gateway = self.clone();
-        let work = tokio::task::spawn_blocking(move || {
+        let work = synod_task::spawn_blocking(move || {
             let done = gateway.open().and_then(|repository| {
                 let archive = WalArchive::new(&repository, &cluster, &application, &call.service)?;
                 let series = archive.series(&call.series)?;
@@ -223,7 +223,7 @@ fn report(
     if progress.due.is_some()
         && let Ok(permit) = EXPIRY.try_acquire()
     {
-        tokio::task::spawn_blocking(move || {
+        synod_task::spawn_blocking(move || {
             let _held = (permit, turn);
             if let Err(error) = series.expire_predecessors(now_ms()) {
                 tracing::warn!(%error, "cannot delete the archive of a database's replaced data");

@@ -157,7 +157,9 @@ impl Bucket {
     ) -> io::Result<T> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         if let Some(runtime) = &self.runtime {
-            runtime.spawn(async move { sender.send(task.await.map_err(to_io_error)).is_ok() });
+            runtime.spawn(synod_task::boxed(async move {
+                sender.send(task.await.map_err(to_io_error)).is_ok()
+            }));
         }
         receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the S3 client has shut down")))
     }

@@ -45,7 +45,7 @@ impl Conn {
             .map_err(|e| format!("{authority} does not speak HTTP/2: {e}"))?;
         let authority = authority.parse().map_err(|e| format!("{authority}: {e}"))?;
         // A failure reaches the callers through their requests.
-        let task = tokio::spawn(async move { drop(flusher.drive(connection).await) });
+        let task = synod_task::spawn(async move { drop(flusher.drive(connection).await) });
         Ok(Conn { send, scheme, authority, token: None, task: Arc::new(task) })
     }
 

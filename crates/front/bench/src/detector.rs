@@ -157,7 +157,7 @@ async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> CliResult
         .map_err(|e| format!("cannot start the reporting process: {e}"))?;
     let busy = Busy::spawn(if condition == Condition::Busy { 2 } else { 0 });
     let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32));
-    let pauses = tokio::spawn(pause(pid.filter(|_| condition == Condition::Paused)));
+    let pauses = synod_task::spawn(pause(pid.filter(|_| condition == Condition::Paused)));
     let (begun, mut arrivals) = (Instant::now(), Vec::new());
     let end = tokio::time::Instant::now() + Duration::from_secs_f64(args.seconds);
     loop {

@@ -64,7 +64,7 @@ async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> CliRes
             conn.unary("/etcdserverpb.Lease/LeaseGrant", grant).await?;
         let renew = pb::LeaseKeepAliveRequest { id: lease.id };
         let spawn_probe = |path, message| {
-            tokio::spawn(max_latency(conn.clone(), path, message, stopping.clone()))
+            synod_task::spawn(max_latency(conn.clone(), path, message, stopping.clone()))
         };
         reads.push(spawn_probe("/etcdserverpb.KV/Range", frame(&read)));
         writes.push(spawn_probe("/etcdserverpb.KV/Put", frame(&write)));

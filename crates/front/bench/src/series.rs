@@ -118,7 +118,14 @@ impl SeriesArgs {
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..args.connections {
             let extra = if number == 0 { cluster.clone() } else { Arc::default() };
-            tasks.spawn(push(args.clone(), number, extra, now, barrier.clone(), done.clone()));
+            tasks.spawn(synod_task::boxed(push(
+                args.clone(),
+                number,
+                extra,
+                now,
+                barrier.clone(),
+                done.clone(),
+            )));
         }
         let progress = Progress::new("pushing");
         let mut ticker = tokio::time::interval(Duration::from_millis(500));
@@ -257,7 +264,7 @@ impl PageArgs {
                 }
             });
             let builder = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
+            synod_task::spawn(builder.serve_connection(TokioIo::new(stream), service));
         }
     }
 

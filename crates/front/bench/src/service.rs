@@ -138,7 +138,7 @@ impl HealthListener {
         let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(to_message)?;
         let port = listener.local_addr().map_err(to_message)?.port();
         let accept = async move { while listener.accept().await.is_ok() {} };
-        Ok(HealthListener { port, task: Some(tokio::spawn(accept)) })
+        Ok(HealthListener { port, task: Some(synod_task::spawn(accept)) })
     }
 
     async fn stop(&mut self) {

@@ -116,7 +116,7 @@ async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> CliResult
         let client = clients[number % clients.len()].clone();
         let ttl = Duration::from_secs(args.ttl.max(1));
         let options = SessionOptions { ttl, ..SessionOptions::named("bench") };
-        opening.spawn(async move { client.open_session(options).await });
+        opening.spawn(synod_task::boxed(async move { client.open_session(options).await }));
     }
     while !opening.is_empty() {
         sessions.extend(into_session(opening.join_next().await)?);

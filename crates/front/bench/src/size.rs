@@ -212,7 +212,7 @@ where
         {
             done.map_err(|e| e.to_string())??;
         }
-        calls.spawn(call(number));
+        calls.spawn(synod_task::boxed(call(number)));
     }
     while let Some(done) = calls.join_next().await {
         done.map_err(|e| e.to_string())??;
@@ -335,7 +335,7 @@ impl SizeLoad {
             let (to, requests) = tokio::sync::mpsc::channel(64);
             let mut client = WatchClient::new(self.channel.clone());
             let keys = next..end;
-            let sender = tokio::spawn(async move {
+            let sender = synod_task::spawn(async move {
                 for number in keys {
                     let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
                     let union = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -364,7 +364,7 @@ impl SizeLoad {
         let leases = Arc::new(Mutex::new(Vec::new()));
         let (to, requests) = tokio::sync::mpsc::channel(1_024);
         let shared_leases = leases.clone();
-        let send_task = tokio::spawn(async move {
+        let send_task = synod_task::spawn(async move {
             let mut ticker = tokio::time::interval(LEASE_TTL / 3);
             loop {
                 ticker.tick().await;
@@ -379,7 +379,7 @@ impl SizeLoad {
         });
         let mut client = LeaseClient::new(self.channel.clone());
         let (end, mut ended) = tokio::sync::oneshot::channel::<()>();
-        let receive_task = tokio::spawn(async move {
+        let receive_task = synod_task::spawn(async move {
             // etcd sends headers only at the first renewal, so grants must run concurrently.
             let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await;
             let mut responses = responses.map_err(|e| e.to_string())?.into_inner();
@@ -426,13 +426,13 @@ impl SizeLoad {
         let mut waiters = JoinSet::new();
         for number in 0..self.size {
             let (conn, to) = (self.conn(number), to.clone());
-            waiters.spawn(async move {
+            waiters.spawn(synod_task::boxed(async move {
                 let grant = frame(&pb::LeaseGrantRequest { ttl: HOLDER_TTL_S, id: 0 });
                 let lease = conn.unary::<pb::LeaseGrantResponse>(GRANT, grant).await?.id;
                 let lock = frame(&v3lockpb::LockRequest { name: LOCK_NAME.into(), lease });
                 let lock: v3lockpb::LockResponse = conn.unary("/v3lockpb.Lock/Lock", lock).await?;
                 to.send(lock.key).await.map_err(|e| e.to_string())
-            });
+            }));
         }
         let queued = pb::RangeRequest {
             key: format!("{LOCK_NAME}/").into(),

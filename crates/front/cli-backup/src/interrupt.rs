@@ -18,7 +18,7 @@ pub(super) fn release_locks_on_signal(repository: &Repository) -> CliResult {
     let watch = async move {
         let signal = signals.termination().await;
         signals.restore();
-        let release = tokio::task::spawn_blocking(move || repository.abandon());
+        let release = synod_task::spawn_blocking(move || repository.abandon());
         if !matches!(tokio::time::timeout(RELEASE_TIMEOUT, release).await, Ok(Ok(Ok(())))) {
             note("cannot remove the lock from the backup target; it expires in 15 minutes");
         }

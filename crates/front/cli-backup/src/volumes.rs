@@ -137,7 +137,8 @@ impl RemoteCommand {
         let ((input, frames), (sender, stdout)) =
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
         let output = runtime.block_on(start(frames))?;
-        let result = runtime.spawn(volume_transfer::receive(output, sender, is_command));
+        let result =
+            runtime.spawn(synod_task::boxed(volume_transfer::receive(output, sender, is_command)));
         Ok(RemoteCommand { runtime, input, stdout, result })
     }
 

@@ -332,7 +332,8 @@ async fn leases(connect: &ConnectArgs, etcd: &Connection) -> CliResult<Vec<(i64,
         for lease in batch {
             let (mut client, id) = (client.clone(), lease.id);
             let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-            requests.spawn(async move { client.lease_time_to_live(request).await });
+            requests
+                .spawn(synod_task::boxed(async move { client.lease_time_to_live(request).await }));
         }
         let answered = async { Ok(tonic::Response::new(requests.join_all().await)) };
         for response in connect.call(answered).await? {

@@ -172,7 +172,7 @@ impl ConsoleActions {
         };
         // Run in a separate task: a batch job would stay stopped if its restart were cancelled with
         // the request.
-        let task = tokio::spawn(tokio::time::timeout(limit, work));
+        let task = synod_task::spawn(tokio::time::timeout(limit, work));
         let Ok(Ok(Ok(outcome))) = tokio::time::timeout(ACTION_TIMEOUT, task).await else {
             let reason = format!("timed out waiting for the cluster: {timeout_hint}");
             return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, reason));

@@ -75,7 +75,7 @@ async fn list(viewers: Viewers, service: String, caller: Caller) -> Response<Bod
         }
         json(&instances.iter().map(to_json).collect::<Vec<_>>())
     };
-    let listed = tokio::task::spawn_blocking(list).await;
+    let listed = synod_task::spawn_blocking(list).await;
     listed.unwrap_or_else(|e| error_response(StatusCode::INTERNAL_SERVER_ERROR, &e.to_string()))
 }
 

@@ -84,10 +84,10 @@ impl Credential {
         let mut calls = JoinSet::new();
         for endpoint in self.endpoints.clone() {
             let access = access.clone();
-            calls.spawn(async move {
+            calls.spawn(synod_task::boxed(async move {
                 let answer = call::<ClusterInfo>(&access, &endpoint, CLUSTER_PATH, None).await;
                 (endpoint, answer)
-            });
+            }));
         }
         let mut reason = format!("no answer from {}", self.endpoints.join(", "));
         let deadline = tokio::time::Instant::now() + CHECK_TIMEOUT;

@@ -157,7 +157,7 @@ pub fn start_scheduler(
     };
     let (keyspace, has_agent) = (keyspace.clone(), settings.jobs);
     let (stop, mut stopped) = oneshot::channel::<()>();
-    let task = tokio::spawn(async move {
+    let task = synod_task::spawn(async move {
         let mut changes = keyspace.changes();
         let has_worker =
             |users: &AuthStore| users.users.values().any(|user| user.roles.contains(WORKER_ROLE));
@@ -230,9 +230,9 @@ pub fn spawn_agent(config: AgentConfig, data_dir: &Path) -> CliResult<AgentHandl
     };
     let reporter = Reporter::new(&settings.endpoints, &settings.access);
     let (usage, dir) = (settings.usage.clone(), settings.dir.clone());
-    let reporting = tokio::spawn(reporter.report_tasks(usage, settings.name.clone(), dir));
+    let reporting = synod_task::spawn(reporter.report_tasks(usage, settings.name.clone(), dir));
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(async move {
+    let task = synod_task::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
         if let Err(e) = run_node(settings, stopped).await {
             tracing::error!(error = %e, "jobs are disabled on this node");

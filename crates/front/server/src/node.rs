@@ -271,8 +271,8 @@ fn start_keyspace_tasks(settings: &Settings, keyspace: &Keyspace) {
     if let Some(compaction) = AutoCompaction::new(history.0, history.1) {
         keyspace.jobs().add(compaction);
     }
-    tokio::spawn(keyspace.clone().guard_disks());
-    tokio::spawn(refresh_member_token(keyspace.clone(), settings.data_dir.join(MEMBER_TOKEN)));
+    synod_task::spawn(keyspace.clone().guard_disks());
+    synod_task::spawn(refresh_member_token(keyspace.clone(), settings.data_dir.join(MEMBER_TOKEN)));
 }
 
 /// Builds the router with all of the node's APIs and starts listening.
@@ -342,7 +342,7 @@ async fn start_apis(
     let limits = connection_limits(settings);
     let consul = consul::start(settings, etcd, &mut router, !consul_listeners.is_empty());
     let page_options = (settings.cors.value().clone(), settings.open_metrics);
-    tokio::spawn(cell_listeners::listen(
+    synod_task::spawn(cell_listeners::listen(
         handle.clone(),
         etcd.clone(),
         listening.to_vec(),

@@ -322,7 +322,7 @@ pub async fn start(
         metrics: ServerStats::sharing_with(clients),
     };
     let keys = Arc::new(MemberKeyspace(keyspace.clone()));
-    let started = runtime.spawn(synod_s3::start(store_config, keys)).await;
+    let started = runtime.spawn(synod_task::boxed(synod_s3::start(store_config, keys))).await;
     match started.map_err(|e| e.to_string()).and_then(|started| started) {
         Ok(store) => {
             let store = Arc::new(store);

@@ -288,7 +288,7 @@ async fn serve(mut args: ProxyArgs) -> CliResult {
     let serves_all = args.service.is_none();
     let catalog = Catalog::new(settings(&args)?);
     if args.public_listen.is_some() {
-        tokio::spawn(synod_proxy::refuse_unless_ready(catalog.clone()));
+        synod_task::spawn(synod_proxy::refuse_unless_ready(catalog.clone()));
     }
     let reporter = Reporter::new(&args.members.endpoints, access());
     let _dns_server = start_dns(args.dns.as_deref(), &catalog).await?;

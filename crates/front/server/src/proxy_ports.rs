@@ -49,7 +49,7 @@ pub(crate) async fn report(
 ) -> Error {
     let (mut reported, mut open) = (None, catalog.open_ports.subscribe());
     loop {
-        let mut found = tokio::task::spawn_blocking(listeners).await.unwrap_or_default();
+        let mut found = synod_task::spawn_blocking(listeners).await.unwrap_or_default();
         let routed = catalog.routed_ports();
         found.retain(|one| one.port() < DYNAMIC_PORTS_START && !routed.contains(&one.port()));
         let listening = found.into_iter().take(ADDRESSES_MAX).collect();

@@ -21,7 +21,7 @@ pub(crate) fn watch(
     let Some(monitor) = monitor else { return Arc::new(|| None) };
     let latest = Arc::<Mutex<Option<SeriesUsage>>>::default();
     let weak_latest = Arc::downgrade(&latest);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let mut refused_before = 0;
         while let Some(latest) = weak_latest.upgrade() {
             let (count, limit, refused) = monitor.series_usage();
@@ -31,7 +31,7 @@ pub(crate) fn watch(
             if limit > 0 && count as f64 >= limit as f64 * threshold {
                 let monitor = monitor.clone();
                 let top_cardinality =
-                    tokio::task::spawn_blocking(move || monitor.top_cardinality()).await;
+                    synod_task::spawn_blocking(move || monitor.top_cardinality()).await;
                 usage = top_cardinality.ok().map(|[metric, label]| SeriesUsage {
                     count,
                     limit,

@@ -263,7 +263,7 @@ impl Reporter {
         let (mut was_empty, mut has_warned) = (true, false);
         loop {
             ticker.tick().await;
-            let Ok(page) = tokio::task::spawn_blocking(render.clone()).await else { continue };
+            let Ok(page) = synod_task::spawn_blocking(render.clone()).await else { continue };
             // Send only the first of consecutive empty reports; it ends the previous report's
             // series.
             if std::mem::replace(&mut was_empty, page.is_empty()) && page.is_empty() {
@@ -325,7 +325,7 @@ impl Reporter {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    tokio::task::spawn_blocking(work).await.ok()
+    synod_task::spawn_blocking(work).await.ok()
 }
 
 /// Adds as many of the tasks' attempts and holds to their report as a monitor accepts.

@@ -78,10 +78,10 @@ impl StorageArgs {
         };
         let (endpoints, access) = (worker.endpoints.to_vec(), worker.access.clone());
         let runtime = build_runtime()?;
-        let started = runtime.spawn(async move {
+        let started = runtime.spawn(synod_task::boxed(async move {
             let client = Client::connect_as(endpoints, &access).await.map_err(|e| e.to_string())?;
             synod_s3::start_worker(config, Arc::new(MemberLink { client, access })).await
-        });
+        }));
         let mut storage = WorkerStorage { runtime: Some(runtime), _serving: None };
         let started = started.await.map_err(|e| e.to_string()).and_then(|started| started);
         storage._serving = Some(started.map_err(|e| format!("storage: {e}"))?);

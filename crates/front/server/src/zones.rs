@@ -118,7 +118,7 @@ async fn build_report(handle: MemberHandle, objects: ObjectStoreSlot) -> Result<
         Some(store) => Some(store.objects_by_zone(&zones).await?),
         None => None,
     };
-    let read = tokio::task::spawn_blocking(move || read_topology(&handle, &zones)).await;
+    let read = synod_task::spawn_blocking(move || read_topology(&handle, &zones)).await;
     let topology =
         read.ok().flatten().ok_or("this node cannot read its local copy of the keyspace")?;
     serde_json::to_string(&Topology { objects, ..topology }.report()).map_err(|e| e.to_string())
@@ -152,7 +152,7 @@ pub(crate) fn start(
 ) {
     // The settings were validated at startup.
     let machine = MachineSettings::parse("", &settings.job_attributes).unwrap_or_default();
-    tokio::spawn(publish(keyspace.clone(), settings.name.clone(), location(&machine).zone));
+    synod_task::spawn(publish(keyspace.clone(), settings.name.clone(), location(&machine).zone));
     let (handle, objects) = (keyspace.handle().clone(), objects.clone());
     let report_lock = Arc::new(tokio::sync::Mutex::new(()));
     router.route(ZONES_PATH, node_permission, move |_: Request, _: Caller| {

@@ -69,7 +69,7 @@ impl HealthReports {
         let reports = HealthReports(Arc::new(Mutex::new(state)));
         let mut updates = client.follow(&report_key(service, instance));
         let shared_reports = reports.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             loop {
                 match updates.next().await {
                     Ok(value) => shared_reports.record(HealthReport::decode(&value)),
@@ -99,7 +99,7 @@ impl HealthReports {
     pub fn silences(&self, ttl: Option<Duration>) -> mpsc::Receiver<String> {
         let (tx, rx) = mpsc::channel(1);
         let heartbeats = self.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let Some(ttl) = ttl else { return tx.closed().await };
             let mut notified = false;
             while !tx.is_closed() {

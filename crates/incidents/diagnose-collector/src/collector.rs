@@ -246,7 +246,7 @@ impl SignalCollector {
     async fn poll_all(&self, nodes: Vec<Node>, url: impl Fn(&Node) -> String) -> Vec<Node> {
         let tasks = nodes.into_iter().map(|node| {
             let (members, url) = (self.clone(), url(&node));
-            tokio::spawn(async move { members.poll(node, url).await })
+            synod_task::spawn(async move { members.poll(node, url).await })
         });
         let tasks: Vec<_> = tasks.collect();
         let mut nodes = Vec::new();
@@ -296,7 +296,7 @@ impl SignalCollector {
         let url = format!("{}{SIGNALS_PATH}", node.url);
         // Spawn, so that the fetch continues if the stopping member disconnects.
         let members = self.clone();
-        tokio::spawn(async move { members.poll(node, url).await }).await.ok()?.signals
+        synod_task::spawn(async move { members.poll(node, url).await }).await.ok()?.signals
     }
 
     /// Announces this node's shutdown reason to the other members.
@@ -305,7 +305,7 @@ impl SignalCollector {
         let own_id = format_id(Some(self.handle.id()));
         let peers = self.list().into_iter().filter(|node| node.id != own_id);
         let requests = peers.map(|node| {
-            tokio::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own_id}", node.url)))
+            synod_task::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own_id}", node.url)))
         });
         let requests: Vec<_> = requests.collect();
         let all_done = async {

@@ -90,6 +90,6 @@ pub fn start(handle: &MemberHandle, fetch: FetchFn, config: &CollectorConfig) ->
     let sampler = sampler::start_sampler(handle.clone(), config.clone());
     let collector = SignalCollector::new(handle.clone(), sampler, fetch);
     let recording = Recording::start(&collector, config);
-    tokio::spawn(mtu_probe::probe_links(collector));
+    synod_task::spawn(mtu_probe::probe_links(collector));
     recording
 }

@@ -18,9 +18,9 @@ pub(crate) async fn probe_links(collector: SignalCollector) {
         let mut probes = JoinSet::new();
         for node in collector.list().into_iter().filter(|node| !collector.is_local(node)) {
             let collector = collector.clone();
-            probes.spawn(async move {
+            probes.spawn(synod_task::boxed(async move {
                 drops_large_packets(&collector, &node.url).await.then_some(node.id)
-            });
+            }));
         }
         collector.sampler.set_large_lost(probes.join_all().await.into_iter().flatten().collect());
     }

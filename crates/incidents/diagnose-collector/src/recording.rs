@@ -157,7 +157,7 @@ impl Recording {
             writer,
         };
         let recording = Recording(Arc::new(shared));
-        tokio::spawn(recording.clone().record_loop(config.heal, config.tracked_objects));
+        synod_task::spawn(recording.clone().record_loop(config.heal, config.tracked_objects));
         recording
     }
 
@@ -188,7 +188,7 @@ impl Recording {
                 if let Some(opened) = object_scan.start_if_due(handle) {
                     let handle = handle.clone();
                     tracked.extend(
-                        tokio::task::spawn_blocking(move || objects(&handle))
+                        synod_task::spawn_blocking(move || objects(&handle))
                             .await
                             .unwrap_or_default(),
                     );
@@ -426,7 +426,7 @@ impl Recording {
     pub async fn diagnose_at(&self, at_ms: u64, audience: &Audience) -> Result<Value, String> {
         let dir = self.0.dir.clone();
         let joined =
-            tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
+            synod_task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
         let lookup = joined.map_err(|e| e.to_string())?;
         let found = lookup.map_err(|e| format!("cannot read this node's recording: {e}"))?;
         let record = found.ok_or("this node has no record of the requested time")?;

@@ -111,14 +111,14 @@ pub(crate) fn start_sampler(handle: MemberHandle, config: CollectorConfig) -> Si
         started: Instant::now(),
     };
     let (handle, history) = (sampler.handle.clone(), Arc::downgrade(&sampler.history));
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         while let Some(history) = history.upgrade() {
             take_sample(&handle, &history);
             drop(history);
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     });
-    tokio::spawn(find_deadlocks(sampler.handle.clone(), Arc::downgrade(&sampler.history)));
+    synod_task::spawn(find_deadlocks(sampler.handle.clone(), Arc::downgrade(&sampler.history)));
     sampler
 }
 
@@ -129,7 +129,7 @@ async fn find_deadlocks(handle: MemberHandle, history: Weak<Mutex<SampleHistory>
         if std::mem::replace(&mut last_revision, revision) != revision {
             let (handle, leads) = (handle.clone(), revision.is_some());
             let find = move || if leads { deadlock::find_local(&handle) } else { Ok(Vec::new()) };
-            let found = tokio::task::spawn_blocking(find).await.ok().and_then(Result::ok);
+            let found = synod_task::spawn_blocking(find).await.ok().and_then(Result::ok);
             let found = found.unwrap_or_default().into_iter().map(|waits| LockWait {
                 waiter: waits.waiter,
                 lock: waits.lock.map(|name| String::from_utf8_lossy(&name).into_owned()),

@@ -88,7 +88,7 @@ impl Viewers {
             owners.refresh(&viewers.handle);
             work(&owners)
         };
-        tokio::task::spawn_blocking(lookup).await.ok()
+        synod_task::spawn_blocking(lookup).await.ok()
     }
 
     /// Returns a caller's rights. `own_jobs` stays empty for one who may see everything anyway.

@@ -82,7 +82,7 @@ pub fn watch(
     };
     let latest = Arc::new(Mutex::new(MonitorFindings { is_pending: true, ..Default::default() }));
     let weak_latest = Arc::downgrade(&latest);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let mut state: Option<(State, IncidentMemory)> = None;
         let mut pause = START_POLL_INTERVAL;
         loop {
@@ -93,7 +93,7 @@ pub fn watch(
             }
             pause = Duration::from_millis(ROUND_MS);
             let (monitor, handle, mut kept) = (monitor.clone(), handle.clone(), state.take());
-            let round = tokio::task::spawn_blocking(move || {
+            let round = synod_task::spawn_blocking(move || {
                 let found = observe(&mut kept, &monitor, &handle, read_jobs);
                 (kept, found)
             });

@@ -165,7 +165,7 @@ async fn handle_request(
         return Err((StatusCode::SERVICE_UNAVAILABLE, "the monitor is starting".into()));
     }
     let found =
-        tokio::task::spawn_blocking(move || report(&monitor, &handle, &viewer, service, at_ms))
+        synod_task::spawn_blocking(move || report(&monitor, &handle, &viewer, service, at_ms))
             .await;
     found.map_err(|e| (StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }

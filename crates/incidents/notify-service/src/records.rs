@@ -257,7 +257,7 @@ impl Service {
         };
         let failed =
             |e: tokio::task::JoinError| Refusal(StatusCode::SERVICE_UNAVAILABLE, e.to_string());
-        let mut records = tokio::task::spawn_blocking(read).await.map_err(failed)??;
+        let mut records = synod_task::spawn_blocking(read).await.map_err(failed)??;
         records.retain(|one| id.is_none_or(|id| one.id == id));
         // An incident that ends between the two reads is in both.
         records.sort_by_key(|one| {

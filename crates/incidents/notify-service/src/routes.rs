@@ -210,7 +210,7 @@ impl Service {
 
     pub(crate) async fn jobs(&self) -> JobSnapshot {
         let (read, cell) = (self.config.jobs, self.store.0.handle().clone());
-        tokio::task::spawn_blocking(move || read(&cell)).await.ok().flatten().unwrap_or_default()
+        synod_task::spawn_blocking(move || read(&cell)).await.ok().flatten().unwrap_or_default()
     }
 
     async fn warnings(&self, receiver: &Receiver) -> Vec<String> {

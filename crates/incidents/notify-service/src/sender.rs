@@ -101,7 +101,7 @@ impl Observer {
                 let list = |application: &str| list_files(&keyspace, application);
                 Some((KnownSecrets::collect(&jobs, list, |path| read_file(&keyspace, path)), jobs))
             };
-            let (secrets, jobs) = tokio::task::spawn_blocking(read).await.ok()??;
+            let (secrets, jobs) = synod_task::spawn_blocking(read).await.ok()??;
             self.secrets = Arc::new(secrets);
             self.jobs = Some((Arc::new(jobs), revision));
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
@@ -215,7 +215,10 @@ async fn observe_loop(service: &Arc<Service>) {
             }
             running.entry((stored.name.clone(), stored.created)).or_insert_with(|| {
                 let channel = Arc::new(Channel { service: service.clone(), stored, receiver });
-                tasks.spawn(run_as(Principal::Member, channel.run(observations.subscribe())))
+                tasks.spawn(synod_task::boxed(run_as(
+                    Principal::Member,
+                    channel.run(observations.subscribe()),
+                )))
             });
         }
         let Some(observation) = observer.observe(service).await else { continue };

@@ -153,7 +153,7 @@ impl Service {
         }
         saved.clone_from(&notes);
         let path = self.store.0.handle().data_dir().join(NOTES_FILE);
-        let written = tokio::task::spawn_blocking(move || write_notes(&path, &notes)).await;
+        let written = synod_task::spawn_blocking(move || write_notes(&path, &notes)).await;
         if let Ok(Err(e)) = written {
             tracing::warn!(error = %e, "cannot record the notifications sent without a quorum");
         }

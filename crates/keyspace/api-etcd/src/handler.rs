@@ -109,9 +109,9 @@ impl EtcdApi {
     fn with_keyspace(keyspace: Keyspace, config: EtcdConfig, login: Login) -> EtcdApi {
         let hub = Hub::new(keyspace.handle().clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(hub.clone().run());
+        tasks.spawn(synod_task::boxed(hub.clone().run()));
         let leader_monitor = Arc::new(LeaderMonitor::new(config.election_ms));
-        tasks.spawn(leader_monitor.clone().run(keyspace.handle().clone()));
+        tasks.spawn(synod_task::boxed(leader_monitor.clone().run(keyspace.handle().clone())));
         let metrics = CallMetrics::new(config.slow_ms);
         EtcdApi(Arc::new(Inner {
             keyspace,

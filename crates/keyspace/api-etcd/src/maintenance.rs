@@ -167,7 +167,7 @@ impl Maintenance for EtcdApi {
     ) -> Result<Response<pb::HashResponse>, Status> {
         let published = self.handle().published();
         let header = self.header(published.revision(), self.handle().term());
-        let hash = tokio::task::spawn_blocking(move || published.hash()).await;
+        let hash = synod_task::spawn_blocking(move || published.hash()).await;
         let hash = hash.map_err(|_| error::stopped())?.map_err(error::to_status)?;
         Ok(Response::new(pb::HashResponse { header: Some(header), hash }))
     }
@@ -208,7 +208,7 @@ impl Maintenance for EtcdApi {
         let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
         let as_etcd = agent.is_some_and(|agent| !agent.starts_with("tonic/"));
         let (cell, (tx, rx)) = (self.keyspace().clone(), mpsc::channel(MAX_QUEUED_CHUNKS));
-        tokio::task::spawn_blocking(move || {
+        synod_task::spawn_blocking(move || {
             let emit = |blob, left| {
                 let version = ETCD_VERSION.into();
                 let chunk =

@@ -69,7 +69,7 @@ pub fn hash_kv(state: &PublishedState<HostView>, revision: i64) -> Result<u32> {
     };
     // Rejects compacted and future revisions.
     read_key("\0".into())??;
-    let mut sum = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    let mut sum = synod_base::crc_digest(crc_fast::CrcAlgorithm::Crc32Iscsi);
     sum.update(b"key");
     state.for_each_write(|write| -> Result<()> {
         let may_be_live = !write.deleted && write.kv.mod_revision <= revision;

@@ -146,13 +146,13 @@ impl Server {
         });
         let mut tasks = JoinSet::new();
         for (listener, tls) in listeners {
-            tasks.spawn(accept(inner.clone(), listener, tls));
+            tasks.spawn(synod_task::boxed(accept(inner.clone(), listener, tls)));
         }
         let state = inner.clone();
-        tasks.spawn(async move {
+        tasks.spawn(synod_task::boxed(async move {
             let count = |events| state.metrics.events.add(events);
             state.dispatcher.run(state.cell.handle(), count).await;
-        });
+        }));
         Ok(Server { inner, _tasks: tasks })
     }
 
@@ -188,7 +188,7 @@ async fn accept(server: Arc<ServerState>, listener: TcpListener, tls: Option<Arc
         // `counts` records a connection over the limit, which is then closed.
         let Some(slot) = server.counts.admit(address.ip()) else { continue };
         let (server, tls) = (server.clone(), tls.clone());
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             if let Err(e) = serve(&server, stream, address, tls).await {
                 tracing::debug!(%address, error = %e, "a ZooKeeper client's connection ended");
             }

@@ -120,7 +120,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub async fn start(config: MemberConfig) -> Result<MemberHandle, StartError> {
     let first =
         launch(config.clone(), FIRST_CELL, Arc::new(CellRegistry::new(&config.data_dir))).await?;
-    tokio::spawn(cells::supervise_cells(first.clone(), config.clone()));
+    synod_task::spawn(cells::supervise_cells(first.clone(), config.clone()));
     cells::wait_for_previous_cells(&first, &config).await;
     Ok(first)
 }
@@ -164,7 +164,7 @@ async fn run(
         Ok((core, _lock)) => {
             let handle = core.handle.clone();
             let (responses, batches) = mpsc::unbounded_channel();
-            api_runtime.spawn(deliver_responses(batches));
+            api_runtime.spawn(synod_task::boxed(deliver_responses(batches)));
             drop(ready.send(Ok(handle.clone())));
             let result = core.run(responses).await;
             if let Err(reason) = &result {

@@ -96,7 +96,7 @@ pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
         let cells = first.published().cells().clone();
         for cell in cells.iter() {
             running.entry(cell.number).or_insert_with(|| {
-                tokio::spawn(run_member(first.clone(), config.clone(), cell.clone()))
+                synod_task::spawn(run_member(first.clone(), config.clone(), cell.clone()))
             });
             if let Some(handle) = registry.get(cell.number)
                 && quotas.insert(cell.number, cell.quota_bytes) != Some(cell.quota_bytes)
@@ -130,7 +130,7 @@ pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
         }
         if polls % FEATURE_QUERY_POLLS == 0 {
             let first = first.clone();
-            tokio::spawn(async move { first.outdated_for_cells().await });
+            synod_task::spawn(async move { first.outdated_for_cells().await });
         }
         crate::sleep_aligned(POLL_INTERVAL).await;
     }
@@ -457,7 +457,7 @@ impl MemberHandle {
         let is_other_voter = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
         for member in self.published().members().values().filter(is_other_voter) {
             let (urls, tls) = (member.peer_urls.clone(), self.0.tls.clone());
-            waiting.spawn(async move {
+            waiting.spawn(synod_task::boxed(async move {
                 let handshake = Handshake::Info { cell };
                 for url in &urls {
                     // A peer that is opening the cell's data closes the connection. A peer that is
@@ -472,7 +472,7 @@ impl MemberHandle {
                         tokio::time::sleep(POLL_INTERVAL / 10).await;
                     }
                 }
-            });
+            }));
         }
         let all_started = async { while waiting.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(PROPAGATION_TIMEOUT, all_started).await;

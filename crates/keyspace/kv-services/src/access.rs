@@ -114,7 +114,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    tokio::spawn(run_as_caller(current_caller(), work))
+    synod_task::spawn(run_as_caller(current_caller(), work))
 }
 
 /// Spawns a task that runs as this member.
@@ -123,7 +123,7 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    tokio::spawn(run_as_caller(CallerContext::new(Principal::Member, None), work))
+    synod_task::spawn(run_as_caller(CallerContext::new(Principal::Member, None), work))
 }
 
 fn with_caller<T>(inspect: impl Fn(&CallerContext) -> T) -> T {

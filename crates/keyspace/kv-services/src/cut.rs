@@ -30,7 +30,7 @@ pub async fn pin_all_cells(first: &Keyspace) -> Result<CellStates> {
     audit::log_snapshot();
     let first = first.clone();
     // A separate task releases the locks even if the client disconnects.
-    let task = tokio::spawn(async move {
+    let task = synod_task::spawn(async move {
         for attempt in 0..ATTEMPTS_MAX {
             if let Some(states) = try_pin(&first, attempt > 0).await? {
                 return Ok(states);
@@ -71,7 +71,7 @@ async fn try_pin(first: &Keyspace, pause_writes: bool) -> Result<Option<CellStat
     let releases: Vec<_> = frozen.iter().map(|handle| propose(handle, &release)).collect();
     join_all(releases).await;
     let samples = samples?;
-    let chosen = tokio::task::spawn_blocking(move || choose(samples)).await;
+    let chosen = synod_task::spawn_blocking(move || choose(samples)).await;
     let states = chosen.map_err(|e| Error::Internal(e.to_string()))??;
     Ok(states.filter(|states| cell_numbers(&states[&FIRST_CELL]) == numbers))
 }

@@ -140,7 +140,7 @@ impl Keyspace {
                 continue;
             }
             let dir = handle.data_dir().to_owned();
-            let measured = tokio::task::spawn_blocking(move || DiskSpace::measure(&dir)).await;
+            let measured = synod_task::spawn_blocking(move || DiskSpace::measure(&dir)).await;
             if let Ok(Ok(space)) = measured {
                 let before = std::mem::replace(&mut own, gauge.update(space, size));
                 log_change(before, own, space.free);
@@ -151,7 +151,8 @@ impl Keyspace {
             if pressure_of(&pressures, &own_id) != own
                 && publishing.as_ref().is_none_or(|task| task.0.is_finished())
             {
-                publishing = Some(AbortOnDrop(tokio::spawn(self.clone().publish_pressure(own))));
+                publishing =
+                    Some(AbortOnDrop(synod_task::spawn(self.clone().publish_pressure(own))));
             }
         }
     }

@@ -101,7 +101,7 @@ impl Keyspace {
         jobs.add(ContainerReaper);
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
-        tasks.spawn(follow_changes(handle.clone(), tx));
+        tasks.spawn(synod_task::boxed(follow_changes(handle.clone(), tx)));
         let (first, rare_writes, disk_guard) = (handle.clone(), Arc::default(), Arc::default());
         let shared = Shared { first, silences, changes, jobs, sealer, rare_writes, disk_guard };
         Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
@@ -114,7 +114,7 @@ impl Keyspace {
         mut tasks: JoinSet<()>,
     ) -> Keyspace {
         let waiters = Waiters::new(handle.clone());
-        tasks.spawn(waiters.clone().run());
+        tasks.spawn(synod_task::boxed(waiters.clone().run()));
         let leadership = follow_leader(handle.clone());
         Keyspace(Arc::new(Inner {
             handle,
@@ -397,7 +397,7 @@ async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
 fn follow_leader(handle: MemberHandle) -> watch::Receiver<(u64, u64)> {
     let sample = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
     let (tx, rx) = watch::channel(sample());
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         while !tx.is_closed() {
             sleep_aligned(LEADER_POLL_INTERVAL).await;
             let current = sample();

@@ -54,7 +54,7 @@ impl LeaderJobs {
         let mut metrics_by_job = self.metrics.lock().unwrap_or_else(PoisonError::into_inner);
         metrics_by_job.insert(J::NAME, metrics.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        tasks.spawn(supervise(self.first.clone(), Arc::new(job), metrics));
+        tasks.spawn(synod_task::boxed(supervise(self.first.clone(), Arc::new(job), metrics)));
     }
 
     /// Returns each job's metrics, by name.
@@ -77,7 +77,10 @@ async fn supervise<J: LeaderJob>(first: MemberHandle, job: Arc<J>, metrics: Arc<
             if cell.is_leader() && !running.contains_key(&cell.cell()) {
                 metrics.starts.inc();
                 let (number, ballot) = (cell.cell(), cell.term());
-                running.insert(number, (ballot, AbortOnDrop(tokio::spawn(job.clone().lead(cell)))));
+                running.insert(
+                    number,
+                    (ballot, AbortOnDrop(synod_task::spawn(job.clone().lead(cell)))),
+                );
             }
         }
         metrics.running.set(running.len() as i64);

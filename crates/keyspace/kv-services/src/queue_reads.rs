@@ -76,7 +76,7 @@ pub(crate) async fn read(cell: &Keyspace, name: &[u8]) -> Result<(Arc<Vec<Conten
         let (applied, revision) = (published.applied(), published.revision());
         Ok(QueueSnapshot { applied, revision, queue: Arc::new(queue) })
     };
-    let snapshot = tokio::task::spawn_blocking(read).await.map_err(|_| STOPPED)??;
+    let snapshot = synod_task::spawn_blocking(read).await.map_err(|_| STOPPED)??;
     let (queue, revision) = (snapshot.queue.clone(), snapshot.revision);
     *last = Some(snapshot);
     Ok((queue, revision))

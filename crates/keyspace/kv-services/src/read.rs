@@ -105,7 +105,7 @@ pub(crate) async fn run_blocking_limited<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T> {
     let permit = semaphore.clone().acquire_owned().await.map_err(|_| STOPPED)?;
-    let task = tokio::task::spawn_blocking(move || {
+    let task = synod_task::spawn_blocking(move || {
         let output = work();
         drop(permit);
         output

@@ -118,7 +118,7 @@ pub struct InstanceList {
 async fn read(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
     let published = cell.handle().published();
     let meta = cell.response_meta(published.revision(), cell.handle().term());
-    let read = tokio::task::spawn_blocking(move || instances(&published, &page)).await;
+    let read = synod_task::spawn_blocking(move || instances(&published, &page)).await;
     let (instances, more) = read.map_err(|_| STOPPED)??;
     Ok(InstanceList { instances, has_more: more, meta })
 }

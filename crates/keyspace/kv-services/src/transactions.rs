@@ -87,7 +87,7 @@ async fn run_two_phase(cell: &Keyspace, txn: &TxnRequest, plan: TxnPlan) -> Resu
         let driver = TwoPhaseDriver::new(id, deadline, plan.clone());
         let (tx, rx) = oneshot::channel();
         let driving = drive(cell.clone(), driver, auth_revision, started, tx);
-        tokio::spawn(run_as(Principal::Member, driving));
+        synod_task::spawn(run_as(Principal::Member, driving));
         let failed = |reason| Err(Error::Cell(RequestError::Failed(reason)));
         return match rx.await.unwrap_or(Err(TxnFailure::Unknown)) {
             Ok(done) => Ok(done),

@@ -25,7 +25,8 @@ impl LeaderJob for TxnRecovery {
     async fn lead(self: Arc<Self>, cell: MemberHandle) {
         let (started, mut orphans, mut tasks) =
             (Instant::now(), OrphanTracker::default(), JoinSet::new());
-        let mut gc_task = tasks.spawn(collect_decisions(self.0.clone(), cell.clone()));
+        let mut gc_task =
+            tasks.spawn(synod_task::boxed(collect_decisions(self.0.clone(), cell.clone())));
         let mut last_gc = Instant::now();
         loop {
             sleep_aligned(POLL_INTERVAL).await;
@@ -33,10 +34,11 @@ impl LeaderJob for TxnRecovery {
             for part in
                 orphans.poll(published.prepared_txns(), started.elapsed().as_millis() as u64)
             {
-                tasks.spawn(resolve_orphan(self.0.clone(), cell.clone(), part));
+                tasks.spawn(synod_task::boxed(resolve_orphan(self.0.clone(), cell.clone(), part)));
             }
             if gc_task.is_finished() && last_gc.elapsed() > DECISION_GC_INTERVAL {
-                gc_task = tasks.spawn(collect_decisions(self.0.clone(), cell.clone()));
+                gc_task =
+                    tasks.spawn(synod_task::boxed(collect_decisions(self.0.clone(), cell.clone())));
                 last_gc = Instant::now();
             }
             while tasks.try_join_next().is_some() {}

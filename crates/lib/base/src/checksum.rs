@@ -5,6 +5,12 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32
 }
 
+/// Starts a CRC. Unlike `Digest::new`, it does not compile every SIMD variant into its caller.
+#[inline(never)]
+pub fn crc_digest(algorithm: CrcAlgorithm) -> Digest {
+    Digest::new(algorithm)
+}
+
 /// Returns the CRC-32C of the concatenated pieces.
 pub fn crc32c_concat(pieces: &[&[u8]]) -> u32 {
     let mut digest = Digest::new(CrcAlgorithm::Crc32Iscsi);

@@ -18,7 +18,7 @@ mod planted_bugs;
 mod rng;
 mod text;
 
-pub use checksum::{crc32c, crc32c_concat, hash64};
+pub use checksum::{crc_digest, crc32c, crc32c_concat, hash64};
 pub use dates::{
     civil_from_days, format_timestamp, format_timestamp_ms, month_start, parse_duration_ns,
 };

@@ -97,7 +97,7 @@ impl CheckFlags {
         // Ports that respond before the command starts belong to another process, and must stay up.
         let (mut ran, mut foreign_ports) = (false, command_running.is_none());
         let rules = self.rules;
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let is_running = || command_running.as_ref().is_some_and(|runs| *runs.borrow());
             loop {
                 let started = Instant::now();

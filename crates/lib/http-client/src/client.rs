@@ -46,7 +46,7 @@ pub fn send_once(stream: Stream, request: Request<Body>) -> Responding<hyper::Er
 
         // The request is queued first, so that it gets the error of a connection that fails at once.
         let response = sender.send_request(request);
-        tokio::spawn(driver);
+        synod_task::spawn(driver);
         response.await
     })
 }
@@ -58,7 +58,7 @@ impl Http1Sender {
     pub fn handshake(stream: Stream) -> BoxFuture<'static, hyper::Result<Http1Sender>> {
         Box::pin(async move {
             let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(driver);
+            synod_task::spawn(driver);
             Ok(Http1Sender(sender))
         })
     }
@@ -94,7 +94,7 @@ impl Http2Sender {
             builder.keep_alive_interval(ping_interval).keep_alive_timeout(ping_timeout);
 
             let (sender, driver) = builder.handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(driver);
+            synod_task::spawn(driver);
             Ok(Http2Sender(sender))
         })
     }

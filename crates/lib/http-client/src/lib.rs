@@ -28,6 +28,7 @@ pub use hyper_util::client::proxy::matcher::Matcher;
 pub use network::{Detour, LoginUrl, Network, is_loopback, refusal};
 pub use proxy_rules::ProxyRules;
 pub use stream::{Io, Stream};
+pub use synod_task::BoxFuture;
 pub use tls::{Verify, system_roots};
 pub use url::{
     Login, basic_auth, host_and_port, resolve_redirect, take_url_credentials, url_credentials,
@@ -35,6 +36,3 @@ pub use url::{
 
 /// An error of any type.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// A future whose code stays in the crate that creates it.
-pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

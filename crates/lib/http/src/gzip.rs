@@ -42,7 +42,7 @@ pub(crate) async fn compress_response(
     };
     let compressed = match original.len() {
         BLOCKING_BYTES.. => {
-            tokio::task::spawn_blocking(compress).await.map_err(std::io::Error::other)
+            synod_task::spawn_blocking(compress).await.map_err(std::io::Error::other)
         }
         _ => Ok(compress()),
     };

@@ -122,7 +122,7 @@ impl InProcess {
             let (router, caller) = (router.clone(), caller.clone());
             async move { Ok::<_, Infallible>(router.dispatch(ServedPaths::All, request, caller).await) }
         });
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let (mut reads, writes) = tokio::io::split(other);
             let mut first = [0; HTTP2.len()];
             if reads.read_exact(&mut first).await.is_err() {
@@ -173,7 +173,7 @@ impl ServerHandle {
 
     fn spawn(&mut self, accepting: impl Future<Output = ()> + Send + 'static) {
         let draining = self.stats.on_drain();
-        self.tasks.push(tokio::spawn(async move {
+        self.tasks.push(synod_task::spawn(async move {
             tokio::select! {
                 () = accepting => {}
                 () = draining => {}
@@ -256,7 +256,7 @@ impl Router {
                 streams,
                 served_paths: *serves,
             };
-            serving.spawn(accept(Socket::Tcp(listener), settings));
+            serving.spawn(synod_task::boxed(accept(Socket::Tcp(listener), settings)));
         }
         Ok(serving)
     }
@@ -318,7 +318,7 @@ async fn accept(socket: Socket, listener: Listener) {
             }
             continue;
         };
-        tokio::spawn(serve_connection(stream, address, open, listener.clone()));
+        synod_task::spawn(serve_connection(stream, address, open, listener.clone()));
     }
 }
 

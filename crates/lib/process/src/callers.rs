@@ -126,7 +126,7 @@ impl Callers {
     async fn search(&self, connection: LocalConnection) -> Option<String> {
         let _place = self.queue.try_acquire().ok()?;
         let (mut tasks, budget) = (self.tasks.clone().lock_owned().await, self.budget.clone());
-        tokio::task::spawn_blocking(move || tasks.owner_of(connection, &budget)).await.ok()?
+        synod_task::spawn_blocking(move || tasks.owner_of(connection, &budget)).await.ok()?
     }
 }
 

@@ -70,7 +70,7 @@ impl Tls {
             handshake_failed: Arc::default(),
         });
         tls.warn_if_expired();
-        tokio::spawn(watch_files(Arc::downgrade(&tls), tls.handshake_failed.clone()));
+        synod_task::spawn(watch_files(Arc::downgrade(&tls), tls.handshake_failed.clone()));
         Ok(tls)
     }
 

@@ -221,12 +221,12 @@ impl Monitor {
         *lock_ignoring_poison(&shared.threads) = vec![(stop_blocks, blocks), (stop, thread)];
         let monitor = Monitor(shared);
         monitor.0.rules.set(groups);
-        tokio::spawn(rules::manage(monitor.clone(), cluster.clone()));
-        tokio::spawn(manager::manage(monitor.clone(), cluster));
-        tokio::spawn(gateway::append_loop(monitor.clone()));
-        tokio::spawn(reports::expire_loop(monitor.clone()));
-        tokio::spawn(traces::report_loop(monitor.clone()));
-        tokio::spawn(remote_write::manage(monitor.clone()));
+        synod_task::spawn(rules::manage(monitor.clone(), cluster.clone()));
+        synod_task::spawn(manager::manage(monitor.clone(), cluster));
+        synod_task::spawn(gateway::append_loop(monitor.clone()));
+        synod_task::spawn(reports::expire_loop(monitor.clone()));
+        synod_task::spawn(traces::report_loop(monitor.clone()));
+        synod_task::spawn(remote_write::manage(monitor.clone()));
         Ok(monitor)
     }
 

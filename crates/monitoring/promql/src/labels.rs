@@ -18,8 +18,12 @@ impl Labels {
     pub fn new<N: Into<Arc<str>>, V: Into<Arc<str>>>(
         pairs: impl IntoIterator<Item = (N, V)>,
     ) -> Labels {
-        let mut sorted: Vec<(Arc<str>, Arc<str>)> =
-            pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        Labels::normalize(
+            pairs.into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
+        )
+    }
+
+    fn normalize(mut sorted: Vec<(Arc<str>, Arc<str>)>) -> Labels {
         if !sorted.is_sorted_by(|a, b| a.0 < b.0) {
             // The sort is stable, so the last duplicate comes first and is kept.
             sorted.reverse();

@@ -122,11 +122,11 @@ impl S3Client {
         let (sender, receiver) = sync_channel(1);
         let shared = self.0.clone();
         if let Some(runtime) = &self.0.runtime {
-            runtime.spawn(async move {
+            runtime.spawn(synod_task::boxed(async move {
                 let response = shared.send(&spec).await;
                 // The caller may have stopped waiting.
                 let _ = sender.send(response);
-            });
+            }));
         }
         receiver
     }

@@ -166,7 +166,7 @@ pub async fn start(
         });
     let url = settings.url.or(default_url).ok_or("the object store has no listen address")?;
     let (task_ctx, location) = (ctx.clone(), settings.location);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         task_ctx.register(&url, &location).await;
         tracing::info!(url, "ready to serve objects");
         let reregister = async {

@@ -30,7 +30,7 @@ impl SystemBucket {
         &self,
         work: impl Future<Output = S3Result<T>> + Send + 'static,
     ) -> io::Result<T> {
-        self.runtime.spawn(work).await.map_err(io::Error::other)?.map_err(|e| {
+        self.runtime.spawn(synod_task::boxed(work)).await.map_err(io::Error::other)?.map_err(|e| {
             let is_missing = e.status == StatusCode::NOT_FOUND;
             io::Error::new(
                 if is_missing { ErrorKind::NotFound } else { ErrorKind::Other },

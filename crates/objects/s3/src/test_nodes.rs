@@ -200,7 +200,7 @@ impl TestCluster {
             metrics: ServerStats::default(),
         };
         let store = start(settings, self.keys.clone()).await.expect("the object store starts");
-        tokio::spawn(store.leader_tasks());
+        synod_task::spawn(store.leader_tasks());
         store
     }
 

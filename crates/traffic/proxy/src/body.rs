@@ -46,12 +46,12 @@ impl RequestBody {
         };
         // During shutdown, requests may be dropped outside a runtime.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        runtime.spawn(async move {
+        runtime.spawn(synod_task::boxed(async move {
             let drain = async {
                 while let Ok(Some(Ok(_))) = timeout(DRAIN_READ_TIMEOUT, body.frame()).await {}
             };
             let _ = timeout(DRAIN_TIMEOUT, drain).await;
-        });
+        }));
     }
 }
 

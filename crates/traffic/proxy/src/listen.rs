@@ -163,7 +163,7 @@ impl Acceptor {
         while let Some((stream, from, permit)) = accept(&listener, &self.permits).await {
             let (frontend, catalog) = (self.frontend.clone(), self.catalog.clone());
             let serving = serve(stream, from, self.audience, frontend, catalog, open.subscribe());
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 serving.await;
                 drop(permit);
             });
@@ -218,14 +218,14 @@ impl Proxy {
         let mut stop = stopping.subscribe();
         let acceptor =
             Acceptor { audience, frontend, catalog: catalog.clone(), permits: permits.clone() };
-        let listening = tokio::spawn(async move {
+        let listening = synod_task::spawn(async move {
             tokio::select! {
                 () = acceptor.run(listener, address) => {}
                 _ = stop.changed() => {}
             }
         });
         let sweep_catalog = catalog.clone();
-        let sweeping = tokio::spawn(async move {
+        let sweeping = synod_task::spawn(async move {
             loop {
                 tokio::time::sleep(SWEEP_INTERVAL).await;
                 sweep_catalog.services().values().for_each(|service| service.sweep());
@@ -341,7 +341,7 @@ async fn serve(
     let connection = pin!(crate::http1::server::serve(client_stream, &catalog));
     if let Some(Some(tunnel)) = drive_connection(connection, &client, &timeouts, stop).await {
         // Tunnels have their own timeout, and shutdown does not wait for them.
-        tokio::spawn(tunnel);
+        synod_task::spawn(tunnel);
     }
 }
 
@@ -422,10 +422,10 @@ impl AdminServer {
     ) -> io::Result<AdminServer> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX as usize));
-        let task = tokio::spawn(async move {
+        let task = synod_task::spawn(async move {
             while let Some((stream, _, permit)) = accept(&listener, &permits).await {
                 let (catalog, consul) = (catalog.clone(), consul.clone());
-                tokio::spawn(async move {
+                synod_task::spawn(async move {
                     let (catalog, consul) = (&catalog, consul.as_ref());
                     let answer = service_fn(move |request: Request<Incoming>| async move {
                         let consul = consul.filter(|_| request.uri().path().starts_with("/v1/"));

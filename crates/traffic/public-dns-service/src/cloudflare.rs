@@ -61,7 +61,7 @@ fn http_client() -> Result<HttpClient, String> {
 
 impl Cloudflare {
     pub async fn open(url: &str, zone: &str, token: &str) -> Result<Cloudflare, String> {
-        let http = tokio::task::spawn_blocking(http_client).await.map_err(describe)??;
+        let http = synod_task::spawn_blocking(http_client).await.map_err(describe)??;
         let url = format!("{}/zones", url.trim_end_matches('/'));
         let api = Cloudflare { http, token: token.into(), url };
         let found = api.call(Method::GET, &format!("?name={zone}"), Bytes::new()).await?;

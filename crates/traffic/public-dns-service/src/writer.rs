@@ -123,12 +123,12 @@ impl Writer {
                     machines: machines.clone(),
                     ..earlier.cloned().unwrap_or_default()
                 };
-                work.running.spawn(attempt::run(
+                work.running.spawn(synod_task::boxed(attempt::run(
                     self.client.clone(),
                     zone.provider.clone(),
                     aim.0.clone(),
                     status,
-                ));
+                )));
                 work.attempted = aim;
             }
         }

@@ -45,10 +45,10 @@ pub(crate) async fn run(
             let mut pending = JoinSet::new();
             for (service, query) in batch.iter().cloned() {
                 let settings = settings.clone();
-                pending.spawn(async move {
+                pending.spawn(synod_task::boxed(async move {
                     let value = evaluate(&settings, &service, &query).await;
                     (service, value)
-                });
+                }));
             }
             for (service, response) in pending.join_all().await {
                 match response {

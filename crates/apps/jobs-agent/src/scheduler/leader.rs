@@ -146,7 +146,7 @@ async fn off_runtime<T: Send + 'static>(
     work: impl FnOnce(&mut Scheduler) -> T + Send + 'static,
 ) -> T {
     let mut owned = std::mem::take(scheduler);
-    match tokio::task::spawn_blocking(move || (work(&mut owned), owned)).await {
+    match synod_task::spawn_blocking(move || (work(&mut owned), owned)).await {
         Ok((result, owned)) => {
             *scheduler = owned;
             result
@@ -177,12 +177,12 @@ pub(super) async fn commit(
     loop {
         for txn in txns.by_ref().take(WRITES_MAX - writes.len()) {
             let (client, sequencer) = (client.clone(), leadership.sequencer().clone());
-            writes.spawn(async move {
+            writes.spawn(synod_task::boxed(async move {
                 let write =
                     client.write_if(txn.conditions.clone(), txn.changes.clone(), Some(&sequencer));
                 let done = tokio::time::timeout(WRITE_TIMEOUT, write).await;
                 (txn, done.unwrap_or_else(|_| Err(Error::Unavailable("timed out".into()))))
-            });
+            }));
         }
         let Some(done) = writes.join_next().await else { return Ok((written, refused)) };
         match done.map_err(|e| Error::Unavailable(e.to_string()))? {

@@ -53,7 +53,7 @@ async fn round(
         txns.extend(view.standby_upkeep(now_ms()));
         (txns, owned)
     };
-    let decided = tokio::task::spawn_blocking(decide).await;
+    let decided = synod_task::spawn_blocking(decide).await;
     let (txns, owned) = decided.map_err(|e| Error::Unavailable(e.to_string()))?;
     *failovers = owned;
     commit(client, leadership, txns).await.map(drop)

@@ -53,7 +53,7 @@ impl TaskRunner {
         let mut is_failing = false;
         while let Some(lease) = self.lease().await.transpose() {
             let bundle = bundle_dir(&self.dir());
-            let applied = tokio::task::spawn_blocking(move || lease?.apply(&bundle)).await;
+            let applied = synod_task::spawn_blocking(move || lease?.apply(&bundle)).await;
             let applied = applied.unwrap_or_else(|e| Err(io::Error::other(e)));
             if let (Err(e), false) = (&applied, is_failing) {
                 let (job, task) = (&*self.job, self.task);

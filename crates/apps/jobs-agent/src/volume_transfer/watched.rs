@@ -81,6 +81,6 @@ pub(super) async fn expire() {
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
         let sweep = || all().retain(|_, kept| kept.since.elapsed() < RETENTION);
-        let _ = tokio::task::spawn_blocking(sweep).await;
+        let _ = synod_task::spawn_blocking(sweep).await;
     }
 }

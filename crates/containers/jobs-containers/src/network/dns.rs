@@ -113,8 +113,8 @@ pub(super) fn start(
         answers: Answers::default(),
         log,
     });
-    tokio::spawn(server.clone().serve_udp(Arc::new(UdpSocket::from_std(udp)?)));
-    tokio::spawn(server.serve_tcp(TcpListener::from_std(tcp)?));
+    synod_task::spawn(server.clone().serve_udp(Arc::new(UdpSocket::from_std(udp)?)));
+    synod_task::spawn(server.serve_tcp(TcpListener::from_std(tcp)?));
     Ok(ports)
 }
 
@@ -125,7 +125,7 @@ impl Server {
             buffer.clear();
             let Ok((_, client)) = socket.recv_buf_from(&mut buffer).await else { continue };
             let (server, socket, query) = (self.clone(), socket.clone(), buffer.clone());
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 if let Some(response) = server.respond(&query, Transport::Udp).await {
                     let _ = socket.send_to(&response, client).await;
                 }
@@ -141,7 +141,7 @@ impl Server {
                 continue;
             };
             let server = self.clone();
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read_message(&mut client)).await
                     && let Some(response) = server.respond(&query, Transport::Tcp).await
                     && write_message(&mut client, &response).await.is_ok()
@@ -307,7 +307,7 @@ async fn ask_in_turn(
         if let Some(index) = waiting.next() {
             let answer =
                 timeout(UPSTREAM_TIMEOUT, ask(upstreams[index], query.to_vec(), transport));
-            asked.spawn(async move { Some((index, answer.await.ok()?.ok()?)) });
+            asked.spawn(synod_task::boxed(async move { Some((index, answer.await.ok()?.ok()?)) }));
         }
         if let Ok(ended) = timeout(NEXT_UPSTREAM_DELAY, asked.join_next()).await
             && let Ok(Some((index, response))) = ended?
@@ -426,7 +426,7 @@ mod tests {
         for code in [None, Some(ResponseCode::ServFail), Some(ResponseCode::NXDomain)] {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             addresses.push(socket.local_addr().unwrap());
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 while let Ok((_, client)) = socket.recv_from(&mut [0; 16]).await {
                     let Some(code) = code else { continue };
                     socket.send_to(&[0, 0, 0, code.low()], client).await.unwrap();

@@ -163,7 +163,7 @@ impl Network {
             let message = "runc cannot isolate containers in a directory whose path has a comma";
             return Err(io::Error::other(format!("{message}: rename the data directory")));
         }
-        tokio::task::spawn_blocking(Router::probe).await?
+        synod_task::spawn_blocking(Router::probe).await?
     }
 
     /// Sets up the network for a container to join. Raises this process's limit on open files.
@@ -256,7 +256,7 @@ async fn run(
     for &(port, target) in &spec.published_udp {
         udp::publish(container.clone(), attachment.clone(), spec.host_address(port), target)?;
     }
-    tokio::spawn(calls.clone().keep_saved(spec.dir.clone()));
+    synod_task::spawn(calls.clone().keep_saved(spec.dir.clone()));
     let recorder =
         Recorder::open([&container, &router], membership.clone(), &spec.dir, calls.clone())?;
     RelayedCalls::start(&router, &spec.dir, membership, calls, connections.clone())?;

@@ -51,7 +51,7 @@ pub(super) fn accept<F: Future<Output = Option<TcpStream>> + Send + 'static>(
     connections: Arc<Semaphore>,
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) {
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         loop {
             let Ok((client, _)) = listener.accept().await else {
                 sleep(RETRY_DELAY).await;
@@ -62,7 +62,7 @@ pub(super) fn accept<F: Future<Output = Option<TcpStream>> + Send + 'static>(
                 continue;
             };
             let serving = serve(client);
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 let _ = serving.await.map(|failed| failed.set_zero_linger());
                 drop(permit);
             });

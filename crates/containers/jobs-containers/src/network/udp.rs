@@ -44,7 +44,7 @@ pub(super) fn publish(
     let host_socket =
         host_socket.map_err(|e| io::Error::other(format!("UDP port {}: {e}", address.port())))?;
     datagram::report_destinations(&host_socket)?;
-    tokio::spawn(serve(namespace, attachment, Arc::new(host_socket), target));
+    synod_task::spawn(serve(namespace, attachment, Arc::new(host_socket), target));
     Ok(())
 }
 
@@ -90,12 +90,12 @@ fn open_flow(
     let container = redirect::aim(&*socket, route.client.ip(), to)?;
     let (inside, host_socket) = (socket.clone(), host_socket.clone());
     let mut replies = tokio::task::JoinSet::new();
-    replies.spawn(async move {
+    replies.spawn(synod_task::boxed(async move {
         let mut buffer = Vec::with_capacity(DATAGRAM_MAX);
         while inside.recv_buf_from(&mut buffer).await.is_ok() {
             let _ = datagram::reply(&host_socket, &buffer, route).await;
             buffer.clear();
         }
-    });
+    }));
     Ok(Flow { socket, container, last_used: Instant::now(), _replies: replies })
 }

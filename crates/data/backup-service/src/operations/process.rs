@@ -50,7 +50,7 @@ impl Process {
         let input = format!("{}\n", serde_json::json!(operation));
         let ((sender, events), (keep_running, stop)) =
             (mpsc::channel(QUEUE_MAX), oneshot::channel());
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let result = match child {
                 Ok(child) => execute(child, &input, deadline, &sender, stop).await,
                 Err(reason) => Err(reason),

@@ -192,7 +192,7 @@ fn read(
 ) -> Result<Response<Body>, BackupError> {
     let (length, pieces) = series.read(name)?;
     let frames = futures_util::stream::try_unfold((pieces, turn), |mut state| async {
-        let next = tokio::task::spawn_blocking(move || (state.0.next(), state));
+        let next = synod_task::spawn_blocking(move || (state.0.next(), state));
         let (piece, state) = next.await.map_err(io::Error::other)?;
         let piece = piece.transpose().map_err(io::Error::other)?;
         io::Result::Ok(piece.map(|piece| (Frame::data(Bytes::from(piece)), state)))

@@ -35,7 +35,7 @@ pub(super) async fn serve(service: Service, proxy: String, client: Client) -> Cl
     let listener = TcpListener::bind(format!("127.0.0.1:{port}")).await;
     let listener = listener.map_err(|e| format!("cannot listen on port {port}: {e}"))?;
     let (changes, fault) = watch::channel(Bytes::new());
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let mut follower = client.follow(FAULT_KEY);
         loop {
             match follower.next().await {
@@ -59,7 +59,7 @@ pub(super) async fn serve(service: Service, proxy: String, client: Client) -> Cl
             }
         });
         let http = hyper::server::conn::http1::Builder::new();
-        tokio::spawn(http.serve_connection(TokioIo::new(stream), handler));
+        synod_task::spawn(http.serve_connection(TokioIo::new(stream), handler));
     }
 }
 

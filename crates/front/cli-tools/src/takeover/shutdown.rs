@@ -40,7 +40,7 @@ pub(super) async fn wait(
     let (mut running, mut sees_all) = (JoinSet::new(), !members.is_empty());
     for member in members {
         if let Some((url, connection)) = connect_member(connect, member).await {
-            running.spawn(wait_stopped(url, connection));
+            running.spawn(synod_task::boxed(wait_stopped(url, connection)));
         } else {
             sees_all = false;
             note(&format!(

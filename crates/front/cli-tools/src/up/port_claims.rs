@@ -32,7 +32,7 @@ impl ProxyMover {
     pub async fn start(args: &UpArgs, nodes: &[Node], usual: ProxyPorts) -> ProxyMover {
         let endpoints = nodes.iter().map(|node| format!("127.0.0.1:{}", node.client_port));
         let (sender, mut claims) = watch::channel(Claims::new());
-        tokio::spawn(follow(endpoints.collect(), sender));
+        synod_task::spawn(follow(endpoints.collect(), sender));
 
         let _ = tokio::time::timeout(AGENTS_TIMEOUT, claims.changed()).await;
         ProxyMover { usual, is_pinned: args.proxy.is_some(), claims }

@@ -230,7 +230,7 @@ impl ConsoleArgs {
                 }
             });
             let server = hyper::server::conn::http1::Builder::new();
-            tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+            synod_task::spawn(server.serve_connection(TokioIo::new(stream), service));
         }
     }
 }

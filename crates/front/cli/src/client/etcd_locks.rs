@@ -27,7 +27,7 @@ impl EtcdSession {
         let mut client = LeaseClient::new(channel.clone());
         let lease = c.call(client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await?;
         let (id, ttl) = (lease.id, lease.ttl);
-        let renew_task = tokio::spawn(async move {
+        let renew_task = synod_task::spawn(async move {
             let mut last_renewal = tokio::time::Instant::now();
             loop {
                 tokio::time::sleep(Duration::from_millis(ttl as u64 * 1_000 / 3)).await;

@@ -179,7 +179,7 @@ impl ClientCommand {
     /// Runs the command.
     pub fn run(self) -> CliResult {
         let done = crate::runtime()?.block_on(async {
-            tokio::spawn(process_tree::reap_if_init());
+            synod_task::spawn(process_tree::reap_if_init());
             match self {
                 ClientCommand::Get(a) => a.run().await,
                 ClientCommand::List(a) => a.run().await,
@@ -371,7 +371,12 @@ impl ConnectArgs {
             let next = remaining.next();
             if let Some(address) = next {
                 let (timeout, channel) = (self.time_limit(), endpoint(address)?);
-                attempts.spawn(probe_endpoint(address.clone(), channel, timeout, is_only_endpoint));
+                attempts.spawn(synod_task::boxed(probe_endpoint(
+                    address.clone(),
+                    channel,
+                    timeout,
+                    is_only_endpoint,
+                )));
             }
             tokio::select! {
                 done = attempts.join_next() => match done {

@@ -47,7 +47,7 @@ pub(crate) async fn get_hedged<T>(
     let timeout = connect.time_limit();
     for (endpoint, i) in connect.endpoints.iter().cloned().zip(0..) {
         let path = path.to_owned();
-        requests.spawn(async move {
+        requests.spawn(synod_task::boxed(async move {
             tokio::time::sleep(HEDGE_AFTER * i).await;
             let remaining = timeout.saturating_sub(HEDGE_AFTER * i);
             let response = match tokio::time::timeout(remaining, get(&endpoint, &path)).await {
@@ -55,7 +55,7 @@ pub(crate) async fn get_hedged<T>(
                 Err(_) => Err(super::no_answer(timeout)),
             };
             (endpoint, response)
-        });
+        }));
     }
     while let Some(answer) = requests.join_next().await {
         let Ok((endpoint, response)) = answer else { continue };

@@ -62,7 +62,7 @@ impl ExecArgs {
         let raw = has_terminal.then(|| ModeGuard::change(Termios::make_raw));
         let _raw = raw.transpose().map_err(|e| e.to_string())?;
         if has_terminal {
-            tokio::spawn(send_resizes(input.clone()));
+            synod_task::spawn(send_resizes(input.clone()));
         }
         let stdin = input.clone();
         // A read of stdin cannot be cancelled, so it gets a thread that ends with the process.
@@ -137,7 +137,7 @@ pub(super) async fn start_session(
     let mut body = body.map_err(|error| format!("{}: {error}", address_of(address)))?;
     // HTTP chunks do not align with exec frames.
     let (reader, mut writer) = tokio::io::duplex(FRAME_BYTES_MAX);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         while let Some(Ok(chunk)) = body.frame().await {
             if writer.write_all(&chunk.into_data().unwrap_or_default()).await.is_err() {
                 return;

@@ -51,7 +51,7 @@ impl Remote {
         let ((input, frames), (sender, output)) =
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
         let stream = volume_transfer::start(connect, view, node, request, frames).await?;
-        let result = tokio::spawn(volume_transfer::receive(stream, sender, false));
+        let result = synod_task::spawn(volume_transfer::receive(stream, sender, false));
         Ok(Remote { input, output, result, node: node.into() })
     }
 

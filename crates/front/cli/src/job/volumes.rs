@@ -27,7 +27,7 @@ pub(super) async fn warn_of_unmounted_volumes(connect: &ConnectArgs, jobs: &JobC
     let read = async {
         let registry = Registry::discover(&jobs.client(), "").await.ok()?;
         let image = image.clone();
-        tokio::task::spawn_blocking(move || registry.volumes(&image)).await.ok()?.ok()
+        synod_task::spawn_blocking(move || registry.volumes(&image)).await.ok()?.ok()
     };
     let paths = tokio::time::timeout(connect.time_limit(), read).await;
     let mut paths = paths.ok().flatten().unwrap_or_default();

@@ -243,7 +243,7 @@ impl ClusterRun<'_> {
         let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Phase::Reduce);
         let maps = if is_reduce { self.tasks.map_outputs() } else { Vec::new() };
         let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });
-        let written = tokio::task::spawn_blocking(move || {
+        let written = synod_task::spawn_blocking(move || {
             let written = shared.write_round(round as u32, &together);
             written.map(|()| together.attempts)
         });

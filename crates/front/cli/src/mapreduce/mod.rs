@@ -193,7 +193,7 @@ async fn run_local(
     let (stop, screen, plan) =
         (Arc::new(CancelHandle::default()), screen.clone(), job.plan.clone());
     let (stopped, s3) = (stop.clone(), job.s3.clone());
-    let work = tokio::task::spawn_blocking(move || {
+    let work = synod_task::spawn_blocking(move || {
         let (slots, s3) = (slots.unwrap_or(1), s3.as_ref());
         LocalRunner { slots, cancel: &stopped, observer: &*screen, s3 }.run(&plan)
     });

@@ -65,14 +65,14 @@ impl ProgressPoller {
             let RunProgress { offset, bytes_read } =
                 progress.get(&run).copied().unwrap_or_default();
             let (runs, outputs) = (self.runs.clone(), self.outputs.clone());
-            self.requests.spawn(async move {
+            self.requests.spawn(synod_task::boxed(async move {
                 let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
                 let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);
                 let Ok(Ok((200, _, text))) = pending.await else { return };
                 let bytes_read = parse_last_count(&text).unwrap_or(bytes_read);
                 let current = RunProgress { offset: offset + text.len() as u64, bytes_read };
                 runs.lock().unwrap_or_else(PoisonError::into_inner).insert(run, current);
-            });
+            }));
         }
     }
 }

@@ -100,7 +100,7 @@ pub async fn run(
         return Ok(JobOutcome::Succeeded(Box::new(totals(&reports)), reports));
     }
     let shared = job.shared.clone();
-    let failure = tokio::task::spawn_blocking(move || find_failure(&shared, &reports)).await;
+    let failure = synod_task::spawn_blocking(move || find_failure(&shared, &reports)).await;
     match failure.unwrap_or_default() {
         Some(failure) => Ok(JobOutcome::Failed(failure)),
         None => Err(JobError::Io(format!("Spark has failed ({status}):\n{}", last_lines(&log)))),
@@ -110,7 +110,7 @@ pub async fn run(
 /// Reads the tasks' reports. A rerun replaces the task's earlier report.
 async fn read_reports(job: &PreparedJob, mut reports: Reports) -> Reports {
     let shared = job.shared.clone();
-    let loaded = tokio::task::spawn_blocking(move || {
+    let loaded = synod_task::spawn_blocking(move || {
         // Reports that cannot be read now are retried at the next poll.
         for task in shared.list_outcomes(false).unwrap_or_default() {
             reports.extend(shared.take_outcome(task, false).ok().map(|report| (task, report)));

@@ -242,7 +242,7 @@ pub fn prepare(settings: &Settings) -> CliResult {
     }
     issue_certificates(settings)?;
     let settings = settings.clone();
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
             if let Err(error) = issue_certificates(&settings) {

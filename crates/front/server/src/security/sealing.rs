@@ -96,7 +96,7 @@ async fn check_keys(sealer: Sealer) {
 /// Registers the page, and checks this node's keys as soon as it reaches a quorum.
 pub(crate) fn start(router: &mut Router, keyspace: &Keyspace) {
     if keyspace.sealer().state() != SealState::NoKey {
-        tokio::spawn(check_keys(keyspace.sealer().clone()));
+        synod_task::spawn(check_keys(keyspace.sealer().clone()));
     }
     let keyspace = keyspace.clone();
     let permission = |request: &Request| {

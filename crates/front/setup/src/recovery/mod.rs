@@ -75,10 +75,10 @@ pub async fn observe(connect: &ConnectArgs) -> CliResult<Observation> {
     let Roster { name, others } = machine::roster(access(), &connect.endpoints).await?;
     let mut probes = JoinSet::new();
     for (name, url) in others.iter().cloned() {
-        probes.spawn(async move {
+        probes.spawn(synod_task::boxed(async move {
             let answer = timeout(PROBE_TIMEOUT, access().get(&url?, "/version")).await;
             matches!(answer, Ok(Ok(_))).then_some(name)
-        });
+        }));
     }
     Ok(Observation {
         name,

@@ -67,10 +67,10 @@ async fn still_running(workers: &[String], cluster_file: &Path) -> Result<Vec<St
     for worker in workers.iter().filter_map(|one| one.parse::<SocketAddr>().ok()).take(PROBED_MAX) {
         for address in [worker, SocketAddr::new(worker.ip(), CLIENT_PORT)] {
             let (access, url) = (access.clone(), format!("https://{address}"));
-            probes.spawn(async move {
+            probes.spawn(synod_task::boxed(async move {
                 let dialled = tokio::time::timeout(PROBE_TIMEOUT, access.dial(&url, "http/1.1"));
                 matches!(dialled.await, Ok(Ok(_))).then(|| address.ip().to_string())
-            });
+            }));
         }
     }
     let running =

@@ -153,7 +153,7 @@ pub async fn run_until(
             let _ = closing.await;
             return end.map(drop);
         }
-        tokio::spawn(closing);
+        synod_task::spawn(closing);
         config.log("lost its session");
     }
 }
@@ -203,7 +203,7 @@ async fn run_session(
 fn listen_for_interrupt() -> CliResult<watch::Receiver<bool>> {
     let mut signals = Signals::listen()?;
     let (tx, rx) = watch::channel(false);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         signals.termination().await;
         let _ = tx.send(true);
         // Keep the sender alive, because dropping it would wake all receivers.
@@ -215,7 +215,7 @@ fn listen_for_interrupt() -> CliResult<watch::Receiver<bool>> {
 fn follow_handovers(client: Client, config: &InstanceConfig) -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(1);
     let key = handover_key(&config.service);
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let mut requests = client.follow(&key);
         loop {
             match requests.next().await {

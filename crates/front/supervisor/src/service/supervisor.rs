@@ -84,7 +84,7 @@ impl<'a> Supervisor<'a> {
     ) -> Supervisor<'a> {
         let record = watch::Sender::new(record);
         let name = (config.service.clone(), config.instance.clone());
-        tokio::spawn(publish(client.clone(), name, session.id(), record.subscribe()));
+        synod_task::spawn(publish(client.clone(), name, session.id(), record.subscribe()));
         Supervisor {
             client,
             config,

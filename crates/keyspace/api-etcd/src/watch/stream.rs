@@ -424,7 +424,7 @@ impl WatchStream {
             let published = watch.api.handle().published();
             let (range, prev) = (watch.range.clone(), watch.prev_kv);
             let (to, compacted) = (published.revision(), published.compacted());
-            let read = tokio::task::spawn_blocking(move || {
+            let read = synod_task::spawn_blocking(move || {
                 published.history(next, to, &range, HISTORY_CHUNK_BYTES, prev)
             });
             match read.await {

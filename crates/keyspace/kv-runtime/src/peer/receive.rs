@@ -112,7 +112,7 @@ mod tests {
         let (mut sender, accepted) = (sender.unwrap(), accepted.unwrap().0);
         let mailbox = Arc::new(Mailbox::new());
         let reading = mailbox.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let (mut stream, metrics) = (Stream::Plain(accepted), MemberMetrics::default());
             read_frames(&mut stream, NodeId(2), &reading, &metrics).await
         });

@@ -72,9 +72,9 @@ pub(crate) async fn find_lost_promises(
     for url in other_urls.cloned().collect::<BTreeSet<String>>() {
         let tls = config.tls.clone();
         let handshake = Handshake::Recall { cluster: identity.cluster, member: identity.id };
-        requests.spawn(async move {
+        requests.spawn(synod_task::boxed(async move {
             query_peer(&url, &handshake, PEER_REQUEST_TIMEOUT, tls.as_deref()).await
-        });
+        }));
     }
     while let Some(response) = requests.join_next().await {
         if let Ok(Ok(HandshakeResponse::Recalled { observed: known })) = response

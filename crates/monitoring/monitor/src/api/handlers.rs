@@ -55,7 +55,7 @@ impl Monitor {
             Err(late) => return respond(Err(late)),
         };
         request.extensions_mut().insert(QueueTime(started.elapsed()));
-        let handling = tokio::task::spawn_blocking(move || {
+        let handling = synod_task::spawn_blocking(move || {
             let response = monitor.handle_blocking(&request).map(count_until_sent);
             drop(permit);
             response

@@ -302,7 +302,7 @@ impl Monitor {
         let (monitor, body) = (self.clone(), request.body().clone());
         let is_relayed = envelope.is_relayed;
         let store = move || monitor.store_report(kind, &envelope, &body);
-        let stored = tokio::task::spawn_blocking(store).await;
+        let stored = synod_task::spawn_blocking(store).await;
         let stored = stored.unwrap_or_else(|e| Err(ReportError::Unavailable(e.to_string())));
         // The other nodes may have capacity even if this one does not.
         if !is_relayed
@@ -412,7 +412,7 @@ impl Monitor {
         for peer in self.peers() {
             let request = Request::post(format!("{}{path}", peer.url)).body(body.clone());
             let (Ok(request), client) = (request, self.client().clone()) else { continue };
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 let sent = client.send(request, RELAY_RESPONSE_MAX);
                 let error = match tokio::time::timeout(RELAY_TIMEOUT, sent).await {
                     Ok(Ok(response)) if response.status().is_success() => return,

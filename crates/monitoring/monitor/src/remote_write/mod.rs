@@ -289,7 +289,7 @@ pub(crate) async fn manage(monitor: Monitor) {
             };
             failed.remove(&settings.name);
             changed = true;
-            running.push((settings.clone(), queue, tokio::spawn(sender.run())));
+            running.push((settings.clone(), queue, synod_task::spawn(sender.run())));
         }
         if changed {
             monitor.set_write_queues(running.iter().map(|(_, queue, _)| queue.clone()).collect());

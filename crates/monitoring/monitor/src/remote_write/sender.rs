@@ -119,11 +119,11 @@ impl Sender {
                     requests.extend(self.build_request(&take_front(&mut shard, batch_size)));
                 }
                 let endpoint = endpoint.clone();
-                sending.spawn(async move {
+                sending.spawn(synod_task::boxed(async move {
                     for request in requests {
                         endpoint.deliver(request).await;
                     }
-                });
+                }));
             }
             // Any panic has already been reported.
             while sending.join_next().await.is_some() {}

@@ -263,7 +263,8 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
             let key = (group.file.clone(), group.name.clone());
             let old = old_tasks.remove(&key).map(|(old, _)| old);
             let started = start(&monitor, group.clone(), old, is_first_load);
-            let task = tokio::spawn(run_group(monitor.clone(), started.clone(), group.interval));
+            let task =
+                synod_task::spawn(run_group(monitor.clone(), started.clone(), group.interval));
             tasks.insert(key, (started, task));
         }
         for (removed, _) in old_tasks.into_values() {
@@ -321,7 +322,7 @@ async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
         // other rules.
         let should_restore = rounds == 2;
         let (task_monitor, handle) = (monitor.clone(), group.clone());
-        let evaluating = tokio::task::spawn_blocking(move || {
+        let evaluating = synod_task::spawn_blocking(move || {
             evaluate(&task_monitor, &handle, due, missed);
             if should_restore {
                 restore(&task_monitor, &handle);

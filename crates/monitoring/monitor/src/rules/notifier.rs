@@ -268,7 +268,7 @@ impl ReceiverTasks {
                 let _ = write!(receiver.display_url, " ({})", duplicate_count + 1);
             }
             let receiver = Arc::new(receiver);
-            let task = tokio::spawn(serve(receiver.clone(), client, spec.2, monitor.clone()));
+            let task = synod_task::spawn(serve(receiver.clone(), client, spec.2, monitor.clone()));
             self.tasks.insert(url, (spec, receiver, task));
             changed = true;
         }

@@ -67,7 +67,7 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
     while !targets.is_closed() {
         tokio::time::sleep(LIST_INTERVAL).await;
         let list = cluster.deployed.clone();
-        let Ok(instances) = tokio::task::spawn_blocking(move || list()).await else { continue };
+        let Ok(instances) = synod_task::spawn_blocking(move || list()).await else { continue };
         let (mut before, mut probes) = (std::mem::take(&mut probe_results), JoinSet::new());
         for labels in instances.iter().filter(|labels| !labels.get(ADDRESS).is_empty()) {
             let probe = before.remove(labels).unwrap_or_else(|| match labels.get(PATH) {
@@ -84,9 +84,9 @@ pub(crate) async fn discover(cluster: ClusterContext, targets: watch::Sender<Vec
             {
                 let (client, labels) = (client.clone(), labels.clone());
                 let secret = cluster.balancer_secret.clone();
-                probes.spawn(async move {
+                probes.spawn(synod_task::boxed(async move {
                     (labels, delay, has_metrics(&client, &target, &secret).await)
-                });
+                }));
             }
             probe_results.insert(labels.clone(), probe);
         }

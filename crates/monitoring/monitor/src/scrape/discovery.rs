@@ -67,7 +67,7 @@ impl Discoverer {
             | Discovery::Dns { interval, .. }
             | Discovery::Registry { interval, .. } => *interval,
         };
-        let task = tokio::spawn(refresh(provider, interval, latest.clone(), job.to_owned()));
+        let task = synod_task::spawn(refresh(provider, interval, latest.clone(), job.to_owned()));
         Ok(Discoverer { latest, task: Some(task) })
     }
 
@@ -132,7 +132,7 @@ impl Provider {
         match self {
             Provider::File(patterns) => {
                 let patterns = patterns.clone();
-                let read = tokio::task::spawn_blocking(move || discover_files(&patterns)).await;
+                let read = synod_task::spawn_blocking(move || discover_files(&patterns)).await;
                 read.unwrap_or_default()
             }
             Provider::Http(client, url) => {

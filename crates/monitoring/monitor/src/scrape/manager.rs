@@ -130,7 +130,7 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
     let mut deployed_pool = ScrapePool::start(&Arc::new(deployed::job()), &cluster.registry).ok();
     deployed_pool.iter_mut().for_each(|pool| pool.origin = Origin::Deployed);
     let (found, with_metrics) = watch::channel(Vec::new());
-    tokio::spawn(deployed::discover(cluster.clone(), found));
+    synod_task::spawn(deployed::discover(cluster.clone(), found));
     let (mut pools, mut failed) =
         sync_pools(&config.jobs, Vec::new(), true, &cluster.registry, &monitor);
     log_failures(&failed, &JobFailures::new());
@@ -156,7 +156,7 @@ pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
         }
         if pruned.elapsed() > PRUNE_INTERVAL {
             let monitor = monitor.clone();
-            tokio::task::spawn_blocking(move || monitor.prune_shares());
+            synod_task::spawn_blocking(move || monitor.prune_shares());
             pruned = Instant::now();
         }
         if let Some(cluster_pool) = &mut cluster_pool {
@@ -312,7 +312,7 @@ impl ScrapePool {
                     update_status(&mut targets, &target, Duration::ZERO, Err(reason.clone()));
                 }
                 let task = scrape_loop(monitor.clone(), client, over, target.clone(), self.origin);
-                (target, tokio::spawn(task))
+                (target, synod_task::spawn(task))
             });
         }
         drop(targets);

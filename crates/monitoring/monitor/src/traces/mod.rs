@@ -126,7 +126,7 @@ pub(crate) async fn report_loop(monitor: Monitor) {
     for sequence in 1..u64::MAX {
         tokio::time::sleep(INTERVAL).await;
         let task_monitor = monitor.clone();
-        let counted = tokio::task::spawn_blocking(move || task_monitor.count_requests()).await;
+        let counted = synod_task::spawn_blocking(move || task_monitor.count_requests()).await;
         let Ok(Some(page)) = counted else { continue };
         if let Ok(report) =
             Request::post(format!("{path}&sequence={sequence}")).body(Bytes::from(page))

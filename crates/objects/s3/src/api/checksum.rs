@@ -106,7 +106,7 @@ impl ChecksumHasher {
             _ => &digest::SHA256,
         };
         let state = match kind.crc() {
-            Some(algorithm) => State::Crc(Digest::new(algorithm)),
+            Some(algorithm) => State::Crc(synod_base::crc_digest(algorithm)),
             None => State::Hash(digest::Context::new(hash)),
         };
         ChecksumHasher { algorithm: kind, state }

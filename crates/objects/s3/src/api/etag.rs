@@ -155,7 +155,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn concurrent_uploads_get_correct_digests() {
         let uploads = (0..20_usize).map(|number| {
-            tokio::spawn(async move {
+            synod_task::spawn(async move {
                 let byte = |i: usize| (i * (number + 3) / 7) as u8;
                 let data: Vec<u8> = (0..number * 170_001).map(byte).collect();
                 let (mut sum, mut left) = (EtagHasher::new(), Bytes::from(data.clone()));

@@ -19,7 +19,7 @@ const BREAKS: &str = "x-breaks: 1\r\n";
 async fn serve(reply: impl Fn(&str, &str) -> Reply + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") {

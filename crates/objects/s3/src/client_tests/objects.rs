@@ -86,7 +86,7 @@ async fn objects_are_written_listed_read_and_deleted() {
         buckets.delete("b", &keys).expect("the objects are deleted");
         assert_eq!(buckets.list(&parse_url("s3://b/"), true).unwrap(), Listing::default());
     };
-    tokio::task::spawn_blocking(work).await.expect("the lock is not poisoned");
+    synod_task::spawn_blocking(work).await.expect("the lock is not poisoned");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,7 +115,7 @@ async fn client_errors_explain_the_cause() {
             "{error}"
         );
     };
-    tokio::task::spawn_blocking(work).await.expect("the lock is not poisoned");
+    synod_task::spawn_blocking(work).await.expect("the lock is not poisoned");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -143,5 +143,5 @@ async fn client_discovers_nodes_and_object_holders() {
         );
         closes.join().expect("the first endpoint was tried").unwrap();
     };
-    tokio::task::spawn_blocking(work).await.expect("the task does not panic");
+    synod_task::spawn_blocking(work).await.expect("the task does not panic");
 }

@@ -222,7 +222,7 @@ pub struct BlobVerifier {
 
 impl BlobVerifier {
     pub fn new(blob: BlobId) -> BlobVerifier {
-        let crc = Digest::new(CrcAlgorithm::Crc32Iscsi);
+        let crc = synod_base::crc_digest(CrcAlgorithm::Crc32Iscsi);
         BlobVerifier { blob, pending: Vec::new(), in_header: true, frame_bytes: 0, crc }
     }
 

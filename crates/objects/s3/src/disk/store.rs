@@ -418,7 +418,7 @@ pub fn is_lost(e: &io::Error) -> bool {
 pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    match tokio::task::spawn_blocking(work).await {
+    match synod_task::spawn_blocking(work).await {
         Ok(done) => done,
         Err(e) => Err(io::Error::other(e)),
     }

@@ -167,7 +167,7 @@ impl dyn Keyspace {
         read: impl FnOnce(&dyn Snapshot) -> Result<T, KeyspaceError> + Send + 'static,
     ) -> Result<T, KeyspaceError> {
         let snapshot = self.snapshot();
-        let read = tokio::task::spawn_blocking(move || read(&*snapshot)).await;
+        let read = synod_task::spawn_blocking(move || read(&*snapshot)).await;
         read.map_err(|e| KeyspaceError::Unavailable(e.to_string()))?
     }
 

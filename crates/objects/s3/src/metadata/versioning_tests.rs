@@ -157,7 +157,7 @@ async fn concurrent_writers_lose_no_versions() {
     keep(&keys, Some(VersioningState::Enabled));
     let tasks = (0..6_u64).map(|seed| {
         let hub = hub.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let (mut rng, mut own_versions) = (Rng::new(seed), Vec::new());
             for step in 0..200 {
                 let head = ObjectMeta { etag: format!("{seed}-{step}"), ..ObjectMeta::default() };

@@ -59,7 +59,7 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
     let (mut next_round, mut known) = (Instant::now(), Vec::new());
     let (mut last_round, mut next_audit) = (Instant::now(), Instant::now());
     let store = repairer.ctx.store.clone();
-    tokio::spawn(run_blocking(move || store.scan_usage()));
+    synod_task::spawn(run_blocking(move || store.scan_usage()));
     loop {
         repairer.progress.expect_within(STALLED_AFTER);
         let store = repairer.ctx.store.clone();

@@ -180,7 +180,7 @@ async fn exactly_one_concurrent_conditional_create_succeeds() {
     let nodes = Arc::new(TestCluster::start().await);
     let tasks = (0..64).map(|n: usize| {
         let nodes = nodes.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             let if_absent = [("if-none-match", "*")];
             nodes
                 .request(n % 3, Method::PUT, "/b/lock", &if_absent, n.to_string().as_bytes())

@@ -87,7 +87,7 @@ impl WrittenBlob {
 /// Tells these nodes to delete a blob that this node wrote and will never record.
 fn discard(ctx: &Arc<StoreContext>, blob: BlobId, nodes: Vec<String>) {
     let ctx = ctx.clone();
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         if let Err(e) = ctx.delete_blobs(&[blob], &nodes).await {
             tracing::debug!(%blob, error = ?e, "cannot delete the files of a rejected upload; they will be quarantined");
         }
@@ -133,14 +133,14 @@ impl BlobWriter {
         {
             let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
             let (ctx, name) = (ctx.clone(), node.clone());
-            tasks.spawn(async move {
+            tasks.spawn(synod_task::boxed(async move {
                 let result = if name == ctx.name {
                     write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string())
                 } else {
                     ctx.peers.send(&name, blob, StreamBody::from_channel(receiver)).await
                 };
                 (name, result)
-            });
+            }));
             active.push((shard, node.clone(), sender));
         }
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;

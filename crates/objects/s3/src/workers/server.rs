@@ -65,7 +65,7 @@ pub async fn start_worker(
     let serving = router.serve(&[listen], CONNECTION_LIMITS).await.map_err(|e| e.to_string())?;
     let bound = serving.addresses.first().map(|address| format!("{scheme}://{address}"));
     let url = url.or(bound).ok_or("the storage worker has no listen address")?;
-    tokio::spawn(async move {
+    synod_task::spawn(async move {
         let keys = retry_until_ok(|| RemoteKeyspace::join(&name, link.clone())).await;
         let (ctx, corrupt) =
             StoreContext::new(&name, Arc::new(keys.clone()), PeerConnector(None), store);

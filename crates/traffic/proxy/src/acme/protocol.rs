@@ -356,7 +356,7 @@ mod tests {
         };
         let http = Http::new(Some(ca_file.path()), &variable).unwrap();
 
-        let server = tokio::spawn(async move {
+        let server = synod_task::spawn(async move {
             let (mut stream, is_proxied) = tokio::select! {
                 accepted = ca.accept() => (accepted.unwrap().0, false),
                 accepted = proxy.accept() => (accepted.unwrap().0, true),

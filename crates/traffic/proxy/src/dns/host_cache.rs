@@ -45,13 +45,13 @@ impl HostCache {
             entries
                 .insert(host.to_owned(), (Instant::now(), addresses.clone().unwrap_or_default()));
             let (hosts, host) = (self.clone(), host.to_owned());
-            runtime.spawn(async move {
+            runtime.spawn(synod_task::boxed(async move {
                 let found = tokio::net::lookup_host((&host[..], 0)).await;
                 // On failure, keep the previous result.
                 if let (Ok(found), Some(entries)) = (found, hosts.entries().get_mut(&host)) {
                     entries.1 = found.map(|address| address.ip()).collect();
                 }
-            });
+            }));
         }
         addresses.unwrap_or_default()
     }

@@ -35,7 +35,7 @@ impl DnsServer {
         let socket = UdpSocket::bind(address).await?;
         let seeds = Arc::new(AtomicU64::new(0));
         let (services, task_seeds) = (catalog.clone(), seeds.clone());
-        let packets = tokio::spawn(async move {
+        let packets = synod_task::spawn(async move {
             let mut query = [0; QUERY_BYTES_MAX];
             loop {
                 // Errors here stem from an earlier response to a client that is gone.
@@ -54,11 +54,11 @@ impl DnsServer {
                 }
             }
         });
-        let connections = tokio::spawn(async move {
+        let connections = synod_task::spawn(async move {
             let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
             while let Some((stream, _, permit)) = accept(&listener, &permits).await {
                 let (catalog, seeds) = (catalog.clone(), seeds.clone());
-                tokio::spawn(async move {
+                synod_task::spawn(async move {
                     // Ignore early disconnects.
                     let _ = serve(stream, &catalog, &seeds).await;
                     drop(permit);

@@ -91,7 +91,7 @@ impl Passwords {
         // An unknown name takes as long as a wrong password.
         let hash = user.or(self.users.first()).ok_or_else(ProxyError::unauthorized)?.hash.clone();
         let hashing = HASHING.lock().await;
-        let verify = tokio::task::spawn_blocking(move || {
+        let verify = synod_task::spawn_blocking(move || {
             // The work goes on if the client disconnects.
             let _hashing = hashing;
             bcrypt::verify(password, &hash).unwrap_or(false)

@@ -226,12 +226,12 @@ impl Prober {
                 let (prober, route, path) = (prober.clone(), route.clone(), schedule.path.clone());
                 let revision = schedule.revision;
                 let host = routes.probe_host(&route);
-                probes.spawn(async move {
+                probes.spawn(synod_task::boxed(async move {
                     let result = prober.probe(&route, &host, path).await;
                     let unanswered =
                         |reason| Outcome { status: None, failure: Some(reason), answer: None };
                     (route, revision, result.unwrap_or_else(unanswered))
-                });
+                }));
             }
             let answers = routes
                 .iter()

@@ -323,7 +323,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
         let response = response.to_vec();
-        let server = tokio::spawn(async move {
+        let server = synod_task::spawn(async move {
             let (mut stream, _) = listener.accept().await?;
             let mut request = vec![0; 1_000];
             let count = stream.read(&mut request).await?;
@@ -395,7 +395,7 @@ mod tests {
     async fn reuse_connection(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let server = tokio::spawn(async move {
+        let server = synod_task::spawn(async move {
             let (mut stream, _) = listener.accept().await?;
             for _ in 0..=u8::from(reads) {
                 let _ = stream.read(&mut [0; 1_000]).await?;

@@ -242,7 +242,7 @@ impl InstancePool {
         let (sender, mut connection) = established.map_err(|e| self.unreachable(&e.to_string()))?;
         let allowed = Arc::new(AtomicUsize::new(CALLS_MAX));
         let shared = SharedConnection { sender, token: Arc::new(()), max_calls: allowed.clone() };
-        tokio::spawn(poll_fn(move |cx| {
+        synod_task::spawn(poll_fn(move |cx| {
             let polled = Pin::new(&mut connection).poll(cx);
             allowed.store(connection.current_max_send_streams().clamp(1, CALLS_MAX), Relaxed);
             polled

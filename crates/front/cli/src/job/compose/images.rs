@@ -163,7 +163,7 @@ async fn find_copy(
     timeout: Duration,
 ) -> CliResult<Option<Digest>> {
     let (registry, name) = (registry.clone(), name.to_owned());
-    let found = tokio::task::spawn_blocking(move || registry.find_copy(&name));
+    let found = synod_task::spawn_blocking(move || registry.find_copy(&name));
     let found = tokio::time::timeout(timeout, found).await.map_err(|_| timed_out(timeout))?;
     found.map_err(|e| e.to_string())?
 }
@@ -229,7 +229,7 @@ async fn declared_volumes(
             continue;
         }
         let (reader, wanted) = (registry.clone(), image.clone());
-        let read = tokio::task::spawn_blocking(move || reader.volumes(&wanted));
+        let read = synod_task::spawn_blocking(move || reader.volumes(&wanted));
         let failure =
             |reason: &str| format!("cannot read the VOLUME paths of {}: {reason}", image.name);
         let read = tokio::time::timeout(timeout, read).await;

@@ -75,7 +75,7 @@ async fn download(instance: &Instance, source: &str, destination: &Path) -> CliR
         Destination::open(destination, name_of(source).as_ref(), None).map_err(text)?;
     let (_input, frames) = instance.start(&Builtin::Pack { path: source.into() }).await?;
     let (mut reader, writer) = io::pipe().map_err(text)?;
-    let unpacked = tokio::task::spawn_blocking(move || {
+    let unpacked = synod_task::spawn_blocking(move || {
         destination.unpack(&mut reader, &Descriptors::open()?)?;
         io::copy(&mut reader, &mut io::sink())
     });

@@ -50,7 +50,7 @@ impl ForwardArgs {
             let json = json!({ "job": instance.job, "address": address, "target": port });
             let text = format!("{address} leads to port {port} of {}, until Ctrl-C", instance.job);
             finder.connect.print(json, text);
-            tokio::spawn(serve(listener, instance.clone(), port));
+            synod_task::spawn(serve(listener, instance.clone(), port));
         }
         std::future::pending().await
     }
@@ -63,7 +63,7 @@ async fn serve(listener: TcpListener, instance: Instance, port: u16) -> Infallib
             continue;
         };
         let instance = instance.clone();
-        tokio::spawn(async move {
+        synod_task::spawn(async move {
             if let Err(error) = forward(stream, &instance, port).await {
                 note(&format!("{}: {error}", instance.job));
             }

@@ -30,10 +30,10 @@ impl Relay {
         let receiving =
             (VolumeOperation::ReceiveChanges { id: switch.created_ms }, switch.copies());
         let target = Remote::start(connect, view, &switch.node, receiving).await?;
-        tokio::spawn(ping(target.input.downgrade()));
+        synod_task::spawn(ping(target.input.downgrade()));
         let mut relay = Relay { source, target, bytes: 0 };
         // The source waits while the standby reads all its files.
-        let waiting = tokio::spawn(ping(relay.source.input.downgrade()));
+        let waiting = synod_task::spawn(ping(relay.source.input.downgrade()));
         relay.pass_index().await?;
         waiting.abort();
         relay.run(false).await?;
