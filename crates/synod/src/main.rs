@@ -8,6 +8,8 @@ mod help;
 mod nouns;
 #[cfg(feature = "server")]
 mod servers;
+#[cfg(target_env = "gnu")]
+mod static_libc;
 #[cfg(feature = "server")]
 mod task;
 
@@ -114,6 +116,11 @@ fn unset_empty_env_vars() {
 
 fn main() -> ExitCode {
     unset_empty_env_vars();
+    #[cfg(target_env = "gnu")]
+    if cfg!(target_feature = "crt-static") {
+        static_libc::use_builtin_name_services();
+    }
+
     #[cfg(feature = "server")]
     {
         servers::tune_memory();

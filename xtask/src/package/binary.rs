@@ -20,6 +20,7 @@ pub fn build_client(root: &Path, arch: Arch) -> Result<PathBuf, String> {
 /// Builds the binary, and returns its path in Cargo's target directory.
 fn compile(root: &Path, arch: Arch, features: &[&str]) -> Result<PathBuf, String> {
     ensure_target(root, arch)?;
+    check_glibc(arch)?;
     let cargo_home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| {
         let home = std::env::var_os("HOME")?;
         Some(Path::new(&home).join(".cargo"))
@@ -29,9 +30,9 @@ fn compile(root: &Path, arch: Arch, features: &[&str]) -> Result<PathBuf, String
     let mut flags = vec![
         "-C".to_owned(),
         "target-feature=+crt-static".to_owned(),
-        // Folding identical functions and packing relocations saves several megabytes.
+        // Folding identical functions saves several megabytes. Packing relocations would too, but
+        // the binary then crashes at its start if it was linked with a glibc before 2.36.
         "-Clink-arg=-Wl,--icf=all".to_owned(),
-        "-Clink-arg=-Wl,-z,pack-relative-relocs".to_owned(),
         // A static binary cannot look up libc's `getrandom`, and an empty image has no random
         // device to fall back on.
         "--cfg=getrandom_backend=\"linux_getrandom\"".to_owned(),
@@ -62,6 +63,22 @@ fn compile(root: &Path, arch: Arch, features: &[&str]) -> Result<PathBuf, String
         return Err(format!("synod does not build for {}", arch.target));
     }
     Ok(target_dir(root)?.join(arch.target).join("dist/synod"))
+}
+
+/// Refuses a glibc that needs NSS modules even for `/etc/hosts` and DNS.
+fn check_glibc(arch: Arch) -> Result<(), String> {
+    const MINOR_MIN: u32 = 34;
+
+    let gcc = arch.tool("gcc");
+    let output = Command::new(&gcc).args(["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"]).output();
+    let output = output.map_err(|e| format!("cannot run {gcc}: {e}"))?;
+    let macros = String::from_utf8_lossy(&output.stdout);
+    let minor = macros.lines().find_map(|line| line.strip_prefix("#define __GLIBC_MINOR__ "));
+
+    match minor.and_then(|minor| minor.parse::<u32>().ok()) {
+        Some(MINOR_MIN..) => Ok(()),
+        _ => Err(format!("a static binary needs a {gcc} with glibc 2.{MINOR_MIN} or later")),
+    }
 }
 
 /// Returns the directory of the toolchain's bundled linker.

@@ -7,6 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
+const GLIBC: &str = "\
+The GNU C Library (LGPL-2.1-or-later), copyright Free Software Foundation, Inc.
+Its source is at https://sourceware.org/glibc/. To link Synod with another version,
+run `cargo xtask package` in Synod's source on a machine that has that version.";
+
+/// Where Debian, Fedora and Arch Linux keep glibc's licence.
+const GLIBC_LICENCES: [&str; 3] = [
+    "/usr/share/common-licenses/LGPL-2.1",
+    "/usr/share/licenses/glibc/COPYING.LIB",
+    "/usr/share/licenses/spdx/LGPL-2.1-or-later.txt",
+];
+
 /// Returns Synod's licences, then each distinct third-party text under the names of its crates.
 pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
     let out = Command::new("cargo")
@@ -30,6 +42,9 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
         for licence in licences(dir)? {
             texts.entry(licence).or_default().insert(title.clone());
         }
+    }
+    if arch.target.ends_with("-gnu") {
+        texts.entry(glibc_licence()?).or_default().insert(GLIBC.to_owned());
     }
     let read_licence = |name: &str| {
         std::fs::read_to_string(root.join(name)).map_err(|e| format!("cannot read {name}: {e}"))
@@ -84,4 +99,9 @@ fn licences(dir: &Path) -> Result<Vec<String>, String> {
         }
     }
     Ok(texts)
+}
+
+fn glibc_licence() -> Result<String, String> {
+    let text = GLIBC_LICENCES.iter().find_map(|path| std::fs::read_to_string(path).ok());
+    text.ok_or_else(|| format!("cannot read glibc's licence from {}", GLIBC_LICENCES.join(" or ")))
 }

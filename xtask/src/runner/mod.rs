@@ -108,6 +108,7 @@ impl Runner<'_> {
             .args(["-n", if test.is_cpu_bound() { "19" } else { "0" }])
             .arg(&test.executable)
             .args(["--exact", &test.name, "--nocapture"])
+            .env_remove("MALLOC_CONF")
             .envs(self.env.iter().copied())
             .env("CARGO_MANIFEST_DIR", &test.package_dir)
             .current_dir(&test.package_dir)

@@ -38,6 +38,14 @@ ExecStart=/bin/bash /mnt/guest/boot.sh
 }
 
 
+def apt_settings(into: Path) -> Path:
+    """Writes apt's proxies and the like to a file. Its other settings name this machine's paths and hooks."""
+    settings = into / "apt.conf"
+    dump = ["apt-config", "dump", "--no-empty", "Acquire::http", "Acquire::https"]
+    settings.write_bytes(subprocess.check_output(dump))
+    return settings
+
+
 def mirror() -> str:
     """Returns the address from which this machine's apt gets Debian's main archive."""
     query = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
@@ -53,15 +61,11 @@ def build(into: Path) -> None:
     for name, text in FILES.items():
         (overlay / name).parent.mkdir(parents=True, exist_ok=True)
         (overlay / name).write_text(text)
-    # Proxies and the like. The other settings name this machine's paths and hooks.
-    settings = into / "apt.conf"
-    dump = ["apt-config", "dump", "--no-empty", "Acquire::http", "Acquire::https"]
-    settings.write_bytes(subprocess.check_output(dump))
     subprocess.run(
         [
             "mmdebstrap", "--mode=root", "--variant=apt", "--architectures=amd64",
             f"--include={','.join(PACKAGES)}",
-            f"--aptopt={settings}",
+            f"--aptopt={apt_settings(into)}",
             "--dpkgopt=force-confold",
             f'--essential-hook=cp -r "{overlay}/." "$1"',
             '--customize-hook=chroot "$1" systemctl add-wants multi-user.target scenario.service',
@@ -76,7 +80,7 @@ def build(into: Path) -> None:
     make_ext4(root, into / "root.ext4", 16 << 30)
     shutil.rmtree(root)
     shutil.rmtree(overlay)
-    settings.unlink()
+    (into / "apt.conf").unlink()
 
 
 def make_ext4(files: Path, image: Path, size: int) -> None:

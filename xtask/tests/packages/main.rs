@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use synod_testkit::scaled;
+use synod_testkit::{require_program, require_root, scaled};
 
 /// Returns the workspace directory.
 fn root() -> PathBuf {
@@ -24,14 +24,31 @@ fn package(name: &str) -> PathBuf {
     path
 }
 
+fn static_binary() -> PathBuf {
+    package(if cfg!(target_arch = "x86_64") { "synod-linux-amd64" } else { "synod-linux-arm64" })
+}
+
+#[test]
+fn names_resolve_whatever_nsswitch_lists() {
+    require_root("enter other distributions");
+    require_program("mmdebstrap", "apt install mmdebstrap");
+
+    let status = Command::new("python3")
+        .args(["-B", "xtask/tests/debian/names.py"])
+        .arg(static_binary())
+        .arg("target/debian/names")
+        .current_dir(root())
+        .status();
+    assert!(status.unwrap().success());
+}
+
 /// Flags must behave the same in every build, and only this suite runs a release build.
 #[test]
 fn node_creates_its_cluster_file() {
     let dir = tempfile::tempdir().unwrap();
-    let name = if cfg!(target_arch = "x86_64") { "synod-linux-amd64" } else { "synod-linux-arm64" };
     let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [clients, peers] = ports.map(|port| port.local_addr().unwrap());
-    let mut node = Command::new(package(name))
+    let mut node = Command::new(static_binary())
         .args(["server", "--cluster-file=cluster.pem", "--listen-http-urls="])
         .arg(format!("--listen-client-urls=https://{clients}"))
         .arg(format!("--advertise-client-urls=https://{clients}"))
