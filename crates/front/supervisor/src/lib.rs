@@ -10,5 +10,5 @@ pub mod signals;
 pub mod terminal;
 pub mod watchdog;
 
-use synod_cli_base::{CliResult, note, print, words};
+use synod_cli_base::{CliResult, print, words};
 pub use synod_process::{process_tree, shell};
