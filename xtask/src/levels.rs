@@ -114,7 +114,8 @@ pub fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
 
 pub fn run_cluster(runner: Runner, tests: &[Test]) -> Result<(), String> {
     let root = root();
-    if tests.iter().all(is_quick) {
+    // The tour uses none of the other products, which take long to fetch.
+    if tests.iter().all(|test| is_quick(test) || test.name.starts_with("tour::")) {
         peers::quick(&root)?;
     } else {
         peers::fetch(&root)?;

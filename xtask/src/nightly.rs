@@ -29,7 +29,7 @@ const PARTS: [Part; 19] = [
         ])?;
         crate::year::run(&["--seed", "1"])
     }),
-    ("manual", || manual(&[("TEST_PAGES", "-README -install -internals/")])),
+    ("manual", || manual(&[("TEST_PAGES", "-README -install -internals/ -tour")])),
     ("manual-long", || manual(&[("TEST_PAGES", "README install internals/"), ("TEST_LONG", "1")])),
     ("packages", || run_packages(strict(&[]), &[])),
     ("debian", || run_debian(strict(&[]), &[])),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
 /// CPU shares or delays, or expect the diagnosis to find nothing but the fault that they inject.
-const EXCLUSIVE: [&str; 9] = [
+const EXCLUSIVE: [&str; 10] = [
     "compose::scripts::reference_application_is_unharmed",
     "explain::injected_faults",
     "explain::postmortems::",
@@ -19,6 +19,7 @@ const EXCLUSIVE: [&str; 9] = [
     "objects_faults::",
     "scale::ten_thousand_locks",
     "setup::volumes_of_wordpress_and_gitea_fail_over",
+    "tour::",
 ];
 
 /// Prefixes of tests that take many minutes. They start first, so that a run does not end with them.

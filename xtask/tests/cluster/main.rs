@@ -1,3 +1,4 @@
-//! Package tests with real processes: `cargo xtask test --cluster`.
+//! Tests of the packages and the manual, with real processes: `cargo xtask test --cluster`.
 
+mod tour;
 mod wheel;

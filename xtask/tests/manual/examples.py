@@ -26,6 +26,7 @@ DIRECTIVES = {
     "background": "it runs until it is stopped, as in another terminal",
     "fails": "it ends with an error",
     "varies": "what the page shows comes from another situation, and is not compared",
+    "exact": "it prints only what the page shows, in that order and with the same digits",
     "file": "the block is the file of this name",
     "sample": "the block shows output or a line of a file, and has no command",
     "source": "the block is a part of this file of the checkout, which another test runs",

@@ -3,6 +3,7 @@
 run.py RELEASE [WORD...] runs the pages that have one of the words in their path, or all pages.
 A word that begins with `-` leaves pages out.
 RELEASE is a directory with the packages. It needs root, and a Python environment with the wheel.
+For the tour, which uses no package, RELEASE can be a `synod` binary, and any Python will do.
 
 Each page gets its own directory, processes and loopback network, so the default ports are free and
 nothing else can be reached. Its writes to system directories are discarded afterwards.
@@ -43,10 +44,27 @@ SKIPPED = 77
 LAYERED = ("etc", "srv", "usr", "var")
 #: The variables that locate cargo's files.
 RUST = ("PATH", "HOME", "CARGO_HOME", "CARGO_TARGET_DIR", "RUSTUP_HOME")
+#: The pages that promise to need no root. Their shell belongs to the user `nobody`.
+UNPRIVILEGED = (ROOT / "docs/tour.md",)
+NOBODY = 65534
 
 
 class Failed(Exception):
     pass
+
+
+def give_to_nobody(folder: Path, release: Path) -> None:
+    """Makes the folder that user's home, with a copy of `synod`: the original may be private."""
+    binary = release if release.is_file() else Path(sys.executable).with_name("synod")
+    (folder / "bin").mkdir()
+    shutil.copy(binary, folder / "bin/synod")
+
+    # The runner rewrites these files, which then keep their owner whatever the umask is.
+    for name in (".prelude", ".script"):
+        (folder / name).touch()
+
+    for path in (folder, *folder.rglob("*")):
+        os.chown(path, NOBODY, NOBODY)
 
 
 class Terminal:
@@ -74,8 +92,15 @@ class Terminal:
             "AWS_ENDPOINT_URL": "http://127.0.0.1:9000",
             "AWS_EC2_METADATA_DISABLED": "true",
         }
+
+        shell = ["bash"]
+        if page in UNPRIVILEGED:
+            give_to_nobody(folder, Path(release))
+            variables["PATH"] = f"{folder}/bin:/usr/bin:/bin"
+            shell = ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups", "bash"]
+
         self.shell = subprocess.Popen(
-            ["bash"], cwd=folder, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+            shell, cwd=folder, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
 
     def printed(self, since: int = 0) -> str:
@@ -120,7 +145,9 @@ class Page:
         return ", ".join((self.terminal.folder / ".missing").read_text().splitlines())
 
     def play(self) -> None:
-        self.must(f". {shlex.quote(str(HERE))}/prelude.sh")
+        # The shell's user may have no access to the checkout.
+        (self.terminal.folder / ".prelude").write_text((HERE / "prelude.sh").read_text())
+        self.must(". ~/.prelude")
         self.must(self.stage.start)
         for block in self.blocks:
             since, owed = self.terminal.screen.stat().st_size, []
@@ -165,9 +192,14 @@ class Page:
             text = re.sub(r" +# .*$", "", text) + " &"
         # The command's own errors have this prefix, so the page is showing a failure.
         may_fail = any(line.startswith("synod: ") for line in shown)
+        start = self.terminal.screen.stat().st_size
         succeeded = self.terminal.run(text, within)
         if succeeded == bool(self.stage.says("fails", text)) and not may_fail:
             raise Failed(f"this {'succeeds' if succeeded else 'fails'}: {text}")
+        if self.stage.says("exact", text):
+            if self.terminal.printed(start).split() != " ".join(shown).split():
+                self.differs("\n".join(shown), start)
+            return []
         if re.search(r" &( \w+=\$!)?$", text):
             self.wait_for(shown, since)
             return []
@@ -223,6 +255,7 @@ def make_machine() -> None:
         subprocess.run(command.split(), check=True)
     for own in ("/etc/synod", "/var/lib/synod"):
         shutil.rmtree(own, ignore_errors=True)
+    os.makedirs("/etc/synod", exist_ok=True)
 
 
 def remove_control_groups(name: str) -> None:
