@@ -71,6 +71,18 @@ impl Default for EtcdConfig {
 #[derive(Clone)]
 pub struct EtcdApi(Arc<Inner>);
 
+// The compiler would derive both traits, but anew for each gRPC method, through every type of the
+// replica. That takes a third of this crate's build time.
+#[allow(unsafe_code)]
+const _: fn(EtcdApi) = {
+    // SAFETY: the closure compiles only if the one field has both traits.
+    unsafe impl Send for EtcdApi {}
+    unsafe impl Sync for EtcdApi {}
+
+    fn is_thread_safe(_: impl Send + Sync) {}
+    |EtcdApi(inner)| is_thread_safe(inner)
+};
+
 struct Inner {
     keyspace: Keyspace,
     /// Handlers for other cells, created on demand.

@@ -1,0 +1,4 @@
+//! Tests of placement.
+
+mod golden;
+mod random;

@@ -1,0 +1,4 @@
+//! Tests of the store on disk.
+
+mod conformance;
+mod crash_recovery;

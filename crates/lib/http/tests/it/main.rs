@@ -1,0 +1,4 @@
+//! Tests of the HTTP server, over its sockets.
+
+mod hostile_clients;
+mod router;
