@@ -32,6 +32,7 @@ jobs:
       matrix:
         part:
           - quick
+          - searches
           - cluster-1
           - cluster-2
           - cluster-3

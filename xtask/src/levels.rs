@@ -1,8 +1,8 @@
 //! The levels of tests. `docs/internals/testing.md` says what each proves and when to run it.
 
 use crate::package::{self, Arch, PROGRAM_ENV};
-use crate::runner::{Runner, Test, check_schedule, discover, test_targets};
-use crate::{client, peers, previous_release, root, run, tidy};
+use crate::runner::{OPTIMIZED, Runner, Test, check_schedule, discover, test_targets};
+use crate::{client, peers, previous_release, root, run, searches, tidy};
 use std::path::{Path, PathBuf};
 
 /// Test targets that the quick level leaves out.
@@ -27,13 +27,20 @@ const END_TO_END: [(&str, &str); 13] = [
     ("joining", "join::worker_joins_runs_tasks_restarts_and_is_revoked"),
 ];
 
-/// `cargo xtask test`, the README's command. Random cases are the same each time, so that a change is
-/// not held up by a bug that another one brought. The longest searches are shortened here, and not
-/// under `--all`.
+/// In the gate, random cases are the same each time, so that a change is not held up by a bug that
+/// another one brought. Searches are shorter than under `--all`.
+const GATE_ENV: &[(&str, &str)] = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
+
+/// `cargo xtask test`, the README's command.
 pub fn quick(args: &[&str]) -> Result<(), String> {
     let (runner, filters) = parse(args)?;
-    let env = &[("PROPTEST_RNG_SEED", "1"), ("TEST_SHORT", "1")];
-    run_quick(Runner { env, ..runner }, &filters)
+    run_quick(Runner { env: GATE_ENV, ..runner }, &filters)
+}
+
+/// `cargo xtask test --searches`.
+pub fn searches(args: &[&str]) -> Result<(), String> {
+    let (runner, filters) = parse(args)?;
+    searches::run(Runner { env: GATE_ENV, ..runner }, &filters)
 }
 
 /// `cargo xtask test --cluster`: real processes, real clients and faults.
@@ -54,7 +61,7 @@ pub fn debian(args: &[&str]) -> Result<(), String> {
     run_debian(runner, &filters)
 }
 
-/// Returns whether the test belongs to the quick level.
+/// Returns whether the test belongs to the quick level or to the searches.
 pub fn is_quick(test: &Test) -> bool {
     !DEEP_TARGETS.contains(&&*test.target) || END_TO_END.iter().any(|(_, name)| test.name == *name)
 }
@@ -79,7 +86,7 @@ fn parse<'a>(args: &[&'a str]) -> Result<(Runner<'static>, Vec<&'a str>), String
 /// Builds only the test executables named `target`, and lists their tests that match. Selecting the
 /// whole workspace gives the dependencies the same features as in other builds.
 pub fn tests_of(target: &str, filters: &[&str]) -> Result<Vec<Test>, String> {
-    let mut tests = discover(&root(), &["--workspace", "--test", target])?;
+    let mut tests = discover(&root(), &[OPTIMIZED, "--workspace", "--test", target])?;
     tests.retain(|test| test.matches(filters));
     Ok(tests)
 }
@@ -92,23 +99,32 @@ pub fn cluster_tests(filters: &[&str]) -> Result<Vec<Test>, String> {
     Ok(tests)
 }
 
+/// Builds the executables of the quick level, and lists all their tests.
+pub fn build_quick_tests(root: &Path) -> Result<Vec<Test>, String> {
+    let mut targets = test_targets(root)?;
+    // `cluster` has the end-to-end tests. Clippy checks that the other deep targets compile.
+    targets.retain(|name| name == "cluster" || !DEEP_TARGETS.contains(&name.as_str()));
+    targets
+        .retain(|name| !searches::TARGETS.contains(&name.as_str()) && !name.ends_with("planted"));
+
+    let mut selection = vec!["--workspace", "--lib", "--bins"];
+    selection.extend(targets.iter().flat_map(|name| ["--test", name.as_str()]));
+    discover(root, &selection)
+}
+
 pub fn run_quick(runner: Runner, filters: &[&str]) -> Result<(), String> {
     let root = root();
     tidy::run(&root)?;
     peers::quick(&root)?;
-    let mut targets = test_targets(&root)?;
-    // `cluster` has the end-to-end tests. Clippy checks that the other deep targets compile.
-    targets.retain(|name| name == "cluster" || !DEEP_TARGETS.contains(&name.as_str()));
-    let mut selection = vec!["--workspace", "--lib", "--bins"];
-    selection.extend(targets.iter().flat_map(|name| ["--test", name.as_str()]));
-    let mut tests = discover(&root, &selection)?;
+
+    let mut tests = build_quick_tests(&root)?;
     check_schedule(&tests)?;
     for (subsystem, name) in END_TO_END {
         if !tests.iter().any(|test| test.package == "synod" && test.name == name) {
             return Err(format!("the end-to-end test of {subsystem} is missing: {name}"));
         }
     }
-    tests.retain(|test| is_quick(test) && test.matches(filters));
+    tests.retain(|test| is_quick(test) && !searches::includes(test) && test.matches(filters));
     runner.run(&tests)
 }
 

@@ -15,6 +15,7 @@ mod proto;
 mod rca;
 mod runner;
 mod scripts;
+mod searches;
 mod test_selection;
 mod tidy;
 mod year;
@@ -27,6 +28,7 @@ cargo xtask <command>
 
   test [FILTERS]   the quick tests, with one end-to-end test for each subsystem
   test -p CRATE    the tests that fit a change in that crate, by the table in docs/internals/testing.md
+  test --searches [FILTERS]  the long searches over seeds and orders of events
   test --cluster [FILTERS]  all suites with real processes and real clients
   test --packages [FILTERS]  build the packages, and start what is in them
   test --debian [FILTERS]  install the Debian package in a virtual machine with Debian 13, and run containers
@@ -35,7 +37,7 @@ cargo xtask <command>
   test --all [PARTS]  everything: peers, all protocols, planted bugs, many seeds; strict, and takes hours.
                    docs/internals/testing.md lists the parts
   year --seed N    operate real applications on three machines through random events; `--help` has more
-  verify           the gate: format, linters, clippy, and `test`
+  verify           the gate: format, linters, clippy, `test` and `test --searches`
   tidy             layers, banned calls, the map, links, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
   proto            write crates/keyspace/api-proto/src/generated after a change of a .proto file
@@ -61,6 +63,7 @@ fn main() -> ExitCode {
         ["test", "--debian", rest @ ..] => levels::debian(rest),
         ["test", "--cluster", rest @ ..] => levels::cluster(rest),
         ["test", "--packages", rest @ ..] => levels::packages(rest),
+        ["test", "--searches", rest @ ..] => levels::searches(rest),
         ["test", "-p", name] => test_selection::run(&root(), name),
         ["test", rest @ ..] => levels::quick(rest),
         ["year", rest @ ..] => year::run(rest),
@@ -162,5 +165,7 @@ fn verify(args: &[&str]) -> Result<(), String> {
         let clippy = run(&root, "cargo", &[&command[..], &runner::ALL_TARGETS, &rest].concat());
         clippy.and(scripts.join().unwrap_or_else(|_| Err("checking the scripts panicked".into())))
     })?;
-    levels::quick(args)
+
+    levels::quick(args)?;
+    levels::searches(args)
 }

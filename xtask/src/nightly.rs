@@ -5,16 +5,17 @@ use crate::levels::{
     cluster_tests, run_cluster, run_debian, run_packages, run_quick, static_binary, tests_of,
 };
 use crate::package::PROGRAM_ENV;
-use crate::runner::{Runner, Test};
+use crate::runner::{OPTIMIZED, Runner, Test};
 use crate::{root, run, run_with};
 use std::time::Instant;
 
 type Part = (&'static str, fn() -> Result<(), String>);
 
 /// `.github/workflows/nightly.yml` has a job for each name.
-const PARTS: [Part; 19] = [
+const PARTS: [Part; 20] = [
     // Streams 10 GiB through the HTTP server.
     ("quick", || run_quick(strict(&[("SYNOD_STREAM_MIB", "10240")]), &[])),
+    ("searches", || crate::searches::run(strict(&[]), &[])),
     ("cluster-1", || cluster_shard(0)),
     ("cluster-2", || cluster_shard(1)),
     ("cluster-3", || cluster_shard(2)),
@@ -124,8 +125,17 @@ fn seeds() -> Result<(), String> {
 
 /// Runs a package's tests with its planted bugs compiled in.
 fn planted(profile: &str, package: &str, targets: &[&str]) -> Result<(), String> {
-    let command =
-        ["test", "--profile", profile, "--locked", "-p", package, "--features", "planted"];
+    let command = [
+        "test",
+        OPTIMIZED,
+        "--profile",
+        profile,
+        "--locked",
+        "-p",
+        package,
+        "--features",
+        "planted",
+    ];
     run(&root(), "cargo", &[&command, targets].concat())
 }
 

@@ -2,7 +2,7 @@
 //! table in `docs/internals/testing.md`.
 
 use crate::levels;
-use crate::runner::{ALL_TARGETS, Runner, discover};
+use crate::runner::{ALL_TARGETS, OPTIMIZED, Runner, discover};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -72,7 +72,8 @@ pub fn run(root: &Path, name: &str) -> Result<(), String> {
     let packages: BTreeSet<String> = crates.map(package).collect();
     // With these two, dependencies have the features of a workspace build, and are not rebuilt.
     let built = packages.iter().map(String::as_str).chain(["synod", "synod-testkit"]);
-    let selection: Vec<&str> = built.flat_map(|name| ["-p", name]).chain(ALL_TARGETS).collect();
+    let selection: Vec<&str> =
+        built.flat_map(|name| ["-p", name]).chain(ALL_TARGETS).chain([OPTIMIZED]).collect();
     crate::peers::quick(root)?;
     let mut tests = discover(root, &selection)?;
     tests.retain(|test| packages.contains(&test.package) && levels::is_quick(test));

@@ -70,7 +70,9 @@ fn check_glibc(arch: Arch) -> Result<(), String> {
     const MINOR_MIN: u32 = 34;
 
     let gcc = arch.tool("gcc");
-    let output = Command::new(&gcc).args(["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"]).output();
+    let output = Command::new(&gcc)
+        .args(["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"])
+        .output();
     let output = output.map_err(|e| format!("cannot run {gcc}: {e}"))?;
     let macros = String::from_utf8_lossy(&output.stdout);
     let minor = macros.lines().find_map(|line| line.strip_prefix("#define __GLIBC_MINOR__ "));

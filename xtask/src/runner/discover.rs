@@ -29,6 +29,9 @@ const LONGEST: [&str; 2] = ["wheel::", "etcd_export::"];
 /// `test = false`.
 pub const ALL_TARGETS: [&str; 4] = ["--lib", "--bins", "--test", "*"];
 
+/// Cargo's flag that optimises the cores and the storage engines of a debug build.
+pub const OPTIMIZED: &str = "--config=.cargo/optimized.toml";
+
 /// One test function.
 #[derive(Clone)]
 pub struct Test {

@@ -8,7 +8,7 @@ mod discover;
 mod family;
 mod outcome;
 
-pub use discover::{ALL_TARGETS, Test, check_schedule, discover, test_targets};
+pub use discover::{ALL_TARGETS, OPTIMIZED, Test, check_schedule, discover, test_targets};
 
 use family::ProcessFamily;
 use outcome::Outcome;

@@ -1,0 +1,32 @@
+//! The long searches over seeds and orders of events. The gate runs them after the quick level.
+
+use crate::root;
+use crate::runner::{OPTIMIZED, Runner, Test, discover};
+
+/// The test targets that only search. They run millions of steps, so their cores are optimised.
+pub const TARGETS: [&str; 4] = ["cells", "explore", "random", "seeds"];
+
+/// The searches among other tests: the package, the target, and the start of the name.
+const TESTS: &[&str] = &["synod quick mutations::"];
+
+pub fn includes(test: &Test) -> bool {
+    let name = test.to_string();
+    TARGETS.contains(&&*test.target) || TESTS.iter().any(|start| name.starts_with(start))
+}
+
+pub fn run(runner: Runner, filters: &[&str]) -> Result<(), String> {
+    let root = root();
+    let mut tests = crate::levels::build_quick_tests(&root)?;
+    for start in TESTS {
+        if !tests.iter().any(|test| test.to_string().starts_with(start)) {
+            return Err(format!("xtask/src/searches.rs lists {start}, which matches no test"));
+        }
+    }
+
+    let mut selection = vec![OPTIMIZED, "--workspace"];
+    selection.extend(TARGETS.iter().flat_map(|name| ["--test", name]));
+    tests.extend(discover(&root, &selection)?);
+
+    tests.retain(|test| includes(test) && test.matches(filters));
+    runner.run(&tests)
+}
