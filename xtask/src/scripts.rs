@@ -8,7 +8,7 @@ const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/front/console/pages/console.js";
-const PROGRAMS: [&str; 25] = [
+const PROGRAMS: [&str; 26] = [
     "crates/front/cli/src/mapreduce/buckets.py",
     "crates/front/cli/src/mapreduce/spark.py",
     "crates/synod/tests/cluster/common/counting.py",
@@ -27,6 +27,7 @@ const PROGRAMS: [&str; 25] = [
     "crates/synod/tests/cluster/observability",
     "crates/synod/tests/reference",
     "crates/synod/tests/scenarios",
+    "examples",
     "xtask/src/compare/deploys.py",
     "xtask/src/compare/restic.py",
     "xtask/src/compare/scheduler.py",
