@@ -87,6 +87,25 @@ pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid
     Ok(shims)
 }
 
+/// Counts the runs that may still write to a volume, with neither a grant nor a fence.
+pub(crate) fn count_unfenced_strays(
+    dir: &Path,
+    is_granted: impl Fn(&str) -> bool,
+) -> io::Result<usize> {
+    let mut count = 0;
+    for (run_dir, manifest) in manifests(dir)? {
+        let name = run_dir.file_name().unwrap_or_default().to_string_lossy();
+        let is_harmless =
+            manifest.is_ok_and(|run| run.job.volumes.is_empty() || run.job.has_failover());
+
+        if !is_harmless && !is_granted(&name) && may_have_shim(&run_dir) {
+            count += 1;
+        }
+    }
+
+    Ok(count)
+}
+
 /// Returns whether a process is a shim. The ID of one that has exited may have been reused.
 fn is_shim(pid: i32) -> io::Result<bool> {
     match fs::read_to_string(format!("/proc/{pid}/comm")) {
@@ -187,10 +206,12 @@ mod tests {
         assert!(dir.join(WORK_DIR).exists());
         let error = shims_with(jobs.path(), &[]).unwrap_err();
         assert!(error.to_string().contains("db.0.7/run"), "it may write to any volume: {error}");
+        assert_eq!(count_unfenced_strays(jobs.path(), |_| false).unwrap(), 1);
 
         fs::remove_file(dir.join(SOCKET)).unwrap();
         assert!(find(jobs.path()).unwrap().unreadable.is_empty());
         assert!(!dir.join(WORK_DIR).exists());
+        assert_eq!(count_unfenced_strays(jobs.path(), |_| false).unwrap(), 0);
         assert!(find(&jobs.path().join("missing")).is_err());
     }
 }

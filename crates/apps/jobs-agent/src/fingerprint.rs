@@ -129,6 +129,7 @@ pub(crate) async fn build_offer(
         full_disk: None,
         disk_space: None,
         needs_reboot: needs_reboot(),
+        unfenced_strays: None,
         missing_volumes: None,
         address: address.to_owned(),
         machine: format!("{} {}", boot_id.trim(), pid_namespace.display()),

@@ -1,6 +1,6 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
-use crate::adopt::{AdoptableRuns, RunManifest};
+use crate::adopt::{AdoptableRuns, RunManifest, count_unfenced_strays};
 use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
@@ -83,7 +83,30 @@ impl Agent {
             let runner = TaskRunner { shared, job: name, task, token, grant };
             agent.runners.spawn(synod_task::boxed(runner.adopt(job, shim, receiver)));
         }
+        agent.count_strays();
         agent
+    }
+
+    /// Updates the offer's number of runs with neither a grant nor a fence. Returns whether it has changed.
+    fn count_strays(&self) -> bool {
+        // Only an earlier process leaves strays: an agent whose session ends waits for its tasks.
+        if self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner).unfenced_strays
+            == Some(0)
+        {
+            return false;
+        }
+
+        let is_granted = |run: &str| self.commands.contains_key(run);
+        let count = match count_unfenced_strays(&self.shared.settings.dir, is_granted) {
+            Ok(count) => count,
+            Err(e) => {
+                tracing::warn!(error = %e, "cannot list this node's tasks; retrying");
+                return false;
+            }
+        };
+
+        let mut offer = self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
+        offer.unfenced_strays.replace(count) != Some(count)
     }
 
     /// Adds [`RELAY_TLS_ATTRIBUTE`] to the offer once the last old relay has ended. Returns whether
@@ -139,7 +162,8 @@ impl Agent {
                 let result = tokio::select! {
                     () = shared.session.over() => return,
                     Some(_) = self.runners.join_next(), if !self.runners.is_empty() => {
-                        if self.advertise_relay_tls() {
+                        let has_new_count = self.count_strays();
+                        if self.advertise_relay_tls() || has_new_count {
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         }
                         Ok(())
@@ -169,9 +193,11 @@ impl Agent {
                         Ok(())
                     }
                     _ = reboot_checks.tick() => {
+                        // A run whose manifest cannot be read has no runner that reports its end.
+                        let has_new_count = self.count_strays();
                         let is_needed = fingerprint::needs_reboot();
                         let mut offer = shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
-                        if std::mem::replace(&mut offer.needs_reboot, is_needed) != is_needed {
+                        if std::mem::replace(&mut offer.needs_reboot, is_needed) != is_needed || has_new_count {
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
                         }
                         Ok(())

@@ -169,7 +169,10 @@ impl TaskRunner {
             return None;
         };
         let previous = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
-        let is_granted = |(version, _): &(u64, &Job)| [0, *version].contains(&self.grant.version);
+        let is_granted = |(version, job): &(u64, &Job)| {
+            [0, *version].contains(&self.grant.version)
+                && self.grant.is_fenced.is_none_or(|is_fenced| is_fenced == job.has_failover())
+        };
         let Some((_, job)) = record.runnable().filter(is_granted) else {
             // The job changed since placement and may need a different node.
             let waiting_record =

@@ -416,6 +416,7 @@ impl<'a> PlacementBuilder<'a> {
             stop_reason: None,
             should_move: false,
             version,
+            is_fenced: (!spec.volumes.is_empty()).then(|| spec.has_failover()),
             extras: ExtraAllocation {
                 volumes: names(false),
                 shared_volumes: names(true),

@@ -73,6 +73,10 @@ pub struct NodeOffer {
     /// Whether an update of the machine's packages asks for a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_reboot: bool,
+    /// The number of runs that may still write to a volume, with neither a grant nor a fence. It is
+    /// `None` if the node has not counted them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfenced_strays: Option<usize>,
 }
 
 /// A cluster-wide licence pool.
@@ -226,6 +230,10 @@ pub struct Grant {
     /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
+    /// Whether the task may run only behind a fence. It is `None` if the task has no volumes, or if a
+    /// scheduler of an older release has written the grant.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_fenced: Option<bool>,
     /// Other allocated resources.
     #[serde(flatten)]
     pub extras: ExtraAllocation,
@@ -565,6 +573,7 @@ mod tests {
             stop_reason: Some(StopReason::Stopped),
             should_move: false,
             version: 2,
+            is_fenced: Some(true),
             extras,
         };
         assert_eq!(decode::<Grant>(&encode(&grant)), Some(grant.clone()));

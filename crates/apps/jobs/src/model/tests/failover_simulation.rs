@@ -10,7 +10,7 @@ use crate::model::state::records::encode;
 use crate::model::tests::rollout::World;
 use crate::model::tests::standby::{data, deployed, service};
 use crate::model::volumes::standby::StandbyReport;
-use crate::model::volumes::standby::failover::{FailoverWatch, LEASE_MS};
+use crate::model::volumes::standby::failover::{FailoverWatch, LEASE_MS, Obstacle};
 use crate::{
     Isolation, Job, JobSnapshot, NodeOffer, NodeRecord, VolumeId, VolumeRecord, VolumeSize,
 };
@@ -27,6 +27,7 @@ enum Bug {
     ShortWait,
     LeaseCountsFromAnswer,
     ArmedWithoutEvidence,
+    IgnoresStrays,
     IgnoresMaxLoss,
     SwitchesBeforePromotion,
     UnconditionalWrites,
@@ -60,13 +61,22 @@ struct Node {
     /// By the tokens of their grants.
     writers: BTreeMap<i64, Writer>,
     copies: BTreeMap<u64, StandbyReport>,
+    /// Whether a task without a fence that has lost its grant is still stopping.
+    is_slow_to_stop: bool,
+    is_older_release: bool,
 }
 
 impl Node {
     fn run_tasks(&mut self, name: &str, view: &JobSnapshot, now: u64) {
         let own = view.grants.iter().filter(|((node, ..), _)| node == name);
         let tokens = BTreeSet::from_iter(own.map(|(_, grant)| grant.created));
-        self.writers.retain(|token, _| tokens.contains(token));
+        self.writers.retain(|token, writer| {
+            tokens.contains(token) || self.is_slow_to_stop && writer.until_ms.is_none()
+        });
+
+        let strays = self.writers.keys().filter(|token| !tokens.contains(token)).count();
+        self.offer.unfenced_strays = (!self.is_older_release).then_some(strays);
+
         for token in tokens {
             let dir = view.volumes[&data()].record.created_ms;
             let until_ms = view.jobs["web"].record.job.has_failover().then_some(0);
@@ -203,6 +213,11 @@ impl Cluster {
                     stored.record.armed.get_or_insert_default();
                 }
             }
+            Some(Bug::IgnoresStrays) => {
+                for offer in view.offers.values_mut() {
+                    offer.record.unfenced_strays = Some(0);
+                }
+            }
             Some(Bug::SwitchesBeforePromotion) => {
                 let reports = view.offers.values_mut().flat_map(|one| &mut one.record.standbys);
                 reports.for_each(|report| report.is_promoted = true);
@@ -273,6 +288,24 @@ impl Cluster {
         if self.world.record().job.has_failover() != has_failover {
             self.world.deploy(&spec(has_failover), false);
         }
+    }
+
+    /// Gives the volumes new directories, and begins a rollout that does not end.
+    fn restore_and_release(&mut self) {
+        let created_ms = self.world.now;
+        for (key, stored) in self.world.keys.snapshot().volumes {
+            let record = VolumeRecord { created_ms, ..stored.record };
+            self.world.keys.put(keys::volume(&key.0, key.1), encode(&record), 0);
+        }
+
+        self.volume.created_ms = created_ms;
+        self.nodes.values_mut().for_each(|node| node.writers.clear());
+        self.world.deploy(&Job { command: vec!["sick".into()], ..spec(true) }, false);
+    }
+
+    fn problem(&self) -> Option<String> {
+        let mut statuses = self.world.keys.snapshot().standby_statuses(self.world.now);
+        statuses.remove(&data()).unwrap().failover.unwrap().problem
     }
 
     /// Ends all faults, and waits until the service answers and could fail over.
@@ -435,6 +468,87 @@ fn task_without_a_fence_waits_until_the_standby_is_disarmed() {
     cluster.deploy(false);
     cluster.run(3).unwrap();
     assert!(is_placeable(&cluster, false));
+}
+
+#[test]
+fn first_copy_after_a_restore_takes_over_during_a_rollout() {
+    for fault in FAULTS {
+        let mut cluster = Cluster::new(None);
+        cluster.heal().unwrap();
+        cluster.restore_and_release();
+        cluster.run(2).unwrap();
+        assert!(cluster.world.record().rollout.in_progress);
+
+        // The scheduler is lost with the machine, so no further round sees its offer.
+        let home = cluster.volume.node.clone();
+        cluster.strike(&home, fault);
+        cluster.world.keys.end_session(cluster.nodes[&home].session);
+        cluster.watch = FailoverWatch::default();
+        cluster.run(27).unwrap();
+
+        assert_ne!(cluster.volume.node, home, "{:?}", cluster.problem());
+        assert_eq!(cluster.acknowledged_ms, cluster.world.now);
+    }
+}
+
+#[test]
+fn node_of_an_older_release_is_trusted_only_after_the_rollout() {
+    let mut cluster = Cluster::new(None);
+    cluster.nodes.values_mut().for_each(|node| node.is_older_release = true);
+    cluster.heal().unwrap();
+
+    cluster.restore_and_release();
+    cluster.run(5).unwrap();
+    assert_eq!(cluster.problem(), Some(Obstacle::Unconfirmed.to_string()));
+
+    cluster.world.deploy(&spec(true), false);
+    cluster.heal().unwrap();
+}
+
+#[test]
+fn instance_that_outlives_its_grant_without_a_fence_prevents_a_failover() {
+    let play = |bug| -> Checked {
+        let mut cluster = Cluster::new(bug);
+        cluster.run(4)?;
+
+        let home = cluster.volume.node.clone();
+        cluster.nodes.get_mut(&home).unwrap().is_slow_to_stop = true;
+        cluster.strike(&home, Health::Cut);
+        cluster.run(8)?;
+        cluster.deploy(true);
+
+        cluster.strike(&home, Health::Healthy);
+        cluster.run(4)?;
+        cluster.strike(&home, Health::Frozen);
+        cluster.run(27)?;
+
+        cluster.nodes.get_mut(&home).unwrap().is_slow_to_stop = false;
+        cluster.heal()
+    };
+
+    assert_eq!(play(None), Ok(()));
+    assert_eq!(play(Some(Bug::IgnoresStrays)), Err("one writer"));
+}
+
+#[test]
+fn arming_needs_a_fence_in_each_grant_and_yields_to_a_deployment() {
+    let mut cluster = Cluster::new(None);
+    cluster.run(4).unwrap();
+    cluster.deploy(true);
+    assert_eq!(cluster.problem(), Some(Obstacle::NotFenced.to_string()));
+
+    let now = cluster.world.now;
+    let mut view = cluster.world.keys.snapshot();
+    let mut round = |is_fenced| {
+        view.grants.values_mut().for_each(|grant| grant.record.is_fenced = is_fenced);
+        FailoverWatch::default().round(&view, now, now)
+    };
+    assert!(round(Some(false)).is_empty() && round(None).is_empty());
+
+    let arming = round(Some(true)).pop().unwrap();
+    assert!(cluster.world.keys.write(&arming.conditions, Vec::new()));
+    cluster.deploy(false);
+    assert!(!cluster.world.keys.write(&arming.conditions, arming.changes));
 }
 
 #[test]

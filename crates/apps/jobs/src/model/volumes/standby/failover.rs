@@ -4,7 +4,8 @@
 //! start of the last read that found its grant.
 //!
 //! **Invariants**
-//! - A standby is *armed* only while the volumes' node is up, and all their tasks there are fenced.
+//! - A standby is *armed* only while the volumes' node is up, and all their tasks there are fenced. Each
+//!   grant records that for its task, and the node's offer counts the runs that have outlived their grants.
 //! - A promotion begins only after one scheduler has seen the grants gone for longer than a lease.
 //! - A copy is promoted only if it was made at most `max_loss` before the end of the last lease.
 //! - All volumes of a group switch in one transaction, which fails if their node has returned.
@@ -213,32 +214,81 @@ impl JobSnapshot {
             && standby.volumes.iter().all(|id| self.is_assigned(&standby.source, id))
     }
 
+    /// Returns whether a task without a fence has a grant for one of a group's volumes, or can get one.
+    fn has_unfenced_user(&self, group: &Group) -> bool {
+        let mut grants = group.iter().flat_map(|key| self.grants_with(key));
+        if grants.any(|(_, grant)| grant.record.is_fenced == Some(false)) {
+            return true;
+        }
+
+        // Until a release step has succeeded, an instance that exits returns in the previous version.
+        self.jobs_with(group).into_iter().any(|job| {
+            let runnable = self.jobs[&job.name].record.runnable();
+            !job.has_failover() || runnable.is_some_and(|(_, spec)| !spec.has_failover())
+        })
+    }
+
+    /// Returns whether every run that can write to a group's volumes on `node` is known to be fenced.
+    /// The group must have no [unfenced user](Self::has_unfenced_user).
+    fn are_fences_confirmed(&self, node: &str, group: &Group) -> bool {
+        let Some(offer) = self.offers.get(node) else { return false };
+        let grants = Vec::from_iter(group.iter().flat_map(|key| self.grants_with(key)));
+        let are_recorded = grants.iter().all(|(_, grant)| grant.record.is_fenced == Some(true));
+
+        match offer.record.unfenced_strays {
+            Some(1..) => false,
+            Some(0) if are_recorded => true,
+            // Older releases record neither. Only the end of a rollout then rules out an earlier version.
+            _ => {
+                let jobs = self.jobs_with(group);
+                jobs.iter().all(|job| !self.jobs[&job.name].record.rollout.in_progress)
+                    && grants.iter().all(|(_, grant)| grant.record.stop_reason.is_none())
+            }
+        }
+    }
+
     /// Returns what a standby's record is to say now, or `None` if a task without a fence may be running.
     fn arming(&self, standby: &StandbyRecord, group: &Group, now_ms: u64) -> Option<Armed> {
         let jobs = self.jobs_with(group);
-        let is_fenced = !jobs.is_empty() && jobs.iter().all(|job| job.has_failover());
-        if !is_fenced || !self.is_copy_of(standby, group) {
+        if jobs.is_empty() || self.has_unfenced_user(group) || !self.is_copy_of(standby, group) {
             return None;
         }
+
+        let is_known = jobs.iter().all(|job| !self.is_frozen(&job.name));
+        let may_be_armed = standby.armed.is_some()
+            || is_known && self.are_fences_confirmed(&standby.source, group);
+
         let is_up = self.offers.contains_key(&standby.source);
         let grants = Vec::from_iter(group.iter().flat_map(|key| self.grants_with(key)));
-        let is_known = jobs.iter().all(|job| !self.is_frozen(&job.name));
-        // Until a rollout has ended, an earlier version may run.
-        let is_settled = is_known
-            && jobs.iter().all(|job| !self.jobs[&job.name].record.rollout.in_progress)
-            && grants.iter().all(|(_, grant)| grant.record.stop_reason.is_none());
-        let may_be_armed = standby.armed.is_some() || is_up && is_settled;
         let session = self.nodes.get(&standby.source).map_or(0, |node| node.record.session);
         let outage = (!is_up && is_known && grants.is_empty()).then(|| {
             let new = Outage { session, fenced_ms: now_ms + LEASE_MS, stage: Stage::Waiting };
             standby.outage().filter(|outage| outage.session == session).unwrap_or(new)
         });
+
         let services = jobs.iter().filter(|job| job.is_service);
         let images = services.filter_map(|job| job.image.as_ref()?.digest.clone()).collect();
         may_be_armed.then(|| {
             let cannot_run = self.plan_takeover(group, &standby.node, now_ms).is_err();
             Armed { images, outage, cannot_run }
         })
+    }
+
+    /// Creates a standby. If it can be, it is armed at once, because the volumes' node may be lost between
+    /// the first copy and the next round.
+    pub(super) fn create_standby(
+        &self,
+        id: u64,
+        mut standby: StandbyRecord,
+        now_ms: u64,
+    ) -> Transaction {
+        let group = Group::from_iter(standby.volumes.iter().map(VolumeId::key));
+        standby.armed = self.arming(&standby, &group, now_ms);
+
+        match standby.armed {
+            Some(_) => self.write_failover(id, &standby, Some(FailoverEvent::Armed)),
+            None => self.write_standby(id, Some(&standby)),
+        }
     }
 
     /// Returns whether a task would run without a fence while a standby may take over its volumes.
@@ -276,7 +326,10 @@ impl JobSnapshot {
         let copied_ms = self.standby_report(id).and_then(|report| report.copied_ms);
         let copied_ms = copied_ms.ok_or(Obstacle::NoCopy)?;
         let max_loss_ms = self.max_loss_ms(group).filter(|_| standby.armed.is_some());
-        let max_loss_ms = max_loss_ms.ok_or(Obstacle::NotFenced)?;
+        let max_loss_ms = max_loss_ms.ok_or_else(|| match self.has_unfenced_user(group) {
+            true => Obstacle::NotFenced,
+            false => Obstacle::Unconfirmed,
+        })?;
         let fenced_ms = standby.outage().map_or(now_ms + DETECTION_MS, |outage| outage.fenced_ms);
         let loss_ms = fenced_ms.checked_sub(copied_ms).ok_or(Obstacle::WrongClock)?;
         let is_busy = |key: &VolumeKey| {
@@ -308,6 +361,15 @@ impl JobSnapshot {
         let mut unchanged = JobWrite::default();
         unchanged.require(keys::offer(node), self.offers.get(node));
         unchanged.require(keys::node(node), self.nodes.get(node));
+
+        // A deployment that overtakes this write could start a task without a fence.
+        if event == Some(FailoverEvent::Armed) {
+            let group = Group::from_iter(standby.volumes.iter().map(VolumeId::key));
+            for job in self.jobs_with(&group) {
+                unchanged.require(keys::job(&job.name), self.jobs.get(&job.name));
+            }
+        }
+
         txn.conditions.extend(unchanged.conditions);
         let volumes = standby.volumes.iter().map(|id| keys::label(&id.key())).collect();
         txn.events.extend(event.map(|event| JobEvent::Failover {

@@ -69,7 +69,8 @@ impl JobSnapshot {
             }
         }
         txns.extend(
-            created.map(|standby| self.write_standby(self.new_standby_id(now_ms), Some(&standby))),
+            created
+                .map(|standby| self.create_standby(self.new_standby_id(now_ms), standby, now_ms)),
         );
         txns.extend(
             self.standbys

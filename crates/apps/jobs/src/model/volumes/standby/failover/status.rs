@@ -33,6 +33,7 @@ pub struct PastFailover {
 pub enum Obstacle {
     NoCopy,
     NotFenced,
+    Unconfirmed,
     TooOld { loss_ms: u64, max_loss_ms: u64 },
     WrongClock,
     Maintenance,
@@ -52,7 +53,10 @@ impl fmt::Display for Obstacle {
             }
             Obstacle::NoCopy => "no machine that is up has a usable copy",
             Obstacle::NotFenced => {
-                "not all of its services have completed a deployment with `failover`, so one may run without a fence"
+                "one of its services runs a version without `failover`, which has no fence"
+            }
+            Obstacle::Unconfirmed => {
+                "Synod has not confirmed that every instance on its machine has a fence"
             }
             Obstacle::WrongClock => "the copy's time is in the future, so a machine's clock is wrong",
             Obstacle::Maintenance => "its machine was drained, and the volumes were to stay there",
