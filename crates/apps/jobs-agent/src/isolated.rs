@@ -336,10 +336,20 @@ impl IsolatedInstance {
         // A check is never cancelled, since that would leave its process in the container.
         synod_task::spawn(async move {
             let (started, mut history) = (Instant::now(), CheckHistory::new(is_healthy));
+            let mut has_warned = false;
             loop {
                 let result = task.check_once(&check, &runtime, &name).await;
                 let age_ms = started.elapsed().as_millis() as u64;
-                let (decides, pause_ms) = history.record(&check, result.is_ok(), age_ms);
+                let (decides, pause_ms) = if let Err(CheckFailure::NotRun(error)) = &result {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(task = %name, %error, "cannot run a health check; retrying");
+                    }
+                    history.record_not_run(&check, age_ms)
+                } else {
+                    has_warned = false;
+                    history.record(&check, result.is_ok(), age_ms)
+                };
+
                 // Probes of healthy ports run together. Commands would compete for the CPU.
                 let is_routine = result.is_ok() && check.command.is_empty();
                 if decides {

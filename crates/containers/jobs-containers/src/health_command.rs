@@ -1,20 +1,53 @@
 //! Runs a health check's command in a container.
 
-use crate::ContainerRuntime;
+use crate::runtime::is_out_of_space;
+use crate::{ContainerRuntime, NetworkSpec};
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::path::Path;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use synod_health::CheckFailure;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-/// The file in the bundle that holds the PID of the running check.
-const PID_FILE: &str = "check-pid";
+/// A file system in memory, which stays writable when the disk is full.
+const MEMORY_DIR: &str = "/dev/shm";
 /// The maximum number of bytes kept from each output stream.
 const OUTPUT_MAX: u64 = 1 << 10;
 /// The time the runtime gets to reap a check that was killed.
 const REAP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A private directory for the PID file of one check, which is removed when dropped.
+///
+/// No two checks share one. If runc fails to write a PID file, it leaves a temporary file behind, and
+/// never writes to that path again.
+struct CheckDir(PathBuf);
+
+impl CheckDir {
+    /// Fails unless there is room for the PID file.
+    fn create(parent: &Path) -> io::Result<CheckDir> {
+        let path = parent.join(format!("synod-check-{}", NetworkSpec::random_key()?));
+        DirBuilder::new().mode(0o700).create(&path)?;
+        let dir = CheckDir(path);
+
+        fs::write(dir.pid_file(), "0")?;
+        fs::remove_file(dir.pid_file())?;
+        Ok(dir)
+    }
+
+    fn pid_file(&self) -> PathBuf {
+        self.0.join("pid")
+    }
+}
+
+impl Drop for CheckDir {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
 
 impl ContainerRuntime {
     /// Runs `command` in the container `name`. Fails unless it exits with 0 within `limit`.
@@ -25,11 +58,16 @@ impl ContainerRuntime {
         command: &[String],
         limit: Duration,
     ) -> Result<(), CheckFailure> {
-        let pid_file = bundle.join(PID_FILE);
-        let _ = std::fs::remove_file(&pid_file);
+        let not_run = |e: io::Error| CheckFailure::NotRun(e.to_string());
+        let dir = CheckDir::create(Path::new(MEMORY_DIR))
+            .or_else(|_| CheckDir::create(bundle))
+            .map_err(not_run)?;
+        let pid_file = dir.pid_file();
+
         let mut exec = self.exec(name, &pid_file, command);
         exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = exec.spawn().map_err(|e| format!("cannot run the health check: {e}"))?;
+        let mut child = exec.spawn().map_err(not_run)?;
+
         let (stdout, stderr) =
             (read_truncated(child.stdout.take()), read_truncated(child.stderr.take()));
         let result = timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) }).await;
@@ -43,14 +81,25 @@ impl ContainerRuntime {
             }
             return Err(CheckFailure::TimedOut(limit));
         };
-        let status = status.map_err(|e| format!("cannot wait for the health check: {e}"))?;
-        let output = format!("{stdout}{stderr}");
+
+        let status = status.map_err(not_run)?;
         if status.success() {
-            Ok(())
-        } else {
-            let reason = format!("the health check failed ({status})");
-            Err(CheckFailure::Printed { reason, output: output.trim().into() })
+            return Ok(());
         }
+
+        // Without a PID file, the command has not started. That is the container's fault, such as a
+        // missing program, unless the runtime lacked room or was killed.
+        if !pid_file.exists() {
+            if is_out_of_space(&dir.0) || is_out_of_space(bundle) {
+                return Err(not_run(io::ErrorKind::StorageFull.into()));
+            }
+            if status.code().is_none() {
+                return Err(CheckFailure::NotRun(format!("the runtime was killed ({status})")));
+            }
+        }
+
+        let reason = format!("the health check failed ({status})");
+        Err(CheckFailure::Printed { reason, output: format!("{stdout}{stderr}").trim().into() })
     }
 }
 
@@ -64,7 +113,7 @@ async fn read_truncated(pipe: Option<impl AsyncRead + Unpin>) -> String {
 }
 
 fn read_pid(file: &Path) -> Option<Pid> {
-    let number: i32 = std::fs::read_to_string(file).ok()?.trim().parse().ok()?;
+    let number: i32 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     // Signalling group 1 would signal every process.
     (number > 1).then_some(number).and_then(Pid::from_raw)
 }

@@ -30,6 +30,9 @@ const INIT_PATH: &str = "/sbin/docker-init";
 const LOG_FILE: &str = "log";
 const PID_FILE: &str = "pid";
 const PROBE: &str = "probe";
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
+/// With less free space, a failure of the runtime is put down to the disk.
+const FREE_BYTES_MIN: u64 = 1 << 20;
 
 /// An OCI runtime that works on this machine.
 #[derive(Clone, Debug)]
@@ -83,6 +86,17 @@ fn has_cgroup_v2() -> bool {
     Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
 }
 
+/// Returns whether the file system of `dir` is known to lack room for the runtime's files.
+pub(crate) fn is_out_of_space(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|disk| {
+        // A file system without a limit reports a total of 0.
+        let lacks_bytes =
+            disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN;
+        let lacks_inodes = disk.f_files > 0 && disk.f_ffree == 0;
+        lacks_bytes || lacks_inodes
+    })
+}
+
 /// Builds a minimal ELF executable for this architecture that exits immediately.
 fn probe_executable() -> Option<Vec<u8>> {
     let (machine, code): (u16, &[u8]) = match std::env::consts::ARCH {
@@ -126,7 +140,7 @@ impl ContainerRuntime {
         for program in RUNTIMES {
             let runtime = ContainerRuntime { program, state_dir: dir.join(program) };
             runtime.delete_leftovers(adopted).await;
-            match runtime.probe(&dir.join(PROBE), &parent_cgroup.join(PROBE)).await {
+            match runtime.probe_with_space(dir, &parent_cgroup.join(PROBE)).await {
                 Ok(()) => return Ok(runtime),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => errors.push(format!("{program} does not work on this machine: {e}")),
@@ -136,6 +150,20 @@ impl ContainerRuntime {
             Err("runc is missing: apt install runc".into())
         } else {
             Err(errors.join("; "))
+        }
+    }
+
+    /// Repeats a probe that a full disk has failed, because the result stands for the life of the process.
+    async fn probe_with_space(&self, dir: &Path, cgroup: &Path) -> io::Result<()> {
+        loop {
+            let Err(e) = self.probe(&dir.join(PROBE), cgroup).await else { return Ok(()) };
+            let is_full = e.kind() == io::ErrorKind::StorageFull || is_out_of_space(dir);
+            if e.kind() == io::ErrorKind::NotFound || !is_full {
+                return Err(e);
+            }
+
+            tracing::warn!(error = %e, "the disk is full: this node accepts no jobs until it can start a container");
+            tokio::time::sleep(PROBE_RETRY_DELAY).await;
         }
     }
 

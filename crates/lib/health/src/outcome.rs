@@ -27,6 +27,8 @@ pub enum CheckFailure {
     TimedOut(Duration),
     /// A command failed and printed `output`, which can contain secrets.
     Printed { reason: String, output: String },
+    /// The machine could not run the check, which says nothing about the instance.
+    NotRun(String),
     /// Any other failure.
     Failed(String),
 }
@@ -37,7 +39,9 @@ impl CheckFailure {
         match self {
             CheckFailure::Refused(reason) => CheckFailure::Refused(format!("{target}: {reason}")),
             CheckFailure::Failed(reason) => CheckFailure::Failed(format!("{target}: {reason}")),
-            CheckFailure::TimedOut(_) | CheckFailure::Printed { .. } => self,
+            CheckFailure::TimedOut(_) | CheckFailure::Printed { .. } | CheckFailure::NotRun(_) => {
+                self
+            }
         }
     }
 }
@@ -47,6 +51,7 @@ impl fmt::Display for CheckFailure {
         match self {
             CheckFailure::Refused(reason) | CheckFailure::Failed(reason) => f.write_str(reason),
             CheckFailure::Printed { reason, output } => write!(f, "{reason}: {output:?}"),
+            CheckFailure::NotRun(reason) => write!(f, "cannot run the health check: {reason}"),
             CheckFailure::TimedOut(limit) => {
                 write!(f, "{CHECK_TIMED_OUT} {} ms", limit.as_millis())
             }

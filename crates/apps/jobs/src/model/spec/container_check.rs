@@ -110,6 +110,17 @@ impl CheckHistory {
         };
         (decides, pause_ms.max(INTERVAL_MS_MIN))
     }
+
+    /// Like [`CheckHistory::record`], for a check that the machine could not run. The container keeps
+    /// its last verdict.
+    pub fn record_not_run(&mut self, check: &ContainerCheck, age_ms: u64) -> (bool, u64) {
+        // A rollout waits for the first verdict, and must learn why there is none.
+        if !self.has_passed {
+            return self.record(check, false, age_ms);
+        }
+
+        (false, check.interval_ms.max(INTERVAL_MS_MIN))
+    }
 }
 
 #[cfg(test)]
@@ -145,6 +156,19 @@ mod tests {
         assert!(make_check(CommandCheck { test, ..CommandCheck::default() }).command.is_empty());
         let http = Job { check_path: Some("/up".into()), ..job(CommandCheck::default()) };
         assert_eq!(ContainerCheck::for_job(&http, &image()), None);
+    }
+
+    #[test]
+    fn check_that_cannot_run_counts_only_before_the_first_pass() {
+        let check = ContainerCheck::for_job(&job(CommandCheck::default()), &image()).unwrap();
+        let ages = [0, 10_000, 20_000];
+
+        let mut healthy = CheckHistory::new(true);
+        assert_eq!(ages.map(|age| healthy.record_not_run(&check, age)), [(false, 5_000); 3]);
+        assert!(!healthy.record(&check, false, 30_000).0, "it still has its retries");
+
+        let mut starting = CheckHistory::new(false);
+        assert_eq!(ages.map(|age| starting.record_not_run(&check, age).0), [false, true, true]);
     }
 
     #[test]
