@@ -134,6 +134,7 @@ groups:
           description: >-
             A node stops when it cannot write. Free space or enlarge the volume. To shrink the
             node's own data, run synod keyspace compact or lower monitor-retention-s.
+            To take a service's data to another machine, use synod volume move.
       - alert: SynodDiskFillsUp
         expr: >-
           predict_linear(synod_host_disk_free_bytes[30m], 4 * 3600) < 0

@@ -489,8 +489,10 @@ pub(crate) fn full_disk(node: &Node) -> Option<Incident> {
         certainty: Certainty::Certain,
         impact: format!("{} stops when the disk is full", node.name),
         evidence: vec![format!("{:.1} of {:.1} GiB are free", gib(free), gib(total))],
-        remedy: "free space on the disk that holds the data directory, or move the directory to a larger disk"
-            .into(),
+        remedy: format!(
+            "free space on the disk that holds the data directory, or move the directory to a larger disk. {}",
+            crate::volumes::move_advice()
+        ),
         since_ms: None,
         context: Default::default(),
     })

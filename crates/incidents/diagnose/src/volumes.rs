@@ -52,6 +52,14 @@ pub struct VolumeDisk {
     pub size: String,
 }
 
+/// Says how to make room on a machine without deleting anything.
+pub(crate) fn move_advice() -> String {
+    format!(
+        "If volumes fill it, `synod volume list` shows their sizes, and {} takes one to another machine",
+        synod_advice::volume_move("VOLUME", "NODE")
+    )
+}
+
 impl VolumeDisk {
     pub(crate) fn incident(&self) -> Incident {
         let VolumeDisk { node, free, size } = self;
@@ -62,7 +70,7 @@ impl VolumeDisk {
             certainty: Certainty::Certain,
             impact: "services cannot write to their volumes when it is full".into(),
             evidence: vec![format!("{free} of {size} are free")],
-            remedy: "delete data, or enlarge the disk; `synod volume list` shows the sizes".into(),
+            remedy: format!("delete data, or enlarge the disk. {}", move_advice()),
             since_ms: None,
             context: Default::default(),
         }

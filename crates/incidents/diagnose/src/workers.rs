@@ -123,7 +123,8 @@ fn disk_full_incident(name: &str, duration_s: u64, count: u64) -> Incident {
         impact: "the worker gets no new tasks, and the output of its running tasks is lost".into(),
         evidence,
         remedy: format!(
-            "free space on the disk that holds {name}'s data directory; the worker then accepts tasks again automatically"
+            "free space on the disk that holds {name}'s data directory; the worker then accepts tasks again automatically. {}",
+            crate::volumes::move_advice()
         ),
         since_ms: None,
         context: Default::default(),

@@ -3,11 +3,13 @@
 use crate::findings::{CRASH_LOOP, Observation};
 use crate::harms::MEASURED;
 use synod_diagnose::{Cause, Recovery};
-use synod_jobs::volume_label;
+use synod_jobs::{TaskState, volume_label};
 use synod_notify::{Ending, IncidentRecord};
 
 /// The causes that come from the health checks of registered instances.
 const CHECKED: [Cause; 3] = [Cause::ServiceDown, Cause::BadVersion, Cause::CheckFlaps];
+/// The causes that can leave a machine's instances broken after the disk has room again.
+const FULL_DISK: [Cause; 3] = [Cause::DiskNearlyFull, Cause::VolumeDiskFull, Cause::WorkerDiskFull];
 
 impl Observation {
     /// Returns how an incident ends if its symptoms stay away, or `None` while that is not known.
@@ -34,12 +36,26 @@ impl Observation {
             }
             _ => true,
         };
+
+        let is_full_disk = FULL_DISK.into_iter().any(|cause| cause.as_str() == kind);
         match kind {
             _ if !exists => Some(Ending::Removed),
+            _ if is_full_disk && self.failing_instances().any(|(_, node)| node == name) => None,
+            "job" | "missing" if self.failing_instances().any(|(job, _)| job == name) => None,
             "job" | "missing" => self.service_ending(incident, name),
             "alert" => self.alert_ending(&incident.worst.cause),
             _ => Some(Ending::Recovered),
         }
+    }
+
+    /// Yields the job and the node of each running instance that fails its health check.
+    fn failing_instances(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.jobs.tasks.iter().filter_map(|((job, _), task)| match &task.record.state {
+            TaskState::Running { node, .. } if !task.record.health_error.is_empty() => {
+                Some((job.as_str(), node.as_str()))
+            }
+            _ => None,
+        })
     }
 
     /// An alert is also absent if its rule is gone, or has not been evaluated.

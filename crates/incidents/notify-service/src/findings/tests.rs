@@ -469,6 +469,36 @@ fn service_that_was_down_recovers_with_an_instance_and_needs_no_request() {
 }
 
 #[test]
+fn neither_a_service_nor_its_disk_has_recovered_while_an_instance_fails_its_check() {
+    for (error, expected) in [("exit status 1", None), ("", Some(Ending::Recovered))] {
+        let mut jobs = JobSnapshot::default();
+        add_service(&mut jobs, "shop", Rollout::default());
+        jobs.jobs.get_mut("shop-web").unwrap().record.job.count = 2;
+
+        for (number, node, error) in [(0, "n1", ""), (1, "n2", error)] {
+            let running = TaskState::Running {
+                node: node.into(),
+                address: String::new(),
+                token: 1,
+                since_ms: 0,
+            };
+            let mut task = TaskRecord::transition(None, running);
+            task.healthy_ms = error.is_empty().then_some(1);
+            task.health_error = error.into();
+            jobs.tasks.insert(("shop-web".into(), number), stored(task));
+        }
+
+        let now = Observation { jobs: Arc::new(jobs), ..Observation::default() };
+        assert_eq!(ending(&now, "job/shop-web", &["service down"]), expected);
+        assert_eq!(ending(&now, "disk nearly full/n2", &["disk nearly full"]), expected);
+        assert_eq!(
+            ending(&now, "disk nearly full/n1", &["disk nearly full"]),
+            Some(Ending::Recovered)
+        );
+    }
+}
+
+#[test]
 fn removed_receiver_has_not_recovered() {
     let now = Observation { receivers: vec!["ops".into()], ..Observation::default() };
     assert_eq!(ending(&now, "receiver/ops", &["failing receiver"]), Some(Ending::Recovered));
