@@ -76,9 +76,12 @@ impl ContainerSupport {
             "the node cannot create cgroups: it needs a writable /sys/fs/cgroup with the memory, \
              cpu and pids controllers",
         )?;
-        let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
+
+        // The runtime goes first: it waits for disk space, which the cache's own probe needs too.
         let runtime =
             ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &parent_cgroup, adopted).await?;
+        let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
+
         let (images, directory) = (Arc::new(images), Directory::default());
         Ok(ContainerSupport { images, runtime, parent_cgroup, directory, network: None })
     }

@@ -284,6 +284,18 @@ fn volume_fails_over_and_never_has_two_writers() {
 }
 
 #[test]
+fn restored_volume_fails_over_during_a_rollout() {
+    require_program("sqlite3", "apt-get install sqlite3");
+    run("data.takeover", &["deb/busybox-static"], &["rollout".to_owned()]);
+}
+
+#[test]
+fn health_checks_outlast_a_full_disk() {
+    require_program("nft", "apt-get install nftables");
+    run("containers.full_disk", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn volume_stays_after_a_restart_a_lost_quorum_or_an_old_copy() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
     run(

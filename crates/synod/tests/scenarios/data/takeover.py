@@ -5,6 +5,7 @@ Clients write to the published port of every machine, so no balancer hides an in
 
 import contextlib
 import http.client
+import json
 import os
 import shutil
 import sqlite3
@@ -14,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from scenarios.data.volumes import deploy, shell, volumes
-from scenarios.harness.base import Machine, key_pair, main, run, start_cluster, synod, wait_for
+from scenarios.data.volumes import BACKUP, deploy, shell, volumes
+from scenarios.harness.base import SYNOD, Machine, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import box, push_box, serve
 from scenarios.harness.cases import run_cases
 from scenarios.harness.laptop import WEBHOOK, start_webhook
@@ -190,6 +191,29 @@ def agent() -> None:
     fail_over(home, old, since_ms, stopped({home.node.pid}))
 
 
+def rollout() -> None:
+    """The standby of restored data is made while a rollout lasts."""
+    protected()
+    synod("backup", "key", "backup.key")
+    synod("backup", "create", "--to", *BACKUP)
+
+    def is_rolling() -> bool:
+        record = json.loads(synod("get", "--print-value-only", "synod/job/job/shop-db"))
+        return bool(record["rollout"].get("open"))
+
+    project = json.loads(Path("compose.yaml").read_text())
+    project["services"]["db"]["environment"] = {"VERSION": "2"}
+    Path("compose.yaml").write_text(json.dumps(project))
+
+    synod("volume", "restore", "shop_data", "--from", *BACKUP, "--replace")
+    start("deploy", SYNOD, "deploy", "compose.yaml", "--min-healthy-time=10m")
+    wait_for("the rollout", is_rolling)
+
+    home, old, since_ms = protected()
+    assert is_rolling()
+    fail_over(home, old, since_ms, killed(home))
+
+
 def stays(home: Machine, old: Any, since_ms: int) -> None:
     assert next_write().node == home.name
     acknowledged = {one.sent_ms for one in WRITES if one.sent_ms >= since_ms}
@@ -235,7 +259,7 @@ def test() -> None:
     deploy({"db": box(SERVER, "data:/data", "log:/log", ports=["8000:80"])}, data={"x-synod": {"standby": standby}}, log={})
     for machine in machines:
         threading.Thread(target=keep_writing, args=(machine,), daemon=True).start()
-    run_cases(kill, freeze, cut, agent, restart, quorum, stale)
+    run_cases(kill, freeze, cut, agent, restart, quorum, rollout, stale)
 
 
 main(test)
