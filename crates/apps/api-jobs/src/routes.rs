@@ -91,26 +91,13 @@ fn check_target(
     )))
 }
 
-/// Checks that the routes after a release keep each other's restrictions, and notes those that it lifts.
-pub(crate) fn check_release(
-    replica: &Replica,
-    submission: &mut Submission,
-) -> Result<(), JobError> {
+/// Checks that the routes after a release keep each other's restrictions.
+pub(crate) fn check_release(replica: &Replica, submission: &Submission) -> Result<(), JobError> {
     let read = |value: &[u8]| serde_json::from_slice::<RouteTarget>(value).ok();
     let routes = stored_routes(replica, "")?;
     let mut changes = BTreeMap::<String, Option<RouteTarget>>::new();
     for (name, value) in &submission.routes {
-        let target = value.as_deref().and_then(read);
-        let [old, new] =
-            [routes.get(name).cloned(), target.clone()].map(|one| one.unwrap_or_default().options);
-        for (option, had, has) in
-            [("allow", old.allow, new.allow), ("basic_auth", old.basic_auth, new.basic_auth)]
-        {
-            if !had.is_empty() && has.is_empty() {
-                submission.plan.notices.push(format!("route {name}: its `{option}` is removed"));
-            }
-        }
-        changes.insert(name.clone(), target);
+        changes.insert(name.clone(), value.as_deref().and_then(read));
     }
     let pages = changes.values().flatten().flat_map(|target| target.options.pages());
     if pages.map(String::len).sum::<usize>() > PAGES_BYTES_MAX {

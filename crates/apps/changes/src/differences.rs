@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::Job;
-use synod_jobs::model::releases::{Content, ReleaseKind};
+use synod_jobs::model::releases::{Content, ReleaseKind, RouteNote, compare_options};
 
 /// Replaces the value of a variable, which may be a password.
 pub const HIDDEN: &str = "(hidden)";
@@ -55,8 +55,8 @@ pub fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Val
         .collect()
 }
 
-/// Returns each setting that differs between two releases, with its old and new value.
-pub fn compare(
+/// Like [`compare`], without the routes.
+pub fn compare_services(
     old: &Content<Job>,
     new: &Content<Job>,
     show_values: bool,
@@ -80,6 +80,31 @@ pub fn compare(
             }
         }
     }
+    found
+}
+
+/// Describes the changes to the routes that both releases have.
+pub fn route_notes(old: &Content<Job>, new: &Content<Job>) -> Vec<RouteNote> {
+    let mut notes = Vec::new();
+    for (name, to) in &new.routes {
+        let Some(from) = old.routes.get(name) else { continue };
+        notes.extend(compare_options(name, &from.options, &to.options));
+        if from.service != to.service {
+            let text = format!("leads to {} instead of {}", to.service, from.service);
+            notes.push(RouteNote { route: name.clone(), text, widens: false });
+        }
+    }
+
+    notes
+}
+
+/// Returns each setting that differs between two releases, with its old and new value.
+pub fn compare(
+    old: &Content<Job>,
+    new: &Content<Job>,
+    show_values: bool,
+) -> Vec<(String, [Value; 2])> {
+    let mut found = compare_services(old, new, show_values);
     for route in BTreeSet::from_iter(old.routes.keys().chain(new.routes.keys())) {
         let sides = [old, new].map(|content| json!(content.routes.get(route)));
         found.extend((sides[0] != sides[1]).then(|| (format!("route {route}"), sides)));

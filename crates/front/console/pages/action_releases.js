@@ -4,7 +4,7 @@
 import { button, define, progress_button, send } from "./action_dialog.js";
 import { target_of } from "./action_services.js";
 import { fetch_diff } from "./action_state.js";
-import { abbreviate, address, duration, make, quiet } from "./base.js";
+import { abbreviate, address, bad, duration, make, quiet } from "./base.js";
 
 /**
  * `newest_release`: the number to which a rollback is pinned.
@@ -45,8 +45,19 @@ export function describe_difference({ setting, old, new: next }, of_secret = "ch
   return `${subject}: ${setting_name(path)} ${from} → ${to}`;
 }
 
-/** @type {(differences: Difference[], of_secret?: string) => HTMLElement} */
-export const draw_diff = (differences, of_secret) => (differences.length ? make("ul.steps", ...[...new Set(differences.map((one) => describe_difference(one, of_secret)))].map((line) => make("li", line))) : quiet("No setting differs."));
+/**
+ * Lists differences, beginning with those that widen access.
+ * @param {Difference[]} differences
+ * @param {string} [of_secret]
+ */
+export function draw_diff(differences, of_secret) {
+  if (!differences.length) return quiet("No setting differs.");
+
+  const notes = differences.flatMap((difference) => difference.notes ?? [{ text: describe_difference(difference, of_secret), widens: false }]);
+  const widenings = notes.filter((note) => note.widens).map((note) => bad(note.text));
+  const others = new Set(notes.filter((note) => !note.widens).map((note) => note.text));
+  return make("ul.steps", ...[...widenings, ...others].map((line) => make("li", line)));
+}
 
 /** Splits `NAME:NUMBER,…`. @param {string} steps */
 const goals_of = (steps) => steps.split(",").map((step) => ({ name: step.replace(/:\d+$/, ""), number: step.replace(/.*:/, "") }));
@@ -58,9 +69,9 @@ const destination = ({ application }) => (/^#(incidents|services|jobs)\//.test(l
 const ROLLBACK = {
   label: "Roll back",
   question: ({ name }) => `Roll back ${name.replace(":", " to release ")}?`,
-  effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. ${DATA_STAYS}`,
+  effect: `Its services, schedules, routes and secrets return to that release. Secrets that were set by hand stay. Routes keep their restrictions, and changes by hand. ${DATA_STAYS}`,
   commands: (params) => goals_of(params.name).map(({ name, number }) => ["rollback", "-p", name, "--to", number]),
-  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number)), "returns to its earlier value, unless it was set by hand"),
+  preview: async ({ name, application = "", seen }) => draw_diff(await fetch_diff(application, Number(seen), Number(goals_of(name)[0]?.number), true), "returns to its earlier value, unless it was set by hand"),
   destination,
 };
 

@@ -22,7 +22,7 @@ import { cached, fetch_json } from "./api.js";
 
 /**
  * `setting`: such as "shop-web: env.MODE" or "shop-web: image.name". A value that may be secret is "(hidden)", and an absent one null.
- * @typedef {{setting: string, old: unknown, new: unknown}} Difference
+ * @typedef {{setting: string, old: unknown, new: unknown, notes?: {text: string, widens: boolean}[]}} Difference
  */
 
 /**
@@ -70,9 +70,10 @@ export const state_of = (name) => cached(`state of ${name}`, REFRESH_MS, () => f
  * @param {string} name
  * @param {number} from
  * @param {number} to
+ * @param {boolean} rollback whether to describe the routes by what a rollback to `to` would do to them
  * @returns {Promise<Difference[]>}
  */
-export const fetch_diff = (name, from, to) => fetch_json(`/synod/applications/diff?${new URLSearchParams({ name, from: String(from), to: String(to) })}`);
+export const fetch_diff = (name, from, to, rollback = false) => fetch_json(`/synod/applications/diff?${new URLSearchParams({ name, from: String(from), to: String(to), rollback: String(rollback) })}`);
 
 /** @type {(name: string, from: number, to: number) => {value?: Difference[], why?: string}} */
 export const diff_of = (name, from, to) => cached(`diff ${name} ${from} ${to}`, DIFF_REFRESH_MS, () => fetch_diff(name, from, to));

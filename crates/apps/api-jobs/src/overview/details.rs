@@ -7,11 +7,11 @@ use crate::service::{JobApi, error_response, job_error};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_changes::differences::compare;
+use synod_changes::differences::{compare, compare_services, route_notes};
 use synod_changes::progress::{Report, State};
 use synod_http::{Caller, Request, RequiredAccess, Router, respond};
 use synod_jobs::api::ReleasesRequest;
-use synod_jobs::model::releases::{Progress, RunKind};
+use synod_jobs::model::releases::{Cluster, Progress, RouteNote, RunKind};
 use synod_jobs::model::volumes::operations::OperationQuery;
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
 
@@ -39,10 +39,40 @@ fn diff(replica: &Replica, visibility: Visibility<'_>, query: &Query) -> Result<
     };
     let (old, new) = (content("from")?, content("to")?);
     let known = masking::secrets_of(old.services.iter().chain(&new.services).map(|one| &one.spec));
-    Ok(Value::from_iter(compare(&old, &new, true).into_iter().map(|(setting, sides)| {
+
+    // A rollback starts from the routes as they are, and does not restore all that differs.
+    let is_rollback = query.contains_key("rollback") && parameter::<bool>(query, "rollback")?;
+    let (settings, notes) = if is_rollback {
+        let application = parameter::<String>(query, "name")?;
+        let jobs = replica.view(&Scope::Application(application.clone()), visibility)?;
+        let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
+        let notes = cluster.preview_route_rollback(&application, new.clone())?;
+        (compare_services(&old, &new, true), notes)
+    } else {
+        (compare(&old, &new, true), route_notes(&old, &new))
+    };
+
+    let mut by_setting = BTreeMap::<String, Vec<Value>>::new();
+    for note in &notes {
+        let RouteNote { route, widens, .. } = note;
+        let shown = json!({ "text": note.to_string(), "widens": widens });
+        by_setting.entry(format!("route {route}")).or_default().push(shown);
+    }
+
+    let mut rows = Vec::new();
+    for (setting, sides) in settings {
         let sides = sides.map(|side| masking::shown(&setting, side, &known));
-        json!({ "setting": setting, "old": sides[0], "new": sides[1] })
-    })))
+        let mut row = json!({ "setting": setting, "old": sides[0], "new": sides[1] });
+        if let Some(notes) = by_setting.remove(&setting) {
+            row["notes"] = notes.into();
+        }
+        rows.push(row);
+    }
+    for (setting, notes) in by_setting {
+        rows.push(json!({ "setting": setting, "old": null, "new": null, "notes": notes }));
+    }
+
+    Ok(rows.into())
 }
 
 /// `goal` is `JOB:VERSION`, `JOB:stopped` or `JOB:finished`.

@@ -164,7 +164,7 @@ impl JobApi {
                 files::read(&keyspace, replica, file)
             };
             let mut submission = submit(cluster, (&request, attempt), &submitter, &read_file)?;
-            crate::routes::check_release(replica, &mut submission)?;
+            crate::routes::check_release(replica, &submission)?;
             submitter.plan_certificates(replica, &mut submission)?;
             Ok(submission)
         });

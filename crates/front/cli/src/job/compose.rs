@@ -14,7 +14,7 @@ mod urls;
 pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
-use super::follow::{Application, print_notices};
+use super::follow::{Application, print_notices, print_widenings};
 use super::{DeployArgs, ready, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -285,11 +285,13 @@ fn print_plan(
         object["orphans"] = json!(orphans);
         object["deletions"] = json!(plan.deletions);
         object["notices"] = json!(plan.notices);
+        object["widenings"] = json!(plan.widenings);
         object["missing_images"] = json!(missing_images);
         object["outside_files"] = json!(outside_files);
         println!("{object}");
         return;
     }
+    print_widenings(plan);
     for path in outside_files {
         line!("uses {path}, which is outside the project");
     }

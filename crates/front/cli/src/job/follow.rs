@@ -21,8 +21,15 @@ pub(super) struct Application<'a> {
     pub name: &'a str,
 }
 
+pub(super) fn print_widenings(plan: &Plan) {
+    plan.widenings.iter().for_each(|widening| note(&printable(widening)));
+}
+
+/// Prints the notices that [`print_widenings`] does not.
 pub(super) fn print_notices(plan: &Plan) {
-    plan.notices.iter().for_each(|notice| note(&printable(notice)));
+    for notice in plan.notices.iter().filter(|notice| !plan.widenings.contains(notice)) {
+        note(&printable(notice));
+    }
 }
 
 /// Prints the state of a job that has no instances to report.

@@ -522,6 +522,12 @@ fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
 }
 
 #[test]
+fn only_a_deployed_file_lets_a_removed_user_back_in() {
+    require_program("curl", "apt-get install curl");
+    run("teams.route_access", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn console_host_serves_only_sessions_that_a_link_has_begun() {
     require_program("openssl", "apt-get install openssl");
     require_program("curl", "apt-get install curl");

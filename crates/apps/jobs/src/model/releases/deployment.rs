@@ -1,5 +1,6 @@
 //! Builds the release for a Compose file, or for a change of variables.
 
+use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, Deployment, ReleaseKind, Service, secret_file};
 use crate::{Job, JobError};
@@ -67,6 +68,7 @@ impl Draft<'_> {
             steps().filter(|step| step.action != Action::Stop).map(|step| step.job.clone());
         Wanted {
             kind,
+            route_source: RouteSource::Declared(BTreeSet::new()),
             covered: inherited.chain(selected.iter().cloned()).collect(),
             selected,
             stop,
@@ -145,6 +147,7 @@ impl Draft<'_> {
         let mut wanted = self.following(ReleaseKind::Deployment, content, selected);
         wanted.stop.extend(deployment.stop.iter().cloned());
         Ok(Wanted {
+            route_source: RouteSource::Declared(deployment.routes.keys().cloned().collect()),
             commit: deployment.commit.clone(),
             source: None,
             has_own_source: !deployment.source.is_empty(),

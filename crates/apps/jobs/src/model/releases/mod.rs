@@ -8,11 +8,12 @@
 //! - Every write is conditional on the target. A step writes its job and its own progress in one
 //!   transaction, so a new leader repeats no step, and a superseded release takes none.
 //! - The submitter's rights are checked for the whole release, before anything is stored.
-//! - A release does not overwrite what someone has done to a job since it was submitted.
+//! - A release does not overwrite what someone has done to a job or a route since it was submitted.
 //! - A secret's file keeps its value until the release that changes it has succeeded.
 //! - A release that breaks a probe fails.
-//! - A rollback runs nothing that runs to completion.
+//! - A rollback runs nothing that runs to completion, and lifts no restriction of a route.
 
+mod access;
 mod advance;
 mod archive;
 mod deployment;
@@ -25,11 +26,13 @@ mod progress;
 mod record;
 mod request;
 mod rollback;
+mod route_plan;
 mod routes;
 mod secrets;
 mod status;
 mod submit;
 
+pub use access::{RouteNote, compare_options};
 pub use advance::{Advance, abandon, advance};
 pub use archive::{Archive, source_key};
 pub use finish::Chores;

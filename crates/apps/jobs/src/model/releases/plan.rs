@@ -2,6 +2,7 @@
 
 use super::advance::change_of;
 use super::record::{Baseline, fingerprint, size_of, sized};
+use super::route_plan::RouteSource;
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
@@ -319,8 +320,24 @@ impl Draft<'_> {
         Ok(steps)
     }
 
+    /// Fits a release's routes to those that are stored, and adds the effects to the plan.
+    pub fn resolve_routes(&mut self, wanted: &mut Wanted) -> Result<(), JobError> {
+        let notes = self.cluster.resolve_routes(
+            self.archive.application,
+            &mut self.target,
+            &mut wanted.content,
+            &wanted.route_source,
+        )?;
+
+        let plan = &mut self.submission.plan;
+        plan.widenings.extend(notes.iter().filter(|note| note.widens).map(ToString::to_string));
+        plan.notices.splice(..0, notes.iter().map(ToString::to_string));
+        Ok(())
+    }
+
     /// Checks a release's routes. Returns whether any has to change.
-    pub fn plan_routes(&mut self, content: &Content<Job>) -> Result<bool, JobError> {
+    pub fn plan_routes(&mut self, wanted: &Wanted) -> Result<bool, JobError> {
+        let content = &wanted.content;
         if content.routes.len() > ROUTES_MAX {
             return Err(JobError::Invalid(format!(
                 "an application can have at most {ROUTES_MAX} routes"
@@ -337,7 +354,16 @@ impl Draft<'_> {
                 .deletions
                 .extend(change.to.is_none().then(|| format!("route {}", change.route)));
         }
-        let certified = content.routes.iter().filter(|(_, route)| route.certificate);
+
+        // A certificate that was deleted by hand returns only with a file that asks for it.
+        let is_asked = |name: &String| match &wanted.route_source {
+            RouteSource::Declared(names) => names.contains(name),
+            RouteSource::Rollback => {
+                self.target.routes.get(name).is_none_or(|own| !own.certificate)
+            }
+        };
+        let certified =
+            content.routes.iter().filter(|(name, route)| route.certificate && is_asked(name));
         self.submission.certificates = certified.map(|(route, _)| route.clone()).collect();
         Ok(!changes.is_empty())
     }

@@ -2,6 +2,7 @@
 
 use super::Failure;
 use super::probes::Verification;
+use super::routes::RouteEdit;
 use crate::model::scheduling::decide::Transaction;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -128,6 +129,16 @@ pub struct Target {
     pub(super) routes: BTreeMap<String, Route>,
     /// Those that existed before a release named them, and that no rollback removes.
     pub(super) adopted_routes: BTreeSet<String>,
+    /// The routes that were removed by hand, and that only a file brings back.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) withdrawn_routes: BTreeSet<String>,
+    /// By route and option: the hash of a value that was set or removed by hand.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) manual_options: BTreeMap<String, BTreeMap<String, String>>,
+    /// The routes that the newest release has yet to write. A node of version 0.4 leaves `None`, which
+    /// stands for all that differ from the release.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) route_edits: Option<BTreeMap<String, RouteEdit>>,
     /// The hosts that have lost their last route, and still have a certificate.
     pub(super) retired_hosts: BTreeSet<String>,
     /// By job and variable: the release that has set it without the Compose file.

@@ -89,6 +89,8 @@ pub struct Plan {
     pub deletions: Vec<String>,
     /// Effects that the user may not expect.
     pub notices: Vec<String>,
+    /// Those of the notices that widen access, to be shown before all else.
+    pub widenings: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize, Clone, Debug)]

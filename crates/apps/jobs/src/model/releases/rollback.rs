@@ -2,6 +2,7 @@
 
 use super::plan::runs_the_same;
 use super::record::{guarded, size_of, sized};
+use super::route_plan::RouteSource;
 use super::secrets::Versions;
 use super::submit::{Draft, Wanted};
 use super::{
@@ -87,13 +88,6 @@ impl Draft<'_> {
         };
         let Release { number, commit, source, mut content, .. } = release;
         let covered = self.cover(&mut content, number);
-        for (name, route) in &self.target.routes {
-            if self.target.adopted_routes.contains(name)
-                && content.service(&route.service).is_some()
-            {
-                content.routes.entry(name.clone()).or_insert_with(|| route.clone());
-            }
-        }
         self.restore_secrets((&mut content, &covered), number, keep_secrets)?;
         let is_later = |job: &&JobRecord| {
             let name = &job.job.name;
@@ -107,6 +101,7 @@ impl Draft<'_> {
         Ok(Some(Wanted {
             kind: ReleaseKind::Rollback(to),
             content,
+            route_source: RouteSource::Rollback,
             selected: covered.clone(),
             covered,
             stop,

@@ -1,6 +1,8 @@
 //! Compares the balancers' routes with those of a release.
 
+use super::access::{ALLOW, BASIC_AUTH};
 use super::archive::{Archive, CHANGES_MAX, read_key, read_prefix};
+use super::record::hash;
 use super::{Cluster, Content, Route, RouteOptions, Target};
 use crate::JobError;
 use crate::model::scheduling::decide::Transaction;
@@ -13,7 +15,32 @@ use synod_client::{Change, Condition, Entry};
 use synod_kv_coordination::{CONSOLE_ROUTE, ROUTES};
 
 /// The options that keep clients out.
-const RESTRICTIONS: [&str; 2] = ["allow", "basic_auth"];
+const RESTRICTIONS: [&str; 2] = [ALLOW, BASIC_AUTH];
+
+/// What a release may change of a route. The new values are in the release.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub(super) struct RouteEdit {
+    /// Whether the route was absent when the release was planned.
+    pub creates: bool,
+    /// The hash that each option had then. An option that someone has changed since stays.
+    pub options: BTreeMap<String, String>,
+}
+
+/// Identifies an option's value, which may be a whole page. An absent option has the empty hash.
+pub(super) fn option_hash(options: &RouteOptions, option: &str) -> String {
+    options.get(option).map_or(String::new(), |value| hash(&encode(value)))
+}
+
+pub(super) fn set_option(
+    options: &mut RouteOptions,
+    option: &str,
+    value: Option<serde_json::Value>,
+) {
+    match value {
+        Some(value) => options.insert(option.to_owned(), value),
+        None => options.remove(option),
+    };
+}
 
 /// A route as the balancers read it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Default)]
@@ -28,8 +55,7 @@ pub(super) struct StoredRoute {
 
 impl StoredRoute {
     fn read(route: &str, entry: &Entry) -> Result<StoredRoute, JobError> {
-        let unreadable = || JobError::Invalid(format!("{route} has a route that cannot be read"));
-        decode(&entry.value).ok_or_else(unreadable)
+        decode(&entry.value).ok_or_else(|| unreadable(route))
     }
 
     /// Returns whether it has a kind of restriction that `other` lacks.
@@ -43,17 +69,35 @@ impl StoredRoute {
         self.restricts_beyond(other) && !other.restricts_beyond(self)
     }
 
-    /// Replaces what an `earlier` release has set. An option that was set by hand stays, because it may
-    /// protect the route.
-    fn updated(mut self, earlier: Option<&Route>, wanted: &Route) -> StoredRoute {
-        self.options
-            .retain(|name, value| earlier.is_none_or(|own| own.options.get(name) != Some(&*value)));
-        self.options.extend(wanted.options.clone());
+    /// Makes an edit. Without one, replaces what an `earlier` release has set.
+    fn updated(
+        mut self,
+        edit: Option<&RouteEdit>,
+        earlier: Option<&Route>,
+        wanted: &Route,
+    ) -> StoredRoute {
+        if let Some(edit) = edit {
+            for (option, seen) in &edit.options {
+                if option_hash(&self.options, option) == *seen {
+                    set_option(&mut self.options, option, wanted.options.get(option).cloned());
+                }
+            }
+        } else {
+            self.options.retain(|name, value| {
+                earlier.is_none_or(|own| own.options.get(name) != Some(&*value))
+            });
+            self.options.extend(wanted.options.clone());
+        }
+
         if self.service != wanted.service {
             (self.service, self.rest) = (wanted.service.clone(), BTreeMap::new());
         }
         self
     }
+}
+
+pub(super) fn unreadable(route: &str) -> JobError {
+    JobError::Invalid(format!("{route} has a route that cannot be read"))
 }
 
 pub(super) fn host_of(route: &str) -> &str {
@@ -134,9 +178,17 @@ impl Cluster<'_> {
                 continue;
             }
             let old = entry.as_ref().map(|entry| StoredRoute::read(route, entry)).transpose()?;
+
+            let edit = target.route_edits.as_ref().and_then(|edits| edits.get(route));
+            let is_planned = edit.is_some_and(|edit| edit.creates || old.is_some());
+            if target.route_edits.is_some() && content.routes.contains_key(route) && !is_planned {
+                continue;
+            }
+
             let from = old.as_ref().map(|old| old.service.clone());
-            let update =
-                |wanted| old.clone().unwrap_or_default().updated(target.routes.get(route), wanted);
+            let update = |wanted| {
+                old.clone().unwrap_or_default().updated(edit, target.routes.get(route), wanted)
+            };
             let to = content.routes.get(route).map(update);
             let keeps_service = from.as_ref() == to.as_ref().map(|new| &new.service);
             let holder = from.as_ref().and_then(|service| self.jobs.record(service));
@@ -226,6 +278,15 @@ pub(super) fn apply(
     txn: &mut Transaction,
 ) {
     for RouteChange { route, revision, to, .. } in changes.into_iter().take(CHANGES_MAX) {
+        if let Some(edits) = &mut target.route_edits {
+            edits.remove(&route);
+        }
+        // A port is freed before the release has succeeded, which must not look like a removal by hand.
+        if to.is_none() && port_of_route(&route).is_some() {
+            target.routes.remove(&route);
+            target.adopted_routes.remove(&route);
+        }
+
         let key = format!("{ROUTES}{route}");
         txn.conditions.push(Condition::Modified(key.clone(), revision));
         txn.changes.push(match to {

@@ -3,6 +3,7 @@
 use super::archive::{BYTES_MAX, CHANGES_MAX};
 use super::probes::Verification;
 use super::record::{fingerprint, guarded, put_target};
+use super::route_plan::RouteSource;
 use super::secrets::Versions;
 use super::{
     Action, Archive, Authority, Cluster, Content, Intent, Outcome, Plan, ReadFile, Release,
@@ -25,6 +26,7 @@ const SPECS_BYTES_MAX: usize = 8 << 20;
 pub(super) struct Wanted {
     pub kind: ReleaseKind,
     pub content: Content<Job>,
+    pub route_source: RouteSource,
     /// The jobs that get a step. The others are only recorded.
     pub covered: BTreeSet<String>,
     /// Those of them that the user has named. They wait only for each other.
@@ -291,13 +293,15 @@ impl<'a> Draft<'a> {
         carried
     }
 
-    fn release(&mut self, wanted: Wanted) -> Result<(), JobError> {
+    fn release(&mut self, mut wanted: Wanted) -> Result<(), JobError> {
+        self.resolve_routes(&mut wanted)?;
+
         let has_drifted = self.has_drifted()?;
         let mut specs = BTreeMap::new();
         let content = self.archive.store_specs(&wanted.content, &mut specs)?;
         let mut steps = self.plan_steps(&wanted, &content)?;
         let carried = self.carry_over(&mut steps, has_drifted);
-        let has_route_changes = self.plan_routes(&wanted.content)?;
+        let has_route_changes = self.plan_routes(&wanted)?;
         self.check_fixed_ports(&wanted)?;
         let is_idle =
             steps.iter().all(|step| step.action == Action::Unchanged) && !has_route_changes;

@@ -4,13 +4,13 @@ use super::changes::find_running_service;
 use super::releases::{parse_version, print_differences};
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
-use crate::job::follow::print_notices;
+use crate::job::follow::{print_notices, print_widenings};
 use crate::job::log_search::format_time;
 use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_changes::differences::{compare, describe_kind};
+use synod_changes::differences::{compare, describe_kind, route_notes};
 use synod_cli_base::{line, note, printable};
 use synod_jobs::Scope;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
@@ -131,6 +131,12 @@ async fn diff(finder: &Finder, numbers: &[u64], show_values: bool) -> CliResult 
     let (old, new) =
         (read(finder, Some(*from), false).await?, read(finder, Some(*to), false).await?);
     let differences = compare(&old[0].release.content, &new[0].release.content, show_values);
+    for change in route_notes(&old[0].release.content, &new[0].release.content) {
+        if change.widens {
+            note(&printable(&change.to_string()));
+        }
+    }
+
     let subject = format!("releases {from} and {to}");
     print_differences(&finder.connect, &subject, json!({ "from": from, "to": to }), differences);
     Ok(())
@@ -214,6 +220,7 @@ impl EnvArgs {
         let plan = application
             .submit(releases::Intent::SetVariables { job: job.name.clone(), variables }, false)
             .await?;
+        print_widenings(&plan);
         print_notices(&plan);
         application.follow(&plan, false).await?;
         note("the next `synod deploy` applies the Compose file's variables again");

@@ -5,7 +5,7 @@ use super::releases::parse_version;
 use super::target::{Finder, Intent, ProjectArgs};
 use crate::CliResult;
 use crate::job::deploy;
-use crate::job::follow::print_notices;
+use crate::job::follow::{print_notices, print_widenings};
 use clap::Args;
 use synod_cli_base::note;
 use synod_jobs::model::releases::{self, Action};
@@ -27,6 +27,9 @@ pub struct RollbackArgs {
     /// Leave all of an application's secrets as they are
     #[arg(long)]
     keep_secrets: bool,
+    /// Print what an application's rollback would change, and change nothing
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     project: ProjectArgs,
 }
@@ -37,8 +40,12 @@ impl RollbackArgs {
         let selection = finder.find_all(self.target.as_slice()).await?.swap_remove(0);
         if selection.is_application {
             let intent = releases::Intent::Rollback { to, keep_secrets: self.keep_secrets };
-            return roll_back(&finder, selection.jobs[0].application(), intent).await;
+            return roll_back(&finder, selection.jobs[0].application(), intent, self.dry_run).await;
         }
+        if self.dry_run {
+            return Err("--dry-run needs an application; `synod releases SERVICE --diff` compares a service's versions".into());
+        }
+
         let job =
             find_running_service(&finder, &self.target.unwrap_or_default(), "rollback").await?;
         let rollout = &job.record().rollout;
@@ -59,13 +66,25 @@ impl RollbackArgs {
     }
 }
 
-async fn roll_back(finder: &Finder, application: &str, intent: releases::Intent) -> CliResult {
+async fn roll_back(
+    finder: &Finder,
+    application: &str,
+    intent: releases::Intent,
+    dry_run: bool,
+) -> CliResult {
     let application = finder.whole(application);
-    let plan = application.submit(intent, false).await?;
+    let plan = application.submit(intent, dry_run).await?;
+
+    print_widenings(&plan);
     for step in plan.steps.iter().filter(|step| step.action != Action::Unchanged) {
         note(&crate::job::compose::describe_step(step));
     }
     plan.deletions.iter().for_each(|deletion| note(&format!("{deletion}: remove")));
     print_notices(&plan);
+    if dry_run {
+        note("dry run: nothing was changed");
+        return Ok(());
+    }
+
     application.follow(&plan, false).await
 }

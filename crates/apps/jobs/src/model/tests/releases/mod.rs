@@ -1,5 +1,6 @@
 //! Releases of an application with a database, a migration, a seed, two services and a schedule.
 
+mod access;
 mod ports;
 mod probes;
 mod removal;
