@@ -106,8 +106,9 @@ class Job:
                 raise Refused(f"{self._name} was stopped or changed before it became healthy")
             if answer.get("is_healthy"):
                 return
-            # If there is a previous version, the scheduler decides whether to roll back.
-            if answer.get("failure") and "before" not in rollout:
+            # Where a rollback is possible, the scheduler decides on it.
+            rolls_back = "before" in rollout and rollout.get("caution") != "keep"
+            if answer.get("failure") and not rolls_back:
                 raise _failed(self._name, answer["failure"])
             answer = await self._get(answer["fingerprint"])
 

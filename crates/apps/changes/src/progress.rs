@@ -45,6 +45,8 @@ fn describe_instances(view: &JobSnapshot, record: &JobRecord, now_ms: u64) -> St
     let proven_ms = healthy.iter().max().map_or(0, |ms| *ms + job.min_healthy_millis());
     if rollout.release.is_some() && tasks.is_empty() {
         text += "; waiting for its release command";
+    } else if view.migrating_instance(record).is_some() {
+        text += "; waiting for an instance to become healthy, which may be migrating its data";
     } else if healthy.len() < tasks.len() {
         text += "; waiting for an instance to become healthy";
     } else if rollout.in_progress && proven_ms > now_ms {

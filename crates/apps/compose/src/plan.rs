@@ -87,7 +87,8 @@ impl Project {
             let certificate = service.routing.certificate.clone().filter(|_| !service.is_skipped);
             deployment.certificates.extend(certificate.map(|pem| (job.clone(), pem)));
             let depends_on = service.dependencies.iter().filter_map(dependency).collect();
-            deployment.services.push(Service { job, spec, depends_on });
+            let failure_action = service.failure_action;
+            deployment.services.push(Service { job, spec, depends_on, failure_action });
         }
         deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
         deployment

@@ -7,6 +7,7 @@ use crate::{Build, Findings, Input, Source, Upload, Variables};
 use crate::{build, container, dotenv, extension, files, host, networks, restart, volumes};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use synod_jobs::model::releases::FailureAction;
 use synod_jobs::{CommandCheck, Isolation, Job, JobConstraint, PinnedImage, VolumeMount};
 
 /// Docker sets no memory limit by default. A job always has one, so this is effectively unlimited.
@@ -89,6 +90,7 @@ pub struct Service {
     /// The aliases that its `links` define, as (service, alias).
     pub(crate) link_aliases: Vec<(String, String)>,
     pub(crate) restart: Option<restart::Restart>,
+    pub(crate) failure_action: Option<FailureAction>,
     /// The reservations that the file sets.
     pub(crate) reservations: Reservations,
     /// The paths of its writable bind mounts of single files.
@@ -202,6 +204,7 @@ pub(crate) fn translate(
     files::mount(&mut service, &mut section, context, findings);
     let mut deploy = section.section("deploy", findings);
     service.restart = restart::read(&mut section, &mut deploy, findings);
+    service.failure_action = apply_update_config(&mut deploy, &mut service.job, findings);
     service.reservations = apply_deploy(&mut section, deploy, &mut service.job, findings);
     extension::apply(&mut service, section.section("x-synod", findings), context.input, findings);
     add_dependencies(&mut service, &mut section, findings);
@@ -359,6 +362,42 @@ pub(crate) fn check_command(value: &Value) -> Result<Vec<String>, String> {
     }
 }
 
+/// Applies `deploy.update_config`, and returns its `failure_action`.
+fn apply_update_config(
+    deploy: &mut Section,
+    job: &mut Job,
+    findings: &mut Findings,
+) -> Option<FailureAction> {
+    let mut update = deploy.section("update_config", findings);
+    let starts_first = update.parse("order", findings, |order| match order.as_str() {
+        Some("start-first") => Ok(true),
+        Some("stop-first") => Ok(false),
+        _ => Err("expected start-first or stop-first".into()),
+    });
+    job.stop_first = starts_first != Some(true) || !job.volumes.is_empty() || job.uses_host();
+    if starts_first == Some(true) && job.stop_first {
+        findings.ignore(&update.path_of("order"), volumes::STOPS_FIRST);
+    }
+    job.min_healthy_ms = update.parse("monitor", findings, duration_ms);
+
+    let action = match update.parse("failure_action", findings, scalar).as_deref() {
+        None | Some("") => None,
+        Some("rollback") => Some(FailureAction::Rollback),
+        Some("pause") => Some(FailureAction::Pause),
+        Some("continue") => {
+            findings.ignore(&update.path_of("failure_action"), "treated as `pause`");
+            Some(FailureAction::Pause)
+        }
+        // Released versions accept any word here.
+        Some(_) => {
+            findings.ignore(&update.path_of("failure_action"), "expected `pause` or `rollback`");
+            None
+        }
+    };
+    update.finish(&["delay", "max_failure_ratio", "parallelism"], findings);
+    action
+}
+
 /// Applies `deploy`, and its legacy equivalents. Returns the reservations that they set.
 fn apply_deploy(
     service: &mut Section,
@@ -377,20 +416,6 @@ fn apply_deploy(
         Some("global") => job.every_node = true,
         Some(_) => findings.refuse(&deploy.path_of("mode"), "expected replicated or global"),
     }
-
-    let mut update = deploy.section("update_config", findings);
-    let starts_first = update.parse("order", findings, |order| match order.as_str() {
-        Some("start-first") => Ok(true),
-        Some("stop-first") => Ok(false),
-        _ => Err("expected start-first or stop-first".into()),
-    });
-    job.stop_first = starts_first != Some(true) || !job.volumes.is_empty() || job.uses_host();
-    if starts_first == Some(true) && job.stop_first {
-        findings.ignore(&update.path_of("order"), volumes::STOPS_FIRST);
-    }
-    job.min_healthy_ms = update.parse("monitor", findings, duration_ms);
-    let pacing = ["delay", "failure_action", "max_failure_ratio", "parallelism"];
-    update.finish(&pacing, findings);
 
     let mut placement = deploy.section("placement", findings);
     for text in placement.strings("constraints", findings) {

@@ -288,6 +288,22 @@ fn an_image_volume_overrides_start_first() {
 }
 
 #[test]
+fn failure_action_reaches_the_release() {
+    use releases::FailureAction::{Pause, Rollback};
+    for (word, action, findings) in [
+        ("pause", Some(Pause), 0),
+        ("rollback", Some(Rollback), 0),
+        ("continue", Some(Pause), 1),
+        ("stop", None, 1),
+    ] {
+        let project =
+            read_service(&format!("deploy: {{ update_config: {{ failure_action: {word} }} }}"));
+        assert_eq!(project.deployment(&Default::default()).services[0].failure_action, action);
+        assert_eq!(project.findings.ignored.len(), findings, "{word}");
+    }
+}
+
+#[test]
 fn replicas_must_list_image_volumes() {
     let refusal = only_refusal(&with_image_volumes(read_service("scale: 2"), &["/db"]));
     assert!(refusal.contains("add `/db` to the service's `volumes`"), "{refusal}");

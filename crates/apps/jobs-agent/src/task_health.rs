@@ -62,6 +62,11 @@ impl TaskHealth {
         let (Some(limit_ms), Some(since)) = (job.restart_unhealthy_ms, self.failing_since) else {
             return std::future::pending().await;
         };
+        // A start may be migrating or recovering its data.
+        if !self.was_healthy && job.writes_data() {
+            return std::future::pending().await;
+        }
+
         let limit_ms = if self.was_healthy { limit_ms } else { limit_ms.max(HEALTHY_DEADLINE_MS) };
         tokio::time::sleep_until(since + Duration::from_millis(limit_ms)).await;
         // Without the cluster, a recovery goes unnoticed and nothing can start a replacement.

@@ -36,6 +36,7 @@ pub use model::scheduling::mass_loss::ReplacementDelay;
 pub use model::services::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::services::autoscale_latency::Latency;
 pub use model::services::canary::RequestCounts;
+pub use model::services::caution::Caution;
 pub use model::services::custom_metric::CustomMetric;
 pub use model::services::release::ReleaseStep;
 pub use model::services::versions::{Origin, Rollout, RolloutFailure, ServiceVersion};

@@ -37,6 +37,7 @@ commands! {
     deploy(file) = "deploy {file}";
     deploy_profile(service) = "deploy --profile PROFILE --service {service}";
     deploy_service(service) = "deploy --service {service}";
+    deploy_without_dependencies(service) = "deploy --service {service} --no-deps";
     dns_address(name) = "dns address {name} 192.0.2.1";
     dns_set(name) = "dns set {name} --provider cloudflare";
     dns_status() = "dns status";

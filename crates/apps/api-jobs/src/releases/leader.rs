@@ -51,13 +51,13 @@ fn compute(replica: &Replica) -> Result<Round, JobError> {
     let targets = replica.reader()(range.key, range.end, 0)?;
     if !targets
         .values()
-        .any(|entry| decode::<Target>(&entry.value).is_some_and(|one| one.is_active()))
+        .any(|entry| decode::<Target>(&entry.value).is_some_and(|target| target.needs_leader()))
     {
         return Ok(Round::default());
     }
     let jobs = replica.view(&Scope::All, Visibility::All)?;
     let cluster = Cluster { jobs: &jobs, read: replica.reader(), now_ms: now_ms() };
-    let active = jobs.targets.iter().filter(|(_, stored)| stored.record.is_active());
+    let active = jobs.targets.iter().filter(|(_, stored)| stored.record.needs_leader());
     let next = |application: &str| -> Result<Option<Advance>, JobError> {
         let task = advance(cluster, application)?;
         if matches!(&task, Some(Advance::Commit(txn)) if sets_route(txn)) {

@@ -3,7 +3,7 @@
 use super::compose::{self, ComposeArgs, PullPolicy, ServiceOptions};
 use super::jobspec_blocks::scaling_metric;
 use super::lifecycle_args::{ProcessArgs, ServiceArgs, parse_millis};
-use super::logs::watch_views;
+use super::logs::{StartupLogs, watch_views};
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling, scaled};
 use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, ready, show, upload, variables, volumes, with_timeout};
@@ -27,6 +27,8 @@ const MEMORY_MIN: u64 = 1 << 20;
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before reporting why an instance is not healthy yet.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
+/// The time without progress after which a wait shows the log, and says how to end it.
+const LONG_WAIT: Duration = Duration::from_secs(15);
 
 /// Arguments of `synod deploy`.
 #[derive(Args)]
@@ -458,6 +460,7 @@ pub(super) async fn wait_healthy(
 ) -> CliResult {
     let mut views = watch_views(connect, &jobs.for_job(name)).await?;
     let mut progress = RolloutProgress::new();
+    let mut logs = StartupLogs::new(connect);
     loop {
         let view = views.borrow_and_update().clone();
         match view.rollout_progress(name, version, now_ms()) {
@@ -468,6 +471,7 @@ pub(super) async fn wait_healthy(
             }
             Progress::Pending | Progress::Usable => progress.report(&view, &view.jobs[name]),
         }
+        progress.show_migration(&view, &view.jobs[name].record, &mut logs).await;
         let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
     }
 }
@@ -480,7 +484,21 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
             show::printable_lines(&failure.stderr, "    ")
         ));
     }
+
+    let record = view.jobs.get(name).map(|stored| &stored.record);
+    if let Some(record) = record.filter(|record| record.rollout.is_kept()) {
+        lines.push(format!(
+            "{name} stays on the new version, because its data may have been migrated. If the previous version can read that data, return to it with {}",
+            rollback_command(view, record)
+        ));
+    }
+
     lines.extend(failure.aftermath.map(|aftermath| match aftermath {
+        Aftermath::RolledBack(version) if record.is_some_and(|record| record.job.writes_data()) => {
+            format!(
+                "the previous version (version {version}) starts again, on the data as it is now"
+            )
+        }
         Aftermath::RolledBack(version) => {
             format!("the previous version keeps running (version {version})")
         }
@@ -501,9 +519,26 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
     lines.join("\n")
 }
 
-/// Prints the nodes that run a service's instances.
+/// Returns the command that abandons a service's update, with the release that it is part of.
+fn rollback_command(view: &JobSnapshot, record: &JobRecord) -> synod_advice::Command {
+    let application = record.job.application_name();
+    let target = view.targets.get(application).map(|stored| &stored.record);
+    let unfinished = target.filter(|target| {
+        let mut steps = target.release.iter().flat_map(|run| &run.steps);
+        steps.any(|step| step.job == record.job.name && step.version == record.rollout.version)
+    });
+
+    match unfinished.and_then(|target| target.last_success()) {
+        Some(number) => synod_advice::rollback_to(application, number),
+        None => synod_advice::rollback(compose::scope::target_of(&record.job)),
+    }
+}
+
+/// Prints the nodes that run a service's healthy instances.
 pub(super) fn print_healthy(connect: &ConnectArgs, view: &JobSnapshot, job: &Job, version: u64) {
-    let node = |number| match &view.task(&job.name, number)?.state {
+    let healthy =
+        |number: u32| view.task(&job.name, number).filter(|task| task.healthy_ms.is_some());
+    let node = |number| match &healthy(number)?.state {
         TaskState::Running { node, .. } => Some(node.clone()),
         _ => None,
     };
@@ -526,7 +561,32 @@ impl RolloutProgress {
         self.started = Instant::now();
     }
 
-    fn say(&mut self, message: String) {
+    pub fn has_waited_long(&self) -> bool {
+        self.started.elapsed() >= LONG_WAIT
+    }
+
+    /// Explains the wait for a slow start that has no deadline, and prints its new output.
+    pub async fn show_migration(
+        &mut self,
+        view: &JobSnapshot,
+        record: &JobRecord,
+        logs: &mut StartupLogs,
+    ) {
+        let is_due = self.has_waited_long() && record.rollout.caution.is_some();
+        let Some(number) = view.migrating_instance(record).filter(|_| is_due) else { return };
+
+        let name = &record.job.name;
+        let way_out = match record.rollout.has_returned() {
+            true => "deploy another version".to_owned(),
+            false => format!("deploy a correction, or run {}", rollback_command(view, record)),
+        };
+        self.say(format!(
+            "{name} may be migrating its data, so Synod waits for as long as it runs. If it is stuck, {way_out}"
+        ));
+        logs.print(view, name, number).await;
+    }
+
+    pub fn say(&mut self, message: String) {
         if !self.reported.contains(&message) {
             note(&message);
             self.reported.insert(message);

@@ -1,7 +1,7 @@
 //! Submits work for a whole application, and reports what the cluster does with it.
 
 use super::deploy::{POLL_INTERVAL, RolloutProgress, format_failure, print_healthy};
-use super::logs::watch_views;
+use super::logs::{StartupLogs, watch_views};
 use super::with_timeout;
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -11,7 +11,7 @@ use synod_cli_base::{note, printable, scoped};
 use synod_jobs::model::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target,
 };
-use synod_jobs::{JobClient, JobSnapshot, Scope, now_ms};
+use synod_jobs::{JobClient, JobSnapshot, Scope, TaskState, now_ms};
 
 /// One application in the cluster.
 #[derive(Clone, Copy)]
@@ -76,6 +76,7 @@ impl Application<'_> {
         let jobs = self.jobs.scoped(Scope::Application(self.name.to_owned()));
         let mut views = watch_views(self.connect, &jobs).await?;
         let mut reporter = Reporter { connect: self.connect, prints_states, seen: BTreeMap::new() };
+        let mut logs = StartupLogs::new(self.connect);
         loop {
             let view = views.borrow_and_update().clone();
             view.check_target_readable(self.name)?;
@@ -99,6 +100,7 @@ impl Application<'_> {
             if !run.state.is_active() && !awaits_rollback {
                 return Err(self.failure(&view, target, run).await);
             }
+            reporter.explain_waits(&view, run, &mut logs).await;
             let _ = tokio::time::timeout(POLL_INTERVAL, views.changed()).await;
         }
     }
@@ -144,6 +146,13 @@ impl Application<'_> {
         }
         lines
             .extend((!run.error.is_empty()).then(|| self.ending(&run.kind, run.state, &run.error)));
+        if run.resumes_until_ms.is_some() && target.release.as_ref() == Some(run) {
+            lines.push(format!(
+                "if the failed services recover within an hour, {} goes on by itself; {} prevents that",
+                run.kind,
+                synod_advice::release_cancel(self.name)
+            ));
+        }
         match target.release.as_ref().filter(|_| run.number() > 0) {
             Some(next) if next.id == run.undo_id() => {
                 note(&format!("release {} has failed: rolling {} back", run.number(), self.name));
@@ -177,6 +186,43 @@ struct Reporter<'a> {
 }
 
 impl Reporter<'_> {
+    /// Says what the slow steps wait for, and how to get on without them.
+    async fn explain_waits(&mut self, view: &JobSnapshot, run: &Run, logs: &mut StartupLogs) {
+        for step in &run.steps {
+            let Some((_, progress)) = self.seen.get_mut(&step.job) else { continue };
+            let Some(record) = view.jobs.get(&step.job).map(|stored| &stored.record) else {
+                continue;
+            };
+            let is_open = step.state == StepState::Submitted && step.action != Action::Stop;
+            if !is_open || !record.job.is_service || !progress.has_waited_long() {
+                continue;
+            }
+
+            let is_working = |seeder: &&str| {
+                view.task(seeder, 0)
+                    .is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
+            };
+            let has_failed = view.failure(record, now_ms()).is_some();
+            let seeder = view.awaited_seeder(step, now_ms()).filter(is_working);
+            if let Some(seeder) = seeder.filter(|_| has_failed) {
+                progress.say(format!(
+                    "{} fails while {seeder} runs, which may be preparing its data, so Synod waits. {} ends the wait",
+                    step.job,
+                    synod_advice::release_cancel(record.job.application_name())
+                ));
+                logs.print(view, seeder, 0).await;
+            } else if record.rollout.caution.is_some() && view.migrating_instance(record).is_some()
+            {
+                progress.show_migration(view, record, logs).await;
+            } else if step.action == Action::Unchanged
+                || !has_failed
+                    && (0..record.job.count).any(|number| view.is_pending(record, number))
+            {
+                progress.say(describe_way_out(run, &record.job));
+            }
+        }
+    }
+
     fn report(&mut self, view: &JobSnapshot, step: &Step) {
         let (connect, name) = (self.connect, &step.job);
         let new = || (StepState::Waiting, RolloutProgress::new());
@@ -211,11 +257,51 @@ impl Reporter<'_> {
             (_, Action::Stop | Action::Replace) => "stopped",
             _ if !stored.record.job.is_service => "scheduled",
             _ if before == StepState::Healthy => return,
-            _ => return print_healthy(connect, view, &stored.record.job, step.version),
+            _ => {
+                if step.action == Action::Unchanged {
+                    warn_of_missing_instances(view, &stored.record);
+                }
+                return print_healthy(connect, view, &stored.record.job, step.version);
+            }
         };
         if self.prints_states {
             print_state(connect, name, state);
         }
+    }
+}
+
+/// Says how to get past a service that holds a run up.
+fn describe_way_out(run: &Run, blocker: &synod_jobs::Job) -> String {
+    let application = blocker.application_name();
+    let mut text = format!(
+        "{} waits for {}: {} says why, and {} ends the wait",
+        run.kind,
+        blocker.name,
+        synod_advice::explain_job(&blocker.name),
+        synod_advice::release_cancel(application)
+    );
+
+    let is_held = |step: &&Step| step.state == StepState::Waiting && step.action == Action::Update;
+    if let Some(Step { job, .. }) = run.steps.iter().find(is_held) {
+        let service = job.strip_prefix(&format!("{application}-")).unwrap_or(job);
+        text += &format!(
+            ". After that, {} or {} changes {job} alone",
+            synod_advice::deploy_without_dependencies(service),
+            synod_advice::rollback(synod_advice::service(application, job))
+        );
+    }
+    text
+}
+
+fn warn_of_missing_instances(view: &JobSnapshot, record: &synod_jobs::JobRecord) {
+    let name = &record.job.name;
+    let healthy = view.healthy_count(record);
+    let desired = view.desired_count(&record.job);
+    if healthy < desired {
+        note(&format!(
+            "warning: {name} is unchanged, and has only {healthy} of {desired} healthy instances: {} says why",
+            synod_advice::explain_job(name)
+        ));
     }
 }
 

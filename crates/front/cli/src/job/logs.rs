@@ -184,13 +184,25 @@ struct LogReader {
     partial_line: Vec<u8>,
     /// Bytes that the node discarded before they were read.
     lost_bytes: u64,
+    /// Whether lines with a prefix are printed without control characters.
+    is_escaped: bool,
 }
 
 impl LogReader {
     /// Returns a reader that prints to stdout, without a prefix.
     fn new((address, run): (String, String), stream: OutputStream) -> LogReader {
         let (to, prefix, partial_line) = (OutputStream::Stdout, String::new(), Vec::new());
-        LogReader { address, run, stream, to, offset: 0, prefix, partial_line, lost_bytes: 0 }
+        LogReader {
+            address,
+            run,
+            stream,
+            to,
+            offset: 0,
+            prefix,
+            partial_line,
+            lost_bytes: 0,
+            is_escaped: false,
+        }
     }
 
     /// Prints all available output.
@@ -259,7 +271,11 @@ impl LogReader {
         }
         self.partial_line.extend_from_slice(bytes);
         while let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
+            let mut line: Vec<u8> = self.partial_line.drain(..=end).collect();
+            if self.is_escaped {
+                let text = synod_cli_base::printable(String::from_utf8_lossy(&line).trim_end());
+                line = format!("{text}\n").into_bytes();
+            }
             write_stream(self.to, &[self.prefix.as_bytes(), &line].concat());
         }
     }
@@ -316,6 +332,43 @@ pub(super) async fn while_accepted(
     tokio::select! {
         done = work => done,
         reason = refusal => Err(reason),
+    }
+}
+
+/// Prints the output of the instances that a deployment waits for, to stderr.
+pub(super) struct StartupLogs {
+    outputs: OutputClient,
+    /// By run. One whose output cannot be read has no readers left.
+    readers: BTreeMap<String, Vec<LogReader>>,
+}
+
+impl StartupLogs {
+    pub fn new(connect: &ConnectArgs) -> StartupLogs {
+        StartupLogs { outputs: OutputClient::new(connect), readers: BTreeMap::new() }
+    }
+
+    /// Prints an instance's new lines.
+    pub async fn print(&mut self, view: &JobSnapshot, job: &str, number: u32) {
+        let Some(location) = view.output_location(job, number) else { return };
+        let open = |stream| LogReader {
+            to: OutputStream::Stderr,
+            prefix: format!("  {job}/{number} | "),
+            is_escaped: true,
+            ..LogReader::new(location.clone(), stream)
+        };
+        let entry = self.readers.entry(location.1.clone());
+        let readers = entry.or_insert_with(|| Vec::from(OutputStream::BOTH.map(open)));
+
+        let mut error = None;
+        for reader in readers.iter_mut() {
+            // A program that never pauses must not hide the end of the deployment.
+            let printed = tokio::time::timeout(RESPONSE_TIMEOUT / 2, reader.print(&self.outputs));
+            error = error.or(printed.await.ok().and_then(Result::err));
+        }
+        if let Some(error) = error {
+            note(&format!("{job}/{number}: {error}; try {}", synod_advice::job_logs_follow(job)));
+            readers.clear();
+        }
     }
 }
 

@@ -195,6 +195,12 @@ fn seed_without_a_restart_policy_runs_once() {
     run("compose.seed", &["deb/busybox-static"], &[]);
 }
 
+#[test]
+fn upgrade_ends_on_the_code_that_fits_the_data() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.upgrades", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
 fn releases(cases: &str) {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/runc", "deb/busybox-static", "deb/pebble"];

@@ -4,8 +4,8 @@ use super::archive::{BYTES_MAX, CHANGES_MAX};
 use super::probes::Verdict;
 use super::record::{Baseline, fingerprint, guarded, put_target, sized};
 use super::{
-    Action, Aftermath, Archive, Chores, Cluster, Failure, Intent, Progress, ReleaseRequest, Run,
-    RunKind, RunState, Step, StepState, Target, routes,
+    Action, Aftermath, Archive, Chores, Cluster, Failure, FailureAction, Intent, Progress,
+    ReleaseRequest, Run, RunKind, RunState, Step, StepState, Target, routes,
 };
 use crate::model::scheduling::decide::Transaction;
 use crate::{Job, JobChange, JobError, JobEvent, JobRecord, JobSnapshot, JobWrite};
@@ -16,6 +16,8 @@ use synod_client::Change;
 const CHANGES_PER_JOB: usize = 3;
 /// The number of failures that keep their stderr, so that the target stays small.
 const QUOTED_FAILURES_MAX: usize = 5;
+/// How long a failed release goes on if its services recover, ms. Later, nobody expects its other steps.
+const RESUME_MS: u64 = 3_600_000;
 
 /// The leader's next task for an application.
 #[derive(Debug)]
@@ -36,6 +38,7 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
     if std::mem::take(&mut target.is_restored) {
         for run in target.release.iter_mut().chain(&mut target.operation) {
             run.undoes_failure = false;
+            run.resumes_until_ms = None;
             if run.state.is_active() {
                 let reason = "the cluster was restored from a backup";
                 txn.events.push(run.enter(application, RunState::Cancelled, reason));
@@ -73,6 +76,7 @@ pub fn abandon(view: &JobSnapshot, application: &str, reason: &str) -> Option<Tr
     let (mut target, mut txn) = (stored.record.clone(), guarded(application, Some(stored)));
     target.needs_sweep = false;
     for run in target.release.iter_mut().chain(&mut target.operation) {
+        run.resumes_until_ms = None;
         if run.state.is_active() {
             txn.events.push(run.enter(application, RunState::Failed, reason));
         } else if run.state == RunState::Failed && std::mem::take(&mut run.undoes_failure) {
@@ -99,6 +103,10 @@ impl Round<'_> {
             let chores = match run.state {
                 RunState::Running => self.take_steps(&mut run, target).map(|()| None),
                 RunState::Finishing => self.finish(&mut run, target),
+                RunState::Failed if !target.runs().any(|other| other.state.is_active()) => {
+                    self.resume(&mut run);
+                    Ok(None)
+                }
                 _ => Ok(None),
             };
             match run.kind {
@@ -129,7 +137,10 @@ impl Round<'_> {
         for index in 0..run.steps.len() {
             let (before, is_stop) =
                 (run.steps[index].state.clone(), run.steps[index].action == Action::Stop);
-            if before == StepState::Waiting && (is_stop || !is_stopping) {
+            let is_open = matches!(before, StepState::Waiting | StepState::Submitted);
+            if is_open && self.is_lost_bystander(run, index) {
+                run.steps[index].state = StepState::Done;
+            } else if before == StepState::Waiting && (is_stop || !is_stopping) {
                 is_busy |= self.begin(run, index)?;
             } else if matches!(before, StepState::Submitted | StepState::Healthy) {
                 run.steps[index].state = self.observe(&run.steps[index]);
@@ -154,7 +165,7 @@ impl Round<'_> {
             return Ok(());
         }
         if run.failures().next().is_some() {
-            self.txn.events.push(run.enter(application, RunState::Failed, ""));
+            self.fail(run);
         } else if run.steps.iter().all(|step| step.state != StepState::Healthy) {
             match self.verify(run, target)? {
                 Verdict::Wait => {}
@@ -165,6 +176,64 @@ impl Round<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Ends a run in which a step has failed.
+    fn fail(&mut self, run: &mut Run) {
+        let is_paused = |step: &Step| {
+            matches!(step.state, StepState::Failed(_))
+                && step.policy.action == Some(FailureAction::Pause)
+        };
+        run.undoes_failure &= !run.steps.iter().any(is_paused);
+
+        let may_recover =
+            run.failures().all(|(_, failure)| failure.aftermath == Some(Aftermath::Retrying));
+        if may_recover && run.number() > 0 && !run.undoes_failure {
+            run.resumes_until_ms = Some(self.cluster.now_ms + RESUME_MS);
+        }
+        self.txn.events.push(run.enter(self.archive.application, RunState::Failed, ""));
+    }
+
+    /// Continues a failed release once all versions that had failed have stayed healthy.
+    fn resume(&mut self, run: &mut Run) {
+        run.resumes_until_ms.take_if(|until_ms| *until_ms <= self.cluster.now_ms);
+        let is_failed = |step: &Step| matches!(step.state, StepState::Failed(_));
+        let still_fails = |step: &Step| {
+            is_failed(step) && !matches!(self.observe(step), StepState::Done | StepState::Finished)
+        };
+        if run.resumes_until_ms.is_none() || run.steps.iter().any(still_fails) {
+            return;
+        }
+
+        for step in run.steps.iter_mut().filter(|step| is_failed(step)) {
+            step.state = StepState::Submitted;
+        }
+        run.resumes_until_ms = None;
+        self.txn.events.push(run.enter(self.archive.application, RunState::Running, ""));
+    }
+
+    /// Returns whether a step is for an unchanged service that is down with its machine, while the run
+    /// changes only jobs that do not depend on it.
+    fn is_lost_bystander(&self, run: &Run, index: usize) -> bool {
+        let view = self.cluster.jobs;
+        let is_changed = |step: &Step| step.action != Action::Unchanged;
+        let step = &run.steps[index];
+        if is_changed(step)
+            || view.describe_lost_volume(&step.job).is_none()
+            || view.record(&step.job).is_none_or(|record| {
+                !record.job.is_service || record.rollout.in_progress || view.serves(record)
+            })
+        {
+            return false;
+        }
+
+        let mut is_needed = Vec::from_iter(run.steps.iter().map(is_changed));
+        for (position, step) in run.steps.iter().enumerate().rev() {
+            for (other, _) in step.after.iter().filter(|(other, _)| *other < position) {
+                is_needed[*other] |= is_needed[position];
+            }
+        }
+        is_needed.contains(&true) && !is_needed[index]
     }
 
     fn log(&mut self, run: &RunKind, step: &Step) {
@@ -293,7 +362,15 @@ impl Round<'_> {
             }
             _ => false,
         };
-        view.prepare_step(step.action, spec, (is_rollback, run.takes_over), now_ms)
+
+        let mut write =
+            view.prepare_step(step.action, spec, (is_rollback, run.takes_over), now_ms)?;
+        write.edit_record(|JobRecord { rollout, .. }| {
+            if rollout.previous.is_some() && !is_rollback {
+                rollout.caution = step.policy.caution(rollout.caution);
+            }
+        });
+        Ok(write)
     }
 
     fn observe(&self, step: &Step) -> StepState {
@@ -309,10 +386,20 @@ impl Round<'_> {
             }
             (Some(record), _) if record.job.schedule.is_some() => return StepState::Done,
             (Some(record), _) if !record.job.is_service => view.completion_progress(record),
+            (Some(record), Action::Unchanged)
+                if record.rollout.version == step.version && view.serves(record) =>
+            {
+                return StepState::Done;
+            }
             _ => view.rollout_progress(&step.job, step.version, now_ms),
         };
         let has_exited = view.record(&step.job).is_some_and(|record| view.has_completed(record));
         match progress {
+            Progress::Failed(Failure { aftermath: Some(Aftermath::Retrying), .. })
+                if view.awaited_seeder(step, now_ms).is_some() =>
+            {
+                StepState::Submitted
+            }
             Progress::Failed(failure) => StepState::Failed(failure),
             Progress::Pending => step.state.clone(),
             _ if has_exited => StepState::Finished,
@@ -410,11 +497,7 @@ impl JobSnapshot {
             action == Action::Restart || action != Action::Retry && self.is_finished(&spec);
         let mut write = self.prepare(&change_of(spec, restart, take_over), now_ms)?;
         if is_rollback {
-            // That version's release command has run before, and may reject a newer schema.
-            write.edit_record(|record| {
-                record.rollout.release = None;
-                record.rollout.origin.iter_mut().for_each(|origin| origin.is_revert = true);
-            });
+            write.edit_record(|record| record.rollout.mark_as_revert());
         }
         Ok(write)
     }

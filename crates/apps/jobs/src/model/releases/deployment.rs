@@ -13,7 +13,7 @@ fn invalid<T>(reason: String) -> Result<T, JobError> {
 
 fn check_services(application: &str, deployment: &Deployment) -> Result<(), JobError> {
     let mut earlier = BTreeSet::new();
-    for Service { job, spec, depends_on } in &deployment.services {
+    for Service { job, spec, depends_on, .. } in &deployment.services {
         if let Some(spec) = spec {
             spec.validate().map_err(JobError::Invalid)?;
             if spec.name != *job || spec.application_name() != application {
@@ -85,7 +85,7 @@ impl Draft<'_> {
         check_services(application, deployment)?;
         let (current, mut content) = (self.current_content()?, Content::default());
         let mut selected = BTreeSet::new();
-        for Service { job, spec, depends_on } in &deployment.services {
+        for Service { job, spec, depends_on, failure_action } in &deployment.services {
             selected.extend(spec.as_ref().map(|_| job.clone()));
             let kept = || {
                 current.service(job).map(|one| &one.spec).or(self.member(job).map(|one| &one.job))
@@ -94,6 +94,7 @@ impl Draft<'_> {
                 job: job.clone(),
                 spec: spec.clone(),
                 depends_on: depends_on.clone(),
+                failure_action: *failure_action,
             };
             content.services.extend(spec.as_ref().or_else(kept).map(service));
         }
@@ -114,11 +115,7 @@ impl Draft<'_> {
             let is_leaving =
                 current.service(name).is_none() || deployment.stop.iter().any(|job| job == name);
             if content.service(name).is_none() && !is_leaving {
-                content.services.push(Service {
-                    job: name.into(),
-                    spec: spec.clone(),
-                    depends_on: Vec::new(),
-                });
+                content.services.push(Service::new(name.into(), spec.clone()));
             }
         }
         let kept = || content.services.iter().filter(|service| !selected.contains(&service.job));

@@ -10,6 +10,7 @@
 //! - The submitter's rights are checked for the whole release, before anything is stored.
 //! - A release does not overwrite what someone has done to a job since it was submitted.
 //! - A secret's file keeps its value until the release that changes it has succeeded.
+//! - A service that a release leaves unchanged need only serve.
 //! - A release that breaks a probe fails.
 //! - A rollback runs nothing that runs to completion.
 
@@ -17,6 +18,7 @@ mod advance;
 mod archive;
 mod deployment;
 mod finish;
+mod migrations;
 mod operations;
 mod plan;
 mod ports;
@@ -36,8 +38,8 @@ pub use finish::Chores;
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};
 pub use record::{
-    Action, Content, Dependency, Outcome, Release, ReleaseKind, Route, RouteOptions, Run, RunKind,
-    RunState, Service, Step, StepState, Target,
+    Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
+    Run, RunKind, RunState, Service, Step, StepState, Target,
 };
 pub use request::{
     Authority, Deployment, Intent, Plan, PlannedStep, ReleaseRequest, RunId, Submission,

@@ -28,11 +28,12 @@ impl JobSnapshot {
 }
 
 impl Draft<'_> {
-    /// Cancels the running release, or the rollback that was to follow it. Returns whether there is one.
+    /// Cancels the running release, or what was to follow its failure. Returns whether there is one.
     fn cancel_release(&mut self, why: &str) -> bool {
         let by = self.authority.user().map_or(String::new(), |user| format!(" by {user}"));
         let Some(run) = &mut self.target.release else { return false };
         let would_undo = std::mem::take(&mut run.undoes_failure) && run.state == RunState::Failed;
+        let would_resume = run.resumes_until_ms.take().is_some();
         if run.state.is_active() {
             self.txn.events.push(run.enter(
                 self.archive.application,
@@ -40,7 +41,7 @@ impl Draft<'_> {
                 &format!("{why}{by}"),
             ));
         }
-        would_undo || run.state == RunState::Cancelled
+        would_undo || would_resume || run.state == RunState::Cancelled
     }
 
     pub fn cancel(&mut self) -> Result<(), JobError> {

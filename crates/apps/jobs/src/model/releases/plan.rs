@@ -1,7 +1,7 @@
 //! Compares a release with what the cluster runs, and makes the checks that its steps will make.
 
 use super::advance::change_of;
-use super::record::{Baseline, fingerprint, size_of, sized};
+use super::record::{Baseline, FailurePolicy, fingerprint, size_of, sized};
 use super::submit::{Draft, Wanted};
 use super::{Action, Content, PlannedStep, ReleaseKind, Service, Step, StepState};
 use crate::model::state::records::encode;
@@ -72,6 +72,7 @@ impl Steps {
             baseline,
             settled,
             ready_before: None,
+            policy: FailurePolicy::default(),
         });
         &mut self.all[index]
     }
@@ -95,7 +96,7 @@ impl JobSnapshot {
         }
         let changes = record.changed_fields(spec);
         let has_failed = || match spec.is_service {
-            true => self.failure(record, now_ms).is_some(),
+            true => self.needs_retry(record, now_ms),
             false => matches!(self.task_counts(record), [0, 0, _, failed] if failed > 0),
         };
         match changes.is_empty() {
@@ -111,7 +112,7 @@ impl JobSnapshot {
         let state = |job: &str| self.task(job, 0).map(|task| &task.state);
         let Some(TaskState::Ended { at_ms, .. }) = state(&service.job) else { return true };
         let mut needed = BTreeSet::from([&service.job]);
-        for Service { job, spec, depends_on } in wanted.content.services.iter().rev() {
+        for Service { job, spec, depends_on, .. } in wanted.content.services.iter().rev() {
             if !needed.contains(job) {
                 continue;
             }
@@ -196,6 +197,7 @@ impl Draft<'_> {
         let among_covered = order(services, |job| wanted.covered.contains(job));
         let among_selected = order(services, |job| wanted.selected.contains(job));
         let is_deployment = wanted.kind == ReleaseKind::Deployment;
+        let migrations = self.migrations(wanted)?;
         let mut specs = Vec::new();
         for (service, stored) in services
             .iter()
@@ -208,6 +210,17 @@ impl Draft<'_> {
             });
             let (mut action, mut changes) =
                 live.map_or((Action::Start, Vec::new()), |live| view.compare(&spec, live, now_ms));
+            // A restart for the sake of one replica would hold up the services that the others can serve.
+            if action == Action::Retry
+                && among_covered.values().any(|after| after.contains_key(&**job))
+                && live.is_some_and(|live| {
+                    view.serves(live)
+                        && (0..live.job.count).all(|number| view.final_end(live, number).is_none())
+                })
+            {
+                action = Action::Unchanged;
+            }
+
             let is_done =
                 live.is_some_and(|live| view.has_ended(live) || view.is_finished(&live.job));
             if is_deployment
@@ -226,7 +239,11 @@ impl Draft<'_> {
             }
             let order =
                 if wanted.selected.contains(job) { &among_selected } else { &among_covered };
-            steps.push(view, job, action, order.get(&**job)).spec = Some(stored.spec.clone());
+            let step = steps.push(view, job, action, order.get(&**job));
+            step.spec = Some(stored.spec.clone());
+            step.policy = FailurePolicy::of(service, live, &migrations);
+            self.announce_policy(step, &spec, wanted);
+
             self.submission.plan.steps.push(PlannedStep { job: job.clone(), action, changes });
             specs.extend((action != Action::Unchanged).then_some((action, spec)));
         }

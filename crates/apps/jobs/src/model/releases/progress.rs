@@ -85,14 +85,25 @@ impl JobSnapshot {
         if is_final && self.is_healthy(record) {
             return if rollout.in_progress { Progress::Usable } else { Progress::Complete };
         }
-        // If there is a previous version, the scheduler decides whether to roll back.
-        match self.failure(record, now_ms).filter(|_| rollout.previous.is_none()) {
+        // Where a rollback is possible, the scheduler decides on it.
+        match self.failure(record, now_ms).filter(|_| !rollout.rolls_back()) {
             Some(failed) if self.final_end(record, failed.task).is_some() => {
                 unhealthy(name, &failed, Aftermath::Ended)
             }
             Some(failed) => unhealthy(name, &failed, Aftermath::Retrying),
             None => Progress::Pending,
         }
+    }
+
+    /// Returns whether a service takes calls with a version that has proven itself, even if it lacks
+    /// some instances.
+    pub(super) fn serves(&self, record: &JobRecord) -> bool {
+        let JobRecord { job, rollout, .. } = record;
+        job.is_service
+            && !record.stopped
+            && (!rollout.in_progress || rollout.is_rollback())
+            && self.healthy_count(record) > 0
+            && self.primary_problem(job).is_none()
     }
 
     fn is_healthy(&self, record: &JobRecord) -> bool {

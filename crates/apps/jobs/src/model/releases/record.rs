@@ -5,7 +5,7 @@ use super::probes::Verification;
 use crate::model::scheduling::decide::Transaction;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
-use crate::{Job, JobEvent, JobRecord, Stored};
+use crate::{Caution, Job, JobEvent, JobRecord, Stored};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
@@ -60,6 +60,24 @@ pub struct Service<Spec> {
     pub spec: Spec,
     #[serde(default, skip_serializing_if = "is_default")]
     pub depends_on: Vec<Dependency>,
+    /// With `None`, it depends on whether the update may migrate data.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failure_action: Option<FailureAction>,
+}
+
+impl<Spec> Service<Spec> {
+    /// Returns a service without dependencies.
+    pub fn new(job: String, spec: Spec) -> Service<Spec> {
+        Service { job, spec, depends_on: Vec::new(), failure_action: None }
+    }
+}
+
+/// The user's choice of what follows the failure of a service's update.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum FailureAction {
+    Pause,
+    Rollback,
 }
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -100,9 +118,15 @@ impl<Spec> Content<Spec> {
         &self,
         mut convert: impl FnMut(&Spec) -> Result<To, E>,
     ) -> Result<Content<To>, E> {
-        let services = self.services.iter().map(|Service { job, spec, depends_on }| {
-            Ok(Service { job: job.clone(), spec: convert(spec)?, depends_on: depends_on.clone() })
-        });
+        let services =
+            self.services.iter().map(|Service { job, spec, depends_on, failure_action }| {
+                Ok(Service {
+                    job: job.clone(),
+                    spec: convert(spec)?,
+                    depends_on: depends_on.clone(),
+                    failure_action: *failure_action,
+                })
+            });
         let (routes, secrets) = (self.routes.clone(), self.secrets.clone());
         Ok(Content { services: services.collect::<Result<_, E>>()?, routes, secrets })
     }
@@ -166,6 +190,9 @@ pub struct Run {
     /// Whether a failure is still to be followed by a rollback.
     #[serde(default, skip_serializing_if = "is_default")]
     pub undoes_failure: bool,
+    /// Until this time, a failed release goes on if its services recover. Unix time, ms.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub resumes_until_ms: Option<u64>,
     /// Whether the submitter is limited to applications.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) is_confined: bool,
@@ -294,6 +321,34 @@ pub struct Step {
     /// The number of changed jobs that were ready when the step began.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) ready_before: Option<usize>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) policy: FailurePolicy,
+}
+
+/// How a step treats a service that does not become healthy.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub(super) struct FailurePolicy {
+    #[serde(skip_serializing_if = "is_default")]
+    pub action: Option<FailureAction>,
+    /// Whether another job may migrate the service's data for the new version.
+    #[serde(skip_serializing_if = "is_default")]
+    pub follows_migration: bool,
+    /// The jobs before whose end the service may be unable to run, each with whether to wait for it
+    /// without a limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub awaits: BTreeMap<String, bool>,
+}
+
+impl FailurePolicy {
+    /// Returns the caution of an update, given the one that the service's own data requires.
+    pub fn caution(&self, own: Option<Caution>) -> Option<Caution> {
+        match self.action {
+            Some(FailureAction::Rollback) => None,
+            None if !self.follows_migration => own,
+            _ => Some(Caution::Keep),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -451,6 +506,11 @@ impl Target {
     /// Returns the runs that the target still has.
     pub fn runs(&self) -> impl Iterator<Item = &Run> {
         self.release.iter().chain(&self.operation).chain(&self.last_operation).chain(&self.failed)
+    }
+
+    /// Returns whether the leader has work to do, or has to watch for a failed release's recovery.
+    pub fn needs_leader(&self) -> bool {
+        self.is_active() || self.release.as_ref().is_some_and(|run| run.resumes_until_ms.is_some())
     }
 
     /// Returns whether the leader has work to do.

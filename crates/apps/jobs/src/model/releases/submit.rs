@@ -176,8 +176,7 @@ impl<'a> Draft<'a> {
         });
         for JobRecord { job, .. } in self.lasting_jobs() {
             if content.service(&job.name).is_none() && step(&job.name).is_none() {
-                let service =
-                    Service { job: job.name.clone(), spec: job.clone(), depends_on: Vec::new() };
+                let service = Service::new(job.name.clone(), job.clone());
                 content.services.push(service);
             }
         }
@@ -265,6 +264,7 @@ impl<'a> Draft<'a> {
             state: RunState::Running,
             error: String::new(),
             undoes_failure: false,
+            resumes_until_ms: None,
             is_confined: self.authority.is_confined(),
             takes_over: false,
             carried: BTreeMap::new(),

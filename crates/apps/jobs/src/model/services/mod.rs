@@ -4,6 +4,7 @@ pub mod applications;
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod canary;
+pub(crate) mod caution;
 pub(crate) mod custom_metric;
 pub mod network;
 mod primary;

@@ -30,7 +30,8 @@ pub(crate) const VERSION_SEPARATOR: &str = ", version ";
 const CRASHES_MAX: u32 = 3;
 /// Maximum crashing services reported.
 const CRASHING_MAX: usize = 5;
-/// An instance that is not healthy this long after starting fails its version.
+/// An instance that is not healthy this long after starting fails its version, unless that has a
+/// [`crate::Caution`].
 pub const HEALTHY_DEADLINE_MS: u64 = 300_000;
 /// An instance whose checks fail this long after starting is reported.
 const UNHEALTHY_REPORT_MS: u64 = 30_000;
@@ -244,6 +245,17 @@ impl JobSnapshot {
                     is_deliberate: false,
                 });
             }
+
+            // This run may be the one that migrates the data, whatever became of the earlier ones.
+            let is_running = matches!(record.state, TaskState::Running { .. });
+            let has_recovered = !job.rollout.in_progress
+                && record.healthy_ms.is_some_and(|since_ms| {
+                    since_ms.saturating_add(job.job.min_healthy_millis()) <= now_ms
+                });
+            if is_running && (job.rollout.caution.is_some() || has_recovered) {
+                return None;
+            }
+
             if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
                 let last = record.attempts.last();
                 let node = last.map_or_else(String::new, |last| last.node.clone());
@@ -502,7 +514,7 @@ fn advance(
     let record = &stored.record;
     let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
     if record.rollout.in_progress {
-        if record.rollout.previous.is_some()
+        if record.rollout.rolls_back()
             && !is_planted("service: a bad version is not rolled back")
             && let Some(failed) = view.failure(record, now_ms)
             && let Some(rollback) = record.rolled_back(failed.clone())
@@ -566,6 +578,10 @@ fn replace_next_instance(
     moving: &mut bool,
 ) -> Option<Transaction> {
     let record = &stored.record;
+    if record.rollout.is_kept() && view.failure(record, now_ms).is_some() {
+        return None;
+    }
+
     let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
     let canary_ms = if suspicious { SUSPECT_CANARY_MS } else { CANARY_MS };
     let steady_ms = canary_ms.max(record.job.min_healthy_millis());

@@ -2,7 +2,7 @@
 
 use crate::model::spec::job::is_zero;
 use crate::model::state::records::encode;
-use crate::{Job, JobRecord, ReleaseStep, ScheduleState};
+use crate::{Caution, Job, JobRecord, ReleaseStep, ScheduleState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -21,6 +21,9 @@ pub struct Rollout {
     /// The version to roll back to if this one fails.
     #[serde(rename = "before", default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceVersion>>,
+    /// How the rollout in progress spares data. An older release does not keep it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caution: Option<Caution>,
     /// The state of this version's release step, until it has succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<ReleaseStep>,
@@ -106,6 +109,7 @@ impl Rollout {
     /// Completes the rollout of `job` and moves the previous version to the history.
     pub(crate) fn complete(&mut self, job: &Job) {
         self.in_progress = false;
+        self.caution = None;
         let has_changed = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
         // A version that differs only by a restart is not a useful rollback target.
         if let Some(before) = self.previous.take().filter(|before| has_changed(before)) {
@@ -127,6 +131,15 @@ impl Rollout {
     /// Returns whether the last change was a rollback, by a user or by the scheduler.
     pub fn has_returned(&self) -> bool {
         self.is_rollback() || self.origin.as_ref().is_some_and(|origin| origin.is_revert)
+    }
+
+    /// Marks the desired version as a user's return to an earlier spec.
+    pub(crate) fn mark_as_revert(&mut self) {
+        // That version's release step has run before, and an old migration may reject a newer schema.
+        self.release = None;
+        // If the older code rejects the data, the newer code has to return.
+        self.caution = self.caution.min(Some(Caution::Wait));
+        self.origin.iter_mut().for_each(|origin| origin.is_revert = true);
     }
 
     /// Returns the next version number. Numbers are never reused.
@@ -181,7 +194,16 @@ impl JobRecord {
         if is_unchanged && !force_restart {
             return JobRecord { job, ..self.clone() };
         }
-        let rollout = &self.rollout;
+
+        let mut rollout = self.rollout.clone();
+        // A plain restart does not rerun the release step.
+        let release = job.release_step().filter(|_| !is_unchanged || rollout.release.is_some());
+        let inherited = rollout.caution.filter(|_| rollout.release.is_none());
+        // During a release step and after its failure, the previous version runs. It has to fit the data.
+        if release.is_some() && rollout.is_kept() {
+            rollout.complete(&self.job);
+        }
+
         // The target of a rollback in progress remains the rollback target.
         let previous = if rollout.in_progress && !rollout.is_rollback() {
             rollout.previous.clone()
@@ -189,14 +211,16 @@ impl JobRecord {
             let (job, origin) = (self.job.clone(), rollout.origin.clone());
             Some(Box::new(ServiceVersion { number: rollout.version, job, origin }))
         };
+        let caution = previous.as_ref().and_then(|old| Caution::of_update(&old.job, &job));
+
         let rollout = Rollout {
             version: rollout.next_version(),
             in_progress: true,
             previous,
-            // A plain restart does not rerun the release step.
-            release: job.release_step().filter(|_| !is_unchanged || rollout.release.is_some()),
+            caution: caution.max(inherited),
+            release,
             origin: if is_unchanged { rollout.origin.clone() } else { Origin::at(now_ms) },
-            ..rollout.clone()
+            ..rollout
         };
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout, ..JobRecord::default() }
     }
@@ -253,9 +277,7 @@ impl JobRecord {
             });
         };
         let mut record = self.with_update(&found.job.with_size_of(&self.job), false, now_ms);
-        // That version's release step has run before, and an old migration may reject a newer schema.
-        record.rollout.release = None;
-        record.rollout.origin.iter_mut().for_each(|origin| origin.is_revert = true);
+        record.rollout.mark_as_revert();
         Ok(record)
     }
 }

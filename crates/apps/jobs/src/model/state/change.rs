@@ -448,8 +448,7 @@ impl JobSnapshot {
             return Err(JobError::StillActive(job.name.clone()));
         }
         self.admit(job).map_err(JobError::Invalid)?;
-        // Retry a failed version, since the cause may have been external.
-        let restart = restart || self.failure(&active.record, now_ms).is_some();
+        let restart = restart || self.needs_retry(&active.record, now_ms);
         let mut record = active.record.with_update(job, restart, now_ms);
         // A rollback would repeat work that is done.
         if self.is_finished(&active.record.job) {

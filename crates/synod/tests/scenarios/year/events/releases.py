@@ -86,7 +86,9 @@ def rollback(world: World, name: str) -> None:
 def crashing_release(world: World, name: str) -> None:
     application = world.applications[name]
     application.expected = [code_of(application)]
-    if start_release(application, CRASH)[0].wait().status == 0:
+    # A service with data returns to its older code only if the file asks for that.
+    defect = {**CRASH, "deploy": {"update_config": {"failure_action": "rollback"}}}
+    if start_release(application, defect)[0].wait().status == 0:
         world.report(f"done: a release of {name} that cannot start exits with 0")
 
 

@@ -4,6 +4,7 @@ mod ports;
 mod probes;
 mod removal;
 mod simulation;
+mod upgrades;
 mod world;
 
 use crate::model::releases::{Action, Dependency, Deployment, Intent, RunState, Service};
@@ -312,7 +313,7 @@ fn large_release_fits_the_limits_of_transactions() {
         };
         spec.set_application(SHOP);
         spec.isolate();
-        Service { job: spec.name.clone(), spec: Some(spec), depends_on: Vec::new() }
+        Service::new(spec.name.clone(), Some(spec))
     }));
     world.submit(Intent::Deploy(deployment.into()));
     world.settle();

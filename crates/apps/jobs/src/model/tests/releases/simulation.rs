@@ -26,6 +26,7 @@ fn random_file(rng: &mut Rng, version: u64) -> File {
         password: [TYPO, "second"].get(rng.below(6) as usize).copied().unwrap_or("first").into(),
         only: rng.one_in(5).then_some("web"),
         undoes_failure: rng.one_in(3),
+        keeps_failures: version.is_multiple_of(2),
     }
 }
 

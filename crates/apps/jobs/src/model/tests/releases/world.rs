@@ -1,8 +1,9 @@
 //! A cluster with the real scheduler and the real release logic, and simulated programs.
 
 use crate::model::releases::{
-    Advance, Chores, Cluster, Dependency, Deployment, Intent, Plan, ReleaseRequest, Route, Service,
-    StoredFile, Target, Unrestricted, abandon, advance, secret_file, submit, version_directory,
+    Advance, Chores, Cluster, Dependency, Deployment, FailureAction, Intent, Plan, ReleaseRequest,
+    Route, Service, StoredFile, Target, Unrestricted, abandon, advance, secret_file, submit,
+    version_directory,
 };
 use crate::model::scheduling::decide::{Transaction, decide};
 use crate::model::spec::features::LEVEL_ATTRIBUTE;
@@ -42,6 +43,8 @@ pub struct File {
     /// The only service to deploy.
     pub only: Option<&'static str>,
     pub undoes_failure: bool,
+    /// Whether the services have no `failure_action`.
+    pub keeps_failures: bool,
 }
 
 pub fn file(version: u64) -> File {
@@ -95,6 +98,8 @@ impl File {
             depends_on: Vec::from_iter(
                 after.map(|one| Dependency { job: format!("shop-{one}"), needs_health: false }),
             ),
+            // Otherwise the migration would keep every failed version in place.
+            failure_action: (!self.keeps_failures).then_some(FailureAction::Rollback),
         };
         let route =
             Route { service: "shop-web".into(), certificate: false, options: Default::default() };
@@ -138,6 +143,8 @@ pub struct World {
     runs: Runs,
     /// The work that has been done, and must not be repeated.
     pub completed: BTreeSet<String>,
+    /// By command: the program that it acts as for now.
+    pub acts_as: BTreeMap<&'static str, &'static str>,
 }
 
 impl World {
@@ -150,6 +157,7 @@ impl World {
             requests: 0,
             runs: BTreeMap::new(),
             completed: BTreeSet::new(),
+            acts_as: BTreeMap::new(),
         };
         let level = synod_base::feature_level::CURRENT.to_string();
         let attributes = [
@@ -327,11 +335,12 @@ impl World {
                 self.start_run(&name, token);
             }
             let (since_ms, command, password) = self.runs[&(name.clone(), token)].clone();
-            let code = match &*command[0] {
+            let program = self.acts_as.get(&*command[1]).copied().unwrap_or(&command[0]);
+            let code = match program {
                 _ if stop_reason.is_some() => Some(143),
                 "work" => (self.now >= since_ms + WORK_MS).then_some(0),
                 // It runs, but never passes its health check.
-                "boot" => None,
+                "boot" | "sick" => None,
                 "serve" if name != crashing && password.is_none_or(|value| value != TYPO) => None,
                 _ => Some(1),
             };
@@ -356,7 +365,8 @@ impl World {
                     run_outcome::task_record(run, stop_reason, before, policy, info).1
                 }
                 None => TaskRecord {
-                    healthy_ms: (command[0] == "serve").then_some(since_ms),
+                    healthy_ms: (program == "serve").then_some(since_ms),
+                    health_error: if program == "sick" { "refused".into() } else { String::new() },
                     ..TaskRecord::transition(
                         before,
                         TaskState::Running { node, address: String::new(), token, since_ms },
@@ -386,15 +396,15 @@ impl World {
     pub fn settle(&mut self) {
         self.run_until(|world| {
             let view = &world.view;
-            let is_settled =
-                |record: &crate::JobRecord| match record.job.is_lasting() && !record.stopped {
-                    true => {
-                        !record.rollout.in_progress
-                            || record.rollout.previous.is_none()
-                                && view.failure(record, world.now).is_some()
-                    }
-                    false => view.has_ended(record),
-                };
+            let is_settled = |record: &crate::JobRecord| match record.job.is_lasting()
+                && !record.stopped
+            {
+                true => {
+                    !record.rollout.in_progress
+                        || !record.rollout.rolls_back() && view.failure(record, world.now).is_some()
+                }
+                false => view.has_ended(record),
+            };
             view.targets.values().all(|one| !one.record.is_active())
                 && view.jobs_of(SHOP).all(is_settled)
         });
