@@ -1,64 +1,28 @@
-//! Masks passwords and known secrets, because more people read a chat than may read those.
+//! Decides what is secret, for messages, errors, assistants and the console, and masks it.
+//!
+//! **Invariant**: a variable that [`is_secret_variable`] hides is also masked where a program has
+//! printed it, unless its value is too short to recognise or is part of a public name.
+
+mod names;
+mod patterns;
 
 use crate::text::plain;
+use patterns::{flag_values, has_digit, labelled_values, long_runs, passwords};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
-use std::ops::Range;
 
 const MASK: &str = "***";
 /// A shorter value, such as `true` or a port, occurs in unrelated text.
 const SECRET_BYTES_MIN: usize = 6;
 /// The same for one line of a longer value, such as a private key.
 const LINE_BYTES_MIN: usize = 16;
-/// The endings of the names whose values are secret.
-const SECRET_NAMES: [&str; 11] = [
-    "password",
-    "passwd",
-    "_pass",
-    "_pwd",
-    "_pw",
-    "secret",
-    "token",
-    "_key",
-    "apikey",
-    "requirepass",
-    "masterauth",
-];
 
-fn is_secret_name(name: &str) -> bool {
-    SECRET_NAMES.iter().any(|ending| {
-        let end = name.get(name.len().saturating_sub(ending.len())..);
-        end.is_some_and(|end| end.eq_ignore_ascii_case(ending))
-    })
-}
-
-/// Finds the password in a URL whose authority begins at `start`. It may have unescaped characters.
-fn url_password(text: &str, start: usize) -> Option<Range<usize>> {
-    let url = text[start..].split("://").next()?;
-    let url = url.split(|c: char| c.is_whitespace() || c == '"').next()?;
-    let (credentials, _) = url.rsplit_once('@')?;
-    let (user, password) = credentials.split_once(':')?;
-    let is_port = password.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
-    (!is_port && !user.contains('/')).then_some(start + user.len() + 1..start + credentials.len())
-}
-
-/// Finds the value that begins at `start`, without its quotes.
-fn assigned_value(text: &str, start: usize) -> Range<usize> {
-    let quote = text[start..].chars().next().filter(|c| matches!(c, '"' | '\''));
-    let start = start + usize::from(quote.is_some());
-    let length = text[start..].find(|c: char| match quote {
-        Some(quote) => c == quote || c == '\n',
-        None => c.is_whitespace(),
-    });
-    start..length.map_or(text.len(), |length| start + length)
-}
-
-/// Finds the passwords in URLs, and the values of `password=` and the like.
-fn passwords(text: &str) -> Vec<Range<usize>> {
-    let in_urls = text.match_indices("://").filter_map(|(at, _)| url_password(text, at + 3));
-    let assignments = text.match_indices('=').filter(|(at, _)| is_secret_name(&text[..*at]));
-    let assigned = assignments.map(|(at, _)| assigned_value(text, at + 1));
-    in_urls.chain(assigned).filter(|range| !range.is_empty()).collect()
+/// Returns whether a variable's whole value is secret. [`mask`] finds the password in any other URL.
+pub fn is_secret_variable(name: &str, value: &str) -> bool {
+    names::marks_secret(name, value)
+        || labelled_values(value).next().is_some()
+        || flag_values(value).next().is_some()
+        || !names::is_identifier(name) && long_runs(&mask(value, &[])).next().is_some()
 }
 
 /// The values that no message may contain.
@@ -80,6 +44,24 @@ impl Secrets {
             self.insert(line);
         }
         self.add_passwords_in(value);
+        flag_values(value).for_each(|password| self.insert(password));
+
+        if !value.trim().contains(char::is_whitespace) {
+            value.split(',').for_each(|item| self.add_item(item));
+        }
+    }
+
+    /// Adds one key of a list, and the secret part of `USER:PASSWORD` or of a webhook's address.
+    fn add_item(&mut self, item: &str) {
+        self.insert(item);
+        long_runs(item).filter(|run| has_digit(run)).for_each(|key| self.insert(key));
+
+        if let Some((user, rest)) = item.split_once([':', '/'])
+            && !user.is_empty()
+            && !rest.starts_with('/')
+        {
+            self.insert(rest.rsplit_once('@').map_or(rest, |(password, _)| password));
+        }
     }
 
     /// Adds the passwords in a text that is not secret as a whole.
@@ -94,18 +76,12 @@ impl Secrets {
     /// Adds the passwords in a command, also those that follow a flag such as `--password`.
     pub fn add_command(&mut self, command: &[String]) {
         command.iter().for_each(|argument| self.add_passwords_in(argument));
-        let words = Vec::from_iter(command.iter().flat_map(|one| one.split_whitespace()));
-        for pair in words.windows(2) {
-            let is_secret_flag = pair[0].starts_with("--") && is_secret_name(pair[0]);
-            if is_secret_flag && !pair[1].starts_with('-') {
-                self.insert(pair[1].trim_matches(['"', '\'']));
-            }
-        }
+        flag_values(&command.join(" ")).for_each(|password| self.insert(password));
     }
 
     /// Adds what is secret in an ordinary environment variable.
     pub fn add_variable(&mut self, name: &str, value: &str) {
-        if is_secret_name(name) { self.add(value) } else { self.add_passwords_in(value) }
+        if is_secret_variable(name, value) { self.add(value) } else { self.add_passwords_in(value) }
     }
 
     /// Drops the values that are part of a public name. Masking the name would give them away.
@@ -126,6 +102,14 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
         if opening.len() >= SECRET_BYTES_MIN {
             let mut rests = secret.match_indices(opening).map(|(at, _)| &secret[at..]);
             ranges.extend(rests.find(|rest| text.starts_with(*rest)).map(|rest| 0..rest.len()));
+        }
+
+        // A long error is shortened before its secrets are known, so it may end within one.
+        let head = &secret[..secret.ceil_char_boundary(SECRET_BYTES_MIN)];
+        for (at, _) in text.match_indices(head) {
+            let same = text[at..].chars().zip(secret.chars()).take_while(|(a, b)| a == b);
+            let end = at + same.map(|(c, _)| c.len_utf8()).sum::<usize>();
+            ranges.extend(text[end..].starts_with('…').then_some(at..end));
         }
     }
     ranges.sort_by_key(|range| range.start);
@@ -164,6 +148,103 @@ mod tests {
     }
 
     #[test]
+    fn headers_and_fields_are_masked_without_being_known() {
+        let cases = [
+            "Authorization: Bearer abc fails => Authorization: Bearer *** fails",
+            "proxy-authorization:basic YTpi => proxy-authorization:basic ***",
+            "map[Authorization:[Basic YTpi]] => map[Authorization:[Basic ***]]",
+            r#"{"HTTP_AUTHORIZATION"=>"Token é"} => {"HTTP_AUTHORIZATION"=>"Token ***"}"#,
+            "Authorization: SSWS 00abcdef => Authorization: ***",
+            "(b'authorization', b'Bearer e30.e30.x-y') => (b'authorization', b'Bearer ***')",
+            "Cookie: a=b; session=c\nHost: a => Cookie: ***\nHost: a",
+            "X-Api-Key: abc123 => X-Api-Key: ***",
+            r#"{"apiKey":"a\"b","id":"c"} => {"apiKey":"***","id":"c"}"#,
+            r#"{\"password\": \"a b\"} => {\"password\": \"***\"}"#,
+            "SECRET_KEY_BASE=sesame => SECRET_KEY_BASE=***",
+        ];
+        check(&Secrets::default(), &cases);
+    }
+
+    #[test]
+    fn diagnoses_and_advice_stay_readable() {
+        let cases = [
+            "shop-auth: connection refused by http://token:8080/v1 and valkey: 10.0.0.1:6379",
+            "synod scale auth=3 token-api=2 valkey=1",
+            "invalid token: expired; KeyError: 'PRICE'; missing key: 'customer'",
+            "authorization: permission denied, no Bearer token",
+            "cannot pull shop/auth:0123456789abcdef",
+            "token= is empty, password:",
+        ];
+        check(&Secrets::default(), &cases);
+    }
+
+    #[test]
+    fn variables_of_real_applications_are_hidden_and_masked() {
+        let names = "SECRET_KEY_BASE RAILS_MASTER_KEY OTP_SECRET VAPID_PRIVATE_KEY PGPASSWORD \
+            ACTIVE_RECORD_ENCRYPTION_KEY_DERIVATION_SALT MARIADB_ROOT_PASSWORD_HASH MYSQL_PWD \
+            REDISCLI_AUTH NEO4J_AUTH RABBITMQ_ERLANG_COOKIE RABBITMQ_DEFAULT_PASS RELEASE_COOKIE \
+            WORDPRESS_NONCE_SALT APP_KEYS API_TOKEN_SALT SENTRY_DSN MAILER_DSN SLACK_WEBHOOK_URL \
+            GITEA__database__PASSWD GITLAB_SECRETS_DB_KEY_BASE PAPERLESS_DBPASS BORG_PASSPHRASE \
+            AWS_SECRET_ACCESS_KEY N8N_ENCRYPTION_KEY MEILI_MASTER_KEY ZITADEL_MASTERKEY TS_AUTHKEY \
+            ADMIN_TOKEN CREDS_IV VPN_IPSEC_PSK WEBPASSWORD mail__options__auth__pass \
+            SECRETS_COOKIE GOOGLE_CREDENTIALS AIRFLOW__CORE__FERNET_KEY";
+        for name in names.split(' ') {
+            // Nothing but the name marks this value.
+            let mut secrets = Secrets::default();
+            secrets.add_variable(name, "sesame");
+
+            assert!(is_secret_variable(name, "sesame"), "{name}");
+            assert_eq!(mask("got sesame", &[&secrets]), "got ***", "{name}");
+        }
+    }
+
+    #[test]
+    fn secret_part_of_a_variable_is_masked_alone() {
+        for (name, value, part) in [
+            ("NEO4J_AUTH", "neo4j/sesame", "sesame"),
+            ("APP_KEYS", "first,sesame", "sesame"),
+            ("SQL_DSN", "root:sesame@tcp(db)/shop", "sesame"),
+            ("REDIS_ARGS", "--requirepass sesame", "sesame"),
+            ("GITLAB_OMNIBUS_CONFIG", "rails['smtp_password'] = 'sesame'", "sesame"),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic sesame", "sesame"),
+            ("PING", "https://a.example/0123456789abcdef", "0123456789abcdef"),
+        ] {
+            let mut secrets = Secrets::default();
+            secrets.add_variable(name, value);
+
+            assert!(is_secret_variable(name, value), "{name}");
+            assert_eq!(mask(&format!("got {part}"), &[&secrets]), "got ***", "{name}");
+        }
+    }
+
+    #[test]
+    fn settings_are_no_secrets() {
+        let variables = "POSTGRES_PASSWORD_FILE=/run/secrets/db POSTGRES_HOST_AUTH_METHOD=password \
+            KEYCLOAK_REALM=master NEXTAUTH_URL=https://a.example PASSENGER_APP_ENV=production \
+            GOOGLE_APPLICATION_CREDENTIALS=/etc/key.json GIT_COMMIT=0123456789abcdef0123 \
+            CASSANDRA_KEYSPACE=orders VALKEY_NODES=cache1 COOKIE_SECURE=true UPSTREAM=auth:8080";
+        for variable in variables.split(' ') {
+            let (name, value) = variable.split_once('=').unwrap();
+            assert!(!is_secret_variable(name, value), "{name}");
+        }
+    }
+
+    #[test]
+    fn no_mixture_of_separators_splits_a_character() {
+        let parts = Vec::from_iter(
+            "token|cookie|authorization|Bearer |=|:|://|@| |\"|\\|é|…|\n".split('|'),
+        );
+        let mut secrets = Secrets::default();
+        secrets.add("tokenéé");
+
+        for number in 0..parts.len().pow(4) {
+            let picked = (0..4).map(|place| parts[number / parts.len().pow(place) % parts.len()]);
+            let text = format!("{}é tokenéé", String::from_iter(picked));
+            assert!(!mask(&text, &[&secrets]).ends_with("tokenéé"), "{text}");
+        }
+    }
+
+    #[test]
     fn known_secrets_are_masked_in_every_form() {
         let mut secrets = Secrets::default();
         for value in ["sk_live_123456\n", "123456789", "true", "postgres", "a\n0123abcd0123abcd"] {
@@ -180,6 +261,7 @@ mod tests {
         let cases = [
             "bad key sk_\x1b[1mlive_123456! => bad key ***!",
             "(sk_live_123456789) => (***)",
+            "bad key sk_live_12…; not sk_live_9… => bad key ***…; not sk_live_9…",
             "ive_123456 is wrong => *** is wrong",
             "got open/sesame, 0123abcd0123abcd => got ***, ***",
             "hunter22 hunter33 /volume => *** *** /volume",

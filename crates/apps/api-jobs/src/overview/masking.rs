@@ -6,12 +6,7 @@
 use serde_json::Value;
 use synod_changes::differences::HIDDEN;
 use synod_jobs::Job;
-use synod_notify::{Secrets, mask};
-
-/// A variable is hidden if its name or its value contains one of these.
-const SECRET_WORDS: &str = "auth cookie cred dsn hook key pass private pw salt secret sign token";
-/// A run of this many letters and digits may be a generated key.
-const KEY_CHARS_MIN: usize = 16;
+use synod_notify::{Secrets, is_secret_variable, mask};
 
 pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
     let mut secrets = Secrets::default();
@@ -21,14 +16,8 @@ pub(super) fn secrets_of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Secrets {
     secrets
 }
 
-fn may_be_secret(name: &str, value: &str) -> bool {
-    let text = format!("{name}={value}").to_ascii_lowercase();
-    SECRET_WORDS.split(' ').any(|word| text.contains(word))
-        || value.split(|c: char| !c.is_ascii_alphanumeric()).any(|run| run.len() >= KEY_CHARS_MIN)
-}
-
 pub(super) fn variable(name: &str, text: &str, known: &Secrets) -> Value {
-    if may_be_secret(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() }
+    if is_secret_variable(name, text) { HIDDEN.into() } else { mask(text, &[known]).into() }
 }
 
 /// Returns the value of a setting as a page may show it.

@@ -23,7 +23,7 @@ fn is_level(word: &str) -> bool {
     LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level))
 }
 
-pub(super) fn is_secret_name(word: &str) -> bool {
+fn is_secret_name(word: &str) -> bool {
     let end = |name: &str| word.get(word.len().saturating_sub(name.len())..).unwrap_or_default();
     SECRET_NAMES.iter().any(|name| end(name).eq_ignore_ascii_case(name))
 }

@@ -8,7 +8,7 @@ mod chain;
 mod frame;
 mod line;
 
-use super::templates::{is_secret_name, words};
+use super::templates::words;
 use super::values::without_values;
 use serde::{Deserialize, Serialize};
 
@@ -93,7 +93,7 @@ fn tells(message: &str, cause: &str) -> bool {
 fn masked(text: &str) -> String {
     let plain = without_colours(text);
     let plain = without_values(&plain);
-    Vec::from_iter(plain.split_whitespace().map(without_password)).join(" ")
+    synod_notify::mask(&Vec::from_iter(plain.split_whitespace()).join(" "), &[])
 }
 
 fn shortened(text: &str, bytes_max: usize) -> String {
@@ -148,20 +148,6 @@ fn without_colours(line: &str) -> String {
     let first = parts.next();
     let rest = parts.map(|part| part.split_once(char::is_alphabetic).map_or("", |(_, text)| text));
     first.into_iter().chain(rest).collect()
-}
-
-/// Masks a URL's password, or the value of `password=`, because a message may be sent to a chat.
-fn without_password(word: &str) -> String {
-    if let Some((scheme, rest)) = word.split_once("://")
-        && let Some((credentials, host)) = rest.rsplit_once('@')
-        && let Some((user, _)) = credentials.split_once(':')
-    {
-        return format!("{scheme}://{user}:***@{host}");
-    }
-    match word.match_indices('=').find(|(end, _)| is_secret_name(&word[..*end])) {
-        Some((end, _)) => format!("{}=***", &word[..end]),
-        None => word.to_owned(),
-    }
 }
 
 /// What an open error accepts besides indented lines.

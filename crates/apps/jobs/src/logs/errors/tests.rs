@@ -139,6 +139,7 @@ fn line_is_an_error_by_its_level_or_else_by_its_words() {
             "ERROR at pg://a:p@ss@db/x db_password=pw",
             Some("ERROR at pg://a:***@db/x db_password=***"),
         ),
+        ("ERROR Authorization: Bearer abc", Some("ERROR Authorization: Bearer ***")),
         ("12 sent, 0 failed", None),
         ("08:00:00 UTC [61] STATEMENT:  SELECT 'ERROR'", None),
         ("ErrorBoundary mounted ✓", None),
