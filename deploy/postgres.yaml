@@ -10,12 +10,16 @@
 services:
   db:
     image: ${COMPOSE_PROJECT_NAME}/postgres-patroni:17
+    # Anyone may own this name at Docker Hub.
+    pull_policy: build
     build:
       context: .
+      # Debian's release fixes the version of glibc, by whose sort order the indexes are built.
+      # It also keeps this pgBackRest, whereas PostgreSQL's own repository drops old versions.
       dockerfile_inline: |
-        FROM postgres:17
+        FROM docker.io/library/postgres:17-trixie
         RUN apt-get update \
-         && apt-get install --yes --no-install-recommends curl openssl pgbackrest python3-venv \
+         && apt-get install --yes --no-install-recommends curl openssl "pgbackrest=2.55.1-*" python3-venv \
          && rm -rf /var/lib/apt/lists/* \
          && python3 -m venv /opt/patroni \
          && /opt/patroni/bin/pip install --no-cache-dir "patroni[etcd3]==4.1.5" psycopg2-binary==2.9.13
@@ -35,6 +39,8 @@ services:
       # How far back a restore can go, and how much WAL may wait for a stalled archive.
       ARCHIVE_DAYS: ${POSTGRES_ARCHIVE_DAYS:-7}
       ARCHIVE_QUEUE_MB: ${POSTGRES_ARCHIVE_QUEUE_MB:-4096}
+      # The version of glibc to which existing data may move.
+      ACCEPT_GLIBC: ${POSTGRES_ACCEPT_GLIBC:-}
       PGBACKREST_CONFIG: /run/postgresql/pgbackrest.conf
       PGBACKREST_STANZA: db
     configs:
@@ -43,6 +49,7 @@ services:
       - { source: patroni-configure, target: /etc/patroni/configure.py }
       - { source: patroni-run, target: /etc/patroni/run.py }
       - { source: patroni-standby, target: /etc/patroni/standby.py }
+      - { source: patroni-collation, target: /etc/patroni/collation.py }
       # Synod recognises a database with an archive by this path.
       - { source: patroni-archive, target: /etc/patroni/pgbackrest.py }
     volumes: ["db-replicas:/var/lib/postgresql/data"]
@@ -188,6 +195,29 @@ configs:
               answer = patroni("POST", "/reinitialize", json.dumps({"force": state == "starting", "from_leader": True}))
               sys.exit(f"the primary no longer has the WAL that the standby needs: {answer}")
       sys.exit(f"the standby does not replicate, and is {state}")
+  patroni-collation:
+    content: |
+      """Refuses data that another glibc has sorted. PostgreSQL only warns, while its indexes may miss rows."""
+      import os, platform, re, struct, sys
+      from pathlib import Path
+
+      PG_DATABASE = 1262
+      shared = Path(os.environ["PGDATA"], "global")
+      own = platform.libc_ver()[1]
+
+      # A base backup writes pg_control last.
+      if own == os.environ["ACCEPT_GLIBC"] or not (shared / "pg_control").exists():
+          sys.exit()
+
+      # A server that could be asked could also be promoted, so read `datcollversion` from the catalog's file.
+      # The byte 0x0b precedes a text of four characters. The locale C has no version.
+      files = dict(struct.iter_unpack("II", (shared / "pg_filenode.map").read_bytes()[8:504]))
+      catalog = (shared / str(files[PG_DATABASE])).read_bytes().decode("latin-1")
+      recorded = re.findall(r"\x0b(2\.\d\d)", catalog)
+
+      if recorded and own not in recorded:
+          sys.exit(f"FATAL: the data was sorted by glibc {max(recorded)}, but this image has {own}. Keep the previous base image, "
+                   f"or set POSTGRES_ACCEPT_GLIBC={own} and reindex: see 'Change the base image' in docs/use/databases.md")
   patroni-start:
     content: |
       set -eu
@@ -206,6 +236,7 @@ configs:
           [ ! -e /var/lib/postgresql/data/replay/request.json ] || exit 65
           exit 1
       fi
+      $$as_postgres python3 /etc/patroni/collation.py
       if [ "$${1:-}" = copy ]; then
           exec $$as_postgres postgres --archive_mode=off --synchronous_standby_names= --max_logical_replication_workers=0
       fi
