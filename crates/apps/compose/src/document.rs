@@ -241,19 +241,44 @@ fn project_name(
     in_file: Option<&Value>,
     scope: &mut Scope<'_>,
 ) -> Result<String, String> {
+    if let Some(name) = input.project_name {
+        return exact_name("--project-name", name);
+    }
+    // Compose takes an empty variable for an unset one.
+    if let Some(name) = scope.get(PROJECT_NAME).filter(|name| !name.is_empty()) {
+        return exact_name(PROJECT_NAME, &name);
+    }
+
     let in_file = in_file.map(scalar).transpose()?.unwrap_or_default();
-    let candidates = [
-        input.project_name.unwrap_or_default().to_owned(),
-        scope.get(PROJECT_NAME).unwrap_or_default(),
-        scope.interpolate(&in_file).map_err(|error| error.to_string())?,
-        input.directory.rsplit('/').next().unwrap_or_default().to_owned(),
-    ];
-    let chosen = candidates.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
-    let mut name = chosen.to_ascii_lowercase();
+    let in_file = scope.interpolate(&in_file).map_err(|error| error.to_string())?;
+    let chosen = match in_file.as_str() {
+        "" => input.directory.rsplit('/').next().unwrap_or_default(),
+        name => name,
+    };
+
+    let name = normalized_name(chosen);
+    if name.is_empty() {
+        return Err(format!("{chosen:?} is not a valid application name; use --project-name"));
+    }
+    Ok(name)
+}
+
+fn normalized_name(text: &str) -> String {
+    let mut name = text.to_ascii_lowercase();
     name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
-    match name.trim_start_matches(['_', '-']) {
-        "" => Err(format!("{chosen:?} is not a valid application name; use --project-name")),
-        name => Ok(name.to_owned()),
+    name.trim_start_matches(['_', '-']).to_owned()
+}
+
+/// Accepts a name only as it is written. Other commands take it literally, and two names such as
+/// `v1.12` and `v11.2` must not become one application.
+fn exact_name(origin: &str, name: &str) -> Result<String, String> {
+    const RULE: &str = "must have only a-z, 0-9, - and _, and begin with a letter or a digit";
+
+    match normalized_name(name).as_str() {
+        _ if name.is_empty() => Err(format!("{origin} is empty: name the application")),
+        "" => Err(format!("{origin} {RULE}")),
+        valid if valid == name => Ok(name.to_owned()),
+        valid => Err(format!("{origin} {RULE}, such as {valid}")),
     }
 }
 

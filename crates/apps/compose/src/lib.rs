@@ -21,6 +21,7 @@ mod extension;
 mod files;
 mod findings;
 mod host;
+mod images;
 mod interpolate;
 mod machine;
 mod merge;

@@ -240,6 +240,10 @@ fn apply_image(
     let has_name = image.is_some();
     // `docker compose build` chooses the same default.
     let name = image.unwrap_or_else(|| service.job.name.to_ascii_lowercase());
+    // A file that carries its own Dockerfile names the image after the application, whose name anyone
+    // may own at Docker Hub.
+    let is_private = name.starts_with(&format!("{}/", context.application))
+        && service.build.as_ref().is_some_and(|build| build.dockerfile_inline.is_some());
     service.job.image = Some(PinnedImage { name, digest: None });
     let policy = section.parse("pull_policy", findings, scalar);
     match policy.as_deref() {
@@ -254,6 +258,7 @@ fn apply_image(
     }
     service.source = match policy.as_deref() {
         Some("never" | "build") if service.build.is_some() => ImageSource::Build,
+        None if is_private => ImageSource::Build,
         _ if service.build.is_some() && has_name => ImageSource::BuildOrRegistry,
         _ if service.build.is_some() => ImageSource::Build,
         Some("never") => ImageSource::Local,

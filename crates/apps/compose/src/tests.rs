@@ -1,6 +1,7 @@
 //! Whole files, from their text to a plan.
 
 mod defaults;
+mod images;
 mod lifecycle;
 mod routing;
 
@@ -128,6 +129,17 @@ fn the_shell_selects_profiles_and_the_name_and_overrides_dotenv() {
     let project = read_with(SHOP, &shell);
     assert_eq!(job_names(&project), ["b-db", "b-debug", "b-migrate", "b-web"]);
     assert_eq!(project.services[3].job.env["VERSION"], "v2");
+}
+
+#[test]
+fn only_a_name_from_the_file_or_its_directory_is_normalized() {
+    for name in ["v1.2", "Shop", "_a", " "] {
+        let project = read_with(SHOP, &[("COMPOSE_PROJECT_NAME", name)]);
+        assert_eq!((&*project.name, paths(&project.findings.refused)), ("", vec!["name"]));
+    }
+
+    assert_eq!(read_with(SHOP, &[("COMPOSE_PROJECT_NAME", "")]).name, "myshop");
+    assert_eq!(read(&format!("name: V1.2{SHOP}")).name, "v12");
 }
 
 #[test]

@@ -483,6 +483,13 @@ fn statements_are_listed_and_quoted_without_their_values() {
 }
 
 #[test]
+fn deployment_uses_the_intended_files_name_and_images_and_keeps_its_secrets() {
+    require_program("nft", "apt-get install nftables");
+    let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
+    run("compose.selection", &needs, &[]);
+}
+
+#[test]
 fn ci_builds_and_deploys_previews_without_root() {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];

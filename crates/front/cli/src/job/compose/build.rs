@@ -13,6 +13,7 @@ use synod_oci::Digest;
 
 /// The programs that can build, in order of preference.
 const ENGINES: [&str; 2] = ["docker", "podman"];
+const DOCKERFILES: [&str; 3] = ["Dockerfile", "dockerfile", "Containerfile"];
 
 /// Returns the first engine that is in `PATH`.
 pub(super) fn find_engine() -> Option<&'static str> {
@@ -52,12 +53,20 @@ fn build(engine: &str, name: &str, build: &Build, platform: Option<&str>) -> Cli
     if status.success() { Ok(()) } else { Err(format!("`{engine} build` failed ({status})")) }
 }
 
+/// Returns the text of a local Dockerfile. If it cannot be read, the engine reports that.
+pub(super) fn read_dockerfile(build: &Build) -> Option<String> {
+    let context = Some(Path::new(&build.context)).filter(|context| context.is_absolute())?;
+    let path = match &build.dockerfile {
+        Some(file) => context.join(file),
+        None => DOCKERFILES.iter().map(|name| context.join(name)).find(|path| path.exists())?,
+    };
+    super::load::read_text(&path).ok().flatten()
+}
+
 /// Returns whether this machine has the files to build from.
 pub(super) fn has_source(build: &Build) -> bool {
     let context = Path::new(&build.context);
-    let has_default = || {
-        ["Dockerfile", "dockerfile", "Containerfile"].iter().any(|name| context.join(name).exists())
-    };
+    let has_default = || DOCKERFILES.iter().any(|name| context.join(name).exists());
     match &build.dockerfile {
         // It is a URL.
         _ if !context.is_absolute() => true,

@@ -1,14 +1,24 @@
 //! Finds the Compose file of the current directory, as `docker compose` does.
 
 use super::ComposeArgs;
-use super::load::{load, override_file};
+use super::load::{load, read_text};
 use crate::CliResult;
+use crate::job::variables::environment;
 use std::path::{Path, PathBuf};
-use synod_compose::Project;
+use synod_compose::{Project, Variables, read_env_file};
 
 /// Docker Compose's file names, in its order of preference.
 const FILE_NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The same for the override file, whose name need not match that of the first file.
+const OVERRIDE_NAMES: [&str; 4] = [
+    "compose.override.yml",
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+const FILE_LIST: &str = "COMPOSE_FILE";
+const ENV_FILE: &str = ".env";
 
 /// Returns whether the current directory, or `COMPOSE_FILE`, has a Compose file.
 pub fn has_compose_file() -> bool {
@@ -20,16 +30,83 @@ pub(super) fn default_file() -> Option<PathBuf> {
     FILE_NAMES.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
+/// Returns the override files that exist for `file`, in order of preference.
+pub(super) fn override_files(file: &Path) -> Vec<PathBuf> {
+    let siblings = FILE_NAMES.map(|name| file.with_file_name(name));
+    let Some(rank) = siblings.iter().position(|sibling| sibling == file) else { return Vec::new() };
+
+    // A file that Compose would not pick must not get the override of the one that it would.
+    let mut candidates = match siblings[..rank].iter().any(|sibling| sibling.exists()) {
+        true => vec![file.with_extension("override.yml"), file.with_extension("override.yaml")],
+        false => OVERRIDE_NAMES.map(|name| file.with_file_name(name)).to_vec(),
+    };
+    candidates.retain(|path| path.exists());
+    candidates
+}
+
+pub(super) fn override_file(file: &Path) -> Option<PathBuf> {
+    override_files(file).into_iter().next()
+}
+
+fn split_list(list: Option<&String>, separator: &str) -> Vec<PathBuf> {
+    let list = list.filter(|list| !list.is_empty());
+    list.into_iter().flat_map(|list| list.split(separator)).map(PathBuf::from).collect()
+}
+
+/// Returns the files that replace `.env`.
+pub(super) fn named_env_files(args: &ComposeArgs, environment: &Variables) -> Vec<PathBuf> {
+    match args.env_files.is_empty() {
+        true => split_list(environment.get("COMPOSE_ENV_FILES"), ","),
+        false => args.env_files.clone(),
+    }
+}
+
+/// Returns the files in `COMPOSE_FILE`, which the shell or an environment file may set.
+pub(super) fn listed_files(args: &ComposeArgs) -> Vec<PathBuf> {
+    let shell = environment();
+    let mut paths = named_env_files(args, &shell);
+    if paths.is_empty() {
+        paths.push(ENV_FILE.into());
+    }
+
+    // Without a project, a faulty `.env` is another program's. With one, loading reports the fault.
+    let mut variables = shell.clone();
+    for path in paths.iter().filter(|path| path.is_file()) {
+        if let Ok(Some(text)) = read_text(path)
+            && let Ok(found) = read_env_file(&text, &variables)
+        {
+            variables.extend(found.into_iter().filter(|(name, _)| !shell.contains_key(name)));
+        }
+    }
+
+    let separator = variables.get("COMPOSE_PATH_SEPARATOR").filter(|text| !text.is_empty());
+    split_list(variables.get(FILE_LIST), separator.map_or(":", String::as_str))
+}
+
+/// Lets the `.env` here override the one beside a listed file in another directory.
+fn add_local_env_file(args: &mut ComposeArgs, file: &Path) {
+    let local = Path::new(ENV_FILE);
+    let beside = file.with_file_name(ENV_FILE);
+    if beside != local && local.is_file() && named_env_files(args, &environment()).is_empty() {
+        args.env_files.extend(Some(beside).filter(|path| path.is_file()));
+        args.env_files.push(local.to_owned());
+    }
+}
+
 /// Returns the first file of `--file` or `COMPOSE_FILE`, whose other files become overrides, or else
 /// the Compose file in the current directory.
 pub(in crate::job) fn find_file(args: &mut ComposeArgs) -> Option<PathBuf> {
     let mut files = std::mem::take(&mut args.files);
     if files.is_empty() {
-        let Some(list) = std::env::var_os("COMPOSE_FILE").filter(|list| !list.is_empty()) else {
-            return default_file();
-        };
-        files.extend(std::env::split_paths(&list));
+        files = listed_files(args);
+        let Some(first) = files.first() else { return default_file() };
+
+        add_local_env_file(args, first);
+        if std::env::var_os(FILE_LIST).is_none() {
+            args.implied_files.clone_from(&files);
+        }
     }
+
     let mut files = files.into_iter();
     let first = files.next();
     args.overrides.splice(..0, files);

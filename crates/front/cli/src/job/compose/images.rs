@@ -49,7 +49,7 @@ pub(super) async fn pin(
     let registry = discover(jobs, timeout).await?;
     let architectures = architectures(view);
     let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
-    for (name, source) in sources(project) {
+    for (name, source) in project.images(&build::read_dockerfile) {
         let mut digest = find_copy(&registry, &name, timeout).await?;
         let is_user = |service: &&Service| service.job.image.iter().any(|one| one.name == name);
         let always = project.services.iter().filter(is_user).any(|service| service.pulls_always);
@@ -60,14 +60,14 @@ pub(super) async fn pin(
         let origin = registry.origin_host(&name)?.filter(|_| may_pull);
         let refreshes = policy.map_or(always, |policy| policy == PullPolicy::Always);
         let mut failure = None;
-        if let Some(settings) = build_settings(project, &name).filter(|_| !args.no_build)
-            && let Ok(engine) = engine_for(&name, &settings, source).inspect_err(|why| note(why))
+        if let Some(settings) = project.build_of(&name).filter(|_| !args.no_build)
+            && let Ok(engine) = engine_for(&name, settings, source).inspect_err(|why| note(why))
         {
             if args.dry_run {
                 note(&format!("{name} would be built with {engine}"));
             } else {
                 let built =
-                    build::run(engine, &registry, (&name, &name), &settings, &architectures).await;
+                    build::run(engine, &registry, (&name, &name), settings, &architectures).await;
                 digest = Some(
                     built.map_err(|reason| format!("nothing was deployed: {name}: {reason}"))?,
                 );
@@ -184,12 +184,6 @@ async fn pull(
     pulled.map_err(|error| format!("cannot pull the image: {error}"))
 }
 
-fn build_settings(project: &Project, name: &str) -> Option<Build> {
-    project.services.iter().find_map(|service| {
-        service.job.image.as_ref().filter(|image| image.name == name).and(service.build.clone())
-    })
-}
-
 /// Returns the container engine that can build an image, or the reason why none can.
 fn engine_for(name: &str, settings: &Build, source: ImageSource) -> CliResult<&'static str> {
     let cannot = |reason: &str| printable(&format!("cannot build image {name}, because {reason}"));
@@ -242,17 +236,6 @@ async fn declared_volumes(
         }
     }
     Ok(declared)
-}
-
-/// Returns each image and its source. An image is pulled only if all services that use it agree.
-fn sources(project: &Project) -> BTreeMap<String, ImageSource> {
-    let mut sources = BTreeMap::new();
-    for service in project.selected() {
-        let Some(image) = &service.job.image else { continue };
-        let source = sources.entry(image.name.clone()).or_insert(service.source);
-        *source = service.source.max(*source);
-    }
-    sources
 }
 
 /// Returns the nodes' architectures, or this machine's if there is no node yet.

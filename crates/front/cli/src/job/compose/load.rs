@@ -1,6 +1,7 @@
 //! Reads a project's files from the disk.
 
 use super::ComposeArgs;
+use super::discover::{named_env_files, override_files};
 use crate::CliResult;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -9,11 +10,8 @@ use std::path::{Path, PathBuf};
 use synod_cli_base::{input, note};
 use synod_compose::{FILE_BYTES_MAX, Input, PathKind, Project, Source, Variables};
 
-/// File stems for which Docker Compose looks for an override file in the same directory.
-const DEFAULT_STEMS: [&str; 2] = ["compose", "docker-compose"];
-
 /// Reads a text file. Returns `None` if it does not exist.
-fn read_text(path: &Path) -> CliResult<Option<String>> {
+pub(super) fn read_text(path: &Path) -> CliResult<Option<String>> {
     let bytes = match std::fs::File::open(path).and_then(|file| input::read(file, FILE_BYTES_MAX)) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         Err(e) if e.kind() == ErrorKind::FileTooLarge => {
@@ -60,12 +58,6 @@ pub(super) fn git_commit(file: &Path) -> Option<String> {
     Some(if is_clean { commit } else { commit + "-dirty" })
 }
 
-pub(super) fn override_file(file: &Path) -> Option<PathBuf> {
-    file.file_stem().filter(|stem| DEFAULT_STEMS.iter().any(|default| stem == default))?;
-    let candidates = ["override.yml", "override.yaml"].map(|ending| file.with_extension(ending));
-    candidates.into_iter().find(|path| path.exists())
-}
-
 /// Returns the files and directories whose content a deployment sends to the cluster or builds from.
 fn sources(project: &Project) -> impl Iterator<Item = &String> {
     let uploads = project.services.iter().flat_map(|service| &service.uploads);
@@ -103,10 +95,13 @@ pub(super) fn load_in(
     paths.extend(args.overrides.iter().cloned());
     if paths.len() == 1
         && !args.no_override
-        && let Some(path) = override_file(file)
+        && let [path, others @ ..] = override_files(file).as_slice()
     {
         note(&format!("also reading {}; --no-override skips it", path.display()));
-        paths.push(path);
+        for other in others {
+            note(&format!("warning: skipping {}: only one override file is read", other.display()));
+        }
+        paths.push(path.clone());
     }
     let files = read_all(&paths)?;
     // The directory's name must not be `..`, and a link to the file must not change it.
@@ -116,12 +111,13 @@ pub(super) fn load_in(
     if directory.iter().any(|part| part == "..") {
         directory = directory.canonicalize().map_err(path_error)?;
     }
-    let mut env_paths = args.env_files.clone();
+    let mut env_paths = named_env_files(args, environment);
     if env_paths.is_empty() {
         env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
     }
     let mut implied = paths.split_off(1 + args.overrides.len());
     implied.extend(env_paths.iter().filter(|_| args.env_files.is_empty()).cloned());
+    implied.extend(args.implied_files.iter().cloned());
     let used = RefCell::new(implied);
     let project = synod_compose::read(&Input {
         files: &files,

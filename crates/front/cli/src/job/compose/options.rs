@@ -49,6 +49,9 @@ pub(in crate::job) struct ComposeArgs {
     /// Docker Compose's flag for the file and its overrides
     #[arg(long = "file", short, conflicts_with = "name", hide = true)]
     pub files: Vec<PathBuf>,
+    // The files that the project's `.env` has selected, and not the user.
+    #[arg(skip)]
+    pub implied_files: Vec<PathBuf>,
 }
 
 /// The single-service options that were given on the command line. This type declares no arguments

@@ -1,8 +1,10 @@
 //! Makes advised commands name the application and the files that a bare command would not pick.
 
 use super::ComposeArgs;
-use super::discover::{default_file, find_file, has_compose_file};
-use super::load::{load_in, override_file};
+use super::discover::{
+    default_file, find_file, has_compose_file, listed_files, named_env_files, override_file,
+};
+use super::load::load_in;
 use crate::job::variables::environment;
 use std::path::{Path, PathBuf};
 use synod_advice::{quote, quote_path};
@@ -16,7 +18,7 @@ fn is_set(variable: &str) -> bool {
 
 /// Returns the file that a bare command reads, if no variable has a say in that.
 fn implied_file() -> Option<PathBuf> {
-    default_file().filter(|_| !is_set("COMPOSE_FILE"))
+    default_file().filter(|_| listed_files(&ComposeArgs::default()).is_empty())
 }
 
 /// Returns whether a bare command picks this application. The variables may have been set for this
@@ -42,7 +44,8 @@ fn deploy_arguments(file: &Path, args: &ComposeArgs) -> Vec<String> {
         words.push("--no-override".into());
     }
     words.extend(args.overrides.iter().map(|path| format!("--override {}", quote_path(path))));
-    words.extend(args.env_files.iter().map(|path| format!("--env-file {}", quote_path(path))));
+    let env_files = named_env_files(args, &environment());
+    words.extend(env_files.iter().map(|path| format!("--env-file {}", quote_path(path))));
     words.extend(args.profiles.iter().map(|name| format!("--profile {}", quote(name, "NAME"))));
     words
 }

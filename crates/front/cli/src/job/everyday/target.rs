@@ -24,14 +24,8 @@ const LISTED_MAX: usize = 10;
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args)]
 pub struct ProjectArgs {
-    /// Application [default: that of the Compose file in the current directory]
-    #[arg(
-        long,
-        short,
-        visible_alias = "application",
-        env = "COMPOSE_PROJECT_NAME",
-        value_name = "NAME"
-    )]
+    /// Application [default: $COMPOSE_PROJECT_NAME, or that of the Compose file in the current directory]
+    #[arg(long, short, visible_alias = "application", value_name = "NAME")]
     project_name: Option<String>,
     /// Compose file that names the application
     #[arg(long, value_name = "FILE")]
@@ -53,10 +47,14 @@ pub(super) enum Intent {
 impl ProjectArgs {
     /// Determines the current application, and connects to the cluster.
     pub(super) async fn open(&self, intent: Intent) -> CliResult<Finder> {
-        let from_environment = std::env::var("COMPOSE_PROJECT_NAME").ok();
+        // An unset variable in a script must not select the application of this directory.
+        if self.project_name.as_deref() == Some("") {
+            return Err("--project-name is empty: name the application".into());
+        }
+
         // Compose takes an empty variable for an unset one.
-        let given =
-            self.project_name.clone().filter(|name| !name.is_empty() || from_environment.is_none());
+        let variable = std::env::var("COMPOSE_PROJECT_NAME").ok().filter(|name| !name.is_empty());
+        let given = self.project_name.clone().or(variable);
         if given.as_ref().is_some_and(|name| name.contains(':')) {
             return Err("-p names the application; `synod port-forward` reaches a port".into());
         }

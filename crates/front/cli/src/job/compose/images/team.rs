@@ -69,8 +69,9 @@ impl Team<'_> {
 
 /// Returns the name in the application's repositories of each image that has a `build` section.
 fn own_names(registry: &Registry, project: &Project) -> CliResult<BTreeMap<String, String>> {
-    let (mut names, sources) = (BTreeMap::new(), super::sources(project));
-    for name in sources.keys().filter(|name| super::build_settings(project, name).is_some()) {
+    let sources = BTreeMap::from_iter(project.images(&build::read_dockerfile));
+    let mut names = BTreeMap::new();
+    for name in sources.keys().filter(|name| project.build_of(name).is_some()) {
         let own = registry.name_in(&project.name, name)?;
         if own != *name && sources.contains_key(&own) || names.values().any(|other| *other == own) {
             return Err(format!(
@@ -100,11 +101,11 @@ pub(super) async fn pin(
     }
     let (mut pinned, mut declared) = (BTreeMap::new(), BTreeMap::new());
     let (mut names, mut reasons) = (Vec::new(), Vec::new());
-    for (name, source) in super::sources(project) {
+    for (name, source) in project.images(&build::read_dockerfile) {
         let mut own = renames.get(&name).unwrap_or(&name);
-        let settings = super::build_settings(project, &name).filter(|_| !deploy.compose.no_build);
+        let settings = project.build_of(&name).filter(|_| !deploy.compose.no_build);
         let found = if let Some((settings, registry)) = settings.zip(registry.as_ref()) {
-            team.build(registry, (&name, own), &settings, source).await.map_err(refusal)?
+            team.build(registry, (&name, own), settings, source).await.map_err(refusal)?
         } else {
             let remedies = team.remedies(own)?;
             let mut users = project.selected().filter(|service| service.pulls_always);
