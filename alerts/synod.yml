@@ -582,6 +582,23 @@ groups:
           description: >-
             Run synod backup create, which reports any error, and check why the scheduled backup did
             not run. The setting backup-max-age-s is the limit.
+      - alert: SynodBackupLost
+        expr: max by (cluster, service) (synod_backup_lost) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The backup target has lost {{ if $labels.service }}the WAL archive of {{ $labels.service }}{{ else }}the last backup{{ end }}'
+          description: >-
+            Files were deleted or overwritten. A new backup starts by itself, but earlier data may be
+            gone. Check who can write to the target, and run synod backup check.
+      - alert: SynodBackupTargetUnreadable
+        expr: max by (cluster) (synod_backup_target_unreadable) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The backup target cannot be read'
+          description: >-
+            It is unknown whether anything can be restored. synod doctor names the node whose log has
+            the reason.
       - alert: SynodBackupFails
         expr: max by (cluster, step) (synod_backup_step_failed) > 0
         for: 20m

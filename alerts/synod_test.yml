@@ -566,6 +566,23 @@ tests:
           - {labels: '{alertname="SynodBackupWarning", cluster="c"}', value: 1}
       - {expr: 'ALERTS{alertname="SynodBackupWarning"}', eval_time: 15m}
 
+  - name: the target loses a backup, and later cannot be read
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_lost{job="synod-etcd",cluster="c",node="a"}'
+        values: '1x5 0x15'
+      - series: 'synod_backup_target_unreadable{job="synod-etcd",cluster="c",node="a"}'
+        values: '1x1 0x7 1x10'
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupLost"}', value: 1}
+      - expr: 'count by (alertname) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupTargetUnreadable"}', value: 1}
+
   - name: one trial fails and one is blocked, and the next ones pass
     interval: 1m
     input_series:

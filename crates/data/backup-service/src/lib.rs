@@ -4,6 +4,7 @@
 //!
 //! **Must not know**: the node's other settings.
 
+mod audit;
 mod child;
 pub mod endpoint;
 mod identity;

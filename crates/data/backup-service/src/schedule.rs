@@ -12,9 +12,10 @@ use crate::child::{Launcher, Priority};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::LAST_BACKUP_KEY;
 use synod_backup::trials::{TRIALS_KEY, Trials};
-use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE};
+use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE};
 use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::InProcess;
 use synod_jobs::{Schedule, now_ms};
@@ -23,7 +24,7 @@ use synod_metrics::progress::Progress;
 use tokio::process::Command;
 
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
-const BACKUPS: Lane = Lane { runs_key: RUNS_KEY, running_key: "synod/backup/running" };
+pub(super) const BACKUPS: Lane = Lane { runs_key: RUNS_KEY, running_key: "synod/backup/running" };
 pub(super) const TRIALS: Lane =
     Lane { runs_key: "synod/backup/trial-runs", running_key: "synod/backup/trial-running" };
 /// The delays in ms before trials are repeated, if they have broken off, and if they have found a problem.
@@ -48,7 +49,7 @@ const OUTPUT_BYTES_MAX: usize = 2 << 10;
 pub(super) struct Lane {
     pub runs_key: &'static str,
     /// Exists while a node runs a step, and holds that node's name.
-    running_key: &'static str,
+    pub running_key: &'static str,
 }
 
 /// A subcommand of `synod backup` that runs on a schedule.
@@ -201,6 +202,7 @@ pub fn start(
         let trials = Scheduler { lane: TRIALS, ..scheduler.clone() };
         synod_task::spawn(trials.run_forever("the schedule of trials"));
     }
+    synod_task::spawn(super::audit::run_forever(config.clone(), keyspace.clone()));
     synod_task::spawn(scheduler.run_forever("the backup schedule"));
     Ok(())
 }
@@ -220,6 +222,13 @@ impl Scheduler {
         }
     }
 
+    fn must_replace_backup(&self, runs: &Runs) -> bool {
+        let audit = read_record::<Audit>(self.keyspace.handle(), AUDIT_KEY);
+        audit
+            .zip(runs.get(Step::Create.name()))
+            .is_some_and(|(audit, last)| audit.needs_backup(last.began_ms, last.ended_ms, now_ms()))
+    }
+
     async fn run_due_step(&mut self) -> Result<(), String> {
         let handle = self.keyspace.handle();
         let Lane { runs_key, running_key } = self.lane;
@@ -237,7 +246,8 @@ impl Scheduler {
         }
         let is_due = |step: &Step| {
             step.lane() == self.lane
-                && due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms())
+                && (due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms())
+                    || *step == Step::Create && self.must_replace_backup(&runs))
         };
         let Some(step) = Step::configured_steps(&self.config).into_iter().find(is_due) else {
             return Ok(());
@@ -338,8 +348,11 @@ impl Scheduler {
             let tail = &bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..];
             String::from_utf8_lossy(tail).trim().to_owned()
         };
-        // The next backup is followed by another prune.
-        if output.status.success() || output.status.code() == Some(PRUNE_DEFERRED_EXIT_CODE) {
+        // The next backup is followed by another prune, and a protected target is no fault.
+        if matches!(
+            output.status.code(),
+            Some(0 | PRUNE_DEFERRED_EXIT_CODE | PRUNE_REFUSED_EXIT_CODE)
+        ) {
             Ok(text(&[output.stderr, output.stdout].concat()))
         } else {
             Err(format!("{}: {}", output.status, text(&output.stderr)))

@@ -5,6 +5,7 @@ use super::schedule::{RUNS_KEY, Runs, Step, TRIALS};
 use crate::Config;
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
+use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
 use synod_backup::trials::{Outcome, TRIALS_KEY, Trials, VolumeTrials};
 use synod_diagnose::BackupProblem;
@@ -36,6 +37,14 @@ pub const METRICS: &[Family] = &[
     gauge(
         "synod_backup_warnings",
         "Number of warnings of the last successful backup, such as data that has shrunk.",
+    ),
+    gauge(
+        "synod_backup_lost",
+        "Whether the target has lost files of the last backup or, with the label service, of a WAL archive. Stays 1 for an hour after the replacement.",
+    ),
+    gauge(
+        "synod_backup_target_unreadable",
+        "Whether the last audit could not read the backup target.",
     ),
     gauge(
         "synod_backup_step_failed",
@@ -127,6 +136,11 @@ impl BackupStatus {
         stored.flatten().unwrap_or_default()
     }
 
+    /// Returns the last audit, if this node has a target. Otherwise a loss would stay for ever.
+    fn audit(&self) -> Option<Audit> {
+        read_record(&self.handle, AUDIT_KEY).filter(|_| !self.steps.is_empty())
+    }
+
     /// Returns what `synod doctor` warns about.
     pub fn problems(&self) -> Vec<BackupProblem> {
         if is_rehearsal(&self.handle) == Ok(true) {
@@ -150,6 +164,8 @@ impl BackupStatus {
         let mut warnings = last.map_or_else(|e| vec![e], |last| last.unwrap_or_default().warnings);
         warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
         warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
+        warnings.extend(try_read_record::<Audit>(&self.handle, AUDIT_KEY).err());
+        warnings.extend(self.audit().iter().flat_map(Audit::warnings));
         warnings.extend(self.trials().problems().map(
             |VolumeTrials { volume, kind, last, .. }| {
                 let end = if last.outcome == Outcome::Failed { "failed" } else { "was blocked" };
@@ -157,6 +173,17 @@ impl BackupStatus {
             },
         ));
         warnings
+    }
+
+    fn write_audit_metrics(&self, page: &mut MetricsPage) {
+        let Some(audit) = self.audit() else { return };
+
+        let archives = audit.archives.iter().map(|(service, holding)| (service.as_str(), holding));
+        let losses = archives.chain([("", &audit.backup)]).map(|(service, holding)| {
+            (format!("service={service:?}"), u8::from(holding.loss.is_some()))
+        });
+        page.samples("synod_backup_lost", losses);
+        page.scalar("synod_backup_target_unreadable", u8::from(audit.is_unreadable));
     }
 
     fn write_trial_metrics(&self, page: &mut MetricsPage) {
@@ -194,6 +221,7 @@ impl BackupStatus {
             page.scalar("synod_backup_volumes_left_out", last.volumes_left_out.len());
             page.scalar("synod_backup_warnings", last.warnings.len());
         }
+        self.write_audit_metrics(page);
         self.write_trial_metrics(page);
         let runs = self.runs();
         if !runs.is_empty() {

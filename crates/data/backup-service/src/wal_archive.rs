@@ -11,17 +11,19 @@ mod lag;
 mod quota;
 mod s3;
 
+pub(crate) use lag::databases;
 pub use lag::{METRICS, stalled};
 
-use crate::status::read_key;
+use crate::status::{read_key, read_record};
 use crate::{Config, identity};
 use http::{Response, StatusCode};
 use s3::{Call, Operation};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::REHEARSAL_KEY;
-use synod_backup::wal_archive::{Mark, PART_BYTES_MAX, Series, WalArchive};
+use synod_backup::wal_archive::{BaseKind, Mark, PART_BYTES_MAX, Series, WalArchive};
 use synod_backup::{BackupError, BackupKey, CLOCK_SKEW_MAX_MS, Repository, Target};
 use synod_http::{Body, Caller, Request, Router, read_body, respond};
 use synod_jobs::{etcd_prefix, now_ms};
@@ -140,6 +142,12 @@ impl Gateway {
         Ok(opened.insert(Repository::open(target.map_err(BackupError::Local)?, key)?).clone())
     }
 
+    /// Returns the label of a base backup whose files the audit has missed.
+    fn lost_base(&self, service: &str) -> Option<String> {
+        let audit: Audit = read_record(self.keyspace.handle(), AUDIT_KEY)?;
+        Some(audit.archives.get(service)?.open_loss()?.name.clone())
+    }
+
     /// An error of the target may show its address and account, so only the log has it.
     fn refusal(&self, service: &str, error: BackupError) -> Refusal {
         match error {
@@ -194,7 +202,9 @@ impl Gateway {
                     gateway.quota.admit(&application, bytes, now_ms(), measure)?;
                 }
                 match call.operation {
-                    Operation::Report(mark) => report(series, mark, turn),
+                    Operation::Report(mark) => {
+                        report(series, mark, gateway.lost_base(&call.service), turn)
+                    }
                     _ => Ok((call.run(&series, content, turn)?, None)),
                 }
             });
@@ -212,13 +222,22 @@ impl Gateway {
 fn report(
     series: Series,
     mark: Option<Mark>,
+    lost_base: Option<String>,
     turn: Turn,
 ) -> Result<(Response<Body>, Option<u64>), BackupError> {
     static EXPIRY: Semaphore = Semaphore::const_new(1);
     if mark.is_some_and(|mark| mark.time_ms > now_ms() + CLOCK_SKEW_MAX_MS) {
         return Err(BackupError::Unsupported("the database's clock is ahead of the node's".into()));
     }
-    let progress = series.advance(mark, now_ms())?;
+    let mut progress = series.advance(mark, now_ms())?;
+
+    // A differential backup might build on the files that are gone.
+    if let Some(label) = lost_base
+        && series.ends_with_base(&label)?
+    {
+        progress.due = Some(BaseKind::Full);
+    }
+
     // A base backup is due once a day, which is often enough for this too.
     if progress.due.is_some()
         && let Ok(permit) = EXPIRY.try_acquire()
@@ -227,6 +246,9 @@ fn report(
             let _held = (permit, turn);
             if let Err(error) = series.expire_predecessors(now_ms()) {
                 tracing::warn!(%error, "cannot delete the archive of a database's replaced data");
+            }
+            if let Err(error) = series.trim_editions() {
+                tracing::warn!(%error, "cannot delete the superseded files of a WAL archive");
             }
         });
     }

@@ -217,16 +217,17 @@ impl Bucket {
         self.with_name(dir, listed)
     }
 
-    /// Deletes files. Missing ones are not an error.
-    pub(crate) fn delete(&self, names: &[String]) -> io::Result<()> {
+    /// Deletes files, and returns the result for each. Missing ones are not an error.
+    pub(crate) fn delete(&self, names: &[String]) -> io::Result<Vec<io::Result<()>>> {
         let deletes = names.iter().map(|name| {
             let (files, path) = (self.files.clone(), Path::parse(name));
             async move { files.delete(&path?).await }
         });
         let deletes = stream::iter(deletes.collect::<Vec<_>>()).buffered(CONCURRENT_DELETES);
         let results: Vec<_> = self.wait(async move { Ok(deletes.collect().await) })?;
-        names.iter().zip(results).try_for_each(|(name, result)| {
+        let results = names.iter().zip(results).map(|(name, result)| {
             self.with_name(name, if_exists(result.map_err(to_io_error))).map(drop)
-        })
+        });
+        Ok(results.collect())
     }
 }

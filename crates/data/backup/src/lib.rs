@@ -8,6 +8,7 @@
 //! - A manifest is written last, once every chunk that it needs is durable in the target.
 //! - A backup deletes no data, and replaces only a chunk that is proven damaged, so it cannot damage
 //!   an earlier one. Pruning deletes only chunks that no manifest needs, while no backup runs.
+//! - Backups and archives need neither to delete nor to overwrite a file.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs. It does
@@ -16,6 +17,7 @@
 //! **Must not know**: how the cluster is reached, consensus.
 
 mod application;
+pub mod audit;
 mod bucket;
 mod check;
 mod codec;
@@ -23,6 +25,7 @@ mod codec;
 mod compare;
 mod create;
 mod dump;
+mod editions;
 mod error;
 mod extract;
 mod history;
@@ -65,7 +68,7 @@ pub use manifest::{
 };
 pub use objects::{ObjectSource, ReadError};
 pub use packed::PackedWriter;
-pub use prune::{PRUNE_DEFERRED_EXIT_CODE, PruneReport, prune};
+pub use prune::{PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE, PruneReport, prune};
 pub use repository::{Repository, Selection};
 #[cfg(feature = "server")]
 pub use restore::{NewMember, detach, restore};

@@ -3,7 +3,7 @@
 //! A chunk is deleted only if it is provably unused: every manifest and catalog in the target was
 //! read and authenticated, none references the chunk, and no running backup could add a reference.
 
-use crate::lock::LockKind;
+use crate::lock::{Contention, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest};
 use crate::records::read_catalog;
 use crate::{BackupError, History, KeepReason, Repository, Result, Retention};
@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, HashSet};
 
 /// The exit code of `synod backup prune` while a backup runs: `EX_TEMPFAIL` of `sysexits.h`.
 pub const PRUNE_DEFERRED_EXIT_CODE: i32 = 75;
+/// Its exit code if the key or the bucket forbids a deletion: `EX_NOPERM`.
+pub const PRUNE_REFUSED_EXIT_CODE: i32 = 77;
 /// The number of chunks that are deleted after each confirmation of the lock.
 const DELETE_BATCH_SIZE: usize = 100;
 
@@ -31,6 +33,8 @@ pub struct PruneReport {
     pub freed_bytes: u64,
     /// Whether nothing was deleted because a backup is running.
     pub deferred: bool,
+    /// Whether something remains because the key or the bucket forbids its deletion.
+    pub refused: bool,
 }
 
 fn needed_chunks(repository: &Repository, backups: &[&Manifest]) -> Result<HashSet<ChunkId>> {
@@ -60,11 +64,13 @@ pub fn prune(
     }
     let lock = if dry_run { None } else { Some(repository.lock(LockKind::Prune)?) };
     if let Some(lock) = &lock
-        && lock.is_held_by_others(LockKind::Backup)?
+        && let contention = lock.contention(LockKind::Backup)?
+        && contention != Contention::Free
     {
         return Ok(PruneReport {
             retained: repository.list()?,
-            deferred: true,
+            deferred: contention == Contention::Held,
+            refused: contention == Contention::Unbreakable,
             ..Default::default()
         });
     }
@@ -91,31 +97,80 @@ pub fn prune(
             protected.extend(exception.map(|reason| (backup.id.clone(), reason)));
         }
     }
-    let needed = needed_chunks(repository, &kept)?;
-    let ids_of = |backups: &[&Manifest]| {
-        let mut ids: Vec<String> = backups.iter().map(|backup| backup.id.clone()).collect();
-        ids.sort();
-        ids
+    let mut needed = needed_chunks(repository, &kept)?;
+
+    let undeletable = match &lock {
+        Some(lock) => remove_backups(repository, lock, &removed)?,
+        None => Vec::new(),
     };
-    let (retained, removed) = (ids_of(&kept), ids_of(&removed));
-    let mut report = PruneReport { retained, protected, removed, ..Default::default() };
-    if let Some(lock) = &lock {
-        let _locks = repository.keep_locks();
-        lock.confirm()?;
-        repository.remove_manifests(&report.removed)?;
+    removed.retain(|backup| undeletable.iter().all(|other| other.id != backup.id));
+    protected.extend(undeletable.iter().map(|backup| (backup.id.clone(), KeepReason::Undeletable)));
+    kept.extend(&undeletable);
+
+    let mut report = PruneReport {
+        retained: sorted_ids(&kept),
+        protected,
+        removed: sorted_ids(&removed),
+        refused: !undeletable.is_empty(),
+        ..Default::default()
+    };
+
+    // A key that may delete nothing would read the catalogs of ever more backups in vain.
+    if !report.refused || !removed.is_empty() {
+        needed.extend(needed_chunks(repository, &undeletable)?);
+        remove_unused_chunks(repository, lock.as_ref(), &needed, &mut report)?;
     }
+
+    lock.iter().try_for_each(TargetLock::sweep)?;
+    Ok(report)
+}
+
+fn sorted_ids(backups: &[&Manifest]) -> Vec<String> {
+    let mut ids: Vec<String> = backups.iter().map(|backup| backup.id.clone()).collect();
+    ids.sort();
+    ids
+}
+
+/// Deletes manifests, and returns those that the target protects.
+fn remove_backups<'a>(
+    repository: &Repository,
+    lock: &TargetLock,
+    backups: &[&'a Manifest],
+) -> Result<Vec<&'a Manifest>> {
+    let _locks = repository.keep_locks();
+    lock.confirm()?;
+
+    let ids = Vec::from_iter(backups.iter().map(|backup| backup.id.clone()));
+    let outcomes = backups.iter().zip(repository.remove_manifests(&ids)?);
+    Ok(outcomes.filter(|(_, is_gone)| !is_gone).map(|(backup, _)| *backup).collect())
+}
+
+/// Without a lock, only counts the chunks.
+fn remove_unused_chunks(
+    repository: &Repository,
+    lock: Option<&TargetLock>,
+    needed: &HashSet<ChunkId>,
+    report: &mut PruneReport,
+) -> Result<()> {
     for dir in 0..=u8::MAX {
         let mut unused = repository.list_chunks(dir)?;
         unused.retain(|(id, _)| !needed.contains(id));
         for batch in unused.chunks(DELETE_BATCH_SIZE) {
-            if let Some(lock) = &lock {
-                let _locks = repository.keep_locks();
-                lock.confirm()?;
-                repository.remove_chunks(batch.iter().map(|(id, _)| *id))?;
+            let gone = match lock {
+                Some(lock) => {
+                    let _locks = repository.keep_locks();
+                    lock.confirm()?;
+                    repository.remove_chunks(batch.iter().map(|(id, _)| *id))?
+                }
+                None => vec![true; batch.len()],
+            };
+
+            report.refused |= gone.contains(&false);
+            for ((_, bytes), _) in batch.iter().zip(gone).filter(|(_, is_gone)| *is_gone) {
+                report.removed_chunks += 1;
+                report.freed_bytes += bytes;
             }
-            report.removed_chunks += batch.len() as u64;
-            report.freed_bytes += batch.iter().map(|(_, bytes)| bytes).sum::<u64>();
         }
     }
-    Ok(report)
+    Ok(())
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The only unencrypted file. It distinguishes a wrong key from corruption.
 const MARKER: &str = "synod-backup.json";
-const MANIFESTS: &str = "backups";
+pub(crate) const MANIFESTS: &str = "backups";
 
 #[derive(Serialize, Deserialize)]
 struct Marker {
@@ -54,7 +54,7 @@ fn is_backup_id(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_hexdigit() || "TZ.-".contains(c))
 }
 
-fn read_file(target: &Target, name: &str) -> Result<Option<Vec<u8>>> {
+pub(crate) fn read_file(target: &Target, name: &str) -> Result<Option<Vec<u8>>> {
     target.get(name).map_err(|e| match e.kind() {
         ErrorKind::FileTooLarge => {
             BackupError::damaged(name, format!("the file is larger than {FILE_BYTES_MAX} bytes"))
@@ -110,7 +110,12 @@ impl Repository {
         }
         let marker = Marker { format: FORMAT_VERSION.into(), key: self.key.fingerprint().into() };
         let json = serde_json::to_vec(&marker).map_err(BackupError::local)?;
-        self.target.put(MARKER, json).map_err(BackupError::Target)?;
+        if let Err(e) = self.target.put(MARKER, json.clone()) {
+            // Another backup may have been first in a bucket that forbids overwriting.
+            if !self.target.is_refusal(&e) || read_file(&self.target, MARKER)? != Some(json) {
+                return Err(BackupError::Target(e));
+            }
+        }
         self.has_marker.store(true, Relaxed);
         Ok(())
     }
@@ -234,14 +239,23 @@ impl Repository {
         serde_json::from_slice(&json).map_err(|e| BackupError::damaged(&name, e))
     }
 
-    /// Reads an encrypted file that no backup needs.
-    pub(crate) fn read_sealed(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        let file = read_file(&self.target, name)?;
-        file.map(|file| self.key.open(name, file)).transpose()
-    }
+    /// Writes an encrypted file whose content never changes, and returns its length.
+    ///
+    /// If the bucket forbids overwriting, a repeated request or a second writer is refused, although
+    /// the content is stored.
+    pub(crate) fn write_once(&self, name: &str, content: &[u8]) -> Result<u64> {
+        let file = self.key.seal(name, content)?;
+        let length = file.len() as u64;
+        let Err(error) = self.target.put(name, file) else { return Ok(length) };
 
-    pub(crate) fn write_sealed(&self, name: &str, bytes: &[u8]) -> Result<()> {
-        self.target.put(name, self.key.seal(name, bytes)?).map_err(BackupError::Target)
+        if self.target.is_refusal(&error)
+            && let Ok(Some(file)) = self.target.get(name)
+            && let length = file.len() as u64
+            && self.key.open(name, file).is_ok_and(|stored| stored == content)
+        {
+            return Ok(length);
+        }
+        Err(BackupError::Target(error))
     }
 
     /// Takes a lock in the target.
@@ -259,13 +273,16 @@ impl Repository {
     /// a backup or delete anything.
     pub fn abandon(&self) -> Result<()> {
         let locks = std::mem::ManuallyDrop::new(self.keep_locks());
-        locks.iter().try_for_each(|name| crate::lock::remove(&self.target, name))
+        locks.iter().try_for_each(|name| crate::lock::end(&self.target, name))
     }
 
-    /// Deletes manifests durably, so that none reappears after its chunks are gone.
-    pub(crate) fn remove_manifests(&self, ids: &[String]) -> Result<()> {
+    /// Deletes manifests durably, so that none reappears after its chunks are gone. Returns for each
+    /// whether the target has permitted it.
+    pub(crate) fn remove_manifests(&self, ids: &[String]) -> Result<Vec<bool>> {
         let names: Vec<String> = ids.iter().map(|id| format!("{MANIFESTS}/{id}")).collect();
-        self.target.delete(&names).and_then(|()| self.target.sync()).map_err(BackupError::Target)
+        let gone = self.target.try_delete(&names).map_err(BackupError::Target)?;
+        self.target.sync().map_err(BackupError::Target)?;
+        Ok(gone)
     }
 
     /// Lists the chunks whose IDs begin with this byte, with the lengths of their files.
@@ -275,10 +292,10 @@ impl Repository {
         Ok(files.filter_map(|(name, bytes)| Some((ChunkId(parse_hex(&name)?), bytes))).collect())
     }
 
-    /// Deletes chunks.
-    pub(crate) fn remove_chunks(&self, ids: impl Iterator<Item = ChunkId>) -> Result<()> {
+    /// Deletes chunks. Returns for each whether the target has permitted it.
+    pub(crate) fn remove_chunks(&self, ids: impl Iterator<Item = ChunkId>) -> Result<Vec<bool>> {
         let names: Vec<String> = ids.map(ChunkId::file_name).collect();
-        self.target.delete(&names).map_err(BackupError::Target)
+        self.target.try_delete(&names).map_err(BackupError::Target)
     }
 
     /// Completes a backup. A process that breaks `lock` after the last confirmation sees the
@@ -286,11 +303,10 @@ impl Repository {
     pub(crate) fn commit(&self, manifest: &Manifest, lock: &TargetLock) -> Result<()> {
         let name = format!("{MANIFESTS}/{}", manifest.id);
         let json = serde_json::to_vec(manifest).map_err(BackupError::local)?;
-        let file = self.key.seal(&name, &json)?;
         self.target.sync().map_err(BackupError::Target)?;
         let _locks = self.keep_locks();
         lock.confirm()?;
-        self.target.put(&name, file).map_err(BackupError::Target)?;
+        self.write_once(&name, &json)?;
         if let Err(e) = lock.confirm() {
             self.remove_manifests(std::slice::from_ref(&manifest.id))?;
             return Err(e);
@@ -315,7 +331,7 @@ impl Repository {
     }
 
     /// Authenticates a file, and returns its length if it exists.
-    fn authenticate(&self, name: &str) -> Result<Option<u64>> {
+    pub(crate) fn authenticate(&self, name: &str) -> Result<Option<u64>> {
         let Some(mut file) = read_file(&self.target, name)? else { return Ok(None) };
         let length = file.len() as u64;
         self.key.decrypt(name, &mut file).map(|_| Some(length))
@@ -331,9 +347,7 @@ impl Repository {
             Err(BackupError::Damaged { .. }) => true,
             Err(e) => return Err(e),
         };
-        let file = self.key.seal(&name, content)?;
-        let stored = file.len() as u64;
-        self.target.put(&name, file).map_err(BackupError::Target)?;
+        let stored = self.write_once(&name, content)?;
         self.added_bytes.fetch_add(stored, Relaxed);
         self.replaced_chunks.fetch_add(u64::from(is_damaged), Relaxed);
         Ok((id, stored))

@@ -69,6 +69,8 @@ pub enum KeepReason {
     FutureDate,
     /// It is younger than `min-age`.
     Young,
+    /// The target has refused to delete it.
+    Undeletable,
 }
 
 impl fmt::Display for KeepReason {
@@ -81,6 +83,7 @@ impl fmt::Display for KeepReason {
             KeepReason::HighestRevision => "it has newer keys than the backups with later dates",
             KeepReason::FutureDate => "it is dated in the future: check the clocks",
             KeepReason::Young => "it is too young (min-age)",
+            KeepReason::Undeletable => "the target refuses to delete it",
         })
     }
 }

@@ -142,7 +142,44 @@ impl Target {
                 let path = root.join(name);
                 if_exists(std::fs::remove_file(&path)).map(drop).map_err(|e| with_path(&path, &e))
             }),
-            Target::S3(bucket) => bucket.delete(names),
+            Target::S3(bucket) => bucket.delete(names)?.into_iter().collect(),
+        }
+    }
+
+    /// Returns whether a change has failed because the key or the bucket forbids it. In a directory,
+    /// a missing permission is a mistake, and not a protection.
+    pub(crate) fn is_refusal(&self, error: &io::Error) -> bool {
+        matches!(self, Target::S3(_)) && error.kind() == ErrorKind::PermissionDenied
+    }
+
+    /// Deletes the files that are not protected. Returns for each file whether it is gone.
+    pub(crate) fn try_delete(&self, names: &[String]) -> io::Result<Vec<bool>> {
+        let Target::S3(bucket) = self else {
+            return self.delete(names).map(|()| vec![true; names.len()]);
+        };
+
+        let is_gone = |result: io::Result<()>| match result {
+            Err(e) if self.is_refusal(&e) => Ok(false),
+            result => result.map(|()| true),
+        };
+        bucket.delete(names)?.into_iter().map(is_gone).collect()
+    }
+
+    /// Deletes the first file, and the others only if that was permitted. Returns whether it was.
+    pub(crate) fn try_delete_group(&self, names: &[String]) -> io::Result<bool> {
+        let (first, others) = names.split_at(names.len().min(1));
+        if self.try_delete(first)?.contains(&false) {
+            return Ok(false);
+        }
+
+        self.try_delete(others).map(|_| true)
+    }
+
+    /// Writes a file of which only the name matters. A repeated request may find it there already.
+    pub(crate) fn put_flag(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        match self.put(name, bytes) {
+            Err(e) if self.is_refusal(&e) && matches!(self.length(name), Ok(Some(_))) => Ok(()),
+            result => result,
         }
     }
 

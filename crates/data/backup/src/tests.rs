@@ -1,7 +1,10 @@
 //! Backups and restores of a state in memory, with a directory as the target.
 
+mod audits;
+mod protected;
 mod pruning;
 mod reading;
+mod store;
 
 use crate::check::verify;
 use crate::stream::{CellHeader, StateHeader, frame};

@@ -142,12 +142,12 @@ impl Repository {
     /// Reads the trials of a cluster's backups.
     pub fn trials(&self, cluster: &str) -> Result<Trials> {
         let name = file_name(cluster);
-        let Some(json) = self.read_sealed(&name)? else { return Ok(Trials::default()) };
+        let Some(json) = self.read_mutable(&name)? else { return Ok(Trials::default()) };
         serde_json::from_slice(&json).map_err(|e| BackupError::damaged(&name, e))
     }
 
     pub fn store_trials(&self, cluster: &str, trials: &Trials) -> Result<()> {
-        self.write_sealed(
+        self.write_mutable(
             &file_name(cluster),
             &serde_json::to_vec(trials).map_err(BackupError::local)?,
         )

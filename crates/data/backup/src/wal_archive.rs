@@ -11,7 +11,7 @@ mod check;
 mod receipts;
 mod store;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use catalog::{BaseKind, Progress, Window};
 pub use chain::Mark;

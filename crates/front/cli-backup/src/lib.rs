@@ -38,8 +38,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, BackupKey, Damage, History, Manifest, PRUNE_DEFERRED_EXIT_CODE, Repository,
-    Retention, Selection, VolumeCopy,
+    BackupError, BackupKey, Damage, History, Manifest, PRUNE_DEFERRED_EXIT_CODE,
+    PRUNE_REFUSED_EXIT_CODE, Repository, Retention, Selection, VolumeCopy,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
 use synod_cli_base::{CliResult, note, printable};
@@ -379,6 +379,12 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
             "nothing was deleted, because a backup is running: prune again after it finishes, or 15 minutes after it was killed",
         );
         terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
+    }
+    if report.refused {
+        note(
+            "the target has refused deletions: prune with a key that may delete, or after the bucket's lock has expired",
+        );
+        terminal::exit(PRUNE_REFUSED_EXIT_CODE);
     }
     Ok(())
 }

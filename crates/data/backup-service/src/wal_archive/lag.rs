@@ -1,5 +1,6 @@
 //! How far each archive is behind. The keyspace has it, so it is known while the target is down.
 
+use std::collections::BTreeMap;
 use synod_backup::status::ARCHIVES as PREFIX;
 use synod_jobs::model::state::keys;
 use synod_jobs::{JobRecord, now_ms};
@@ -31,6 +32,26 @@ pub(super) fn database(handle: &MemberHandle, service: &str) -> Result<Option<Jo
     let record = read(handle, keys::job(service))?.map(|pair| serde_json::from_slice(&pair.value));
     let record: Option<JobRecord> = record.transpose().map_err(|_| "unreadable service")?;
     Ok(record.filter(|record| record.job.archives_wal()))
+}
+
+/// Returns the application of each database that has begun to archive, by its service.
+pub(crate) fn databases(handle: &MemberHandle) -> Result<BTreeMap<String, String>, String> {
+    let pairs =
+        handle.published().page(&prefix_range(PREFIX.as_bytes()), DATABASES_MAX, usize::MAX);
+
+    let mut databases = BTreeMap::new();
+    for pair in pairs.map_err(|e| e.to_string())? {
+        let service = String::from_utf8_lossy(&pair.key[PREFIX.len()..]).into_owned();
+        match database(handle, &service) {
+            Ok(Some(record)) => {
+                databases.insert(service, record.job.application_name().to_owned());
+            }
+            Ok(None) => {}
+            // One service's record must not stop the audit of everything else.
+            Err(error) => tracing::warn!(service, error, "cannot audit a WAL archive"),
+        }
+    }
+    Ok(databases)
 }
 
 /// Stores how far an archive reaches. Without a time, only makes sure that it is watched.

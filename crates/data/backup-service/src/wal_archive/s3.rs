@@ -150,7 +150,9 @@ impl Call {
                 Ok(result("CompleteMultipartUploadResult", "ETag", upload))
             }
             Operation::Delete(names) => {
-                series.delete(names).map(|()| xml(StatusCode::OK, XmlWriter::new("DeleteResult")))
+                // A refusal would fail each base backup. Protected files stay listed, so the next
+                // expiry tries them again.
+                series.delete(names).map(|_| xml(StatusCode::OK, XmlWriter::new("DeleteResult")))
             }
             Operation::Enroll | Operation::Report(_) => {
                 Err(BackupError::Unsupported("not an operation of S3".into()))

@@ -3,7 +3,7 @@
 use crate::target::FILE_BYTES_MAX;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH};
-use http::{HeaderValue, Method, Request, Response};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use object_store::aws::AmazonS3Builder;
 use object_store::client::{
@@ -27,6 +27,9 @@ const METADATA_PATIENCE: Duration = Duration::from_millis(500);
 /// The age at which an outage is first reported, and the interval of further reports.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// The statuses, apart from 403, with which stores refuse to replace or delete a protected file.
+const LOCKED: [StatusCode; 3] =
+    [StatusCode::METHOD_NOT_ALLOWED, StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED];
 
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Peer {
@@ -185,6 +188,7 @@ impl Service {
 #[async_trait::async_trait]
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_change = [Method::PUT, Method::DELETE].contains(request.method());
         let result = self.exchange(request).await;
         // Every request of a backup may be repeated, and the library always repeats this kind.
         let retry = match self.should_retry(result.as_ref().err()) {
@@ -194,6 +198,9 @@ impl HttpService for Service {
         let (kind, reason) = match result {
             Ok(Some(response)) if response.status().is_success() => {
                 return Ok(response.map(Into::into));
+            }
+            Ok(Some(response)) if is_change && LOCKED.contains(&response.status()) => {
+                (ErrorKind::PermissionDenied, describe_response(&response).1)
             }
             Ok(Some(response)) => describe_response(&response),
             Ok(None) => (ErrorKind::FileTooLarge, "the response is too large".to_owned()),

@@ -174,15 +174,24 @@ impl Series {
     /// Deletes the earlier series, if this one has been restorable for their time of retention.
     pub fn expire_predecessors(&self, now_ms: u64) -> Result<()> {
         let is_old = |one: &Window| one.start_ms() + REPLACED_RETENTION_MS < now_ms;
-        if self.windows()?.iter().any(is_old) {
-            self.archive.delete_receipts_before(self.revision)?;
-            for old in self.archive.all_series()?.iter().filter(|s| s.revision < self.revision) {
-                // Without its marks, a series that is half deleted promises nothing.
-                old.delete(&[MARKS.into()])?;
+        if !self.windows()?.iter().any(is_old)
+            || !self.archive.delete_receipts_before(self.revision)?
+        {
+            return Ok(());
+        }
+
+        for old in self.archive.all_series()?.iter().filter(|s| s.revision < self.revision) {
+            // Without its marks, a series that is half deleted promises nothing.
+            if old.delete(&[MARKS.into()])? {
                 old.delete(&Vec::from_iter(old.walk("")?.into_iter().map(|(name, _)| name)))?;
             }
         }
         Ok(())
+    }
+
+    /// Returns whether this is the label of the latest base backup.
+    pub fn ends_with_base(&self, label: &str) -> Result<bool> {
+        Ok(self.catalog()?.0.last().is_some_and(|base| base.label == label))
     }
 
     /// Returns the labels of the base backups that have no mark.
@@ -202,6 +211,25 @@ impl Series {
 }
 
 impl WalArchive {
+    /// Returns the windows of the latest series, back to the one with the base backup `label`, or else to
+    /// the first that has any. They are sorted oldest first.
+    pub(crate) fn recent_windows(&self, label: Option<&str>) -> Result<Vec<Window>> {
+        let mut windows = Vec::new();
+        for series in self.all_series()?.iter().rev() {
+            match series.windows() {
+                Ok(earlier) => drop(windows.splice(..0, earlier)),
+                // It restores nothing, and must not hide the series that has replaced it.
+                Err(BackupError::Damaged { .. }) => {}
+                Err(e) => return Err(e),
+            }
+
+            if windows.iter().any(|window| label.is_none_or(|label| window.label() == label)) {
+                break;
+            }
+        }
+        Ok(windows)
+    }
+
     /// Returns the windows of all series, oldest first.
     pub fn windows(&self) -> Result<Vec<Window>> {
         let mut windows = Vec::new();
@@ -229,6 +257,18 @@ impl Window {
     /// Returns the timeline that a replay must follow, unless it is the base backup's.
     pub fn later_timeline(&self) -> Option<u32> {
         Some(self.mark.timeline).filter(|timeline| *timeline != self.base.timeline)
+    }
+
+    /// Returns whether the target lists all its WAL, and has the manifests of its base backups.
+    pub(crate) fn is_present(&self) -> Result<bool> {
+        let Window { series, base, mark } = self;
+        for label in base.references.iter().chain([&base.label]) {
+            if !series.has(&format!("backup/db/{label}/backup.manifest"))? {
+                return Ok(false);
+            }
+        }
+
+        Ok(series.wal(base, *mark, mark.segment_at(base.start_lsn))?.is_some())
     }
 
     /// Returns the files that pgBackRest needs to reach the mark, or with `to_end` the last segment

@@ -33,19 +33,19 @@ impl WalArchive {
         Ok(all)
     }
 
-    pub(super) fn delete_receipts_before(&self, revision: u64) -> Result<()> {
-        for old in self.receipted()?.iter().filter(|series| series.revision < revision) {
-            let target = self.repository.parts().0;
-            target.delete(&[receipt_path(&old.root())]).map_err(BackupError::Target)?;
-        }
-        Ok(())
+    /// Returns whether the target has permitted all deletions.
+    pub(super) fn delete_receipts_before(&self, revision: u64) -> Result<bool> {
+        let old = self.receipted()?.into_iter().filter(|series| series.revision < revision);
+        let names = Vec::from_iter(old.map(|series| receipt_path(&series.root())));
+        let gone = self.repository.parts().0.try_delete(&names).map_err(BackupError::Target)?;
+        Ok(!gone.contains(&false))
     }
 }
 
 impl Series {
     fn receipt(&self) -> Result<Receipt> {
         let name = receipt_path(&self.root());
-        let Some(json) = self.archive.repository.read_sealed(&name)? else {
+        let Some(json) = self.archive.repository.read_mutable(&name)? else {
             return Ok(Receipt::default());
         };
         serde_json::from_slice(&json).map_err(|e| BackupError::damaged(&name, e))
@@ -79,7 +79,7 @@ impl Series {
             return Ok(());
         }
         let json = serde_json::to_vec(&new).map_err(BackupError::local)?;
-        self.archive.repository.write_sealed(&receipt_path(&self.root()), &json)
+        self.archive.repository.write_mutable(&receipt_path(&self.root()), &json)
     }
 
     /// Compares the series with its receipt. It may be gone as a whole, unless it `is_needed`.

@@ -1,5 +1,6 @@
 //! The files of an archive. Each is sealed with its full name, so none can pass for another's.
 
+use super::catalog::{BACKUP_INFO, MARKS};
 use crate::key::random;
 use crate::manifest::hex;
 use crate::{BackupError, Repository, Result, Target};
@@ -51,6 +52,12 @@ fn check_name(name: &str, depth_max: usize) -> Result<()> {
         && name.split('/').count() <= depth_max
         && name.split('/').all(|part| !["", ".", ".."].contains(&part));
     if is_valid { Ok(()) } else { Err(invalid(name)) }
+}
+
+/// Returns whether pgBackRest or the gateway may write a file again, with other content.
+fn is_mutable(name: &str) -> bool {
+    let endings = [MARKS, BACKUP_INFO, ".copy", ".manifest", ".history"];
+    endings.iter().any(|ending| name.ends_with(ending))
 }
 
 fn part_name(name: &str, upload: &str, number: usize) -> String {
@@ -154,13 +161,17 @@ impl Series {
     }
 
     fn store(&self, name: &str, mut content: Vec<u8>, kind: u8) -> Result<()> {
-        let ((target, key), path) = (self.archive.repository.parts(), self.path(name)?);
+        let target = self.target();
+        let path = self.path(name)?;
         target.check_location().map_err(BackupError::Local)?;
         content.reserve_exact(1);
         content.push(kind);
-        let file = key.seal(&path, &content)?;
-        drop(content);
-        target.put(&path, file).map_err(BackupError::Target)?;
+        if is_mutable(name) {
+            self.archive.repository.write_mutable(&path, &content)?;
+        } else {
+            self.archive.repository.write_once(&path, &content)?;
+        }
+
         // PostgreSQL deletes a segment once it is archived.
         if let Target::Directory(root) = target {
             for dir in root.join(path).ancestors().skip(1).take_while(|d| d.starts_with(root)) {
@@ -171,10 +182,17 @@ impl Series {
     }
 
     fn load(&self, name: &str) -> Result<(Vec<u8>, Parts)> {
-        let ((target, key), path) = (self.archive.repository.parts(), self.path(name)?);
-        let file = target.get(&path).map_err(BackupError::Target)?;
-        let file = file.ok_or_else(|| BackupError::NotFound(format!("{path} is missing")))?;
-        let mut content = key.open(&path, file)?;
+        let (target, key) = self.archive.repository.parts();
+        let path = self.path(name)?;
+        let content = if is_mutable(name) {
+            self.archive.repository.read_mutable(&path)?
+        } else {
+            let file = target.get(&path).map_err(BackupError::Target)?;
+            file.map(|file| key.open(&path, file)).transpose()?
+        };
+
+        let mut content =
+            content.ok_or_else(|| BackupError::NotFound(format!("{path} is missing")))?;
         match content.pop() {
             Some(WHOLE) => Ok((content, Parts::default())),
             Some(IN_PARTS) => serde_json::from_slice(&content)
@@ -230,6 +248,16 @@ impl Series {
         }
     }
 
+    pub(super) fn has(&self, name: &str) -> Result<bool> {
+        Ok(self.target().length(&self.path(name)?).map_err(BackupError::Target)?.is_some())
+    }
+
+    /// Deletes the superseded editions of the files that change daily or more often.
+    pub fn trim_editions(&self) -> Result<()> {
+        let names = [MARKS, BACKUP_INFO, &format!("{BACKUP_INFO}.copy")];
+        names.iter().try_for_each(|name| self.archive.repository.trim_editions(&self.path(name)?))
+    }
+
     pub fn is_part(name: &str) -> bool {
         name.contains(PART_SEPARATOR)
     }
@@ -245,10 +273,14 @@ impl Series {
         walk(dir, |dir| self.list(dir))
     }
 
-    /// Deletes files and parts. Missing ones are not an error.
-    pub fn delete(&self, names: &[String]) -> Result<()> {
+    /// Deletes files and parts. Missing ones are not an error, and protected ones stay. Returns false,
+    /// and leaves all, if the first is protected.
+    pub fn delete(&self, names: &[String]) -> Result<bool> {
         let paths = names.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
-        self.target().delete(&paths).map_err(BackupError::Target)?;
+        if !self.target().try_delete_group(&paths).map_err(BackupError::Target)? {
+            return Ok(false);
+        }
+
         // As in a bucket, a directory ends with its last file.
         if let Target::Directory(root) = self.target() {
             let own = root.join(self.root());
@@ -260,6 +292,6 @@ impl Series {
                 }
             }
         }
-        Ok(())
+        Ok(true)
     }
 }

@@ -14,7 +14,7 @@ fn open() -> (TempDir, WalArchive, Series) {
 }
 
 /// Each base backup is on timeline 1 and within one segment, whose number is also its time in seconds.
-fn set_bases(series: &Series, segments: &[u64]) {
+pub(crate) fn set_bases(series: &Series, segments: &[u64]) {
     let lines = segments.iter().map(|n| {
         let entry = serde_json::json!({
             "backup-archive-start": format!("00000001{n:016X}"), "db-id": 1,
@@ -28,12 +28,12 @@ fn set_bases(series: &Series, segments: &[u64]) {
     series.put(BACKUP_INFO, info.into()).unwrap();
 }
 
-fn segment(timeline: u32, number: u64) -> String {
+pub(crate) fn segment(timeline: u32, number: u64) -> String {
     format!("archive/db/17-1/{timeline:08X}00000000/{timeline:08X}{number:016X}-ab.zst")
 }
 
 /// Archives a segment, and reports it.
-fn push(series: &Series, timeline: u32, number: u64) -> (Option<u64>, Option<BaseKind>) {
+pub(crate) fn push(series: &Series, timeline: u32, number: u64) -> (Option<u64>, Option<BaseKind>) {
     series.put(&segment(timeline, number), Vec::new()).unwrap();
     let (time_ms, lsn) = (number * 1_000, (number + 1) << 24);
     let mark = Mark { time_ms, timeline, lsn, segment_bytes: 1 << 24 };

@@ -380,6 +380,11 @@ fn node_that_cannot_read_the_backup_key_admits_no_member() {
     run("data.backup_key", &[], &[]);
 }
 
+#[test]
+fn backups_survive_a_protected_bucket_and_an_emptied_one() {
+    run("data.protected_bucket", &[], &[]);
+}
+
 fn replicas(case: &str) {
     run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
 }

@@ -1,0 +1,140 @@
+//! Encrypted files whose content changes, in a target that may forbid overwriting.
+//!
+//! Such a file is overwritten if the target permits it. Otherwise each new content is a numbered
+//! *edition* beside it: `NAME~part~editions/ORIGINAL/PAGE/NUMBER`.
+//!
+//! **Invariant**: `ORIGINAL` is a hash of the stored file, which has a random nonce. Whoever replaces or
+//! deletes that file thus ends its editions, even a release that does not know them.
+
+use crate::manifest::hex;
+use crate::repository::read_file;
+use crate::{BackupError, Repository, Result, Target};
+use ring::digest::{SHA256, digest};
+
+/// With this name, an archive hides editions from pgBackRest, and expires them with their directory.
+const SUFFIX: &str = "~part~editions";
+/// Exists if a file has editions. Stores charge much less for a look at it than for a listing.
+const FLAG: &str = "begun";
+/// The editions in one directory, which one request lists.
+const PAGE_LENGTH: u64 = if cfg!(test) { 10 } else { 1_000 };
+/// A reader may have listed the pages just before the last one began.
+const PAGES_KEPT: usize = 2;
+
+/// The editions of one stored file.
+struct Editions<'a> {
+    target: &'a Target,
+    dir: String,
+}
+
+impl<'a> Editions<'a> {
+    fn of(target: &'a Target, name: &str, original: &[u8]) -> Editions<'a> {
+        let hash = hex(&digest(&SHA256, original).as_ref()[..16]);
+        Editions { target, dir: format!("{name}{SUFFIX}/{hash}") }
+    }
+
+    fn flag(&self) -> String {
+        format!("{}/{FLAG}", self.dir)
+    }
+
+    fn have_begun(&self) -> Result<bool> {
+        Ok(self.target.length(&self.flag()).map_err(BackupError::Target)?.is_some())
+    }
+
+    fn path(&self, number: u64) -> String {
+        format!("{}/{}/{number}", self.dir, number / PAGE_LENGTH)
+    }
+
+    /// Lists the numbers in a directory, in ascending order.
+    fn numbers(&self, dir: &str) -> Result<Vec<u64>> {
+        let entries = self.target.entries(dir).map_err(BackupError::Target)?;
+        let mut numbers = Vec::from_iter(entries.iter().filter_map(|(name, _)| name.parse().ok()));
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    fn page(&self, page: u64) -> Result<Vec<u64>> {
+        self.numbers(&format!("{}/{page}", self.dir))
+    }
+
+    fn latest(&self) -> Result<Option<u64>> {
+        for page in self.numbers(&self.dir)?.into_iter().rev() {
+            if let Some(number) = self.page(page)?.pop() {
+                return Ok(Some(number));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Deletes all but the last pages, oldest first, until the target refuses.
+    fn trim(&self, pages_kept: usize) -> Result<()> {
+        let mut pages = self.numbers(&self.dir)?;
+        pages.truncate(pages.len().saturating_sub(pages_kept));
+        for page in pages {
+            let files = Vec::from_iter(self.page(page)?.into_iter().map(|n| self.path(n)));
+            if !self.target.try_delete_group(&files).map_err(BackupError::Target)? {
+                return Ok(());
+            }
+        }
+
+        if pages_kept == 0 {
+            self.target.try_delete(&[self.flag()]).map_err(BackupError::Target)?;
+        }
+        Ok(())
+    }
+}
+
+impl Repository {
+    /// Reads the latest content of a file that changes.
+    pub(crate) fn read_mutable(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let (target, key) = self.parts();
+        let Some(original) = read_file(target, name)? else { return Ok(None) };
+
+        let editions = Editions::of(target, name, &original);
+        let latest = if editions.have_begun()? { editions.latest()? } else { None };
+        let Some(path) = latest.map(|number| editions.path(number)) else {
+            return key.open(name, original).map(Some);
+        };
+
+        let file = read_file(target, &path)?;
+        let file = file.ok_or_else(|| BackupError::damaged(&path, "the file is missing"))?;
+        key.open(&path, file).map(Some)
+    }
+
+    /// Creates or changes a file. Of two concurrent writers, one may fail.
+    pub(crate) fn write_mutable(&self, name: &str, content: &[u8]) -> Result<()> {
+        let (target, key) = self.parts();
+        let refusal = match target.put(name, key.seal(name, content)?) {
+            Err(e) if target.is_refusal(&e) => BackupError::Target(e),
+            result => return result.map_err(BackupError::Target),
+        };
+
+        let editions = Editions::of(target, name, &read_file(target, name)?.ok_or(refusal)?);
+        if !editions.have_begun()? {
+            target.put_flag(&editions.flag(), Vec::new()).map_err(BackupError::Target)?;
+        }
+
+        let number = editions.latest()?.map_or(0, |latest| latest.saturating_add(1));
+        self.write_once(&editions.path(number), content).map(drop)
+    }
+
+    /// Deletes superseded editions of a file, as far as the target permits.
+    pub(crate) fn trim_editions(&self, name: &str) -> Result<()> {
+        let (target, key) = self.parts();
+
+        // The listing comes first, so that it has no editions of a later file than the one that is read.
+        let listed = target.entries(&format!("{name}{SUFFIX}")).map_err(BackupError::Target)?;
+        let Some(original) = read_file(target, name)? else { return Ok(()) };
+        let current = Editions::of(target, name, &original).dir;
+
+        // Only intact content supersedes anything.
+        key.open(name, original)?;
+        self.read_mutable(name)?;
+
+        for (hash, _) in listed.iter().filter(|(_, length)| length.is_none()) {
+            let dir = format!("{name}{SUFFIX}/{hash}");
+            let pages_kept = if dir == current { PAGES_KEPT } else { 0 };
+            Editions { target, dir }.trim(pages_kept)?;
+        }
+        Ok(())
+    }
+}
