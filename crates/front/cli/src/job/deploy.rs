@@ -496,7 +496,7 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
     lines.extend(failure.aftermath.map(|aftermath| match aftermath {
         Aftermath::RolledBack(version) if record.is_some_and(|record| record.job.writes_data()) => {
             format!(
-                "the previous version (version {version}) starts again, on the data as it is now"
+                "it returns to the previous version (version {version}), but its data is not rolled back"
             )
         }
         Aftermath::RolledBack(version) => {
