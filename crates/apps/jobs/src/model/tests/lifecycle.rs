@@ -164,6 +164,13 @@ fn instance_with_a_volume_keeps_its_room() {
     for command in ["v2", "crashes", "v2"] {
         world.deploy(&large_job(command), false);
         run(&mut world, 150);
+        if command == "crashes" {
+            assert!(world.record().rollout.is_kept());
+            let reverted = world.record().with_rollback(None, world.now).unwrap();
+            world.keys.put(keys::job("web"), encode(&reverted), 0);
+            run(&mut world, 150);
+        }
+
         let grants = world.keys.snapshot().grants;
         assert_eq!(grants.keys().filter(|(_, job, _)| job == "greedy").count(), 2, "{command}");
         assert_eq!(versions(&world), [2], "{command}");

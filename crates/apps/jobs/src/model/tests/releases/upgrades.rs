@@ -171,10 +171,11 @@ fn failed_release_goes_on_after_a_recovery_unless_it_is_cancelled_or_old() {
 fn lose_replica(world: &mut World, number: u32) {
     let key = ("data".to_owned(), number);
     let mut volume = world.view.volumes[&key].record.clone();
-    volume.node = "lost".into();
+    let node = std::mem::replace(&mut volume.node, "lost".into());
+    volume.machine = "lost".into();
     let changes = vec![
         Change::Put(keys::volume("data", number), encode(&volume), 0),
-        Change::Delete(keys::grant("n", "shop-db", number)),
+        Change::Delete(keys::grant(&node, "shop-db", number)),
     ];
     world.write(&[], changes);
     pass(world, 5);
@@ -189,7 +190,13 @@ fn unchanged_dependency_need_only_serve() {
         })
     };
     let mut world = World::new();
+    let mut offer = world.view.offers["n"].record.clone();
+    offer.machine = "second".into();
+    offer.attributes.insert("node".into(), "second".into());
+    world.write(&[], vec![Change::Put(keys::offer("second"), encode(&offer), 2)]);
+
     deploy(&mut world, file(1));
+    assert_stands(&world, RunState::Succeeded, "web 1");
     lose_replica(&mut world, 1);
     assert_eq!(world.view.healthy_count(&world.view.jobs["shop-db"].record), 1);
 
