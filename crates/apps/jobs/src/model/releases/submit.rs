@@ -307,9 +307,11 @@ impl<'a> Draft<'a> {
             && self.versions.writes.is_empty();
         let is_covered = |run: &Run| {
             steps.iter().all(|step| {
+                // With `--no-deps`, the user wants to get past what the running step waits for.
                 let is_enough = |old: &Step| {
                     step.action == Action::Unchanged
                         || (old.action, &old.state) == (step.action, &StepState::Waiting)
+                            && old.after.len() <= step.after.len()
                 };
                 run.step(&step.job).is_some_and(is_enough)
             })
