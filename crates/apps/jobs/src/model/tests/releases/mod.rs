@@ -134,7 +134,13 @@ fn release_keeps_what_was_done_to_a_waiting_service() {
     assert_eq!(world.view.jobs["shop-worker"].record.job.count, 2);
 
     let notices = world.deploy(&file(4)).notices;
-    assert_eq!(notices, ["shop-web: replaces a change that was made without a release"]);
+    assert_eq!(
+        notices,
+        [
+            "widens access: route v4.test: is new, and leads to shop-web",
+            "shop-web: replaces a change that was made without a release"
+        ]
+    );
     world.run_until(is_migrating);
     world.change(JobChange::Stop { name: "shop-web".into() });
     world.settle();
