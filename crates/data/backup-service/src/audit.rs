@@ -86,8 +86,8 @@ async fn run_if_due(config: &Config, keyspace: &Keyspace) -> Result<(), String> 
         }
     });
     let audit = work.await.map_err(|e| e.to_string())?;
-    for warning in audit.warnings() {
-        tracing::warn!(warning, "the audit of the backup target has found a problem");
+    for reason in audit.warnings() {
+        tracing::warn!(reason, "the audit of the backup target has found a problem");
     }
 
     // After a further backup, pruning may have deleted the files that the audit has missed.

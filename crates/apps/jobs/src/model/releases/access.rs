@@ -1,9 +1,9 @@
 //! Compares whom two sets of a route's options let in. An absent list admits everybody.
 
 use super::RouteOptions;
+use core::net::IpAddr;
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 pub(super) const ALLOW: &str = "allow";
 pub(super) const BASIC_AUTH: &str = "basic_auth";

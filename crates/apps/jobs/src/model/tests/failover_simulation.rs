@@ -261,6 +261,9 @@ impl Cluster {
     }
 
     fn run(&mut self, seconds: u64) -> Checked {
+        let faulty = self.nodes.iter().filter(|(_, node)| node.health != Health::Healthy);
+        self.world.unreachable = faulty.map(|(name, _)| name.clone()).collect();
+
         for _ in 0..seconds {
             // The scheduler's step adds the rest of a second.
             self.world.now += 800;

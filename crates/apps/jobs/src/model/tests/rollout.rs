@@ -13,7 +13,7 @@ use crate::{
     Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
     TaskRecord, TaskState,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
 
 const NODES: u32 = 3;
@@ -45,6 +45,8 @@ pub(crate) struct World {
     /// The start time and command of each run, by task and token.
     runs: BTreeMap<(u32, i64), (u64, String)>,
     pub events: Vec<JobEvent>,
+    /// The nodes whose agents can neither stop a task nor release its grant.
+    pub unreachable: BTreeSet<String>,
 }
 
 pub(crate) fn job(command: &str, count: u32) -> Job {
@@ -100,6 +102,7 @@ impl World {
             programs: by_name,
             runs: BTreeMap::new(),
             events: Vec::new(),
+            unreachable: BTreeSet::new(),
         }
     }
 
@@ -204,7 +207,9 @@ impl World {
             }
         }
         for (place, grant) in self.keys.snapshot().grants {
-            self.step_agent(place, &grant);
+            if !self.unreachable.contains(&place.0) {
+                self.step_agent(place, &grant);
+            }
         }
         let view = self.keys.snapshot();
         let serves = |((_, name, task), grant): &(&(String, String, u32), &Stored<Grant>)| {
