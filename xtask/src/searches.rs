@@ -7,7 +7,20 @@ use crate::runner::{OPTIMIZED, Runner, Test, discover};
 pub const TARGETS: [&str; 4] = ["cells", "explore", "random", "seeds"];
 
 /// The searches among other tests: the package, the target, and the start of the name.
-const TESTS: &[&str] = &["synod quick mutations::"];
+const TESTS: &[&str] = &[
+    "synod quick mutations::",
+    "synod-backup lib tests::protected::thirty_nights",
+    "synod-call-parser it captures::fuzz",
+    "synod-jobs lib model::tests::fault_simulation::",
+    "synod-jobs lib model::tests::fleet_simulation::",
+    "synod-jobs lib model::tests::incremental::random_histories",
+    "synod-jobs lib model::tests::releases::simulation::",
+    "synod-jobs lib model::tests::sharing::recorded_ports_never_block",
+    "synod-jobs lib model::tests::volume_load::no_sequence",
+    "synod-jobs-placement it random::",
+    "synod-promql never_panics",
+    "synod-s3 lib metadata::versioning::tests::random_operations",
+];
 
 pub fn includes(test: &Test) -> bool {
     let name = test.to_string();

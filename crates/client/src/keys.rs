@@ -103,6 +103,8 @@ pub(crate) fn operation(change: Change) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
+type Entries = BTreeMap<Bytes, Entry>;
+
 impl Client {
     /// Applies all changes atomically if all conditions hold. Returns the revision, or `None` if a
     /// condition failed and nothing was written. A stale sequencer returns [`Error::Stale`]. The
@@ -166,10 +168,7 @@ impl Client {
     }
 
     /// Reads all keys under a prefix at one revision, and returns that revision too.
-    pub fn read_all<'a>(
-        &'a self,
-        prefix: &'a str,
-    ) -> BoxFuture<'a, Result<(i64, BTreeMap<Bytes, Entry>), Error>> {
+    pub fn read_all<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<(i64, Entries), Error>> {
         Box::pin(async move {
             let (mut revision, mut pairs) = (0, BTreeMap::new());
             let (mut key, end) = (Bytes::copy_from_slice(prefix.as_bytes()), range_end(prefix));
