@@ -226,12 +226,15 @@ fn earlier_runs_keep_their_logs_and_version() {
 }
 
 #[test]
-fn release_that_crashes_after_a_while_is_rolled_back() {
+fn release_that_crashes_after_a_while_is_rolled_back_unless_it_has_data() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let at = cluster.endpoints();
     until("its offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
     // With a volume, the old instance stops first, and no canary is on trial.
-    for (name, flags) in [("worker", &[][..]), ("db", &["--volume", "data"][..])] {
+    for (name, flags, outcome) in [
+        ("worker", &[][..], "the previous version keeps running"),
+        ("db", &["--volume", "data"][..], "db stays on the new version"),
+    ] {
         let deploy = |script: &str| {
             let args = [&["deploy", name, "--no-port"], flags, &["--command", "sh", "-c", script]];
             let mut command = crate::common::shell::synod(&at, &args.concat());
@@ -240,7 +243,7 @@ fn release_that_crashes_after_a_while_is_rolled_back() {
         assert_success(&deploy("sleep 600"));
         let update = deploy("sleep 3; exit 1");
         let error = text(&update.stderr);
-        assert!(!update.status.success() && error.contains("previous version"), "{update:?}");
+        assert!(!update.status.success() && error.contains(outcome), "{update:?}");
     }
 }
 
