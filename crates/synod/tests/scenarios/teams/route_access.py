@@ -3,9 +3,8 @@
 import json
 from pathlib import Path
 
-from scenarios.harness.base import SYNOD, key_pair, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.base import SCALE, SYNOD, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import box, check, push_box, serve
-from scenarios.harness.cases import attempt
 from scenarios.teams.routes import USER
 
 ANN = USER
@@ -13,8 +12,8 @@ BOB = USER.replace("ann:", "bob:")
 
 
 def say(*args: str) -> str:
-    is_done, said = attempt(*args)
-    assert is_done, said
+    """Returns the output and the notes of a command, in the order in which a terminal shows them."""
+    said = run("sh", "-c", 'exec "$0" "$@" 2>&1', SYNOD, *args, input="", timeout=90 * SCALE)
     return " ".join(said.split())
 
 
