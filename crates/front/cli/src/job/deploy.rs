@@ -476,7 +476,8 @@ pub(super) async fn wait_healthy(
     }
 }
 
-pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) -> String {
+/// Says why a change has failed, without the state in which that leaves the job.
+pub(super) fn format_cause(failure: &Failure) -> String {
     let mut lines = vec![failure.reason.clone()];
     if !failure.stderr.is_empty() {
         lines.push(format!(
@@ -484,6 +485,12 @@ pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) 
             show::printable_lines(&failure.stderr, "    ")
         ));
     }
+
+    lines.join("\n")
+}
+
+pub(super) fn format_failure(view: &JobSnapshot, name: &str, failure: &Failure) -> String {
+    let mut lines = vec![format_cause(failure)];
 
     let record = view.jobs.get(name).map(|stored| &stored.record);
     if let Some(record) = record.filter(|record| record.rollout.is_kept()) {

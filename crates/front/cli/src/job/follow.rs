@@ -1,6 +1,6 @@
 //! Submits work for a whole application, and reports what the cluster does with it.
 
-use super::deploy::{POLL_INTERVAL, RolloutProgress, format_failure, print_healthy};
+use super::deploy::{POLL_INTERVAL, RolloutProgress, format_cause, format_failure, print_healthy};
 use super::logs::{StartupLogs, watch_views};
 use super::with_timeout;
 use crate::CliResult;
@@ -141,8 +141,13 @@ impl Application<'_> {
 
     /// Describes a run that has not succeeded, after any automatic rollback has ended.
     async fn failure(&self, view: &JobSnapshot, target: &Target, run: &Run) -> String {
-        let mut lines =
-            Vec::from_iter(run.failures().map(|(job, failure)| format_failure(view, job, failure)));
+        // Advice for the failed version would act on the one that the rollback has restored.
+        let is_undone = target.release.as_ref().is_some_and(|next| next.id == run.undo_id());
+        let mut lines = Vec::from_iter(run.failures().map(|(job, failure)| match is_undone {
+            true => format_cause(failure),
+            false => format_failure(view, job, failure),
+        }));
+
         let left = run
             .steps
             .iter()

@@ -11,10 +11,11 @@ from scenarios.harness.base import SYNOD, key_pair, main, start, start_cluster, 
 from scenarios.harness.boxes import IDLE, Service, box, check, push_box, serve
 
 
-def deploy(name: str, services: dict[str, Service]) -> subprocess.Popen[bytes]:
+def deploy(name: str, services: dict[str, Service], **options: str) -> subprocess.Popen[bytes]:
     common = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
     complete = {key: common | service for key, service in services.items()}
-    Path("compose.yaml").write_text(json.dumps({"name": name, "services": complete, "volumes": {"data": None}}))
+    project = {"name": name, "services": complete, "volumes": {"data": None}, "x-synod": options}
+    Path("compose.yaml").write_text(json.dumps(project))
     Path("deploy.log").write_text("")
     return start("deploy", SYNOD, "deploy")
 
@@ -38,9 +39,9 @@ def inside(service: str, script: str) -> str:
 
 
 def migration() -> None:
-    def upgrade(version: int, work: str) -> subprocess.Popen[bytes]:
+    def upgrade(version: int, work: str, **options: str) -> subprocess.Popen[bytes]:
         script = f"echo {version} >>/data/starts; {work}; touch /ready; {IDLE}"
-        return deploy("wiki", {"web": box(script, "data:/data", healthcheck=check("test -e /ready", retries=1))})
+        return deploy("wiki", {"web": box(script, "data:/data", healthcheck=check("test -e /ready", retries=1))}, **options)
 
     ends_with(0, upgrade(1, "true"))
     ends_with(1, upgrade(2, "exit 1"))
@@ -55,6 +56,10 @@ def migration() -> None:
 
     synod(*advice[1].split())
     assert inside("web", "tail -n 1 /data/starts") == "1"
+
+    ends_with(1, upgrade(4, "exit 1", failure_action="rollback"))
+    assert inside("web", "tail -n 1 /data/starts") == "1"
+    assert "wiki was rolled back" in output() and not re.search("stays on|keeps retrying", output()), output()
 
 
 def seeder() -> None:
