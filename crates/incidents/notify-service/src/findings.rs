@@ -259,6 +259,9 @@ impl Observation {
             let minutes = age_ms.div_ceil(60_000);
             finding.details.push(format!("after: a change {minutes} min ago (version {version})"));
             finding.remedy += &format!("; {} undoes the change", self.rollback_command(record));
+            if record.rollout.is_kept() {
+                finding.remedy += ", but the previous version may be unable to read data that this one has migrated";
+            }
         }
     }
 
