@@ -208,7 +208,18 @@ fn check_host_resources(Service { job, .. }: &Service, view: &JobSnapshot) -> Cl
 }
 
 fn check_placeable(service: &Service, view: &JobSnapshot) -> CliResult {
-    let reason = super::never_fits(view, &service.job).filter(|_| !service.is_skipped);
+    // A service that waits for its volume's machine has a place. The release decides whether it can
+    // go on without that instance.
+    let job = &service.job;
+    let keeps_its_place = view.jobs.get(&job.name).is_some_and(|live| {
+        let known = &live.record.job.constraints;
+        !live.record.stopped && job.constraints.iter().all(|constraint| known.contains(constraint))
+    });
+    if job.is_service && keeps_its_place && view.describe_lost_volume(&job.name).is_some() {
+        return Ok(());
+    }
+
+    let reason = super::never_fits(view, job).filter(|_| !service.is_skipped);
     let Some(reason) = reason else { return Ok(()) };
     let reason = Vec::from_iter(reason.to_string().lines().map(str::trim)).join("; ");
     Err(format!("no node can run this service (pass --anyway to wait for one): {reason}"))

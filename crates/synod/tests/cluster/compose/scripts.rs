@@ -201,6 +201,12 @@ fn upgrade_ends_on_the_code_that_fits_the_data() {
     run("compose.upgrades", &["deb/runc", "deb/busybox-static"], &[]);
 }
 
+#[test]
+fn release_goes_on_without_the_first_replica_of_a_database() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.lost_machine", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
 fn releases(cases: &str) {
     require_program("nft", "apt-get install nftables");
     let needs = ["deb/runc", "deb/busybox-static", "deb/pebble"];
