@@ -1,6 +1,6 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
-use crate::adopt::{AdoptableRuns, RunManifest, count_unfenced_strays};
+use crate::adopt::{AdoptableRuns, RunManifest, count_unfenced_strays, may_have_shim};
 use crate::container::bundle_dir;
 use crate::isolated::IsolatedTask;
 use crate::node::AgentStop;
@@ -48,6 +48,8 @@ pub(crate) struct Agent {
     old_bundles: Vec<PathBuf>,
     /// What the node's record says about the containers' network, once this agent has written it.
     reported: Option<NodeNetwork>,
+    /// Whether a run may have outlived its grant. Counting such runs reads every manifest.
+    may_have_strays: bool,
 }
 
 impl Agent {
@@ -66,6 +68,7 @@ impl Agent {
             runners: JoinSet::new(),
             old_bundles,
             reported: None,
+            may_have_strays: true,
         };
         agent.advertise_relay_tls();
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
@@ -88,11 +91,8 @@ impl Agent {
     }
 
     /// Updates the offer's number of runs with neither a grant nor a fence. Returns whether it has changed.
-    fn count_strays(&self) -> bool {
-        // Only an earlier process leaves strays: an agent whose session ends waits for its tasks.
-        if self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner).unfenced_strays
-            == Some(0)
-        {
+    fn count_strays(&mut self) -> bool {
+        if !self.may_have_strays {
             return false;
         }
 
@@ -104,6 +104,7 @@ impl Agent {
                 return false;
             }
         };
+        self.may_have_strays = count > 0;
 
         let mut offer = self.shared.offer.lock().unwrap_or_else(PoisonError::into_inner);
         offer.unfenced_strays.replace(count) != Some(count)
@@ -218,7 +219,15 @@ impl Agent {
                         }
                         Err(e) => Err(e),
                     },
-                    result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
+                    result = grants.changed() => {
+                        if result.is_ok() {
+                            self.reconcile(&JobSnapshot::from_entries(grants.entries()));
+                        }
+                        if self.count_strays() {
+                            offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        }
+                        result
+                    }
                 };
                 if let Err(e) = result {
                     tracing::debug!(error = %e, "the job agent failed to sync; retrying");
@@ -268,7 +277,14 @@ impl Agent {
         // A task that lost its grant may soon be rescheduled elsewhere. A frozen one is not.
         let is_frozen =
             |run: &str| run.rsplitn(3, '.').last().is_some_and(|job| view.is_frozen(job));
-        self.commands.retain(|run, _| own_grants.contains_key(run) || is_frozen(run));
+        let is_kept = |run: &str| own_grants.contains_key(run) || is_frozen(run);
+
+        // A runner releases its grant after the task has ended, but an operator can delete it earlier.
+        let dir = &self.shared.settings.dir;
+        self.may_have_strays |=
+            self.commands.keys().any(|run| !is_kept(run) && may_have_shim(&dir.join(run)));
+        self.commands.retain(|run, _| is_kept(run));
+
         for (run, (job, task, stored)) in own_grants {
             let sender = self.commands.entry(run).or_insert_with(|| {
                 let (shared, job, grant) =
