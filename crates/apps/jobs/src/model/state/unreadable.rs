@@ -5,6 +5,7 @@
 
 use crate::model::scheduling::incremental::job_of;
 use crate::model::state::keys::{self, Key};
+use crate::model::state::records::encode;
 use crate::{DEFAULT_APPLICATION, Job, JobChange, JobSnapshot, JobWrite, is_named_after};
 use synod_client::{Change, Condition, Entry};
 
@@ -143,18 +144,36 @@ impl JobSnapshot {
     /// Builds the write that deletes a record, unless the record is absent or can be read.
     pub fn discard_unreadable(&self, key: &str) -> Option<JobWrite> {
         let conditions = vec![Condition::Modified(key.to_owned(), *self.unreadable.get(key)?)];
-        let mut changes = vec![Change::Delete(key.to_owned())];
+        let changes = vec![Change::Delete(key.to_owned())];
+        let mut write = JobWrite { conditions, changes, record: None };
+
         match keys::parse(key.as_bytes())? {
-            Key::Job(job) => changes.push(Change::DeleteAll(keys::tasks(&job))),
+            Key::Job(job) => write.changes.push(Change::DeleteAll(keys::tasks(&job))),
             // A task without a record is placed again, and must not run twice.
             Key::Task(job, number) => {
                 let placed = self.grants.keys().filter(|grant| grant.1 == job && grant.2 == number);
-                changes.extend(
-                    placed.map(|grant| Change::Delete(keys::grant(&grant.0, &job, number))),
-                );
+                for (node, ..) in placed {
+                    write.changes.push(Change::Delete(keys::grant(node, &job, number)));
+                    self.presume_stray(node, &mut write);
+                }
             }
+            Key::Grant(node, ..) => self.presume_stray(&node, &mut write),
             _ => {}
         }
-        Some(JobWrite { conditions, changes, record: None })
+
+        Some(write)
+    }
+
+    /// Counts a run that loses its grant as unfenced, until its node corrects the offer. A node that is
+    /// cut off neither stops the run nor reports it.
+    fn presume_stray(&self, node: &str, write: &mut JobWrite) {
+        let Some(stored) = self.offers.get(node) else { return };
+        let Some(count) = stored.record.unfenced_strays else { return };
+
+        let mut offer = stored.record.clone();
+        offer.unfenced_strays = Some(count.saturating_add(1));
+
+        write.require(keys::offer(node), Some(stored));
+        write.changes.push(Change::Put(keys::offer(node), encode(&offer), stored.session));
     }
 }

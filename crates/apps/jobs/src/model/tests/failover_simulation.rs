@@ -531,6 +531,44 @@ fn instance_that_outlives_its_grant_without_a_fence_prevents_a_failover() {
 }
 
 #[test]
+fn discarding_the_grant_of_an_unfenced_instance_arms_no_standby() {
+    for is_grant_damaged in [false, true] {
+        let mut cluster = Cluster::new(None);
+        cluster.run(4).unwrap();
+        cluster.deploy(true);
+
+        let home = &cluster.volume.node;
+        let key = if is_grant_damaged { keys::grant(home, "web", 0) } else { keys::task("web", 0) };
+        cluster.world.keys.put(key.clone(), "{".into(), 0);
+        let write = cluster.world.keys.snapshot().discard_unreadable(&key).unwrap();
+        assert!(cluster.world.keys.write(&write.conditions, write.changes));
+
+        let now = cluster.world.now;
+        let view = cluster.world.keys.snapshot();
+        assert!(FailoverWatch::default().round(&view, now, now).is_empty(), "{key}");
+    }
+}
+
+#[test]
+fn late_report_of_a_stray_disarms_a_standby_only_during_a_rollout() {
+    let mut cluster = Cluster::new(None);
+    cluster.heal().unwrap();
+
+    let now = cluster.world.now;
+    let mut view = cluster.world.keys.snapshot();
+    view.offers.get_mut(&cluster.volume.node).unwrap().record.unfenced_strays = Some(1);
+
+    for is_rolling in [false, true] {
+        view.jobs.get_mut("web").unwrap().record.rollout.in_progress = is_rolling;
+        for txn in FailoverWatch::default().round(&view, now, now) {
+            assert!(cluster.world.keys.write(&txn.conditions, txn.changes));
+        }
+
+        assert_eq!(cluster.problem(), is_rolling.then(|| Obstacle::Unconfirmed.to_string()));
+    }
+}
+
+#[test]
 fn arming_needs_a_fence_in_each_grant_and_yields_to_a_deployment() {
     let mut cluster = Cluster::new(None);
     cluster.run(4).unwrap();

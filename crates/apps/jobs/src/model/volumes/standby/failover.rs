@@ -254,6 +254,15 @@ impl JobSnapshot {
             return None;
         }
 
+        // The report of a deleted grant can arrive after the arming. Once a rollout has ended, its
+        // instances hold the volumes' locks, so the stray belongs to other volumes.
+        let strays =
+            self.offers.get(&standby.source).and_then(|offer| offer.record.unfenced_strays);
+        let is_rolling = jobs.iter().any(|job| self.jobs[&job.name].record.rollout.in_progress);
+        if is_rolling && strays.is_some_and(|count| count > 0) {
+            return None;
+        }
+
         let is_known = jobs.iter().all(|job| !self.is_frozen(&job.name));
         let may_be_armed = standby.armed.is_some()
             || is_known && self.are_fences_confirmed(&standby.source, group);
