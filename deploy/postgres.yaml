@@ -539,6 +539,9 @@ configs:
                   sql(*sql("SELECT format('ALTER ROLE %%I PASSWORD %%L', %s, %s)", role, env["POSTGRES_PASSWORD"]))
               server.send_signal(2)
               server.communicate()
+              # While the request exists, a refusal makes Synod return to the earlier data.
+              if subprocess.call([sys.executable, "/etc/patroni/collation.py"]):
+                  sys.exit(1)
               REACHED.write_text(moment.astimezone(timezone.utc).isoformat())
               (REPLAY / "request.json").unlink()
               # After a crash, the request must not return and discard newer commits.
