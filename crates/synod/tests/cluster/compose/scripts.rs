@@ -403,6 +403,16 @@ fn backups_survive_a_protected_bucket_and_an_emptied_one() {
     run("data.protected_bucket", &[], &[]);
 }
 
+#[test]
+fn wal_archive_survives_a_protected_bucket_and_an_emptied_one() {
+    run("data.protected_archive", &["deb/runc"], &[]);
+}
+
+#[test]
+fn database_refuses_data_that_another_glibc_has_sorted() {
+    run("data.collation", &[], &[crate::common::postgres::programs().display().to_string()]);
+}
+
 fn replicas(case: &str) {
     run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
 }
