@@ -24,7 +24,8 @@ const LISTED_MAX: usize = 10;
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args)]
 pub struct ProjectArgs {
-    /// Application [default: $COMPOSE_PROJECT_NAME, or that of the Compose file in the current directory]
+    // `open` reads the variable, because an empty one is no error, unlike an empty option.
+    /// Application [env: COMPOSE_PROJECT_NAME=] [default: that of the Compose file in the current directory]
     #[arg(long, short, visible_alias = "application", value_name = "NAME")]
     project_name: Option<String>,
     /// Compose file that names the application
