@@ -23,6 +23,18 @@ def nothing_is_lost(world: World) -> None:
             world.report(f"ledger: {name} has lost {len(lost)} acknowledged writes, from {lost[0].key} to {lost[-1].key}")
 
 
+def instances_are_healthy(world: World) -> None:
+    """Visitors do not notice a replica or a worker that stays broken, until the next fault."""
+
+    def broken() -> list[str]:
+        instances = wait_for("the list of instances", lambda: world.cluster.query("ps"), 60)
+        states = ("pending", "starting", "restarting", "unhealthy")
+        return [f"{instance['name']} is {instance['state']} ({instance['status']})" for instance in instances if instance["state"] in states]
+
+    if not (eventually(lambda: not broken(), 180) or advice.repair(world) and eventually(lambda: not broken(), 120)):
+        world.report(f"health: the fault is over, but {', '.join(broken())}")
+
+
 def observe(application: Application) -> Versions:
     return wait_for(f"the containers of {application.name}", application.versions, 120)
 
@@ -89,6 +101,7 @@ CHECKS: tuple[Callable[[World], None], ...] = (
     visitors_are_served,
     nothing_is_lost,
     releases_are_as_told,
+    instances_are_healthy,
     chat_falls_quiet,
     outages_are_reported,
     printed_commands_work,

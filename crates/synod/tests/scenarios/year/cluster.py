@@ -48,6 +48,10 @@ class Command:
         if self.process.poll() is None:
             os.killpg(self.process.pid, signal.SIGKILL)
 
+    def printed(self) -> str:
+        """Returns the output so far, without moving the offset at which the command writes."""
+        return os.pread(self.output.fileno(), 1 << 20, 0).decode(errors="replace")
+
     def wait(self) -> Result:
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(COMMAND_SECONDS)
@@ -136,6 +140,13 @@ class Cluster:
         result = self.type(command, project)
         assert result.status == 0, result
         return result
+
+    def log_in_colleague(self) -> str:
+        """Returns a prefix for the commands of someone who has SSH, but none of the files that `init` has left."""
+        home = self.laptop.run("mktemp --directory").strip()
+        prefix = f"XDG_CONFIG_HOME={home} XDG_RUNTIME_DIR={home} "
+        self.must(f"{prefix}synod login root@{self.members[-1].host_name}")
+        return prefix
 
     def query(self, arguments: str) -> list[Any]:
         return [json.loads(line) for line in self.laptop.run(f"synod {arguments} --output json").splitlines()]

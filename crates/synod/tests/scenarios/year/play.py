@@ -14,6 +14,7 @@ from scenarios.year.checks import CHECKS, outages_are_reported
 from scenarios.year.cluster import Cluster
 from scenarios.year.events import EVENTS
 from scenarios.year.known import Fault, triage
+from scenarios.year.overlap import Overlap
 from scenarios.year.scenario import Step, shorten, unparse
 from scenarios.year.world import World
 
@@ -21,7 +22,7 @@ STATE = "synod explain; synod ps --all; synod volume list; synod logs --tail 40"
 
 
 def limit_time(steps: list[Step]) -> None:
-    usual = sum(EVENTS[step.event].seconds for step in steps)
+    usual = sum(step.seconds() for step in steps)
     seconds = float(os.environ.get("TEST_TIME_LIMIT", max(1800, 2 * usual) * SCALE))
 
     def give_up(*_: object) -> None:
@@ -37,7 +38,13 @@ def play_step(world: World, step: Step) -> bool:
     event = EVENTS[step.event]
     world.begin_step(event.is_fault)
     try:
-        event.play(world, step.target)
+        if step.meanwhile:
+            overlap = Overlap(world, step.meanwhile.event, step.meanwhile.target, step.is_colleague)
+            world.meanwhile = overlap.during_fault
+            event.play(world, step.target)
+            overlap.after_fault()
+        else:
+            event.play(world, step.target)
         for check in CHECKS:
             check(world)
     except Exception as error:

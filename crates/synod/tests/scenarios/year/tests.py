@@ -5,7 +5,8 @@ import unittest
 from scenarios.year.events import EVENTS
 from scenarios.year.known import KNOWN, Fault, triage
 from scenarios.year.ledger import Entry, Ledger, Store
-from scenarios.year.scenario import generate, parse, shorten, unparse
+from scenarios.year.overlap import WORKS
+from scenarios.year.scenario import LASTING, generate, parse, shorten, unparse
 
 ROWS, FILES = Store(("db",)), Store(("web",), unsynced_seconds=30)
 
@@ -51,6 +52,18 @@ class Rules(unittest.TestCase):
         self.assertEqual({step.event for step in steps}, set(EVENTS) - {"upgrade", "torn-write"})
         for fault in KNOWN:
             self.assertTrue(any(triage(str(step), [], [fault])[1] for step in steps), fault.name)
+
+    def test_every_seed_overlaps_and_all_pairs_occur(self) -> None:
+        pairs: set[tuple[str, str, bool]] = set()
+        for seed in range(400):
+            overlaps = {(step.event, step.meanwhile.event, step.is_colleague) for step in generate(seed, 15) if step.meanwhile}
+            self.assertTrue(overlaps, seed)
+            pairs |= overlaps
+        self.assertEqual(len(pairs), len(LASTING) * len(WORKS) * 2)
+
+    def test_only_work_overlaps_only_a_lasting_fault(self) -> None:
+        for text in ("backup + release blog", "partition leader + scanners", "partition leader + release shop", "partition leader +"):
+            self.assertRaises(ValueError, parse, f"deploy blog; {text}")
 
     def test_impossible_scenarios_are_refused(self) -> None:
         for text in ("", "flood", "release blog", "deploy blog; deploy blog", "deploy blog; reboot shop/db"):

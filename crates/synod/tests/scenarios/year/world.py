@@ -55,6 +55,8 @@ class World:
         self.began, self.is_fault = time.time(), is_fault
         self.findings: list[str] = []
         self.samples: list[Sample] = []
+        #: The operator's work during this step's fault. It gets the name of the faulty machine.
+        self.meanwhile: Callable[[str], None] | None = None
 
     def report(self, finding: str) -> None:
         """Records something that a user would not have expected."""
@@ -95,13 +97,15 @@ class World:
                 has_message = any(message.concerns(name) for message in self.chat.problems())
                 self.samples.append(Sample(name, time.time(), outage, is_all_well, has_message))
 
-    def endure(self) -> None:
+    def endure(self, faulty: Booted | None = None) -> None:
         """Lets a fault last until each outage that it causes has ended, or should have been reported."""
 
         def is_judged(visitor: Visitor) -> bool:
             return not visitor.outage or any(one.outage is visitor.outage and one.is_within_outage() for one in self.samples)
 
         time.sleep(30 * SCALE)
+        if faulty and self.meanwhile:
+            self.meanwhile(faulty.host_name)
         eventually(lambda: all(map(is_judged, self.visitors)), 120)
 
     def recovers(self, seconds: float) -> bool:

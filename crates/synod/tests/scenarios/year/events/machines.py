@@ -54,7 +54,7 @@ def rolling_reboot(world: World, _: str) -> None:
     for member in cluster.members:
         member.run("touch /run/reboot-required")
     wait_for("the list of those who need a reboot", lambda: needy() == len(cluster.members), 60)
-    command = Command(cluster.laptop, "synod machine reboot --yes --if-needed")
+    command = Command(cluster.laptop, f"{cluster.log_in_colleague()}synod machine reboot --yes --if-needed")
     while machine := next_to_halt(world, command):
         if not rebooted and "another `synod machine reboot`" not in cluster.type("synod machine reboot --yes").output:
             world.report("done: a second `machine reboot` is not refused")
@@ -90,7 +90,7 @@ def cut_power(world: World, machine: Booted) -> None:
 def power_cut(world: World, target: str) -> None:
     machine = choose(world, target)
     cut_power(world, machine)
-    world.endure()
+    world.endure(machine)
     machine.boot()
 
 
@@ -108,8 +108,9 @@ def torn_write(world: World, target: str) -> None:
 @event(a_machine, 150)
 def partition(world: World, target: str) -> None:
     """Cuts a machine off from the others. Visitors and the laptop still reach it."""
-    world.cluster.cut_off(choose(world, target))
-    world.endure()
+    machine = choose(world, target)
+    world.cluster.cut_off(machine)
+    world.endure(machine)
     world.cluster.reconnect()
 
 
@@ -129,12 +130,15 @@ def reloaded_firewalls(world: World, _: str) -> None:
             member.run("ufw --force enable")
 
 
-@event(a_machine, 150)
+@event(a_machine, 200)
 def full_disk(world: World, target: str) -> None:
-    disk = choose(world, target).disk
-    disk.fill()
-    world.endure()
-    disk.free()
+    machine = choose(world, target)
+    machine.disk.fill()
+    # Unlike the other faults, this one spreads slowly: programs first use up the blocks that they have.
+    until = time.monotonic() + 120
+    world.endure(machine)
+    time.sleep(max(0, until - time.monotonic()))
+    machine.disk.free()
 
 
 @event(no_target, 90)
