@@ -5,6 +5,7 @@
 mod cli_compat;
 mod client_limits;
 mod help;
+mod machine;
 mod nouns;
 #[cfg(feature = "server")]
 mod servers;
@@ -45,7 +46,7 @@ enum Command {
     Upgrade(synod_setup::UpgradeArgs),
     /// List, add, remove or replace machines
     #[command(aliases = ["machines", "node", "nodes"])]
-    Machine(synod_setup::MachineArgs),
+    Machine(machine::MachineArgs),
     /// Deploy or update a Compose file or a service
     #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
@@ -173,7 +174,7 @@ fn run_command() -> ExitCode {
         Command::Logout(args) => args.run().map_err(|e| e.to_string()),
         Command::Context(args) => args.run().map_err(|e| e.to_string()),
         Command::Upgrade(args) => args.run().map_err(|e| e.to_string()),
-        Command::Machine(args) => args.run().map_err(|e| e.to_string()),
+        Command::Machine(args) => args.run(),
         Command::Deploy(args) => job::run_deploy(*args),
         Command::Everyday(command) => command.run(),
         Command::Job(args) => match args.internal() {

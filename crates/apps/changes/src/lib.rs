@@ -5,6 +5,7 @@
 //! **Must not know**: terminals, or any server.
 
 pub mod differences;
+pub mod dns;
 pub mod lifecycle;
 pub mod progress;
 pub mod routes;

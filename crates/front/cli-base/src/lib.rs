@@ -3,10 +3,15 @@
 //! **Must not know**: any command, or the server.
 
 pub mod access;
+pub mod connect;
 pub mod input;
+mod output;
+pub mod password;
 pub mod print;
 pub mod progress;
 pub mod scope;
+pub mod table;
+pub mod terminal_mode;
 pub mod toml_text;
 
 pub use print::{note, printable};

@@ -12,7 +12,6 @@ pub mod mapreduce;
 pub mod object;
 mod quarantine;
 mod rules;
-mod terminal_mode;
 
 /// Returns the runtime of a command, which has one thread.
 fn runtime() -> CliResult<tokio::runtime::Runtime> {
@@ -30,4 +29,4 @@ fn count(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-use synod_cli_base::CliResult;
+use synod_cli_base::{CliResult, terminal_mode};

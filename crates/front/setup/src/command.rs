@@ -36,7 +36,7 @@ pub(crate) enum Format {
 
 /// The options of a command that shows a plan.
 #[derive(Args)]
-pub(crate) struct Consent {
+pub struct Consent {
     /// Make the checks and show the plan, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -228,7 +228,7 @@ pub(crate) fn ask_yes_or_no(question: &str) -> Result<bool> {
 }
 
 impl Consent {
-    pub fn mode(&self, is_json: bool) -> Mode {
+    pub(crate) fn mode(&self, is_json: bool) -> Mode {
         Mode { dry_run: self.dry_run, yes: self.yes, is_json }
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::addition::Addition;
 use crate::command::{Consent, Mode};
+use crate::context;
 use crate::error::{Error, Result};
 use crate::preflight::{FirewallArgs, Preflight};
 use crate::protection::Protection;
@@ -11,27 +12,15 @@ use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
 use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
-use crate::{context, system};
 use clap::{Args, Subcommand};
 use std::collections::BTreeMap;
-use synod_cli::client::ConnectArgs;
-use synod_cli::job::NodesArgs;
+use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note};
 use synod_join::messages::{NewToken, VOTERS};
 
-/// Arguments of `synod machine`.
-#[derive(Args)]
-pub struct MachineArgs {
-    #[command(subcommand)]
-    command: MachineCommand,
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
-
+/// The subcommands of `synod machine` that change machines.
 #[derive(Subcommand)]
-enum MachineCommand {
-    /// List the machines, with their state and free resources
-    List(NodesArgs),
+pub enum MachineCommand {
     /// Set up an empty machine through `ssh`, or bring back one that has expired certificates or a new
     /// address. It gets a vote if the cluster has fewer than three
     Add {
@@ -233,14 +222,10 @@ impl RemoteInit<'_> {
     }
 }
 
-impl MachineArgs {
-    /// Lists machines, or adds, removes, replaces or reboots them.
-    pub fn run(self) -> std::result::Result<(), Error> {
-        let connect = &self.connect;
-        match self.command {
-            MachineCommand::List(args) => {
-                system::block_on(args.run(connect))?.map_err(Error::Cluster)
-            }
+impl MachineCommand {
+    /// Adds, removes, replaces, recovers or reboots machines.
+    pub fn run(self, connect: &ConnectArgs) -> std::result::Result<(), Error> {
+        match self {
             MachineCommand::Add { host, firewall, binaries, consent } => {
                 let mode = consent.mode(connect.is_json());
                 ssh::with_copies(&[host], &binaries, |hosts| {

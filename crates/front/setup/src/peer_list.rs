@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::layout::CLUSTER_FILE;
 use crate::ssh::Host;
 use crate::{inspect, removal, system};
-use synod_cli::client::ConnectArgs;
+use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::note;
 
 /// Sends the members to these machines. One that misses them works all the same, so it only gets a note.

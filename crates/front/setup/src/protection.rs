@@ -8,8 +8,8 @@ use crate::{apply, system, upgrade};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_cli::client::ask_hidden;
 use synod_cli_base::note;
+use synod_cli_base::password::ask_hidden;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";

@@ -2,10 +2,8 @@
 
 mod settings;
 mod status;
-mod withdrawal;
 
 pub(crate) use status::obstacle;
-pub use withdrawal::{forget_address, withdraw};
 
 use super::ConnectArgs;
 use crate::CliResult;
@@ -13,6 +11,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use synod_changes::dns::{is_present, write};
 use synod_cli_base::note;
 use synod_client::{Change, Client, SessionOptions};
 use synod_public_dns::{HostState, is_name, is_public, keys};
@@ -71,12 +70,6 @@ fn parse_zone(text: &str) -> CliResult<String> {
     is_name(&zone).then_some(zone).ok_or_else(|| "expected a name such as example.com".to_owned())
 }
 
-/// Makes changes, and returns their revision.
-async fn write(client: &Client, changes: Vec<Change>) -> CliResult<i64> {
-    let revision = client.write_if(Vec::new(), changes, None).await.map_err(|e| e.to_string())?;
-    revision.ok_or_else(|| "nothing was written".to_owned())
-}
-
 impl DnsArgs {
     pub(crate) async fn run(self) -> CliResult {
         let (connect, client) = (&self.connect, &self.connect.client().await?);
@@ -126,7 +119,7 @@ async fn set_addresses(client: &Client, machine: &str, addresses: &[IpAddr]) -> 
         }
     }
     if !addresses.is_empty()
-        && !withdrawal::is_present(client, machine).await?
+        && !is_present(client, machine).await?
         && synod_join::machine::host_of(client, machine).await?.is_none()
     {
         return Err(format!("no machine or running balancer has the name {machine:?}"));

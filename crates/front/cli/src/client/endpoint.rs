@@ -43,7 +43,7 @@ impl EndpointArgs {
         let EndpointCommand::Health { cluster } = self.command;
         let endpoints = match cluster || !access::has_explicit_endpoints() {
             false => self.connect.endpoints.clone(),
-            true => self.connect.member_urls().await?,
+            true => super::member_urls(&self.connect).await?,
         };
         let probes = endpoints.into_iter().map(|address| probe(address, self.connect.time_limit()));
         let results = futures_util::future::join_all(probes).await;

@@ -177,12 +177,10 @@ async fn local_members(
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }
 
-impl ConnectArgs {
-    /// Returns the client URLs of all members.
-    pub(crate) async fn member_urls(&self) -> CliResult<Vec<String>> {
-        let members = local_members(self, &mut ClusterClient::new(self.open().await?)).await?;
-        Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
-    }
+/// Returns the client URLs of all members.
+pub(crate) async fn member_urls(connect: &ConnectArgs) -> CliResult<Vec<String>> {
+    let members = local_members(connect, &mut ClusterClient::new(connect.open().await?)).await?;
+    Ok(members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
 fn print(c: &ConnectArgs, members: &[pb::Member]) {

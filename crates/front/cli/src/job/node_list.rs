@@ -80,9 +80,16 @@ impl Node {
 
 impl NodesArgs {
     /// Connects, and prints the nodes.
-    pub async fn run(&self, connect: &ConnectArgs) -> CliResult {
-        let jobs = ready::connect(connect).await?.scoped(Scope::Capacity);
-        self.print(connect, &with_timeout(connect, jobs.view()).await?);
+    pub fn run(&self, connect: &ConnectArgs) -> CliResult {
+        let runtime = crate::runtime()?;
+        let view = runtime.block_on(async {
+            let jobs = ready::connect(connect).await?.scoped(Scope::Capacity);
+            with_timeout(connect, jobs.view()).await
+        });
+        // A lookup of a host name may still hang.
+        runtime.shutdown_background();
+
+        self.print(connect, &view?);
         Ok(())
     }
 

@@ -119,7 +119,8 @@ impl OutputClient {
         if access().header().is_none() {
             return Ok(address.to_owned());
         }
-        let members = self.members.get_or_try_init(|| self.connect.member_urls()).await?;
+        let members =
+            self.members.get_or_try_init(|| crate::client::member_urls(&self.connect)).await?;
         Ok(without_password(address, members))
     }
 

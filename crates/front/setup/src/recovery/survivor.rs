@@ -13,7 +13,7 @@ use crate::system::{self, UnitState, io_error};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb::RangeRequest;
 use synod_api_proto::etcdserverpb::kv_client::KvClient;
-use synod_cli::client::ConnectArgs;
+use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{CliResult, note};
 use synod_client::Entry;
 use synod_jobs::{Entries, JobSnapshot, VolumeKey, etcd_prefix};

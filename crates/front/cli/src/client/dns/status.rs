@@ -1,53 +1,19 @@
 //! Reads and shows what the leader has observed at the providers.
 
+pub(super) use synod_changes::dns::{Zones, after, read};
+
 use crate::CliResult;
 use crate::client::{ConnectArgs, format_timestamp, table};
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 use synod_cli_base::{note, printable};
 use synod_client::Client;
 use synod_public_dns::{
-    HostState, HostStatus, MachineState, Zone, ZoneStatus, host_of_route, keys, zone_of,
+    HostState, HostStatus, MachineState, Zone, ZoneStatus, host_of_route, zone_of,
 };
-
-/// The time for the leader's current attempt, and for the next one.
-const ATTEMPTS_TIMEOUT: Duration = Duration::from_secs(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-pub(super) type Zones = BTreeMap<String, (Zone, ZoneStatus)>;
 
 fn problem(status: &ZoneStatus) -> Option<&str> {
     status.problem(synod_jobs::now_ms() / 1_000)
-}
-
-pub(super) async fn read(client: &Client) -> CliResult<Zones> {
-    let (_, entries) = client.read_all(keys::ROOT).await.map_err(|e| e.to_string())?;
-    let mut zones = Zones::new();
-    for (key, entry) in &entries {
-        let key = String::from_utf8_lossy(key);
-        let Some(name) = key.strip_prefix(keys::ZONES) else { continue };
-        let zone: Zone =
-            serde_json::from_slice(&entry.value).map_err(|e| format!("cannot read {key}: {e}"))?;
-        let stored = entries.get(format!("{}{name}", keys::STATUSES).as_bytes());
-        let status = stored.and_then(|one| serde_json::from_slice::<ZoneStatus>(&one.value).ok());
-        zones.insert(name.to_owned(), (zone, status.unwrap_or_default()));
-    }
-    Ok(zones)
-}
-
-/// Waits until the leader has tried to apply a revision to each zone.
-pub(super) async fn after(client: &Client, revision: i64) -> CliResult<Zones> {
-    let started = Instant::now();
-    while let Some(left) = ATTEMPTS_TIMEOUT.checked_sub(started.elapsed()) {
-        if let Ok(Ok(zones)) = tokio::time::timeout(left, read(client)).await
-            && zones.values().all(|(_, status)| status.revision >= revision)
-        {
-            return Ok(zones);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Err("no leader has checked the DNS zones: the cluster has no quorum, or its leader runs an older release".into())
 }
 
 /// Returns the routed hosts of all zones.

@@ -1,23 +1,23 @@
 //! Prints a result in the format that `--output` selects.
 
-use super::{ConnectArgs, table};
+use crate::connect::ConnectArgs;
+use crate::{printable, scoped, table};
 use serde_json::Value;
 use std::fmt::Display;
-use synod_cli_base::{printable, scoped};
 
 impl ConnectArgs {
     /// Prints a result as JSON, or as one line of text with its control characters escaped.
-    pub(crate) fn print(&self, json: impl Display, text: impl Display) {
+    pub fn print(&self, json: impl Display, text: impl Display) {
         self.print_raw(json, printable(&text.to_string()));
     }
 
     /// Like [`ConnectArgs::print`], for text that must not be escaped, or has been.
-    pub(crate) fn print_raw(&self, json: impl Display, text: impl Display) {
+    pub fn print_raw(&self, json: impl Display, text: impl Display) {
         if self.is_json() { println!("{json}") } else { println!("{text}") }
     }
 
     /// Like [`ConnectArgs::print`], for any number of lines of text.
-    pub(crate) fn print_lines(&self, json: impl Display, lines: impl IntoIterator<Item = String>) {
+    pub fn print_lines(&self, json: impl Display, lines: impl IntoIterator<Item = String>) {
         match self.is_json() {
             true => println!("{json}"),
             false => lines.into_iter().for_each(|text| println!("{}", printable(&text))),
@@ -25,14 +25,14 @@ impl ConnectArgs {
     }
 
     /// Says why a list is empty, unless the output is JSON.
-    pub(crate) fn print_hint(&self, text: &str) {
+    pub fn print_hint(&self, text: &str) {
         if !self.is_json() {
             println!("{}", scoped(text));
         }
     }
 
     /// Prints one line of JSON for each item, or a table.
-    pub(crate) fn print_list<T, const N: usize>(
+    pub fn print_list<T, const N: usize>(
         &self,
         items: impl IntoIterator<Item = T>,
         json: impl Fn(T) -> Value,

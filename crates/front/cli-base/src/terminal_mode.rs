@@ -4,7 +4,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use std::io::{self, stdin};
 
 /// Restores the terminal's mode when it is dropped.
-pub(crate) struct ModeGuard(Termios);
+pub struct ModeGuard(Termios);
 
 impl ModeGuard {
     pub fn change(change: impl FnOnce(&mut Termios)) -> io::Result<ModeGuard> {

@@ -1,27 +1,18 @@
 //! Takes a machine out of DNS before it stops.
 
-use super::{status, write};
-use crate::CliResult;
 use std::time::Duration;
-use synod_cli_base::note;
+use synod_changes::dns::{self, is_present, write};
+use synod_cli_base::{CliResult, note};
 use synod_client::{Change, Client, Session, SessionOptions};
-use synod_public_dns::{Presence, keys};
+use synod_public_dns::keys;
 
 /// The time for which a withdrawal outlasts a command that does not close its session.
 const SESSION_TTL: Duration = Duration::from_secs(60);
 
-/// Returns whether a machine's balancer is up.
-pub(super) async fn is_present(client: &Client, machine: &str) -> CliResult<bool> {
-    let all = client.list(keys::PRESENCES).await.map_err(|e| e.to_string())?;
-    Ok(all.iter().any(|(_, json)| {
-        serde_json::from_slice::<Presence>(json).is_ok_and(|one| one.machine == machine)
-    }))
-}
-
 /// Withdraws a machine, and waits until resolvers have forgotten it. It stays out for as long as the
 /// returned session lasts. There is no session if the cluster has no zone, or the machine no balancer.
 pub async fn withdraw(client: &Client, machine: &str) -> CliResult<Option<Session>> {
-    if status::read(client).await?.is_empty() || !is_present(client, machine).await? {
+    if dns::read(client).await?.is_empty() || !is_present(client, machine).await? {
         return Ok(None);
     }
     note(&format!("{machine}: withdraw from DNS"));
@@ -30,7 +21,7 @@ pub async fn withdraw(client: &Client, machine: &str) -> CliResult<Option<Sessio
     let put = Change::Put(format!("{}{machine}", keys::WITHDRAWALS), "true".into(), session.id());
     let revision = write(client, vec![put]).await?;
     let mut wait_s = 0;
-    for (name, (zone, status)) in status::after(client, revision).await? {
+    for (name, (zone, status)) in dns::after(client, revision).await? {
         if let Some(error) = &status.error {
             return Err(format!("cannot withdraw {machine} from the DNS zone {name}: {error}"));
         }

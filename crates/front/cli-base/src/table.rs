@@ -1,20 +1,20 @@
 //! Table layout and word wrapping for terminal output.
 
+use crate::printable;
 use std::borrow::Borrow;
 use std::io::IsTerminal;
-use synod_cli_base::printable;
 
 /// Default width when the terminal's is unknown.
 const DEFAULT_WIDTH: usize = 100;
 
 /// Returns the terminal's width in columns.
-pub(super) fn width() -> usize {
+pub fn width() -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
     size.map(|s| usize::from(s.ws_col)).filter(|w| *w >= 40).unwrap_or(DEFAULT_WIDTH)
 }
 
 /// Returns the number of usable terminal rows.
-pub(super) fn height() -> usize {
+pub fn height() -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
     size.map(|s| usize::from(s.ws_row)).filter(|rows| *rows > 1).map_or(usize::MAX, |rows| rows - 1)
 }
@@ -30,10 +30,7 @@ pub fn print<const N: usize>(
 }
 
 /// Formats each row as exactly one line, escaping the cells.
-pub(super) fn lines<const N: usize>(
-    headings: Option<[&str; N]>,
-    rows: &[[String; N]],
-) -> Vec<String> {
+pub fn lines<const N: usize>(headings: Option<[&str; N]>, rows: &[[String; N]]) -> Vec<String> {
     if rows.is_empty() {
         return Vec::new();
     }
@@ -54,7 +51,7 @@ pub(super) fn lines<const N: usize>(
 }
 
 /// Word-wraps text to `width`, indenting all lines but the first.
-pub(super) fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
+pub fn wrap(text: &str, width: usize, indent: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
         let line = lines.last_mut().expect("lines starts with one element");

@@ -9,7 +9,7 @@ use std::io::{Read, stdin};
 const BYTES_MAX: u64 = 4_096;
 
 /// Prompts twice on a terminal; otherwise reads the first line of stdin.
-pub(super) fn read(user: &str) -> CliResult<String> {
+pub fn read(user: &str) -> CliResult<String> {
     let password = match ask_twice(&format!("password of {user}")) {
         Some(password) => password?,
         None => read_stdin_line()?,
@@ -22,7 +22,7 @@ pub(super) fn read(user: &str) -> CliResult<String> {
 }
 
 /// Asks twice for a line without showing it. Returns `None` if stdin is not a terminal.
-pub(crate) fn ask_twice(question: &str) -> Option<CliResult<String>> {
+pub fn ask_twice(question: &str) -> Option<CliResult<String>> {
     without_echo(|interrupt| {
         let first = prompt(question, interrupt)?;
         if prompt("repeat the password", interrupt)? == first {
@@ -65,7 +65,7 @@ fn prompt(question: &str, interrupt: u8) -> CliResult<String> {
 }
 
 fn read_stdin_line() -> CliResult<String> {
-    let line = synod_cli_base::input::read_line().map_err(read_error)?;
+    let line = crate::input::read_line().map_err(read_error)?;
     let password = line.trim_end_matches(['\r', '\n']);
     match password.len() as u64 > BYTES_MAX {
         true => Err(format!("a password is limited to {BYTES_MAX} bytes")),
