@@ -1,7 +1,8 @@
-//! Reads standard input and the user's files, up to a limit.
+//! Reads standard input and the user's files, up to a limit, and asks for confirmations.
 
 use std::fs::File;
-use std::io::{self, BufRead, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
 use std::path::Path;
 
 /// The limit for a line with a credential, a token, a URL or an answer, bytes.
@@ -38,10 +39,61 @@ pub fn read_line() -> io::Result<String> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the input is not valid UTF-8"))
 }
 
-/// Asks a question on standard error, and returns whether the answer is yes. The end of the input
-/// counts as no.
+/// Returns whether somebody can answer a question. Where the output goes says nothing about that.
+pub fn is_attended() -> bool {
+    io::stdin().is_terminal()
+}
+
+/// How a command that needs a confirmation gets it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Confirmation {
+    /// The user has passed `--yes`.
+    Given,
+    Ask,
+    /// Nobody can be asked. A command then refuses, unless scripts rely on it to go ahead.
+    Unattended,
+}
+
+impl Confirmation {
+    pub fn of(yes: bool) -> Confirmation {
+        match (yes, is_attended()) {
+            (true, _) => Confirmation::Given,
+            (false, true) => Confirmation::Ask,
+            (false, false) => Confirmation::Unattended,
+        }
+    }
+
+    /// Fails with `refusal` unless the user has confirmed, or does so now.
+    pub fn require(self, question: &str, refusal: &str) -> crate::CliResult {
+        match self {
+            Confirmation::Given => Ok(()),
+            Confirmation::Ask => require_yes(question, refusal),
+            Confirmation::Unattended => {
+                Err(format!("{refusal}: pass --yes to confirm without a terminal"))
+            }
+        }
+    }
+}
+
+/// Writes a prompt to the terminal from which the answer is read, even if stderr is redirected.
+pub fn show_prompt(text: &str) -> io::Result<()> {
+    let write = |mut terminal: File| terminal.write_all(text.as_bytes());
+
+    if is_attended() && !io::stderr().is_terminal() {
+        let shown = io::stdin().as_fd().try_clone_to_owned().map(File::from).and_then(write);
+        // After `</dev/tty`, standard input is open only for reading.
+        let shown = shown.or_else(|_| File::options().write(true).open("/dev/tty").and_then(write));
+        if shown.is_ok() {
+            return Ok(());
+        }
+    }
+
+    io::stderr().write_all(text.as_bytes())
+}
+
+/// Asks a question, and returns whether the answer is yes. The end of the input counts as no.
 pub fn confirm(question: &str) -> io::Result<bool> {
-    write!(io::stderr(), "{} [y/N] ", crate::printable(question))?;
+    show_prompt(&format!("{} [y/N] ", crate::printable(question)))?;
     Ok(matches!(read_line()?.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 

@@ -1,6 +1,7 @@
 //! Reads a new password without exposing it on screen or in the process list.
 
 use crate::CliResult;
+use crate::input::show_prompt;
 use crate::terminal_mode::ModeGuard;
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use std::io::{Read, stdin};
@@ -53,11 +54,11 @@ fn without_echo(ask: impl FnOnce(u8) -> CliResult<String>) -> Option<CliResult<S
 }
 
 fn prompt(question: &str, interrupt: u8) -> CliResult<String> {
-    eprint!("{question}: ");
+    show_prompt(&format!("{question}: ")).map_err(read_error)?;
     let mut buffer = [0; BYTES_MAX as usize];
     // A terminal returns one line per read.
     let length = stdin().read(&mut buffer).map_err(read_error)?;
-    eprintln!();
+    show_prompt("\n").map_err(read_error)?;
     match buffer[..length].strip_suffix(b"\n") {
         Some(line) if !line.contains(&interrupt) => decode_password(line),
         _ => Err("interrupted; nothing was changed".to_owned()),

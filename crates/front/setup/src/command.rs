@@ -15,8 +15,8 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::io::IsTerminal;
 use std::net::IpAddr;
+use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note};
 use synod_jobs_placement::validate_name;
 use synod_join::identity::{ADD_AGAIN, Identity};
@@ -236,7 +236,7 @@ impl Consent {
 impl Mode {
     /// Returns whether somebody is there to answer optional questions.
     pub fn may_ask(self) -> bool {
-        !self.yes && !self.is_json && std::io::stdin().is_terminal()
+        !self.is_json && Confirmation::of(self.yes) == Confirmation::Ask
     }
 
     pub fn print(self, report: &(impl Serialize + Display)) {
@@ -249,13 +249,11 @@ impl Mode {
 
     /// Gets the user's consent to the plan that was printed.
     pub fn confirm(self) -> Result {
-        if self.yes {
-            return Ok(());
+        match Confirmation::of(self.yes) {
+            Confirmation::Given => Ok(()),
+            Confirmation::Ask => ask_yes_or_no("Continue?")?.then_some(()).ok_or(Error::Declined),
+            Confirmation::Unattended => Err(Error::Unconfirmed),
         }
-        if !std::io::stdin().is_terminal() {
-            return Err(Error::Unconfirmed);
-        }
-        if ask_yes_or_no("Continue?")? { Ok(()) } else { Err(Error::Declined) }
     }
 }
 

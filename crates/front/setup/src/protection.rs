@@ -144,7 +144,8 @@ fn variables_of(get: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String
 }
 
 fn ask(question: &str) -> Result<Option<String>> {
-    eprint!("{question}: ");
+    synod_cli_base::input::show_prompt(&format!("{question}: "))
+        .map_err(crate::system::io_error("write to", "the terminal"))?;
     Ok(Some(read_line()?.trim().to_owned()).filter(|answer| !answer.is_empty()))
 }
 

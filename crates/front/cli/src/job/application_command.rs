@@ -7,8 +7,8 @@ use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::IsTerminal;
 use std::time::Duration;
+use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
 use synod_jobs::api::ApplicationStatus;
 use synod_jobs::model::releases::Intent;
@@ -264,12 +264,7 @@ async fn remove(
     if dry_run {
         return Ok(());
     }
-    if !yes {
-        if !std::io::stdin().is_terminal() {
-            return Err("nothing was deleted: pass --yes to confirm without a terminal".into());
-        }
-        synod_cli_base::input::require_yes(&format!("Remove {name}?"), "nothing was deleted")?;
-    }
+    Confirmation::of(yes).require(&format!("Remove {name}?"), "nothing was deleted")?;
     application.follow(&application.submit(intent, false).await?, false).await?;
     note(&format!("{name} is removed"));
     Ok(())

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use synod_cli_base::input::Confirmation;
 use synod_cli_base::{printable, scoped};
 use synod_client::{Change, Client, Condition};
 use synod_jobs::NodeRecord;
@@ -34,8 +35,8 @@ enum NetworkCommand {
     SetRange {
         /// A private range from /11 to /18, such as 172.24.0.0/13
         range: Range,
-        /// Confirm the restart
-        #[arg(long)]
+        /// Do not ask before the restart
+        #[arg(short, long)]
         yes: bool,
     },
 }
@@ -95,7 +96,13 @@ fn show(connect: &ConnectArgs, stored: &Stored) {
     }
 }
 
-async fn set_range(client: &Client, stored: &Stored, range: Range, yes: bool) -> CliResult {
+async fn set_range(
+    connect: &ConnectArgs,
+    client: &Client,
+    stored: &Stored,
+    range: Range,
+    yes: bool,
+) -> CliResult {
     let record = match stored.record.clone() {
         Some(record) if record.range == range => return Ok(()),
         Some(record) => record.with_range(range),
@@ -113,15 +120,16 @@ async fn set_range(client: &Client, stored: &Stored, range: Range, yes: bool) ->
         }
     }
     let containers: usize = status.nodes.iter().map(|node| node.containers).sum();
-    if containers > 0 && !yes {
-        return Err(format!(
-            "nothing was changed: a new range restarts {containers} containers at once; pass --yes to confirm"
-        ));
+    if containers > 0 {
+        let effect = format!("restarts {containers} containers at once");
+        let refusal = format!("nothing was changed, because a new range {effect}");
+        Confirmation::of(yes).require(&format!("A new range {effect}. Continue?"), &refusal)?;
     }
+
     let unchanged = vec![Condition::Modified(RECORD_KEY.into(), stored.revision)];
     let written =
         client.write_if(unchanged, vec![Change::Put(RECORD_KEY.into(), encode(&record), 0)], None);
-    let revision = written.await.map_err(|e| e.to_string())?;
+    let revision = connect.await_quorum(written).await?.map_err(|e| e.to_string())?;
     revision.map(drop).ok_or_else(|| "the network was changed concurrently; try again".into())
 }
 
@@ -131,7 +139,7 @@ pub fn run(NetworkArgs { command, connect }: NetworkArgs) -> CliResult {
         let client = connect.client().await?;
         let stored = connect.await_quorum(Stored::read(&client)).await??;
         if let Some(NetworkCommand::SetRange { range, yes }) = command {
-            connect.await_quorum(set_range(&client, &stored, range, yes)).await??;
+            set_range(&connect, &client, &stored, range, yes).await?;
             let text = format!(
                 "The range is {range}. `synod admin network` shows when each node has taken it."
             );

@@ -7,8 +7,8 @@ use crate::CliResult;
 use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Subcommand;
 use serde_json::json;
-use std::io::{IsTerminal, stderr, stdin};
 use std::time::Duration;
+use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note, printable};
 use synod_jobs::JobChange;
 use synod_jobs::{
@@ -113,7 +113,7 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 Ok(())
             }
             VolumeCommand::Remove { volume, forget, yes, .. } => {
-                let asks = !yes && !forget && stdin().is_terminal() && stderr().is_terminal();
+                let asks = !forget && Confirmation::of(yes) == Confirmation::Ask;
                 remove(&connect, &jobs, &view, &volume, forget, asks).await
             }
             VolumeCommand::Adopt { node, volume, created, replace, as_primary } => {
