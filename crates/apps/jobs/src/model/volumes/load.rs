@@ -194,7 +194,7 @@ impl JobSnapshot {
     }
 
     /// Returns the revision at which a request marked its volumes, if the marks are still its own.
-    fn marked_at(&self, request: &LoadRequest) -> Option<i64> {
+    pub(super) fn marked_at(&self, request: &LoadRequest) -> Option<i64> {
         let revision = |key: VolumeKey| {
             let own = self.pending_loads.get(&key).filter(|mark| mark.record == request.load);
             own.map(|mark| mark.modified)
@@ -308,7 +308,8 @@ impl JobSnapshot {
             write.require(record.clone(), Some(volume));
             write.require(mark.clone(), self.pending_loads.get(&key));
             let loaded_from = request.load.backup.clone();
-            let loaded = VolumeRecord { loaded_from, ..volume.record.clone() };
+            let switched_by = request.load.attempt.max(1);
+            let loaded = VolumeRecord { loaded_from, switched_by, ..volume.record.clone() };
             write.changes.extend([Change::Put(record, encode(&loaded), 0), Change::Delete(mark)]);
         }
         Some(write)

@@ -10,6 +10,7 @@ pub(crate) mod patroni;
 pub mod placement;
 pub(crate) mod protection;
 pub(crate) mod replicas;
+pub mod sequence;
 pub mod standby;
 pub mod stateful;
 pub(crate) mod status;

@@ -170,6 +170,7 @@ impl JobSnapshot {
             initialized: true,
             loaded_from: String::new(),
             moved_from_ms: None,
+            switched_by: 0,
             origin_ms: current
                 .filter(|current| orphan.is(&key, current))
                 .map_or(0, |c| c.origin_ms),

@@ -59,6 +59,9 @@ pub struct VolumeRecord {
     /// The creation time of the directory that a move or a standby has last taken its data from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_from_ms: Option<u64>,
+    /// The ID of the [sequence](super::sequence) that gave it its data, or 0. A failover keeps it.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub switched_by: u64,
     /// Whether the directory was created. From then on, a missing directory is an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initialized: bool,

@@ -70,6 +70,12 @@ impl VolumeSwitch {
         holds.any(|hold| hold.session != session)
     }
 
+    /// Returns one of the volumes that another session holds.
+    pub(super) fn contended_volume(&self, view: &JobSnapshot, session: i64) -> Option<&VolumeKey> {
+        let mut volumes = self.replaced.keys();
+        volumes.find(|key| view.volume_holds.get(*key).is_some_and(|hold| hold.session != session))
+    }
+
     /// Returns the new directories.
     pub fn copies(&self) -> Vec<VolumeId> {
         self.records.iter().map(|(key, record)| VolumeId::new(key, record)).collect()
