@@ -12,6 +12,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-facts", 0, &["synod-advice", "synod-base"]),
     ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
     ("synod-kv-state", 1, &[]),
@@ -144,6 +145,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "facts",
     "consensus",
     "kv-state",
     "kv-coordination",

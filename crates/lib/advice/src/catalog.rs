@@ -44,6 +44,7 @@ commands! {
     dns_take_over(name) = "dns take-over {name}";
     errors(service, id) = "errors {service} --id {id}";
     errors_ignore(service, id) = "errors {service} --ignore {id}";
+    explain() = "explain";
     explain_job(job) = "explain job {job}";
     explain_service_at(service, time) = "explain service {service} --at {time}";
     file_set_secret(file) = "file set {file} --secret";
