@@ -42,6 +42,7 @@ class Refused(Error):
         super().__init__(text)
         #: gRPC's status code.
         self.code = code
+        self._kind = ""
 
 
 class Denied(Refused):
@@ -64,24 +65,38 @@ class LoginExpired(Denied):
     """The token is no longer valid. Nothing was done."""
 
 
+#: The kinds of Synod's own errors, with their exception and advice.
+_BY_KIND: dict[str, tuple[type[Error], str]] = {
+    "stale_sequencer": (Lost, "stop the work that relies on the lock, and acquire it again"),
+    "session_over": (Lost, "stop the work that relies on it, and open a new session"),
+    "file_changed": (Conflict, "read the file again"),
+    "no_parent": (Refused, "pass parents=True"),
+}
+
+#: The words of nodes up to version 0.4, which send no kind.
+_OLDER_KINDS = (
+    ("the sequencer is stale", "stale_sequencer"),
+    ("there is no session", "session_over"),
+    ("is of generation", "file_changed"),
+    ("ask for parents", "no_parent"),
+    ("there is no node", "no_file"),
+    ("in the cells", "spans_cells"),
+)
+
 #: Server messages, with their exception and advice. Many share a status code, so match on the text.
 _BY_PHRASE: tuple[tuple[str, type[Error], str], ...] = (
     ("etcdserver: no leader", NotDone, "start a majority of the nodes"),
     ("rpc not supported for learner", NotDone, "use a voting member"),
     ("is starting on this node", NotDone, ""),
     ("etcdserver: too many requests", NotDone, "send fewer at a time"),
-    ("the sequencer is stale", Lost, "stop the work that relies on the lock, and acquire it again"),
-    ("there is no session", Lost, "stop the work that relies on it, and open a new session"),
     ("requested lease not found", Lost, "it has expired or was revoked, so create a new one"),
     ("invalid auth token", LoginExpired, "log in again"),
     ("revision of auth store is old", LoginExpired, "log in again"),
     ("user name is empty", LoginExpired, "pass user= and password= to Client, or cert= and key="),
     ("authentication failed", Denied, "check the user and the password"),
-    ("is of generation", Conflict, "read the file again"),
     ("revision has been compacted", Compacted, "read the current keys, and resume from there"),
     ("database space exceeded", Refused, "delete keys and compact, or raise the quota"),
     ("request is too large", Refused, "store large values as objects"),
-    ("ask for parents", Refused, "pass parents=True"),
 )
 
 _BY_CODE: dict[int, tuple[type[Error], str]] = {
@@ -98,14 +113,20 @@ _BY_CODE: dict[int, tuple[type[Error], str]] = {
 _QUOTE = '"'
 
 
-def of_status(code: int, message: str) -> Error:
+def of_status(code: int, message: str, sent_kind: str = "") -> Error:
     """Returns the exception for a node's error response."""
     text = message.removeprefix("synod: ")
     own = text.split(_QUOTE, 1)[0] + text.rsplit(_QUOTE, 1)[-1]
     known = ((kind, advice) for words, kind, advice in _BY_PHRASE if words in own)
-    kind, advice = next(known, _BY_CODE.get(code, (Refused, "")))
+    name = sent_kind or next((older for words, older in _OLDER_KINDS if words in own), "")
+    kind, advice = _BY_KIND.get(name) or next(known, _BY_CODE.get(code, (Refused, "")))
     if own.startswith("context "):
         # etcd timed out waiting for its own log, whichever code it reports.
         kind, advice = Unavailable, ""
     text = f"{text}: {advice}" if advice else text
-    return kind(text, code) if issubclass(kind, Refused) else kind(text)
+    if not issubclass(kind, Refused):
+        return kind(text)
+
+    refused = kind(text, code)
+    refused._kind = name
+    return refused

@@ -1,7 +1,7 @@
 //! Calls that need no session.
 
 use crate::endpoints::Endpoints;
-use crate::error::{is_learner_rejection, is_unanswered, reason};
+use crate::error::{describe, is_learner_rejection, is_unanswered};
 use crate::files::wait_for_failover;
 use crate::session::{LeftSession, Session, SessionOptions};
 use crate::{Access, Connection, Error, NO_GRPC, Sequencer, WENT_AWAY};
@@ -309,13 +309,10 @@ impl Client {
             if is_unanswered(&status) {
                 self.endpoints.mark_failed(endpoint);
                 let name = self.endpoints.name(endpoint);
-                let message = match reason(&status) {
-                    // This endpoint has never responded, so it may not be a gRPC server.
-                    message if message == WENT_AWAY && !self.endpoints.has_responded(endpoint) => {
-                        NO_GRPC.to_owned()
-                    }
-                    message => message,
-                };
+                // An endpoint that has never responded may not be a gRPC server.
+                let if_closed =
+                    if self.endpoints.has_responded(endpoint) { WENT_AWAY } else { NO_GRPC };
+                let message = describe(&status, if_closed);
                 return Error::Unavailable(format!("{name}: {message}"));
             }
             status.into()

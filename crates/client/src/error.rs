@@ -1,6 +1,7 @@
 //! Client errors.
 
 use std::fmt;
+use synod_facts::{ErrorKind, KIND_HEADER, legacy};
 use tonic::{Code, Status};
 
 /// An error from a client call.
@@ -56,30 +57,63 @@ impl From<Status> for Error {
     fn from(status: Status) -> Error {
         let message = status.message();
         let message = message.strip_prefix(SYNOD_PREFIX).unwrap_or(message).to_owned();
-        match status.code() {
-            _ if is_unanswered(&status) => Error::Unavailable(message),
-            Code::DeadlineExceeded if message.contains("nothing was written") => {
-                Error::Cached(message)
+
+        match status_kind(&status) {
+            ErrorKind::Unavailable => Error::Unavailable(message),
+            ErrorKind::FileCached => Error::Cached(message),
+            ErrorKind::StaleSequencer => Error::Stale(message),
+            ErrorKind::NoCandidate => Error::NoCandidate(message),
+            ErrorKind::FileChanged | ErrorKind::NoFile => Error::Changed(message),
+            ErrorKind::InstanceTaken => Error::Taken(message),
+            ErrorKind::SessionOver => Error::SessionOver,
+            _ if matches!(status.code(), Code::Aborted | Code::DeadlineExceeded) => {
+                Error::Held(message)
             }
-            Code::Aborted | Code::DeadlineExceeded => Error::Held(message),
-            Code::FailedPrecondition if message.contains("sequencer is stale") => {
-                Error::Stale(message)
-            }
-            Code::FailedPrecondition if message.contains("is no candidate") => {
-                Error::NoCandidate(message)
-            }
-            Code::FailedPrecondition | Code::AlreadyExists
-                if message.contains("is of generation") =>
-            {
-                Error::Changed(message)
-            }
-            Code::AlreadyExists if message.contains("cannot be registered") => {
-                Error::Taken(message)
-            }
-            Code::NotFound if message.contains("there is no session") => Error::SessionOver,
-            Code::NotFound if message.contains("there is no node") => Error::Changed(message),
-            _ => Error::Refused(Status::new(status.code(), message)),
+            _ => Error::Refused(Status::with_metadata(
+                status.code(),
+                message,
+                status.metadata().clone(),
+            )),
         }
+    }
+}
+
+impl Error {
+    /// Returns the kind, which also tells apart the reasons for [`Error::Refused`].
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Error::BadEndpoint(_) => ErrorKind::Invalid,
+            Error::Unavailable(_) => ErrorKind::Unavailable,
+            Error::Held(_) => ErrorKind::Conflict,
+            Error::SessionOver => ErrorKind::SessionOver,
+            Error::NoCandidate(_) => ErrorKind::NoCandidate,
+            Error::Stale(_) => ErrorKind::StaleSequencer,
+            Error::Changed(_) => ErrorKind::FileChanged,
+            Error::Taken(_) => ErrorKind::InstanceTaken,
+            Error::Cached(_) => ErrorKind::FileCached,
+            Error::Refused(status) => status_kind(status),
+        }
+    }
+}
+
+impl From<Error> for synod_facts::Error {
+    fn from(error: Error) -> synod_facts::Error {
+        synod_facts::Error::new(error.kind(), error.to_string())
+    }
+}
+
+/// Returns the kind of a failed call.
+pub fn status_kind(status: &Status) -> ErrorKind {
+    if is_unanswered(status) {
+        return ErrorKind::Unavailable;
+    }
+    if status.code() == Code::PermissionDenied {
+        return ErrorKind::Denied;
+    }
+
+    match status.metadata().get(KIND_HEADER).and_then(|name| name.to_str().ok()) {
+        Some(name) => ErrorKind::from_name(name),
+        None => legacy::status_kind(status.code() as i32, status.message()),
     }
 }
 
@@ -102,6 +136,11 @@ pub const WENT_AWAY: &str = "the connection closed before the node responded";
 
 /// Describes a failed call by its root cause, or else by the server's message.
 pub fn reason(status: &Status) -> String {
+    describe(status, WENT_AWAY)
+}
+
+/// Like [`reason`], with the words for a connection that has closed.
+pub(crate) fn describe(status: &Status, if_closed: &str) -> String {
     let mut cause = std::error::Error::source(status);
     while let Some(deeper) = cause.and_then(|c| c.source()) {
         cause = Some(deeper);
@@ -118,7 +157,7 @@ pub fn reason(status: &Status) -> String {
     // A server that shuts down cancels in-flight calls with this message.
     let stopped = lower.contains("not a result of an error");
     if stopped || BROKEN_CONNECTION.iter().any(|broken| lower.contains(broken)) {
-        WENT_AWAY.into()
+        if_closed.into()
     } else {
         cause
     }

@@ -2,7 +2,7 @@
 
 use crate::backoff::jittered;
 use crate::session::SessionShared;
-use crate::{Client, Error, Sequencer};
+use crate::{Client, Error, ErrorKind, Sequencer};
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -17,8 +17,6 @@ use synod_task::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
-/// Text in the error that a cluster returns for a secret file if the cluster is not sealed.
-const NOT_SEALED: &str = "needs a sealed cluster";
 /// Delay before reopening a stream.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a stream checks whether the client has failed over.
@@ -287,7 +285,7 @@ impl Files {
         let (contents, options) =
             (contents.into(), SetOptions { parents: true, ..SetOptions::default() });
         match self.write(path, contents.clone(), options.clone(), true).await {
-            Err(Error::Refused(status)) if status.message().contains(NOT_SEALED) => {
+            Err(error) if error.kind() == ErrorKind::NotSealed => {
                 Ok((self.write(path, contents, options, false).await?, false))
             }
             written => Ok((written?, true)),

@@ -56,7 +56,7 @@ pub use access::connect_tcp;
 pub use access::{Access, Connection, Credentials, address_of};
 pub use client::{Client, Follower, fenced};
 pub use election::{Candidacy, Candidate, Leadership, Observer, Stop};
-pub use error::{Error, NO_GRPC, WENT_AWAY, reason};
+pub use error::{Error, NO_GRPC, WENT_AWAY, reason, status_kind};
 pub use external_txn::{Outside, outside_key, outside_mark, outside_mark_of, outside_part};
 pub use files::{Events, Files, SetOptions};
 pub use http::{Page, read_page};
@@ -71,6 +71,7 @@ pub use synod_api_proto::synod::v1::file_event::Kind as FileEventKind;
 pub use synod_api_proto::synod::v1::{
     FileEvent, GpuNeeds, GpuShare, NodeConstraint, ResourceGrant, ResourceNeeds,
 };
+pub use synod_facts::ErrorKind;
 pub use synod_kv_coordination::file::{CacheLimits, CacheStats, Child, Expect, Node};
 pub use synod_kv_coordination::{
     Instance, InstanceRecord, Mode, Newest, Sequencer, ServiceMode, SessionState,

@@ -65,7 +65,7 @@ class Files:
         try:
             return (await self._transport.write(request, waits=CACHES_WITHIN)).generation
         except Refused as refused:
-            if generation and 'there is no node "' in str(refused):
+            if generation and refused._kind == "no_file":
                 raise Conflict(f"{refused}: another client deleted it", refused.code) from None
             raise
 

@@ -117,7 +117,7 @@ async def txn(
         succeeded, responses = done.succeeded, done.responses
     except Refused as refused:
         # Try etcd's call first, because every server has it. This refusal has no side effects.
-        if "in the cells" not in str(refused):
+        if refused._kind != "spans_cells":
             raise
         over_cells = await send(api.TransactionRequest(request))
         succeeded, responses = over_cells.succeeded, over_cells.responses

@@ -193,7 +193,7 @@ class Exchange:
             text = parsed["message"]
             code = parsed.get("code", parsed.get("grpc_code"))
             if text != "Not Found" and isinstance(code, int):
-                return _errors.of_status(code, text)
+                return _errors.of_status(code, text, str(parsed.get("kind", "")))
         if self._status == 404:
             advice = "it is not a client port, or its JSON gateway is turned off"
             if request._path.startswith("/synod/"):

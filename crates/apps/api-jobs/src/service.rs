@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+use synod_facts::{ErrorKind, legacy};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
-use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse, UNKNOWN_METHOD};
+use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
 
@@ -41,6 +42,7 @@ pub(super) fn job_error(error: Error) -> JobError {
         Error::Denied => JobError::Denied(
             "none of the user's roles may write the keys that store this job".into(),
         ),
+        Error::MissingPermission(_) => JobError::refused(ErrorKind::Denied, error.to_string()),
         Error::Learner => unavailable(error.to_string()),
         _ if matches!(error.kind(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded) => {
             unavailable(error.to_string())
@@ -175,7 +177,10 @@ impl JobApi {
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),
             "route" => self.change_route(parse(request)?, caller).await?,
-            _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),
+            _ => {
+                let reason = format!("{} {method:?}", legacy::UNKNOWN_METHOD);
+                return Err(JobError::refused(ErrorKind::UnknownMethod, reason));
+            }
         };
         Ok(response.to_string())
     }

@@ -7,8 +7,9 @@ use synod_api_records::console;
 use synod_api_records::routes::{
     CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, check_changes, host_of,
 };
-use synod_client::{Change, Client, Condition, Entry, Error};
+use synod_client::{Change, Client, Condition, Entry};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
+use synod_facts::{Error, ErrorKind};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 
@@ -24,14 +25,14 @@ pub async fn set_maintenance(
     client: &Client,
     subject: &str,
     retry_after_s: Option<u64>,
-) -> Result<Maintenance, String> {
+) -> Result<Maintenance, Error> {
     let (mut changes, mut notices) = (RouteChanges::default(), Vec::new());
     for (key, value) in list(client).await? {
         let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         let is_named = route == subject || host_of(&route).eq_ignore_ascii_case(subject);
         let mut target = match serde_json::from_slice::<RouteTarget>(&value) {
             Ok(target) if is_named || target.service == subject.replace('/', "-") => target,
-            Err(e) if is_named => return Err(format!("cannot read the route {route}: {e}")),
+            Err(e) if is_named => return Err(format!("cannot read the route {route}: {e}").into()),
             _ => continue,
         };
         if target.options.passthrough {
@@ -43,7 +44,7 @@ pub async fn set_maintenance(
         changes.targets.insert(route, Some(target));
     }
     if changes.targets.is_empty() {
-        return Err(format!("{subject} has no HTTP route; see `synod route list`"));
+        return Err(format!("{subject} has no HTTP route; see `synod route list`").into());
     }
     if retry_after_s.is_some() {
         check_balancers(client).await?;
@@ -55,11 +56,11 @@ pub async fn set_maintenance(
 /// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
 /// has options. Returns false if the user may not see the balancers. The job API then checks them for
 /// a route with options.
-pub async fn check_balancers(client: &Client) -> Result<bool, String> {
+pub async fn check_balancers(client: &Client) -> Result<bool, Error> {
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
         Err(error) if is_denied(&error) => return Ok(false),
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     };
     let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
     let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
@@ -72,7 +73,7 @@ pub async fn check_balancers(client: &Client) -> Result<bool, String> {
 }
 
 /// Stores the changes. For a team, the job API does that.
-pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String> {
+pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
     for _ in 0..CHANGE_ATTEMPTS_MAX {
         if try_store(client, changes).await? {
             return Ok(());
@@ -82,7 +83,7 @@ pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String
 }
 
 /// Checks the changes against the stored routes, unless they only start or end maintenance.
-fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<(), String> {
+fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<(), Error> {
     for (key, _) in stored.iter().filter(|(_, one)| one.value == console::ROUTE_VALUE) {
         let host = String::from_utf8_lossy(&key[ROUTES.len()..]);
         let mut claims =
@@ -96,14 +97,14 @@ fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<
     };
     let mut targets = changes.targets.clone();
     targets.retain(|route, to| to.as_ref().map(lasting) != routes.get(route).map(lasting));
-    check_changes(routes, &targets)
+    Ok(check_changes(routes, &targets)?)
 }
 
 /// Returns false if any route was written between the check and the commit.
-async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, String> {
+async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Error> {
     let stored = match client.read_all(ROUTES).await {
         Err(error) if is_denied(&error) => None,
-        read => Some(read.map_err(|e| e.to_string())?),
+        read => Some(read?),
     };
     let (mut conditions, mut writes) = (Vec::new(), Vec::new());
     for (route, target) in &changes.targets {
@@ -129,7 +130,7 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Stri
     let denial = match written {
         Ok(revision) => return Ok(revision.is_some()),
         Err(error) if is_denied(&error) => error,
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     };
     let jobs = JobClient::new(client.clone());
     let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
@@ -138,31 +139,31 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Stri
         let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
         result = jobs.call_once("route", &json!(request)).await;
     }
-    result.map_err(|e| e.to_string())?.map(|_| true).ok_or_else(|| denial.to_string())
+    result?.map(|_| true).ok_or_else(|| denial.into())
 }
 
 /// Returns whether the user's roles deny a request.
-pub fn is_denied(error: &Error) -> bool {
-    matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
+pub fn is_denied(error: &synod_client::Error) -> bool {
+    error.kind() == ErrorKind::Denied
 }
 
 /// Returns the key and the value of each route that the user may see.
-pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, String> {
+pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, Error> {
     try_list(client).await?
 }
 
 /// Like [`list`], with a denial as the inner error.
-async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>, String> {
+async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>, Error> {
     let error = match client.list(ROUTES).await {
         Err(error) if is_denied(&error) => error,
-        all => return all.map(Ok).map_err(|e| e.to_string()),
+        all => return Ok(Ok(all?)),
     };
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
     let visible_routes = match visible_routes {
         Ok(Some(routes)) => routes,
-        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.to_string())),
-        Err(other) => return Err(other.to_string()),
+        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.into())),
+        Err(other) => return Err(other.into()),
     };
     let pair = |(route, target): (&String, &Value)| {
         (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
@@ -171,7 +172,7 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>
 }
 
 /// Returns the valid routes that the user may list. A user who may only write single routes has none.
-pub async fn visible_routes(client: &Client) -> Result<BTreeMap<String, RouteTarget>, String> {
+pub async fn visible_routes(client: &Client) -> Result<BTreeMap<String, RouteTarget>, Error> {
     let listed = try_list(client).await?.unwrap_or_default();
     Ok(listed.iter().filter_map(|(key, value)| parse(key, value)).collect())
 }

@@ -5,6 +5,7 @@ use crate::{Entries, Job, JobError, JobSnapshot, Obstacles, Scope};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_client::Entry;
+use synod_facts::{ErrorKind, legacy};
 
 /// The path of the API. The method's name follows.
 pub const JOB_API_PATH: &str = "/synod/v1/job/";
@@ -21,10 +22,6 @@ pub const ISSUE_EXEC_PATH: &str = "/synod/job/exec-ticket";
 /// `POST ?job=NAME` stores a segment; an empty one only asks whether there is an archive.
 /// `GET ?job=NAME` with the parameters of a `LogFilter` returns a `LogPage`.
 pub const ARCHIVE_PATH: &str = "/synod/job/archive";
-/// The words with which nodes of all releases refuse a method that they lack.
-pub const UNKNOWN_METHOD: &str = "the job API has no method";
-/// The words with which a node refuses a release that the next leader might ignore.
-pub const OLD_MEMBERS: &str = "these nodes must be upgraded first";
 /// The path at which nodes serve the secret from which relay keys are derived.
 pub const RELAY_SECRET_PATH: &str = "/synod/job/relay-secret";
 /// Returns the [`EtcdAccess`] of a job's containers: `?job=NAME`.
@@ -247,6 +244,9 @@ pub struct ErrorResponse {
     pub kind: String,
     /// The job's name or the reason, depending on the kind.
     pub detail: String,
+    /// The name of its [`ErrorKind`], which tells apart the errors whose `kind` is `invalid`.
+    #[serde(default)]
+    pub cause: Option<String>,
 }
 
 impl ErrorResponse {
@@ -259,22 +259,57 @@ impl ErrorResponse {
             JobError::Contended(name) => (409, 10, "contended", name),
             JobError::NotFound(name) => (404, 5, "not_found", name),
             JobError::Denied(reason) => (403, 7, "denied", reason),
-            JobError::Invalid(_) | JobError::Cluster(_) => (400, 3, "invalid", &message),
+            JobError::Invalid(_) | JobError::Cluster(_) | JobError::Refused(_) => {
+                (400, 3, "invalid", &message)
+            }
         };
         let detail = detail.clone();
-        (status, ErrorResponse { code, message, kind: kind.into(), detail })
+        let cause = Some(error.kind().name().to_owned());
+        (status, ErrorResponse { code, message, kind: kind.into(), detail, cause })
     }
 }
 
 impl From<ErrorResponse> for JobError {
-    fn from(ErrorResponse { message, kind, detail, .. }: ErrorResponse) -> JobError {
+    fn from(ErrorResponse { message, kind, detail, cause, .. }: ErrorResponse) -> JobError {
+        let cause = match cause {
+            Some(name) => ErrorKind::from_name(&name),
+            None => legacy::job_api_kind(&message),
+        };
+
         match &*kind {
             "still_active" => JobError::StillActive(detail),
             "stopping" => JobError::Stopping(detail),
             "contended" => JobError::Contended(detail),
             "not_found" => JobError::NotFound(detail),
             "denied" => JobError::Denied(detail),
-            _ => JobError::Invalid(message),
+            _ if matches!(cause, ErrorKind::Invalid | ErrorKind::Other) => {
+                JobError::Invalid(message)
+            }
+            _ => JobError::refused(cause, message),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cause_travels_beside_the_released_kind() {
+        let sent = JobError::refused(ErrorKind::OldMembers, "reworded".into());
+        let (status, response) = ErrorResponse::new(&sent);
+
+        assert_eq!((status, response.kind.as_str()), (400, "invalid"));
+        assert_eq!(JobError::from(response).kind(), ErrorKind::OldMembers);
+    }
+
+    #[test]
+    fn words_count_only_from_a_node_that_sends_no_cause() {
+        let sent = JobError::Invalid("the job API has no method x".into());
+        let (_, current) = ErrorResponse::new(&sent);
+        let older = ErrorResponse { cause: None, ..current.clone() };
+
+        assert_eq!(JobError::from(current).kind(), ErrorKind::Invalid);
+        assert_eq!(JobError::from(older).kind(), ErrorKind::UnknownMethod);
     }
 }

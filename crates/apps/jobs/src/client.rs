@@ -6,7 +6,7 @@
 use crate::api::{
     ApplicationStatus, ApplicationsRequest, ApplicationsResponse, ChangeResponse, ErrorResponse,
     ImageRequest, ImageResponse, JOB_API_PATH, PingResponse, PlanRequest, ReadRequest,
-    ReadResponse, ReleaseStatus, ReleasesRequest, UNKNOWN_METHOD,
+    ReadResponse, ReleaseStatus, ReleasesRequest,
 };
 use crate::images::pin_image;
 use crate::model::releases::{Intent, Plan, ReleaseRequest};
@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 use synod_client::{Change, Client, Error, Mirror};
+use synod_facts::ErrorKind;
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_task::BoxFuture;
 
@@ -96,9 +97,9 @@ impl JobClient {
             let response = serde_json::from_slice(&reply.body).map_err(invalid);
             return response.map(Some).map_err(JobError::Invalid);
         }
-        match serde_json::from_slice::<ErrorResponse>(&reply.body) {
-            Ok(error) if error.message.starts_with(UNKNOWN_METHOD) => Ok(None),
-            Ok(error) => Err(error.into()),
+        match serde_json::from_slice::<ErrorResponse>(&reply.body).map(JobError::from) {
+            Ok(error) if error.kind() == ErrorKind::UnknownMethod => Ok(None),
+            Ok(error) => Err(error),
             // Older nodes return 404 for an unknown path only to root.
             Err(_) if matches!(reply.status, 403..=405 | 501) => Ok(None),
             Err(_) => {
@@ -126,7 +127,8 @@ impl JobClient {
     pub async fn view(&self) -> Result<JobSnapshot, JobError> {
         let view = self.read(self.scope.clone(), true).await?;
         if let Scope::Job(name) = &self.scope {
-            view.check_job_readable(name).map_err(JobError::Invalid)?;
+            view.check_job_readable(name)
+                .map_err(|reason| JobError::refused(ErrorKind::Unreadable, reason))?;
         }
         Ok(view)
     }
@@ -282,7 +284,9 @@ impl JobClient {
         loop {
             match self.submit(&previous.job).await {
                 Err(JobError::Stopping(_)) => tokio::time::sleep(STOP_POLL_INTERVAL).await,
-                Err(error @ (JobError::Invalid(_) | JobError::Denied(_))) => {
+                Err(
+                    error @ (JobError::Invalid(_) | JobError::Denied(_) | JobError::Refused(_)),
+                ) => {
                     return Err(JobError::Invalid(format!(
                         "job {name} is stopped, and cannot start again: {error}"
                     )));

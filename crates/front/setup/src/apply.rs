@@ -361,15 +361,16 @@ pub async fn worker_offer(client: &Client, name: &str) -> Attempt<NodeOffer> {
 
 pub async fn balancer_is_current() -> Attempt<()> {
     let page = Access::default().get(&BALANCER_PAGES.to_string(), "/").await;
-    let (_, _, page) =
+    let (_, headers, page) =
         page.map_err(|e| format!("the balancer's status page at {BALANCER_PAGES}: {e}"))?;
     let page = String::from_utf8_lossy(&page);
     let state = page.lines().next().unwrap_or_default();
-    if state.contains("is up to date") {
-        Ok(())
-    } else {
-        Err(format!("the balancer says: {state}"))
-    }
+
+    let serves = match headers.get(synod_api_records::routes::SERVING_HEADER) {
+        Some(value) => value == "1",
+        None => synod_facts::legacy::balancer_serves(state),
+    };
+    if serves { Ok(()) } else { Err(format!("the balancer says: {state}")) }
 }
 
 /// Checks that a voter serves all requests, or that a learner serves those that it can.

@@ -1,6 +1,7 @@
 //! gRPC errors. Messages that clients match on are identical to etcd's.
 
 use synod_consensus::Refusal;
+use synod_facts::KIND_HEADER;
 use synod_kv_runtime::RequestError;
 use synod_kv_services::{Error, ErrorCode};
 use synod_kv_state::{AuthError, Error as StateError, InvalidTxn};
@@ -31,15 +32,14 @@ pub(crate) fn grpc_code(kind: ErrorCode) -> Code {
 /// Converts an error to a gRPC status.
 pub(crate) fn to_status(err: impl Into<Error>) -> Status {
     let err = err.into();
-    let (code, message) = (grpc_code(err.kind()), err.to_string());
-    match err {
-        Error::SpansCells(_) => {
-            let mut metadata = MetadataMap::new();
-            metadata.insert(CROSS_CELL_HEADER, MetadataValue::from_static("several"));
-            Status::with_metadata(code, message, metadata)
-        }
-        _ => Status::new(code, message),
+
+    let mut metadata = MetadataMap::new();
+    metadata.insert(KIND_HEADER, MetadataValue::from_static(err.specific_kind().name()));
+    if matches!(err, Error::SpansCells(_)) {
+        metadata.insert(CROSS_CELL_HEADER, MetadataValue::from_static("several"));
     }
+
+    Status::with_metadata(grpc_code(err.kind()), err.to_string(), metadata)
 }
 
 /// Defines errors that this crate detects itself but reports as the services layer does.

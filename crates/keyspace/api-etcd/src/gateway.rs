@@ -23,6 +23,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 use synod_api_proto::DESCRIPTORS;
 use synod_api_proto::etcdserverpb::RangeRequest;
+use synod_facts::{ErrorKind, KIND_HEADER};
 use synod_http::{Body, BodyError, RequestTarget, read_body, respond};
 use tonic::{Code, Status};
 use tower_service::Service;
@@ -491,7 +492,15 @@ fn take_message(buffer: &mut BytesMut) -> Option<Bytes> {
 
 fn error_json(status: &Status) -> String {
     let (text, code) = (status.message(), status.code() as i32);
-    serde_json::json!({ "error": text, "message": text, "code": code }).to_string()
+    let mut json = serde_json::json!({ "error": text, "message": text, "code": code });
+
+    // The errors that etcd has too keep exactly etcd's fields.
+    let kind = status.metadata().get(KIND_HEADER).and_then(|name| name.to_str().ok());
+    if let Some(name) = kind.filter(|name| *name != ErrorKind::Other.name()) {
+        json["kind"] = name.into();
+    }
+
+    json.to_string()
 }
 
 pub(crate) fn error_response(status: &Status, code: Option<StatusCode>) -> Response<Body> {

@@ -4,6 +4,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use synod_consensus::Refusal;
+use synod_facts::ErrorKind;
 use synod_kv_coordination::{ErrorCode, Sequencer};
 use synod_kv_replica::RequestFailure;
 use synod_kv_runtime::RequestError;
@@ -60,6 +61,9 @@ pub enum Error {
     Corrupt(String),
     /// An error with etcd's exact message, which clients match on.
     Etcd(ErrorCode, &'static str),
+    /// An error that clients tell from the others with its code. Clients up to version 0.4 do so by
+    /// the phrases in [`synod_facts::legacy`], which its message must keep.
+    Specific(ErrorCode, ErrorKind, String),
     /// A transaction spans the named cells.
     SpansCells(String),
     /// Removing a cell failed with this error. The cell rejects writes until it is removed.
@@ -96,6 +100,21 @@ impl Error {
     /// Returns the status code.
     pub fn kind(&self) -> ErrorCode {
         self.status().0
+    }
+
+    /// Returns what clients need to know beyond the status code.
+    pub fn specific_kind(&self) -> ErrorKind {
+        match self {
+            Error::Specific(_, kind, _) => *kind,
+            Error::NoSession(_) => ErrorKind::SessionOver,
+            Error::StaleSequencer(_) => ErrorKind::StaleSequencer,
+            Error::SpansCells(_) => ErrorKind::SpansCells,
+            _ => ErrorKind::Other,
+        }
+    }
+
+    pub(crate) fn precondition(kind: ErrorKind, reason: String) -> Error {
+        Error::Specific(ErrorCode::FailedPrecondition, kind, reason)
     }
 
     /// Creates the error for an outcome that does not match its command.
@@ -157,6 +176,7 @@ impl Error {
             Error::Unavailable(reason) => synod_status(ErrorCode::Unavailable, reason),
             Error::TimedOut(reason) => synod_status(ErrorCode::DeadlineExceeded, reason),
             Error::Corrupt(reason) => synod_status(ErrorCode::DataLoss, reason),
+            Error::Specific(code, _, reason) => synod_status(*code, reason),
             Error::Etcd(kind, message) => status(*kind, message),
             Error::SpansCells(names) => {
                 let reason = format!(
@@ -181,6 +201,12 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<synod_facts::Unreadable> for Error {
+    fn from(record: synod_facts::Unreadable) -> Error {
+        Error::Specific(ErrorCode::DataLoss, ErrorKind::Unreadable, record.into())
+    }
+}
 
 impl From<RequestError> for Error {
     fn from(reason: RequestError) -> Error {

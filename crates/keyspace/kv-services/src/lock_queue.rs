@@ -9,6 +9,7 @@ use crate::waiters::RECHECK_INTERVAL;
 use crate::{AbortOnDrop, Error, ErrorCode, Keyspace, Result, unix_ms};
 use bytes::Bytes;
 use std::time::Duration;
+use synod_facts::ErrorKind;
 use synod_kv_coordination::{AcquireKind, AcquireStep, Acquisition, QueueEntry, is_ahead};
 use synod_kv_state::{KeyRange, TxnRequest};
 
@@ -108,9 +109,10 @@ impl QueueTicket {
             AcquireStep::AlreadyQueued => Err(Error::AlreadyExists(format!(
                 "session {session:x} is already queued for lock {name:?} with token {token}"
             ))),
-            AcquireStep::NotCandidate => Err(Error::Precondition(format!(
-                "session {session:x} is no candidate in election {name:?}"
-            ))),
+            AcquireStep::NotCandidate => Err(Error::precondition(
+                ErrorKind::NoCandidate,
+                format!("session {session:x} is no candidate in election {name:?}"),
+            )),
             AcquireStep::Gone => Err(Error::Expired),
             _ => Ok(()),
         }

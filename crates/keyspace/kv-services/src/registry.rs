@@ -5,6 +5,7 @@ use crate::delegation::RequiredPermissions;
 use crate::error::STOPPED;
 use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, unix_ms};
 use std::time::Duration;
+use synod_facts::ErrorKind;
 use synod_kv_coordination::txn::{change_if, compare_eq, delete, single_key};
 use synod_kv_coordination::{
     HealthReport, Instance, InstanceRecord, LEADER_LOCKS, META_TAG, RegisterError, SERVICES,
@@ -199,7 +200,9 @@ fn register_error(r: &RegisterRequest, reason: &RegisterError) -> Error {
     let (service, instance) = (&r.service, &r.instance);
     let message = format!("{service}/{instance} cannot be registered: {reason}");
     match reason {
-        RegisterError::Taken(_) => Error::AlreadyExists(message),
+        RegisterError::Taken(_) => {
+            Error::Specific(ErrorCode::AlreadyExists, ErrorKind::InstanceTaken, message)
+        }
         RegisterError::SessionInUse(_) | RegisterError::ModeMismatch(..) => {
             Error::Precondition(message)
         }

@@ -8,6 +8,7 @@ use crate::dashboard::{
     BUILTIN_DASHBOARDS, Dashboard, DashboardSummary, builtin_summaries, check_dashboard_name,
 };
 use synod_client::{Change, Client, Condition};
+use synod_facts::Error;
 
 /// Maximum stored dashboards.
 const DASHBOARDS_MAX: usize = 200;
@@ -22,31 +23,32 @@ fn not_found(name: &str) -> String {
 }
 
 /// Returns the stored dashboards, followed by the built-in ones.
-pub async fn list(client: &Client) -> Result<Vec<DashboardSummary>, String> {
-    let stored = client.list(INDEX).await.map_err(|e| e.to_string())?;
+pub async fn list(client: &Client) -> Result<Vec<DashboardSummary>, Error> {
+    let stored = client.list(INDEX).await?;
     let stored = stored.iter().filter_map(|(_, value)| serde_json::from_slice(value).ok());
     Ok(stored.chain(builtin_summaries()).collect())
 }
 
 /// Returns a stored or built-in dashboard.
-pub async fn get(client: &Client, name: &str) -> Result<Dashboard, String> {
+pub async fn get(client: &Client, name: &str) -> Result<Dashboard, Error> {
     if let Some((_, text)) = BUILTIN_DASHBOARDS.iter().find(|(builtin, _)| *builtin == name) {
-        return Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string());
+        return Dashboard::parse(text.as_bytes()).map_err(|e| e.to_string().into());
     }
-    let text = client.get(&format!("{JSON}{name}")).await.map_err(|e| e.to_string())?;
-    Dashboard::parse(&text.ok_or_else(|| not_found(name))?).map_err(|e| e.to_string())
+    let text = client.get(&format!("{JSON}{name}")).await?;
+    Dashboard::parse(&text.ok_or_else(|| not_found(name))?).map_err(|e| e.to_string().into())
 }
 
 /// Returns the revision at which a dashboard was last written, or 0 if it is new. Fails if a new
 /// one would exceed the limit.
-async fn revision(client: &Client, name: &str) -> Result<i64, String> {
+async fn revision(client: &Client, name: &str) -> Result<i64, Error> {
     check_dashboard_name(name).map_err(|e| e.to_string())?;
-    let (_, index) = client.read_all(INDEX).await.map_err(|e| e.to_string())?;
+    let (_, index) = client.read_all(INDEX).await?;
     match index.get(format!("{INDEX}{name}").as_bytes()) {
         Some(entry) => Ok(entry.modified),
         None if index.len() < DASHBOARDS_MAX => Ok(0),
         None => {
-            Err(format!("the limit of {DASHBOARDS_MAX} dashboards is reached; remove one first"))
+            Err(format!("the limit of {DASHBOARDS_MAX} dashboards is reached; remove one first")
+                .into())
         }
     }
 }
@@ -57,7 +59,7 @@ async fn write(
     name: &str,
     dashboard: &Dashboard,
     seen: i64,
-) -> Result<bool, String> {
+) -> Result<bool, Error> {
     let text = dashboard.encode().map_err(|e| e.to_string())?;
     let summary = serde_json::to_vec(&dashboard.summary(name)).map_err(|e| e.to_string())?;
     let unchanged = vec![Condition::Modified(format!("{INDEX}{name}"), seen)];
@@ -65,7 +67,7 @@ async fn write(
         Change::Put(format!("{JSON}{name}"), text.into(), 0),
         Change::Put(format!("{INDEX}{name}"), summary.into(), 0),
     ];
-    let written = client.write_if(unchanged, changes, None).await.map_err(|e| e.to_string())?;
+    let written = client.write_if(unchanged, changes, None).await?;
     Ok(written.is_some())
 }
 
@@ -75,25 +77,27 @@ pub async fn import(
     name: &str,
     dashboard: &Dashboard,
     replace: bool,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let seen = revision(client, name).await?;
     if seen != 0 && !replace {
-        return Err(format!("the dashboard {name} exists; pass --replace, or another --name"));
+        return Err(
+            format!("the dashboard {name} exists; pass --replace, or another --name").into()
+        );
     }
     if write(client, name, dashboard, seen).await? {
         Ok(())
     } else {
-        Err(format!("the dashboard {name} was changed concurrently; try again"))
+        Err(format!("the dashboard {name} was changed concurrently; try again").into())
     }
 }
 
 /// Deletes a stored dashboard.
-pub async fn remove(client: &Client, name: &str) -> Result<(), String> {
+pub async fn remove(client: &Client, name: &str) -> Result<(), Error> {
     check_dashboard_name(name).map_err(|e| e.to_string())?;
     let keys = [INDEX, JSON].map(|prefix| format!("{prefix}{name}"));
-    client.get(&keys[0]).await.map_err(|e| e.to_string())?.ok_or_else(|| not_found(name))?;
+    client.get(&keys[0]).await?.ok_or_else(|| not_found(name))?;
     let deleted = client.write_if(Vec::new(), keys.map(Change::Delete).into(), None).await;
-    deleted.map(drop).map_err(|e| e.to_string())
+    deleted.map(drop).map_err(Error::from)
 }
 
 /// Adds a panel for a query to a dashboard, which is created if necessary.
@@ -103,7 +107,7 @@ pub async fn add_panel(
     title: &str,
     query: &str,
     unit: &str,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     synod_promql::parse(query).map_err(|e| format!("invalid query: {e}"))?;
     for _ in 0..ATTEMPTS_MAX {
         let seen = revision(client, name).await?;
@@ -114,5 +118,5 @@ pub async fn add_panel(
             return Ok(());
         }
     }
-    Err(format!("the dashboard {name} was changed concurrently; try again"))
+    Err(format!("the dashboard {name} was changed concurrently; try again").into())
 }

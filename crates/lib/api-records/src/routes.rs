@@ -20,6 +20,9 @@ const HOST_MAX: usize = 253;
 /// The key prefix under which a balancer claims the order of a host's certificate.
 pub const CERTIFICATE_ORDERS: &str = "synod/acme/order/";
 
+/// The header of a balancer's status page that is 1 while it serves current routes, and 0 otherwise.
+pub const SERVING_HEADER: &str = "synod-serving";
+
 /// Wildcard host.
 pub const ANY_HOST: &str = "*";
 

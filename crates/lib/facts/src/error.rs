@@ -11,6 +11,7 @@ macro_rules! kinds {
     ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
         /// The part of an error by which a caller decides.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+        #[non_exhaustive]
         pub enum ErrorKind {
             $($(#[$doc])* $kind,)*
             /// A command has exited with this code. The message is its stderr.

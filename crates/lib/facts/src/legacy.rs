@@ -4,6 +4,11 @@
 
 use crate::ErrorKind;
 
+/// The words by which older clients recognise [`ErrorKind::UnknownMethod`].
+pub const UNKNOWN_METHOD: &str = "the job API has no method";
+/// The words by which older clients recognise [`ErrorKind::OldMembers`].
+pub const OLD_MEMBERS: &str = "these nodes must be upgraded first";
+
 const DEADLINE_EXCEEDED: i32 = 4;
 const NOT_FOUND: i32 = 5;
 const ALREADY_EXISTS: i32 = 6;
@@ -38,13 +43,24 @@ pub fn status_kind(code: i32, message: &str) -> ErrorKind {
 
 /// Returns the kind of an error that the job API calls `invalid`.
 pub fn job_api_kind(message: &str) -> ErrorKind {
-    if message.starts_with("the job API has no method") {
+    if message.starts_with(UNKNOWN_METHOD) {
         ErrorKind::UnknownMethod
-    } else if message.starts_with("these nodes must be upgraded first") {
+    } else if message.starts_with(OLD_MEMBERS) {
         ErrorKind::OldMembers
     } else {
         ErrorKind::Invalid
     }
+}
+
+/// Returns whether an instance has not started because the data of its volume is gone.
+pub fn is_data_missing(error: &str, volume: &str, number: u32) -> bool {
+    error.starts_with(&format!("volume {volume}/{number}: "))
+        && error.contains("its data is missing, and the instance will not start")
+}
+
+/// Returns whether the first line of a balancer's status page says that it serves.
+pub fn balancer_serves(line: &str) -> bool {
+    line.contains("is up to date")
 }
 
 #[cfg(test)]

@@ -17,6 +17,12 @@ use tonic::transport::Channel;
 fn client_error<T: Debug>(result: Result<T, Status>, phrase: &str) -> Error {
     let status = result.expect_err(phrase);
     assert!(status.message().contains(phrase), "released clients need {phrase:?}: {status:?}");
+
+    // The current client must not need the words.
+    let older = Status::new(status.code(), status.message());
+    let reworded = Status::with_metadata(status.code(), "reworded", status.metadata().clone());
+    assert_eq!(Error::from(reworded).kind(), Error::from(older).kind(), "{phrase}");
+
     status.into()
 }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use synod_diagnose::CERTIFICATES;
 use synod_jobs::JobError;
 use synod_jobs::model::releases::{Chores, StoredFile, secret_file, version_directory};
+use synod_kv_coordination::ErrorCode;
 use synod_kv_coordination::file::{Expect, FILES, FilePath, Node};
 use synod_kv_coordination::{prefix_range, txn};
 use synod_kv_services::file::{self, DeleteFileRequest, SetRequest};
@@ -68,6 +69,15 @@ pub(super) async fn write_all(
     Ok(())
 }
 
+/// Returns whether a file is gone, or is not as its writer expects.
+fn is_rejection(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::Precondition(_)
+            | Error::Specific(ErrorCode::NotFound | ErrorCode::FailedPrecondition, ..)
+    )
+}
+
 /// Deletes a file, unless it has children, or has changed since the replica's revision.
 pub(super) async fn delete(
     keyspace: &Keyspace,
@@ -82,7 +92,8 @@ pub(super) async fn delete(
         ..DeleteFileRequest::default()
     };
     match file::delete(keyspace, request).await {
-        Ok(_) | Err(Error::NotFound(_) | Error::Precondition(_)) => Ok(()),
+        Ok(_) => Ok(()),
+        Err(error) if is_rejection(&error) => Ok(()),
         Err(error) => Err(job_error(error)),
     }
 }
@@ -100,8 +111,9 @@ pub(super) async fn finish(
         let value = own.clone().or_newer(read(keyspace, replica, version)?).value;
         if value != own.value {
             match write(keyspace, file, value, Expect::Generation(own.generation)).await {
+                Ok(()) => {}
                 // Someone has just set it by hand.
-                Ok(()) | Err(Error::NotFound(_) | Error::Precondition(_)) => {}
+                Err(error) if is_rejection(&error) => {}
                 Err(error) => return Err(job_error(error)),
             }
         }

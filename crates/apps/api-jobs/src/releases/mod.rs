@@ -19,6 +19,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_client::Change;
+use synod_facts::{ErrorKind, legacy};
 use synod_http::Caller;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs::model::releases::{
@@ -45,11 +46,10 @@ impl JobApi {
             Vec::from_iter(outdated.iter().filter(|one| one.is_old).map(|one| one.member.as_str()));
         match old.is_empty() {
             true => Ok(()),
-            false => Err(JobError::Invalid(format!(
-                "{}: {}",
-                synod_jobs::api::OLD_MEMBERS,
-                old.join(", ")
-            ))),
+            false => Err(JobError::refused(
+                ErrorKind::OldMembers,
+                format!("{}: {}", legacy::OLD_MEMBERS, old.join(", ")),
+            )),
         }
     }
 

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use std::io::Write;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::file_client::FileClient;
-use synod_client::{Connection, Error, FileEvent, FileEventKind, Sequencer};
+use synod_client::{Connection, Error, ErrorKind, FileEvent, FileEventKind, Sequencer};
 use synod_kv_coordination::file::{CONTENTS_BYTES_MAX, SECRET_HEADER};
 use tonic::metadata::MetadataValue;
 
@@ -199,11 +199,17 @@ impl FileArgs {
             super::secrets::require_sealed(&self.connect).await?;
             set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
         }
-        let response = self.with_longer_timeout().call(files.set(set)).await;
-        let response = response.map_err(|error| match error.strip_suffix("ask for parents") {
-            Some(error) => format!("{error}add --parents"),
-            None => error,
-        })?;
+
+        let path = set.get_ref().path.clone();
+        let response = match self.with_longer_timeout().await_quorum(files.set(set)).await? {
+            Err(status) if synod_client::status_kind(&status) == ErrorKind::NoParent => {
+                return Err(format!(
+                    "there is no node above {path:?}: create it first, or add --parents"
+                ));
+            }
+            response => self.connect.call(async { response }).await?,
+        };
+
         let (generation, created) = (response.generation, response.created);
         let json = serde_json::json!({ "generation": generation, "created": created });
         self.connect.print(json, format!("generation {generation}"));

@@ -197,7 +197,7 @@ async fn set(
     changes.seen.insert(route.clone(), seen);
     changes.targets.insert(route, Some(target));
     check_changes(routes, &changes.targets)?;
-    store(client, &changes).await
+    Ok(store(client, &changes).await?)
 }
 
 /// Returns a route's target, if it is valid and the user may see it.

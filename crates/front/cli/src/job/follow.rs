@@ -8,6 +8,7 @@ use crate::client::ConnectArgs;
 use serde_json::json;
 use std::collections::BTreeMap;
 use synod_cli_base::{note, printable, scoped};
+use synod_facts::ErrorKind;
 use synod_jobs::model::releases::{
     Action, Intent, Plan, Run, RunId, RunKind, RunState, Step, StepState, Target,
 };
@@ -62,12 +63,12 @@ impl Application<'_> {
     pub async fn try_submit(&self, intent: Intent, dry_run: bool) -> CliResult<Option<Plan>> {
         // The client has a longer timeout of its own for a change.
         with_timeout(self.connect, self.jobs.check_ready()).await?;
-        match self.jobs.release(self.name, intent, dry_run).await.map_err(|e| e.to_string()) {
-            Err(reason) if reason.starts_with(synod_jobs::api::OLD_MEMBERS) => {
-                note(&printable(&reason));
+        match self.jobs.release(self.name, intent, dry_run).await {
+            Err(error) if error.kind() == ErrorKind::OldMembers => {
+                note(&printable(&error.to_string()));
                 Ok(None)
             }
-            answer => answer,
+            answer => answer.map_err(|e| e.to_string()),
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::str::FromStr;
+use synod_facts::{Error, ErrorKind};
 use synod_jobs::model::releases::{Intent, ReleaseRequest, RunKind};
 use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, Scope};
 
@@ -69,27 +70,34 @@ impl Refusal {
     }
 }
 
-/// The functions that commands share report a denial only in their text.
 impl From<String> for Refusal {
     fn from(reason: String) -> Refusal {
-        match reason.split_once("permission denied") {
-            Some((_, rest)) => {
-                Refusal::denied(rest.strip_prefix(": ").unwrap_or("none of your roles allows it"))
-            }
-            None => Refusal::conflict(reason),
+        Refusal::conflict(reason)
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        if error.kind != ErrorKind::Denied {
+            return Refusal::conflict(error);
         }
+
+        // The console has its own words for the beginning of the message.
+        let text = error.to_string();
+        let reason = text.split_once("denied: ").map(|(_, reason)| reason);
+        Refusal::denied(reason.unwrap_or("none of your roles allows it"))
     }
 }
 
 impl From<JobError> for Refusal {
     fn from(error: JobError) -> Refusal {
-        error.to_string().into()
+        Error::from(error).into()
     }
 }
 
 impl From<synod_client::Error> for Refusal {
     fn from(error: synod_client::Error) -> Refusal {
-        error.to_string().into()
+        Error::from(error).into()
     }
 }
 
@@ -152,7 +160,10 @@ mod tests {
 
     #[test]
     fn denial_becomes_a_plain_sentence() {
-        let of_keys = Refusal::from("etcdserver: permission denied".to_owned());
+        let quoted = JobError::Invalid("the image's entry point: permission denied".into());
+        assert_eq!(Refusal::from(quoted).0, StatusCode::CONFLICT);
+
+        let of_keys = Refusal::from(Error::new(ErrorKind::Denied, "etcdserver: permission denied"));
         assert_eq!(of_keys, Refusal::denied("none of your roles allows it"));
         assert_eq!(Refusal::from(JobError::Denied("no host".into())), Refusal::denied("no host"));
         assert_eq!(Refusal::from(JobError::NotFound("web".into())).0, StatusCode::CONFLICT);

@@ -100,6 +100,7 @@ pub(super) async fn ignore_error(call: Call, is_ignored: bool) -> Outcome {
     let reply = client.post_once(IGNORE_PATH, &body, ACTION_TIMEOUT).await?;
     match reply.status {
         200 => Ok(Receipt::default()),
+        403 => Err(Refusal::denied("there is no such error in a service that you may change")),
         _ => Err(String::from_utf8_lossy(&reply.body).trim().to_owned().into()),
     }
 }

@@ -8,6 +8,7 @@ use crate::sealing::{SealState, is_sealed};
 use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, lease, session};
 use bytes::Bytes;
 use std::time::Duration;
+use synod_facts::ErrorKind;
 use synod_kv_coordination::file::{
     CONTENTS_BYTES_MAX, CacheKey, Expect, FileChange, FilePath, WriteRejection, WriteStep,
 };
@@ -144,7 +145,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Re
     }
     if matches!(cell.sealer().state(), SealState::NoKey | SealState::Unsealed) {
         let reason = "a secret file needs a sealed cluster (one that encrypts stored secrets), but this cluster is not sealed: see `synod admin secrets`; nothing was written";
-        return Err(Error::Precondition(reason.into()));
+        return Err(Error::precondition(ErrorKind::NotSealed, reason.into()));
     }
     cell.sealer().seal(&path.key(), &r.contents)
 }
@@ -298,25 +299,35 @@ async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i
 /// Creates the error for caches that did not release in time.
 fn invalidation_timeout_error(path: &FilePath, (count, session): (i64, i64)) -> Error {
     let path = path.as_str();
-    Error::TimedOut(format!(
-        "{count} clients did not drop their cached copy of {path:?} in time (including session \
+    Error::Specific(
+        ErrorCode::DeadlineExceeded,
+        ErrorKind::FileCached,
+        format!(
+            "{count} clients did not drop their cached copy of {path:?} in time (including session \
          {session:x}); nothing was written"
-    ))
+        ),
+    )
 }
 
 fn rejection_error(path: &FilePath, reason: &WriteRejection) -> Error {
     let path = path.as_str();
     Error::Precondition(match reason {
-        WriteRejection::Missing => return Error::NotFound(format!("there is no node {path:?}")),
+        WriteRejection::Missing => {
+            let reason = format!("there is no node {path:?}");
+            return Error::Specific(ErrorCode::NotFound, ErrorKind::NoFile, reason);
+        }
         WriteRejection::Exists(generation) => {
             let reason = format!("node {path:?} already exists, and is of generation {generation}");
-            return Error::AlreadyExists(reason);
+            return Error::Specific(ErrorCode::AlreadyExists, ErrorKind::FileChanged, reason);
         }
         WriteRejection::Generation(generation) => {
-            format!("node {path:?} is of generation {generation}")
+            let reason = format!("node {path:?} is of generation {generation}");
+            return Error::precondition(ErrorKind::FileChanged, reason);
         }
         WriteRejection::NoParent => {
-            format!("there is no node above {path:?}: create it first, or ask for parents")
+            let reason =
+                format!("there is no node above {path:?}: create it first, or ask for parents");
+            return Error::precondition(ErrorKind::NoParent, reason);
         }
         WriteRejection::EphemeralParent => {
             format!("the parent of {path:?} is ephemeral and cannot have children")
@@ -326,6 +337,8 @@ fn rejection_error(path: &FilePath, reason: &WriteRejection) -> Error {
         WriteRejection::OtherSession(session) => {
             format!("node {path:?} is ephemeral and belongs to session {session:x}")
         }
-        WriteRejection::Stale => "the sequencer is stale".into(),
+        WriteRejection::Stale => {
+            return Error::precondition(ErrorKind::StaleSequencer, "the sequencer is stale".into());
+        }
     })
 }

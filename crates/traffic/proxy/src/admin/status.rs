@@ -8,6 +8,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use std::fmt::Write;
+use synod_api_records::routes::SERVING_HEADER;
 use synod_proxy_balance::Availability;
 
 /// Path prefix for looking up a request trace by ID.
@@ -34,6 +35,10 @@ pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response
             false => "text/plain; version=0.0.4; charset=utf-8",
         });
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+
+    let serves =
+        matches!(catalog.state(), RegistryState::Synced) && catalog.closed_reason().is_none();
+    response.headers_mut().insert(SERVING_HEADER, HeaderValue::from(u16::from(serves)));
     response
 }
 
@@ -68,7 +73,7 @@ fn overview(catalog: &Catalog) -> String {
         RegistryState::Unknown(reason) => {
             format!("The service table is not loaded yet: {reason}\n")
         }
-        // `synod init` and `synod upgrade` take this line as proof that the balancer serves.
+        // Up to version 0.4, `synod upgrade` takes this line as proof that the balancer serves.
         RegistryState::Synced => match catalog.closed_reason() {
             Some(reason) => format!("Visitors cannot connect: {reason}\n"),
             None => "The service table is up to date.\n".into(),

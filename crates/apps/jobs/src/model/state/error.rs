@@ -2,6 +2,7 @@
 
 use std::fmt;
 use synod_client::Error;
+use synod_facts::{ErrorKind, Unreadable};
 
 /// An error from the jobs API.
 #[derive(Debug)]
@@ -17,6 +18,8 @@ pub enum JobError {
     Contended(String),
     /// The caller's roles do not allow the request, for this reason.
     Denied(String),
+    /// Any other refusal that has a kind.
+    Refused(synod_facts::Error),
     /// The request to the cluster failed.
     Cluster(Error),
 }
@@ -41,12 +44,47 @@ impl fmt::Display for JobError {
                 write!(f, "job {name:?} was changed concurrently; try again")
             }
             JobError::Denied(reason) => write!(f, "permission denied: {reason}"),
+            JobError::Refused(e) => write!(f, "{e}"),
             JobError::Cluster(e) => write!(f, "{e}"),
         }
     }
 }
 
 impl std::error::Error for JobError {}
+
+impl JobError {
+    pub fn refused(kind: ErrorKind, reason: String) -> JobError {
+        JobError::Refused(synod_facts::Error::new(kind, reason))
+    }
+
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            JobError::Invalid(_) => ErrorKind::Invalid,
+            JobError::StillActive(_) | JobError::Stopping(_) | JobError::Contended(_) => {
+                ErrorKind::Conflict
+            }
+            JobError::NotFound(_) => ErrorKind::NotFound,
+            JobError::Denied(_) => ErrorKind::Denied,
+            JobError::Refused(error) => error.kind,
+            JobError::Cluster(error) => error.kind(),
+        }
+    }
+}
+
+impl From<JobError> for synod_facts::Error {
+    fn from(error: JobError) -> synod_facts::Error {
+        match error {
+            JobError::Refused(error) => error,
+            other => synod_facts::Error::new(other.kind(), other.to_string()),
+        }
+    }
+}
+
+impl From<Unreadable> for JobError {
+    fn from(record: Unreadable) -> JobError {
+        JobError::Refused(record.into())
+    }
+}
 
 impl From<Error> for JobError {
     fn from(e: Error) -> JobError {

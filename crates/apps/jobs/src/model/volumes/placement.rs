@@ -263,7 +263,7 @@ impl JobSnapshot {
         let task = self.task(job, *number).filter(|task| task.state == TaskState::Waiting);
         let end = task.and_then(|task| task.attempts.last()).map(|attempt| &attempt.end);
         let Some(RunEnd::NotStarted { error }) = end else { return false };
-        error.starts_with(&format!("volume {volume}/{number}: ")) && error.contains(DATA_MISSING)
+        synod_facts::legacy::is_data_missing(error, volume, *number)
     }
 
     /// Removes the pending tasks that are blocked by their volumes. Keeps only one task that has no
