@@ -188,6 +188,7 @@ impl JoinService {
                     host: choose_host(host.as_deref(), from, &token.info)?,
                     joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
                     machine,
+                    destination: None,
                 }
             }
         };

@@ -30,6 +30,7 @@ pub mod identity;
 #[cfg(feature = "server")]
 mod issuing;
 pub mod machine;
+pub mod machine_list;
 pub mod messages;
 mod records;
 #[cfg(feature = "server")]

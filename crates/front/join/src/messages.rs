@@ -10,6 +10,8 @@ pub const ENROLL_PATH: &str = "/synod/join/enroll";
 pub const RENEW_PATH: &str = "/synod/join/renew";
 /// `POST` exchanges a [`MachineRequest`] for an [`Admission`].
 pub const MACHINE_PATH: &str = "/synod/join/machine";
+/// `GET` returns a [`crate::machine_list::MachineList`]. `POST` first stores the destinations of another.
+pub const MACHINES_PATH: &str = "/synod/join/machines";
 /// `POST` returns a new [`Enrollment`] to the balancer of a machine.
 pub const RENEW_BALANCER_PATH: &str = "/synod/join/renew-balancer";
 /// `POST` promotes the machines that are learners if that makes three voters, and returns [`Members`].

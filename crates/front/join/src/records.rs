@@ -43,6 +43,9 @@ pub(super) struct WorkerRecord {
     /// Set if the worker has joined as part of a whole machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<MachineRecord>,
+    /// The machine's SSH destination. It is plain text, so that a bad one cannot lock the worker out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, PartialEq, Eq)]

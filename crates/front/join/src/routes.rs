@@ -2,10 +2,11 @@
 
 use crate::admission::balancer_name;
 use crate::attempts::Attempts;
+use crate::machine_list::{Destination, MachineList};
 use crate::messages::{
     CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH,
-    MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH, REVOKE_CREDENTIAL_PATH,
-    REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
+    MACHINES_PATH, MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH,
+    REVOKE_CREDENTIAL_PATH, REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
 };
 use crate::service::{JoinService, Refusal};
 use http::header::{CACHE_CONTROL, HeaderValue};
@@ -194,6 +195,18 @@ impl Routes {
                 let job = request.uri().query().and_then(|query| query.strip_prefix("job="));
                 let job = job.unwrap_or_default().to_owned();
                 Ok(json!(self.service.etcd_access(&job, &caller.identity).await?))
+            }
+            (MACHINES_PATH, Method::GET) => Ok(json!(self.service.machine_list().await?)),
+            (MACHINES_PATH, Method::POST) => {
+                let changes: MachineList = parse(request).await?;
+                for (name, wanted) in &changes {
+                    let done = self.service.set_destination(name, wanted).await;
+                    let destination = wanted.destination.as_ref().map_or("", Destination::as_str);
+                    audit(caller, "MachineDestinationSet", &format!("{name} {destination}"), &done);
+                    done?;
+                }
+
+                Ok(json!(self.service.machine_list().await?))
             }
             (ROSTER_PATH, Method::GET) => Ok(json!(self.service.roster()?)),
             (PROMOTE_PATH, Method::POST) => Ok(json!(self.service.promote().await?)),

@@ -1,5 +1,6 @@
 //! The node side of joining: stores the tokens, signs the workers' keys and manages their users.
 
+use crate::machine_list::{Destination, ListedMachine, MachineList};
 use crate::messages::{
     ClusterInfo, Enrollment, JoinRequest, NewToken, TokenInfo, TokenRequest, TokenScope, VOTERS,
 };
@@ -310,6 +311,48 @@ impl JoinService {
         Ok((record.filter(|record| record.joined_ms > revoked_ms), revision))
     }
 
+    /// Like [`JoinService::worker`], for a whole machine.
+    fn whole_machine(&self, name: &str) -> Result<Option<(WorkerRecord, i64)>, Refusal> {
+        let (record, revision) = self.worker(name).map_err(|refusal| match refusal {
+            // Another node may be able to read the record.
+            Refusal::Conflict(reason) => Refusal::Unavailable(reason),
+            other => other,
+        })?;
+
+        Ok(record.filter(|record| record.machine.is_some()).map(|record| (record, revision)))
+    }
+
+    /// Lists the whole machines that are not revoked.
+    pub async fn machine_list(&self) -> Result<MachineList, Refusal> {
+        self.keyspace.barrier().await?;
+
+        let prefix = worker_key("");
+        let mut list = MachineList::new();
+        for pair in self.page(&prefix_range(prefix.as_bytes()))? {
+            let name = String::from_utf8_lossy(&pair.key[prefix.len()..]).into_owned();
+            let Some((record, _)) = self.whole_machine(&name)? else { continue };
+
+            let destination = record.destination.and_then(|text| Destination::try_from(text).ok());
+            list.insert(name, ListedMachine { joined_ms: record.joined_ms, destination });
+        }
+
+        Ok(list)
+    }
+
+    /// Stores a machine's destination, unless that machine has left.
+    pub async fn set_destination(&self, name: &str, wanted: &ListedMachine) -> Result<(), Refusal> {
+        self.keyspace.barrier().await?;
+
+        let found =
+            self.whole_machine(name)?.filter(|(record, _)| record.joined_ms == wanted.joined_ms);
+        let Some((mut record, revision)) = found else { return Ok(()) };
+        record.destination = wanted.destination.as_ref().map(|new| new.as_str().to_owned());
+
+        let unchanged = mod_revision_eq(worker_key(name), revision);
+        let change = put(worker_key(name), json!(record).to_string(), 0);
+        self.commit(change_if(vec![unchanged], vec![change])).await
+    }
+
     /// Returns whether a worker has this name, however it was set up.
     pub fn has_worker(&self, name: &str) -> Result<bool, Refusal> {
         let published = self.keyspace.handle().published();
@@ -382,6 +425,7 @@ impl JoinService {
                 host: choose_host(host.as_deref(), from, &token.info)?,
                 joined_ms: now_ms().max(revoked_ms(&self.keyspace.users(), name) + 1),
                 machine: None,
+                destination: None,
             };
             self.use_token((&mut token, token_revision), name, (&record, revision)).await?;
         }

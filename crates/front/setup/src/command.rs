@@ -104,6 +104,9 @@ pub struct InitArgs {
     /// Only put the members that standard input names into the node's settings
     #[arg(long, hide = true)]
     set_peers: bool,
+    /// Only put the SSH destinations that standard input names into the cluster's list
+    #[arg(long, hide = true)]
+    set_destinations: bool,
     /// Only print the settings of backups, including their secrets
     #[arg(long, hide = true)]
     print_backups: bool,
@@ -153,6 +156,9 @@ impl InitArgs {
         }
         if self.set_peers {
             return crate::peer_list::receive();
+        }
+        if self.set_destinations {
+            return crate::machine_list::receive();
         }
         if self.restore.restore_part {
             return founder::run_part();

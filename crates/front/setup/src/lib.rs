@@ -25,6 +25,7 @@ mod dns;
 mod error;
 mod inspect;
 mod layout;
+mod machine_list;
 mod machines;
 mod maintenance;
 mod peer_list;

@@ -2,7 +2,6 @@
 
 use crate::addition::Addition;
 use crate::command::{Consent, Mode};
-use crate::context;
 use crate::error::{Error, Result};
 use crate::preflight::{FirewallArgs, Preflight};
 use crate::protection::Protection;
@@ -12,6 +11,7 @@ use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
 use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
+use crate::{context, machine_list};
 use clap::{Args, Subcommand};
 use std::collections::BTreeMap;
 use synod_cli_base::connect::ConnectArgs;
@@ -153,12 +153,15 @@ impl RemoteInit<'_> {
         let machines = || hosts.iter().zip(&outcomes);
         let known =
             machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
+        let known = BTreeMap::from_iter(known);
+        machine_list::send(first, &known);
+
         if is_rehearsal {
-            return self.finish_rehearsal(first, known.collect());
+            return self.finish_rehearsal(first, known);
         }
-        let login = self.logs_in.then(|| {
-            context::log_in_after_init(first, self.context, known.collect(), is_restoring)
-        });
+        let login = self
+            .logs_in
+            .then(|| context::log_in_after_init(first, self.context, known, is_restoring));
         let login = login.transpose().map_err(|e| e.during("log in"))?;
         restore(Part::Load).map_err(|e| {
             Error::Cluster(format!("{e}\nThe cluster runs, but lacks volumes and makes no backups. Run this command again to continue"))

@@ -11,7 +11,7 @@ use crate::preflight::{self, FirewallArgs, Preflight};
 use crate::removal::{self, Removal};
 use crate::report::{Outcome, Plan};
 use crate::ssh::Host;
-use crate::{context, peer_list, system};
+use crate::{context, machine_list, peer_list, system};
 use plan::{Candidate, Course};
 use std::net::SocketAddr;
 use synod_api_proto::etcdserverpb::Member;
@@ -40,6 +40,8 @@ impl Addition<'_> {
     /// Adds the machine, in place of the `old` one. Both are checked before either changes.
     pub fn run(&self, old: Option<&RemoveArgs>) -> Result {
         let Addition { connect, host, firewall, mode } = *self;
+        context::refresh_machines(mode.dry_run)?;
+
         let mut plan = dry_run(host, JOIN, mode)?;
         let (members, is_known) = match removal::census(connect, &plan.name) {
             Err(_) if old.is_none() && self.is_only_member_elsewhere(&plan)? => {
@@ -133,9 +135,18 @@ impl Addition<'_> {
     }
 
     fn remember(&self, name: &str) -> Result {
-        context::change_hosts(|hosts| {
-            drop(hosts.insert(name.to_owned(), self.host.destination.clone()))
+        context::change_inventory(|inventory| {
+            inventory.hosts.insert(name.to_owned(), self.host.destination.clone());
         })
+    }
+
+    /// Tells this computer and the cluster where the machine is, once it has joined.
+    fn publish(&self, name: &str, endpoints: &[String]) -> Result {
+        self.remember(name)?;
+
+        let hosts = [(name.to_owned(), self.host.destination.clone())];
+        machine_list::publish(access(), endpoints, hosts.into());
+        context::refresh_machines(false)
     }
 
     fn join(&self, connect: &ConnectArgs, plan: &Plan) -> Result<Outcome> {
@@ -151,7 +162,7 @@ impl Addition<'_> {
         let token = system::block_on(wait_for(create))??;
         let args = format!("{JOIN} --yes{} -", self.host.goal_options());
         let outcome: Outcome = self.host.synod(&args, &format!("{}\n", token.token))?;
-        self.remember(&outcome.name).map(|()| outcome)
+        self.publish(&outcome.name, &connect.endpoints).map(|()| outcome)
     }
 
     /// Returns whether the machine is the context's only member, which it knows at another address.
@@ -171,8 +182,8 @@ impl Addition<'_> {
         self.mode.confirm()?;
         let outcome: Outcome =
             self.host.synod(&format!("{JOIN} --yes{}", self.host.goal_options()), "")?;
-        self.remember(&outcome.name)?;
         context::add_endpoint(endpoint(plan))?;
+        self.publish(&outcome.name, &[endpoint(plan)])?;
         self.mode.print(&outcome);
         Ok(())
     }

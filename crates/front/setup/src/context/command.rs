@@ -1,12 +1,13 @@
 //! `synod login`, `synod logout` and `synod context`.
 
+use super::Inventory;
 use super::reach::{Gateways, reach};
 use super::select::active_name;
 use super::store::{self, Context, LOCAL, Store, check_name};
 use crate::command::{Format, read_line};
 use crate::error::{Error, Result};
 use crate::ssh::{Host, tunnel};
-use crate::{inspect, system};
+use crate::{inspect, machine_list, system};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -139,10 +140,10 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
         }
     };
     let old = earlier.map(|(_, context)| context);
-    let hosts = old.as_ref().map(|old| old.hosts.clone()).unwrap_or_default();
+    let inventory = old.as_ref().map(|old| old.inventory.clone()).unwrap_or_default();
     let old = old.filter(|old| old.credential.id != credential.id);
     let gateway = tunnel::gateway();
-    store.save(&name, &Context { credential, hosts, login_host: None, gateway })?;
+    store.save(&name, &Context { credential, inventory, login_host: None, gateway })?;
     store.set_current(&name)?;
     if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old.credential)) {
         note(&format!("cannot revoke this context's earlier credential, {}: {e}", old.id));
@@ -172,12 +173,17 @@ pub fn log_in_after_init(
         let credential = Credential { endpoints: new.endpoints.clone(), ..old.credential };
         store.save(
             &name,
-            &Context { credential, hosts: hosts.clone(), login_host: None, gateway: None },
+            &Context {
+                credential,
+                inventory: Inventory::new(hosts.clone()),
+                login_host: None,
+                gateway: None,
+            },
         )?;
     }
     let name = save(&store, new, name, &first.destination)?;
     let mut context = store.load(&name)?;
-    context.hosts.extend(hosts);
+    context.inventory.hosts.extend(hosts);
     store.save(&name, &context)?;
     if let Standing::Unknown(reason) = check(&context.credential, context.gateways())? {
         warn_unreachable(&reason);
@@ -197,7 +203,8 @@ pub fn log_in_to_rehearsal(first: &Host, hosts: BTreeMap<String, String>) -> Res
             synod_advice::logout(REHEARSAL)
         )));
     }
-    store.save(REHEARSAL, &Context { credential, hosts, login_host: None, gateway: None })?;
+    let inventory = Inventory::new(hosts);
+    store.save(REHEARSAL, &Context { credential, inventory, login_host: None, gateway: None })?;
     note(&format!("commands reach the rehearsal with SYNOD_CONTEXT={REHEARSAL}"));
     Ok(())
 }
@@ -227,17 +234,27 @@ impl LoginArgs {
         };
         let refuse = |state| Err(Error::Cluster(format!("the credential {state}")));
         let gateways = if self.source == "-" { Gateways::default() } else { Gateways::only(&host) };
-        match check(&credential, gateways)? {
+        let standing = check(&credential, gateways)?;
+        match &standing {
             _ if credential.expires_ms <= now_ms() => return refuse("has expired"),
             Standing::Revoked => return refuse("is revoked"),
-            Standing::Unknown(reason) => warn_unreachable(&reason),
+            Standing::Unknown(reason) => warn_unreachable(reason),
             Standing::Valid(_) => {}
         }
         let (user, id) = (credential.user.clone(), credential.id.clone());
         let name = save(&store, credential, name, &host)?;
-        if self.source != "-" {
-            store.save(&name, &Context { login_host: Some(host), ..store.load(&name)? })?;
+
+        let mut context = store.load(&name)?;
+        context.login_host = (self.source != "-").then_some(host);
+        // The cluster may be sick by the time that the list is needed. A team's request would be refused.
+        if let Standing::Valid(endpoints) = &standing
+            && user == "root"
+        {
+            let (access, _) = store::open(&context.credential)?;
+            machine_list::refresh(&access, endpoints, &mut context.inventory, false);
         }
+        store.save(&name, &context)?;
+
         match self.output {
             Format::Json => println!("{}", json!({ "context": name, "user": user, "id": id })),
             Format::Text => line!("logged in as {user}; the current context is {name}"),

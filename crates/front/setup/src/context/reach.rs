@@ -4,6 +4,7 @@ use super::store::Context;
 use crate::error::Result;
 use crate::ssh::{SharedConnection, tunnel};
 use crate::system;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use synod_client::Access;
@@ -31,12 +32,24 @@ fn with_other_voters(destination: &str, endpoints: &[String]) -> Vec<String> {
 }
 
 impl Context {
+    /// Returns the SSH destinations by the machines' names.
+    pub fn hosts(&self) -> BTreeMap<String, String> {
+        self.inventory.destinations(self.login_host.as_deref())
+    }
+
     /// Returns the SSH destinations of the cluster's machines, beginning with the last gateway.
     pub fn destinations(&self) -> Vec<String> {
         let endpoints = &self.credential.endpoints;
         let logins = self.login_host.iter().flat_map(|host| with_other_voters(host, endpoints));
-        let logins = logins.filter(|login| self.hosts.values().all(|host| host != login));
-        let mut all = Vec::from_iter(self.hosts.values().cloned().chain(logins));
+
+        // Those that have worked from this computer come before a colleague's.
+        let mut all = Vec::from_iter(self.inventory.hosts.values().cloned());
+        for destination in logins.chain(self.hosts().into_values()) {
+            if !all.contains(&destination) {
+                all.push(destination);
+            }
+        }
+
         all.sort_by_key(|one| Some(one) != self.gateway.as_ref());
         all
     }

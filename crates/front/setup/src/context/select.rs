@@ -1,11 +1,12 @@
 //! Chooses the cluster of a command that is given no TLS files.
 
+use super::Inventory;
 use super::reach::{Gateways, reach};
 use super::store::{self, LOCAL, Store};
 use crate::error::{Error, Result};
-use crate::inspect;
 use crate::layout::CLUSTER_FILE;
 use crate::ssh::tunnel;
+use crate::{inspect, machine_list};
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::sync::OnceLock;
@@ -254,9 +255,9 @@ pub fn active_name(store: &Store) -> Result<Option<String>> {
 pub fn login_for(destination: &str) -> Result<(Vec<String>, synod_client::Access)> {
     let store = Store::locate()?;
     let context = active_name(&store)?.map(|name| store.load(&name)).transpose()?;
-    let context = context.filter(|one| one.hosts.values().any(|known| known == destination));
-    let unknown =
-        || Error::BadArgument(format!("the current context has not set up {destination}"));
+    let context =
+        context.filter(|context| context.hosts().values().any(|known| known == destination));
+    let unknown = || Error::BadArgument(format!("the current context does not know {destination}"));
     let mut context = context.ok_or_else(unknown)?;
     allow_stored_credentials()?;
     let gateways = context.gateways();
@@ -265,14 +266,58 @@ pub fn login_for(destination: &str) -> Result<(Vec<String>, synod_client::Access
     Ok((context.credential.endpoints, access))
 }
 
-/// Returns the SSH destinations that the active context knows.
-pub fn stored_hosts() -> Result<Vec<String>> {
+/// Returns the SSH destinations of the active context's cluster.
+pub fn stored_hosts(dry_run: bool) -> Result<Vec<String>> {
     let store = Store::locate()?;
     let Some(name) = active_name(&store)? else { return Ok(Vec::new()) };
     allow_stored_credentials()?;
     advise_context();
     note(&format!("using context {name}"));
-    Ok(store.load(&name)?.hosts.into_values().collect())
+
+    refresh_active(dry_run);
+    Ok(store.load(&name)?.hosts().into_values().collect())
+}
+
+/// Like [`refresh_machines`], for a command that has not connected, and goes on if it cannot.
+pub fn refresh_active(dry_run: bool) {
+    let refresh = || -> Result {
+        let store = Store::locate()?;
+        let Some(name) = active_name(&store)? else { return Ok(()) };
+        allow_stored_credentials()?;
+
+        refresh_context(&store, &name, dry_run)
+    };
+
+    refresh().unwrap_or_else(|e| note(&format!("cannot update the list of machines: {e}")));
+}
+
+/// Brings the machines of the context that this process uses up to date, if the cluster answers.
+pub fn refresh_machines(dry_run: bool) -> Result {
+    // With other endpoints, the command may mean a rehearsal, which accepts the same credential.
+    match SELECTED.get().filter(|_| !has_explicit_endpoints()) {
+        Some(name) => refresh_context(&Store::locate()?, name, dry_run),
+        None => Ok(()),
+    }
+}
+
+fn refresh_context(store: &Store, name: &str, dry_run: bool) -> Result {
+    let context = store.load(name)?;
+    let (access, _) = store::open(&context.credential)?;
+
+    // This puts a member that answers first.
+    let Standing::Valid(endpoints) = reach(&context.credential, &access, context.gateways())?
+    else {
+        note("using this computer's list of machines, because the cluster's cannot be read");
+        return Ok(());
+    };
+
+    let mut inventory = context.inventory.clone();
+    machine_list::refresh(&access, &endpoints, &mut inventory, dry_run);
+    if inventory == context.inventory {
+        return Ok(());
+    }
+
+    store.save(name, &store::Context { inventory, ..store.load(name)? })
 }
 
 /// Returns the machines of the cluster that this process uses by default: their SSH destinations, or an
@@ -298,12 +343,18 @@ pub fn default_hosts() -> Result<Vec<String>> {
 
 /// Returns the SSH destinations of the context that this process uses, by the machines' names.
 pub fn selected_hosts() -> Result<BTreeMap<String, String>> {
-    SELECTED.get().map_or(Ok(BTreeMap::new()), |name| Ok(Store::locate()?.load(name)?.hosts))
+    SELECTED.get().map_or(Ok(BTreeMap::new()), |name| Ok(Store::locate()?.load(name)?.hosts()))
+}
+
+/// Returns the cluster's machines that [`selected_hosts`] lacks.
+pub fn machines_without_destination() -> Result<Vec<String>> {
+    let Some(name) = SELECTED.get() else { return Ok(Vec::new()) };
+    Ok(Store::locate()?.load(name)?.inventory.without_destination())
 }
 
 /// Changes the SSH destinations of the context that this process uses, if it uses one.
-pub fn change_hosts(change: impl FnOnce(&mut BTreeMap<String, String>)) -> Result {
-    change_context(|context| change(&mut context.hosts))
+pub fn change_inventory(change: impl FnOnce(&mut Inventory)) -> Result {
+    change_context(|context| change(&mut context.inventory))
 }
 
 /// Gives that context a member's address. If that is the only member, no other can tell it.

@@ -1,9 +1,9 @@
 //! The files of the contexts, in the user's configuration directory.
 
+use super::Inventory;
 use crate::error::{Error, Result};
 use crate::system::{io_error, optional};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::IntoRawFd;
@@ -23,9 +23,8 @@ const CURRENT_FILE: &str = "current";
 pub struct Context {
     #[serde(flatten)]
     pub credential: Credential,
-    /// The SSH destinations of the machines that were set up from here, by the machines' names.
-    #[serde(default)]
-    pub hosts: BTreeMap<String, String>,
+    #[serde(flatten)]
+    pub inventory: Inventory,
     /// The SSH destination of the voter through which the user has logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub login_host: Option<String>,

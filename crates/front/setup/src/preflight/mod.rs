@@ -7,10 +7,10 @@ mod verdict;
 pub(crate) use probe::run as probe;
 
 use crate::command::{Mode, ask_yes_or_no};
-use crate::context;
 use crate::error::{Error, Result};
 use crate::report::{Plan, PlannedStep};
 use crate::ssh::{Host, Session};
+use crate::{context, machine_list};
 use clap::Args;
 use probe::{Arrivals, Request};
 use synod_cli_base::{line, note};
@@ -79,12 +79,12 @@ fn blocked(all: &[Observation], verdicts: &[Verdict], state: &str) -> Error {
     ))
 }
 
-/// Logs in to the context's machines, except those with these names. Also returns what that leaves
+/// Logs in to the cluster's machines, except those with these names. Also returns what that leaves
 /// unchecked, and why.
 pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
     let (known, mut hosts, mut gaps) = (context::selected_hosts()?, Vec::new(), Vec::new());
     gaps.extend(known.is_empty().then(|| {
-        "the cluster's machines are not checked, because this context has not set them up"
+        "the cluster's machines are not checked, because their SSH destinations are unknown"
             .to_owned()
     }));
     for (name, destination) in known.iter().filter(|(name, _)| !except.contains(&name.as_str())) {
@@ -101,7 +101,13 @@ pub fn known_machines(except: &[&str]) -> Result<(Vec<Host>, Vec<String>)> {
 
 /// `synod doctor --ssh`. It fails if it finds anything, or cannot check a machine.
 pub fn check_machines(is_json: bool) -> std::result::Result<(), Error> {
+    context::refresh_machines(false)?;
+
     let (hosts, mut findings) = known_machines(&[])?;
+    for name in context::machines_without_destination()? {
+        findings.push(machine_list::describe_missing(&name));
+    }
+
     let participants = hosts.iter().map(|host| Participant { host, plan: None }).collect();
     let mut all = Preflight { participants, rules: Vec::new(), s3_port: None }.observe()?;
     all.iter_mut().for_each(|one| one.is_subject = true);

@@ -7,7 +7,7 @@ use crate::command::{Consent, Mode};
 use crate::error::{Error, Result};
 use crate::maintenance::{self, Maintenance};
 use crate::ssh::Host;
-use crate::{context, dns, removal, replicas, spreading, upgrade};
+use crate::{context, dns, machine_list, removal, replicas, spreading, upgrade};
 use clap::Args;
 use plan::{Machine, Plan, Strength};
 use serde_json::json;
@@ -29,7 +29,7 @@ const STATE_SCRIPT: &str = "sh -c 'cat /proc/sys/kernel/random/boot_id; \
 
 #[derive(Args)]
 pub struct RebootArgs {
-    /// The machines (see `synod machine list`) [default: all that the current context has set up]
+    /// The machines (see `synod machine list`) [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Reboot only those whose updates ask for it, with the file /run/reboot-required
@@ -49,7 +49,7 @@ pub struct RebootArgs {
 }
 
 /// Logs in to a machine, and makes the checks of an upgrade.
-fn inspect(destination: &str) -> Result<(Host, Machine)> {
+fn inspect(expected: &str, destination: &str) -> Result<(Host, Machine)> {
     let host = Host::connect(destination)?;
     let state = host.as_root(STATE_SCRIPT, "read its state", "")?;
     let has = |word: &str| state.lines().any(|line| line == word);
@@ -57,6 +57,12 @@ fn inspect(destination: &str) -> Result<(Host, Machine)> {
         return Err(host.error("it is shutting down".into()));
     }
     let report = upgrade::report(&host)?;
+    if report.name != expected {
+        return Err(
+            host.error(format!("from here, this leads to {}, and not to {expected}", report.name))
+        );
+    }
+
     let boot = state.lines().find(|line| line.len() == 36).unwrap_or_default().to_owned();
     let upgrade::Report { name, member, leader, problems, .. } = report;
     Ok((host, Machine { name, member, leader, problems, boot, is_needed: has("needed") }))
@@ -99,9 +105,9 @@ impl Cluster<'_> {
     }
 
     /// Reboots a machine, and returns when the cluster is as strong as it was before.
-    fn reboot(&self, destination: &str, args: &RebootArgs) -> Result {
-        let (host, before) = inspect(destination)?;
-        let (name, timeout) = (&before.name, args.wait);
+    fn reboot(&self, name: &str, destination: &str, args: &RebootArgs) -> Result {
+        let (host, before) = inspect(name, destination)?;
+        let timeout = args.wait;
         before.check()?;
         if !args.leave_volumes {
             self.move_volumes(name, timeout)?;
@@ -129,7 +135,7 @@ impl Cluster<'_> {
         )?;
         host.disconnect();
         self.wait(timeout, |jobs| strength.check_return(name, jobs))?;
-        let (_, after) = inspect(destination)?;
+        let (_, after) = inspect(name, destination)?;
         if after.boot == before.boot {
             return Err(host.error("its worker has restarted, but the machine has not".into()));
         }
@@ -142,19 +148,40 @@ impl Cluster<'_> {
 }
 
 impl RebootArgs {
-    pub fn run(self, connect: &ConnectArgs) -> Result {
-        let (mode, hosts) = (self.consent.mode(connect.is_json()), context::selected_hosts()?);
+    /// Returns the destinations of the machines that the command is about.
+    fn hosts(&self) -> Result<BTreeMap<String, String>> {
+        let mut hosts = context::selected_hosts()?;
+
+        for name in context::machines_without_destination()? {
+            let problem = machine_list::describe_missing(&name);
+            if hosts.is_empty() || self.names.contains(&name) {
+                return Err(Error::BadArgument(problem));
+            }
+            if self.names.is_empty() {
+                note(&format!("warning: one machine is left out, because {problem}"));
+            }
+        }
+
         if hosts.is_empty() {
-            let reason =
-                "this context has set up no machine: reboot them by hand (docs/operate/reboot.md)";
+            let reason = "no machine is known here: run `synod login USER@HOST`, or reboot them by hand (docs/operate/reboot.md)";
             return Err(Error::BadArgument(reason.into()));
         }
         if let Some(name) = self.names.iter().find(|name| !hosts.contains_key(*name)) {
             let known = Vec::from_iter(hosts.into_keys()).join(", ");
             return Err(Error::BadArgument(format!(
-                "this context has set up {known}, but no {name:?}"
+                "the list of machines has {known}, but no {name:?}"
             )));
         }
+
+        hosts.retain(|name, _| self.names.is_empty() || self.names.contains(name));
+        Ok(hosts)
+    }
+
+    pub fn run(self, connect: &ConnectArgs) -> Result {
+        let mode = self.consent.mode(connect.is_json());
+        context::refresh_machines(mode.dry_run)?;
+        let hosts = self.hosts()?;
+
         let mut link = Maintenance::connect(&connect.endpoints, access())?;
         if !mode.dry_run && !link.try_lock("machine reboot", LOCK_TTL, Wait::Never)? {
             return Err(maintenance::busy());
@@ -172,9 +199,7 @@ impl RebootArgs {
     ) -> Result {
         let refused = |e| Error::Cluster(format!("nothing was changed, because {e}"));
         let strength = cluster.wait(CHECK_TIMEOUT, Strength::of).map_err(refused)?;
-        let named =
-            hosts.iter().filter(|(name, _)| self.names.is_empty() || self.names.contains(name));
-        let machines = named.map(|(_, destination)| Ok(inspect(destination)?.1));
+        let machines = hosts.iter().map(|(name, destination)| Ok(inspect(name, destination)?.1));
         let machines = machines.collect::<Result<Vec<Machine>>>()?;
         machines.iter().try_for_each(Machine::check).map_err(refused)?;
         let voters = cluster.link.runtime.block_on(removal::list_members(cluster.connect));
@@ -191,8 +216,7 @@ impl RebootArgs {
         }
         mode.confirm()?;
         for (index, name) in plan.reboot.iter().enumerate() {
-            let unknown = || Error::Cluster(format!("this context knows {name} by another name"));
-            let rebooted = cluster.reboot(hosts.get(name).ok_or_else(unknown)?, self);
+            let rebooted = cluster.reboot(name, &hosts[name], self);
             rebooted.map_err(|e| plan.stopped(index, &e))?;
         }
         let jobs = JobClient::new(cluster.link.client.clone());

@@ -95,6 +95,7 @@ impl RecoverArgs {
     pub fn run(self, connect: &ConnectArgs) -> Result {
         let mode = self.consent.mode(connect.is_json());
         let Some(name) = &self.survivor else { return survivor::run(connect, mode) };
+        // Without a quorum, there is only this computer's copy of the list.
         match context::selected_hosts()?.get(name) {
             Some(destination) => run_at(destination, connect, mode),
             None if inspect::record()?.is_some_and(|own| own.name == *name) => {
@@ -129,7 +130,7 @@ fn run_at(destination: &str, connect: &ConnectArgs, mode: Mode) -> Result {
     if seen.as_ref().is_some_and(|seen| seen.name == outcome.survivor) {
         for name in context::selected_hosts()?.into_keys() {
             if !removal::census(connect, &name)?.1 {
-                context::change_hosts(|hosts| drop(hosts.remove(&name)))?;
+                context::change_inventory(|inventory| inventory.forget(&name))?;
             }
         }
     }

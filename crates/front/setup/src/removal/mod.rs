@@ -168,7 +168,7 @@ impl Removal {
             note(&format!("{name}: {step}"));
             system::block_on(self.apply(*step))?.map_err(|e| e.during(step))?;
         }
-        context::change_hosts(|hosts| drop(hosts.remove(name)))?;
+        context::change_inventory(|inventory| inventory.forget(name))?;
         match mode.is_json {
             true => println!("{}", serde_json::json!({ "name": name, "removed": true })),
             false => line!(

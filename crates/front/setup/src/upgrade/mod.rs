@@ -25,7 +25,7 @@ const LOCK_TTL: Duration = Duration::from_secs(10);
 /// Arguments of `synod upgrade`.
 #[derive(Args)]
 pub struct UpgradeArgs {
-    /// The machines, which are reached through `ssh` [default: those that the current context has set up]
+    /// The machines, which are reached through `ssh` [default: all of the current context's cluster]
     #[arg(value_name = "USER@HOST")]
     hosts: Vec<String>,
     /// Upgrade only the machine that this command runs on, even if it is not healthy
@@ -47,7 +47,8 @@ impl UpgradeArgs {
         if self.this_machine {
             return machine::run(mode);
         }
-        let hosts = if self.hosts.is_empty() { context::stored_hosts()? } else { self.hosts };
+        let hosts =
+            if self.hosts.is_empty() { context::stored_hosts(mode.dry_run)? } else { self.hosts };
         if hosts.is_empty() {
             let reason = "name the machines, as in `synod upgrade root@a root@b root@c`, or pass --this-machine";
             return Err(Error::BadArgument(reason.into()));
@@ -100,7 +101,15 @@ fn upgrade_all(hosts: &[Host], mode: Mode) -> Result {
         lock = take_lock(hosts)?;
     }
     let result = upgrade_in_order(hosts, &before, order, &mut lock, mode);
-    lock.into_iter().for_each(Maintenance::close);
+    if let Some(lock) = lock {
+        lock.close();
+
+        // The nodes may have been too old to keep the list until now.
+        if result.is_ok() {
+            context::refresh_active(false);
+        }
+    }
+
     result
 }
 
