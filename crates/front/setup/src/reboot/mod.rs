@@ -9,7 +9,7 @@ use crate::maintenance::{self, Maintenance};
 use crate::ssh::Host;
 use crate::{context, dns, machine_list, removal, replicas, spreading, upgrade};
 use clap::Args;
-use plan::{Machine, Plan, Strength};
+use plan::{Machine, Move, Plan, Strength};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use synod_cli_base::access::access;
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note};
 use synod_client::Wait;
-use synod_jobs::{JobClient, JobSnapshot};
+use synod_jobs::{JobClient, JobSnapshot, now_ms};
 
 /// The cluster's lock outlasts a killed command until that command's machine is seen to be down.
 const LOCK_TTL: Duration = Duration::from_secs(90);
@@ -204,12 +204,11 @@ impl RebootArgs {
         machines.iter().try_for_each(Machine::check).map_err(refused)?;
         let voters = cluster.link.runtime.block_on(removal::list_members(cluster.connect));
         let voters = voters.map_err(Error::Cluster)?.iter().filter(|one| !one.is_learner).count();
-        let mut plan = Plan::new(machines, self.if_needed, (&strength, voters), mode.dry_run);
-        if !self.leave_volumes {
-            let jobs = cluster.link.runtime.block_on(cluster.jobs()).map_err(Error::Cluster)?;
-            let keys = plan.reboot.iter().flat_map(|name| jobs.standby_volumes_on(name));
-            plan.moves = keys.map(|key| synod_jobs::volume_label(&key)).collect();
-        }
+
+        let jobs = cluster.link.runtime.block_on(cluster.jobs()).map_err(Error::Cluster)?;
+        let moves = if self.leave_volumes { Vec::new() } else { Move::all(&jobs, now_ms()) };
+        let plan = Plan::new(machines, &moves, self.if_needed, (&strength, voters), mode.dry_run);
+
         mode.print(&plan);
         if mode.dry_run || plan.reboot.is_empty() {
             return Ok(());

@@ -6,9 +6,9 @@
 use crate::apply::Attempt;
 use crate::error::{Error, Result};
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use synod_jobs::{JobRecord, JobSnapshot};
+use synod_jobs::{JobRecord, JobSnapshot, volume_label};
 use synod_join::messages::VOTERS;
 
 pub struct Machine {
@@ -102,6 +102,69 @@ impl Strength {
     }
 }
 
+/// The move of a volume before its machine reboots.
+pub struct Move {
+    volume: String,
+    from: String,
+    to: String,
+}
+
+impl Move {
+    /// Returns the moves that each machine would need if it rebooted now.
+    pub fn all(jobs: &JobSnapshot, now_ms: u64) -> Vec<Move> {
+        let mut moves = Vec::new();
+        for from in jobs.offers.keys() {
+            for key in jobs.standby_volumes_on(from) {
+                if let Ok(to) = jobs.plan_move_for_reboot(&key, now_ms) {
+                    moves.push(Move { volume: volume_label(&key), from: from.clone(), to });
+                }
+            }
+        }
+
+        moves
+    }
+}
+
+/// Counts a machine, and those that should reboot before it because a chain of moves leads to them.
+fn reach(machine: &str, moves: &[&Move]) -> usize {
+    let mut reached = BTreeSet::from([machine]);
+    let mut unvisited = vec![machine];
+
+    while let Some(from) = unvisited.pop() {
+        for step in moves.iter().filter(|step| step.from == from) {
+            if reached.insert(step.to.as_str()) {
+                unvisited.push(step.to.as_str());
+            }
+        }
+    }
+
+    reached.len()
+}
+
+/// Orders machines so that volumes move to those that are done. Also returns the volumes for which a cycle
+/// prevents that, and which therefore move again.
+fn order(mut waiting: Vec<Machine>, moves: &[Move]) -> (Vec<Machine>, Vec<&str>) {
+    let mut ordered = Vec::new();
+    let mut repeated = Vec::new();
+
+    loop {
+        let names = BTreeSet::from_iter(waiting.iter().map(|machine| machine.name.clone()));
+        let early = Vec::from_iter(moves.iter().filter(|step| names.contains(&step.to)));
+
+        // The machine with the smallest reach either waits for no other, or is itself part of a cycle.
+        let next = waiting.iter().enumerate().min_by_key(|(_, machine)| {
+            let volumes = early.iter().filter(|step| step.from == machine.name).count();
+            (reach(&machine.name, &early), volumes, machine.member, machine.leader)
+        });
+        let Some((index, _)) = next else { return (ordered, repeated) };
+
+        let machine = waiting.remove(index);
+        let own = early.into_iter().filter(|step| step.from == machine.name);
+        repeated.extend(own.map(|step| step.volume.as_str()));
+        ordered.push(machine);
+    }
+}
+
 #[derive(Serialize)]
 pub struct Plan {
     /// The machines to reboot, in order.
@@ -110,21 +173,23 @@ pub struct Plan {
     needed: Vec<String>,
     /// The volumes that move to their standbys first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub moves: Vec<String>,
+    moves: Vec<String>,
     warnings: Vec<String>,
     dry_run: bool,
 }
 
 impl Plan {
-    /// The leader goes last, so that leadership moves once.
+    /// Where the moves leave a choice, the leader goes last, so that leadership moves once.
     pub fn new(
         mut machines: Vec<Machine>,
+        moves: &[Move],
         only_needed: bool,
         (strength, voters): (&Strength, usize),
         dry_run: bool,
     ) -> Plan {
         machines.retain(|one| one.is_needed || !only_needed);
-        machines.sort_by_key(|one| (one.member, one.leader));
+        let (machines, repeated) = order(machines, moves);
+
         let names = |is_wanted: fn(&&Machine) -> bool| {
             Vec::from_iter(machines.iter().filter(is_wanted).map(|one| one.name.clone()))
         };
@@ -138,10 +203,19 @@ impl Plan {
                     strength.single.join(", ")
                 )
             }),
+            (!repeated.is_empty()).then(|| {
+                format!(
+                    "machines hold each other's standbys, so these volumes move more than once: {}",
+                    repeated.join(", ")
+                )
+            }),
         ];
         let warnings = warnings.into_iter().flatten().collect();
         let (reboot, needed) = (names(|_| true), names(|one| one.is_needed));
-        Plan { reboot, needed, moves: Vec::new(), warnings, dry_run }
+        let made = moves.iter().filter(|step| reboot.contains(&step.from));
+        let moves = made.map(|step| step.volume.clone()).collect();
+
+        Plan { reboot, needed, moves, warnings, dry_run }
     }
 
     /// Describes the end of a run at the machine with this index.
@@ -182,17 +256,53 @@ impl fmt::Display for Plan {
 mod tests {
     use super::*;
 
+    /// Plans for the leader `a`, the follower `b`, which needs no reboot, and the worker `c`.
+    fn plan(moves: &[(&str, &str)], only_needed: bool) -> Plan {
+        let machines = ["a", "b", "c"].map(|name| Machine {
+            name: name.into(),
+            member: name != "c",
+            leader: name == "a",
+            is_needed: name != "b",
+            problems: Vec::new(),
+            boot: String::new(),
+        });
+        let moves = Vec::from_iter(moves.iter().map(|&(from, to)| Move {
+            volume: format!("data-of-{from}"),
+            from: from.into(),
+            to: to.into(),
+        }));
+
+        Plan::new(machines.into(), &moves, only_needed, (&Strength::default(), 3), true)
+    }
+
     #[test]
     fn workers_go_first_and_the_leader_last() {
-        let order = |only_needed| {
-            let machines =
-                [("a", true, true, true), ("b", true, false, false), ("c", false, false, true)];
-            let machines = machines.map(|(name, member, leader, is_needed)| {
-                let (problems, boot) = Default::default();
-                Machine { name: name.into(), member, leader, is_needed, problems, boot }
-            });
-            Plan::new(machines.into(), only_needed, (&Strength::default(), 3), true).reboot.concat()
-        };
-        assert_eq!([false, true].map(order), ["cba", "ca"]);
+        assert_eq!(plan(&[], false).reboot, ["c", "b", "a"]);
+        assert_eq!(plan(&[], true).reboot, ["c", "a"]);
+    }
+
+    #[test]
+    fn standby_reboots_before_its_volume_arrives() {
+        assert_eq!(plan(&[("c", "b")], false).reboot, ["b", "c", "a"]);
+
+        let chain = plan(&[("c", "b"), ("b", "a")], false);
+        assert_eq!(chain.reboot, ["a", "b", "c"]);
+        assert!(chain.warnings.is_empty());
+    }
+
+    #[test]
+    fn machine_that_stays_up_holds_nothing_back() {
+        let plan = plan(&[("c", "b"), ("b", "a")], true);
+
+        assert_eq!(plan.reboot, ["c", "a"]);
+        assert_eq!(plan.moves, ["data-of-c"]);
+    }
+
+    #[test]
+    fn only_a_volume_in_the_cycle_moves_again() {
+        let plan = plan(&[("a", "b"), ("b", "a"), ("c", "a")], false);
+
+        assert_eq!(plan.reboot, ["b", "a", "c"]);
+        assert!(plan.warnings[0].ends_with("more than once: data-of-b"));
     }
 }
