@@ -31,6 +31,8 @@
 
 mod access;
 mod backoff;
+#[doc(hidden)]
+pub mod claim;
 mod client;
 #[doc(hidden)]
 pub mod detour;

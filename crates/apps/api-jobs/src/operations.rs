@@ -13,10 +13,11 @@ use synod_client::{Change, Condition};
 use synod_http::Caller;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::operations::{
-    ACTIVE, ENDED, Kind, Operation, OperationQuery, OperationRequest, Status,
+    ACTIVE, Active, CLAIMS, ENDED, Kind, Operation, OperationQuery, OperationRequest, Report,
+    SCHEDULED_ACTIVE, SCHEDULED_ENDED, waiting,
 };
 use synod_jobs::{JobError, Scope, Visibility, now_ms};
-use synod_kv_coordination::{AuthAction, RequiredAccess, prefix_range};
+use synod_kv_coordination::{AuthAction, Principal, RequiredAccess, prefix_range};
 use synod_kv_state::KeyPermission;
 use synod_s3::{RECORD_KINDS, bucket_grant_prefix};
 
@@ -58,7 +59,7 @@ impl Permissions<'_> {
 
     /// Checks the right to submit or cancel an operation.
     fn check_operation(&self, one: &Operation) -> Result<(), JobError> {
-        let kind = one.request.kind;
+        let kind = one.request.kind();
         let is_own = one.is_confined && self.is_team_of(&one.request, KeyPermission::Write);
         let buckets = one.request.buckets();
         let has_buckets = buckets.into_iter().flatten().all(|name| self.has_bucket(name));
@@ -89,7 +90,7 @@ impl Permissions<'_> {
         revision: i64,
     ) -> Result<bool, JobError> {
         let name = one.request.application.as_ref();
-        let Some(name) = name.filter(|_| !self.administers(one.request.kind)) else {
+        let Some(name) = name.filter(|_| !self.administers(one.request.kind())) else {
             return Ok(false);
         };
         let view = replica.view(&Scope::Application(name.clone()), Visibility::All)?;
@@ -102,11 +103,15 @@ impl Permissions<'_> {
 
     /// Returns what the caller may see of an operation. An administrator's output may name anything.
     fn redact(&self, mut one: Operation) -> Option<Operation> {
-        if self.administers(one.request.kind) {
+        if self.administers(one.request.kind()) {
             return Some(one);
         }
         if !one.is_confined {
-            (one.status.output, one.status.error) = Default::default();
+            one.identity = None;
+            one.status.output = Default::default();
+            one.status.steps = Default::default();
+            one.status.waiting = None;
+            one.status.error = None;
         }
         self.is_team_of(&one.request, KeyPermission::Read).then_some(one)
     }
@@ -121,9 +126,34 @@ fn read_all(replica: &Replica, prefix: &str) -> Result<Vec<(Operation, i64)>, Jo
         .collect())
 }
 
+/// Returns the users' unfinished operations, in the order of submission.
+fn read_queue(replica: &Replica) -> Result<Vec<Active>, JobError> {
+    let range = prefix_range(ACTIVE.as_bytes());
+    let entries = replica.reader()(range.key, range.end, 0)?;
+    let mut entries = Vec::from_iter(entries.iter());
+    entries.sort_by_key(|(_, entry)| entry.created);
+
+    let mut queue = Vec::new();
+    for (key, entry) in entries {
+        let operation = Operation::decode(ACTIVE, key, &entry.value);
+        let is_claimed = replica.get(operation.key(CLAIMS).as_bytes())?.is_some();
+        queue.push(Active { operation, is_claimed });
+    }
+    Ok(queue)
+}
+
+/// Adds the reason for which an operation waits, if no member runs it.
+fn explain_wait(operation: &mut Operation, queue: &[Active]) {
+    let is_it =
+        |entry: &Active| !entry.is_claimed && entry.operation.request.id == operation.request.id;
+    if let Some(position) = queue.iter().position(is_it) {
+        operation.record(Report::Wait(waiting(queue, position)));
+    }
+}
+
 /// Returns an operation, and the revision of its record.
 fn find(replica: &Replica, id: &str) -> Result<Option<(Operation, i64)>, JobError> {
-    for prefix in [ACTIVE, ENDED] {
+    for prefix in [ACTIVE, ENDED, SCHEDULED_ACTIVE, SCHEDULED_ENDED] {
         let key = format!("{prefix}{id}").into_bytes();
         if let Some(entry) = replica.get(&key)? {
             return Ok(Some((Operation::decode(prefix, &key, &entry.value), entry.modified)));
@@ -144,16 +174,19 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<bool, JobError> {
         request.validate().map_err(JobError::Invalid)?;
-        let (_turn, is_able) = (SUBMISSION.lock().await, self.abilities.include(request.kind));
+        let (_turn, is_able) = (SUBMISSION.lock().await, self.abilities.include(request.kind()));
         let user = caller.identity.user().map(ToString::to_string);
         let planned = self.with_state(caller, move |replica, permissions| {
-            let is_confined = !permissions.administers(request.kind);
+            let is_confined = !permissions.administers(request.kind());
             let mut request = request;
             if is_confined && let Some([bucket, _]) = request.buckets() {
                 request.application = permissions.application_for(bucket);
             }
-            let status = Status { updated_ms: now_ms(), ..Status::default() };
-            let one = Operation { request, user, is_confined, submitted_ms: now_ms(), status };
+
+            let mut one = Operation::new(request, user, is_confined, now_ms());
+            if let Principal::User(id) = permissions.principal {
+                one.identity = Some(String::from_utf8_lossy(&id.encode()).into_owned());
+            }
             permissions.check_operation(&one)?;
             match find(replica, &one.request.id)? {
                 Some((known, _)) if known.request == one.request && known.user == one.user => {
@@ -191,28 +224,34 @@ impl JobApi {
         method: &str,
         caller: &Caller,
     ) -> Result<bool, JobError> {
-        let write = transaction(conditions, &[Change::Put(one.key(ACTIVE), encode(one), 0)]);
+        let write = transaction(conditions, &[Change::Put(one.active_key(), encode(one), 0)]);
         let check = |permissions: Permissions<'_>| permissions.check_operation(one);
         self.commit_for(caller, write, (method, &one.request.title()), check).await
     }
 
     pub(crate) async fn operations(
         &self,
-        OperationQuery { id, after }: OperationQuery,
+        OperationQuery { id, after, scheduled }: OperationQuery,
         caller: &Caller,
     ) -> Result<Vec<Operation>, JobError> {
         let read = self.with_state(caller, move |replica, permissions| {
-            let visible = |(one, revision)| -> Result<Option<Operation>, JobError> {
-                let Some(one) = permissions.redact(one) else { return Ok(None) };
-                Ok((!permissions.is_predecessors(replica, &one, revision)?).then_some(one))
+            let queue = read_queue(replica)?;
+            let visible = |(mut operation, revision): (Operation, i64)| -> Result<Option<Operation>, JobError> {
+                explain_wait(&mut operation, &queue);
+                let Some(operation) = permissions.redact(operation) else { return Ok(None) };
+                Ok((!permissions.is_predecessors(replica, &operation, revision)?).then_some(operation))
             };
+
             if let Some(id) = id {
                 let found = find(replica, &id)?.map_or(Ok(None), visible)?;
                 let mut one = found.ok_or_else(|| not_found(&id))?;
                 one.status.output.skip_to(after);
                 return Ok(vec![one]);
             }
-            let all = read_all(replica, ENDED)?.into_iter().chain(read_all(replica, ACTIVE)?);
+
+            let ended = read_all(replica, if scheduled { SCHEDULED_ENDED } else { ENDED })?;
+            let active = read_all(replica, if scheduled { SCHEDULED_ACTIVE } else { ACTIVE })?;
+            let all = ended.into_iter().chain(active);
             let listed = all.filter(|(one, _)| !(one.has_ended() && one.request.is_read_only()));
             let mut listed =
                 listed.filter_map(|one| visible(one).transpose()).collect::<Result<Vec<_>, _>>()?;
@@ -236,12 +275,12 @@ impl JobApi {
                 let is_visible =
                     |(one, _): &(Operation, i64)| permissions.redact(one.clone()).is_some();
                 let found = find(replica, &id)?.filter(is_visible).ok_or_else(|| not_found(&id))?;
-                let is_active = replica.get(found.0.key(ACTIVE).as_bytes())?.is_some();
+                let is_active = replica.get(found.0.active_key().as_bytes())?.is_some();
                 Ok(is_active.then_some(found))
             });
             let Some((mut one, revision)) = read.await? else { return Ok(false) };
             one.status.is_cancelled = true;
-            let unchanged = [Condition::Modified(one.key(ACTIVE), revision)];
+            let unchanged = [Condition::Modified(one.active_key(), revision)];
             if self.store_operation(&one, &unchanged, "CancelOperation", caller).await? {
                 return Ok(true);
             }
@@ -255,7 +294,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
     use synod_jobs::permission_keys::jobs_key;
-    use synod_kv_coordination::{Principal, txn::single_key};
+    use synod_kv_coordination::txn::single_key;
     use synod_kv_state::{AuthStore, RangeGrant, User};
 
     #[test]
@@ -271,12 +310,12 @@ mod tests {
         users.users.insert("ann".into(), User { roles: ["team".into()].into(), ..User::default() });
         let ann = Permissions { users: &users, principal: &Principal::User("ann".into()) };
         let allows = |options: Value| {
-            let (kind, application) = (Kind::BackupRecover, ann.application_for("own"));
-            let request =
-                OperationRequest { id: String::new(), kind, application, options, json: false };
-            let status = Status::default();
-            let one = Operation { request, user: None, is_confined: true, submitted_ms: 0, status };
-            ann.check_operation(&one).is_ok()
+            let application = ann.application_for("own");
+            let request = json!({
+                "id": "", "kind": "backup_recover", "application": application, "options": options
+            });
+            let operation = Operation::new(serde_json::from_value(request).unwrap(), None, true, 0);
+            ann.check_operation(&operation).is_ok()
         };
         assert!(allows(json!({ "bucket": "own", "into": null })));
         assert!(allows(json!({ "bucket": "own", "into": "spare" })));

@@ -11,9 +11,8 @@ pub mod routes;
 pub mod scaling;
 pub mod secrets;
 
-use serde_json::Value;
 use std::hash::{BuildHasher, RandomState};
-use synod_jobs::model::volumes::operations::{Kind, OperationRequest};
+use synod_jobs::model::volumes::operations::{Command, OperationRequest};
 use synod_jobs::{DEFAULT_APPLICATION, Job};
 
 /// Returns a job's name without its application.
@@ -33,12 +32,11 @@ pub fn label(job: &Job) -> String {
 
 /// Returns the request for a backup, a move or a restore, with a new ID.
 pub fn operation_request(
-    kind: Kind,
     application: Option<&str>,
-    options: Value,
+    command: Command,
     json: bool,
 ) -> OperationRequest {
     let id = format!("{:012x}", RandomState::new().hash_one(()) >> 16);
     let application = application.filter(|name| *name != DEFAULT_APPLICATION).map(Into::into);
-    OperationRequest { id, kind, application, options, json }
+    OperationRequest { id, application, command, json }
 }

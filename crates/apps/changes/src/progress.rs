@@ -102,6 +102,7 @@ impl Report {
         let lines = status.output.lines.iter().map(|(Line::Stdout(text) | Line::Stderr(text))| {
             text.strip_prefix("synod: ").unwrap_or(text).to_owned()
         });
+        let lines = lines.chain(status.waiting.as_ref().map(ToString::to_string));
         let error = error.unwrap_or_default();
         Report { title: request.title(), state, lines: lines.collect(), error }
     }

@@ -14,6 +14,7 @@ pub mod digest;
 mod event_log;
 pub mod exec;
 mod images;
+mod journal;
 pub mod logs;
 pub mod model;
 mod node_records;
@@ -26,6 +27,7 @@ pub use aliases::*;
 pub use client::{ATTEMPTS_MAX, JobClient};
 pub use clock::now_ms;
 pub use images::{image_volumes, pin_image};
+pub use journal::Journal;
 pub use model::periodic::calendar::ZoneRules;
 pub use model::periodic::schedule::{
     MissedRuns, Overlap, Schedule, ScheduleState, ScheduleStatus, SkipReason,

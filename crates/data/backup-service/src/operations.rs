@@ -10,11 +10,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use synod_client::{Access, Change, Client, Condition, Session, SessionOptions};
+use synod_client::claim::{Claim, Terms};
+use synod_client::{Access, Change, Client, Condition, SessionOptions};
 use synod_http::InProcess;
 use synod_jobs::model::state::records::encode;
 use synod_jobs::model::volumes::operations::{
-    ACTIVE, Abilities, Active, CLAIMS, ENDED, Operation, State, next_step, surplus,
+    ACTIVE, Abilities, Active, CLAIMS, Operation, Report, SCHEDULED_ACTIVE, State, next_step,
+    surplus,
 };
 use synod_jobs::now_ms;
 use synod_kv_coordination::prefix_range;
@@ -54,9 +56,8 @@ pub fn write_metrics(page: &mut MetricsPage) {
     page.samples("synod_backup_operations_total", states.into_iter().map(sample));
 }
 
-struct Runner {
+pub(crate) struct Runner {
     config: Config,
-    abilities: Abilities,
     keyspace: Keyspace,
     access: Access,
     launcher: Launcher,
@@ -75,29 +76,87 @@ pub fn start(
     if !abilities.has_login {
         return Ok(());
     }
-    let runner = Arc::new(Runner {
-        launcher: Launcher::new(&config, endpoint.to_owned())?,
-        config,
-        abilities,
-        seen_revision: AtomicI64::new(0),
-        keyspace: keyspace.clone(),
-        access: Access::default().with_inside(move || in_process.connect()),
-    });
+
+    let access = Access::default().with_inside(move || in_process.connect());
+    let runner = Runner::new(config, keyspace, endpoint.to_owned(), access)?;
     synod_task::spawn(async move {
         let progress = Progress::new("the queue of backups, moves and restores");
         loop {
             progress.expect_within(STALLED_AFTER);
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Err(error) = runner.clone().take_step().await {
-                tracing::warn!(error, "cannot advance the backups, moves and restores");
-                tokio::time::sleep(ERROR_PAUSE).await;
+            for prefix in [ACTIVE, SCHEDULED_ACTIVE] {
+                if let Err(error) = runner.clone().take_step(prefix, abilities).await {
+                    tracing::warn!(error, "cannot advance the backups, moves and restores");
+                    tokio::time::sleep(ERROR_PAUSE).await;
+                }
             }
         }
     });
     Ok(())
 }
 
+/// Counts and logs an outcome. The schedule has its own metrics and events.
+fn report_end(operation: &Operation) {
+    if operation.is_scheduled {
+        return;
+    }
+
+    let state = operation.status.state.name();
+    *OUTCOMES.lock().unwrap_or_else(PoisonError::into_inner).entry(state).or_default() += 1;
+    tracing::info!(
+        operation = operation.request.id,
+        command = operation.request.title(),
+        event = state,
+        error = operation.status.error,
+        "an operation has ended"
+    );
+}
+
+/// Records a process's events for one interval, or until it waits for a write. Returns whether it does.
+async fn collect(process: &mut Process, operation: &mut Operation, began: Instant) -> bool {
+    let until = Instant::now() + POLL_INTERVAL;
+    while Instant::now() < until
+        && let Ok(event) = tokio::time::timeout_at(until, process.next_event()).await
+    {
+        match event {
+            Event::Printed(line) => operation.push_line(line),
+            Event::Reported(report @ Report::Wait(_)) => operation.record(report),
+            Event::Reported(report @ Report::Step(_)) => {
+                operation.record(report);
+                return true;
+            }
+            Event::Exited(result) => {
+                let overrun = operation.check_time(began.elapsed().as_millis() as u64).err();
+                operation.end(result.map_err(|reason| overrun.unwrap_or(reason)), now_ms());
+                break;
+            }
+        }
+    }
+    false
+}
+
 impl Runner {
+    /// `endpoint` is this node's client URL.
+    pub fn new(
+        config: Config,
+        keyspace: &Keyspace,
+        endpoint: String,
+        access: Access,
+    ) -> Result<Arc<Runner>, String> {
+        Ok(Arc::new(Runner {
+            launcher: Launcher::new(&config, endpoint)?,
+            config,
+            keyspace: keyspace.clone(),
+            access,
+            seen_revision: AtomicI64::new(0),
+        }))
+    }
+
+    async fn connect(&self) -> Result<Client, String> {
+        let endpoints = [self.launcher.endpoint.clone()];
+        Client::connect_as(endpoints, &self.access).await.map_err(|e| e.to_string())
+    }
+
     fn read(&self, prefix: &str) -> Result<Vec<KeyValue>, String> {
         let range = prefix_range(prefix.as_bytes());
         let page = self.keyspace.handle().published().page(&range, READ_MAX, usize::MAX);
@@ -123,102 +182,111 @@ impl Runner {
         }
     }
 
-    async fn take_step(self: Arc<Runner>) -> Result<(), String> {
-        let records = self.records(ACTIVE)?;
-        self.report_unreadable(&records);
+    /// Begins or ends one of the unfinished operations below `prefix`, if one is due.
+    async fn take_step(
+        self: Arc<Runner>,
+        prefix: &str,
+        abilities: Abilities,
+    ) -> Result<(), String> {
+        let records = self.records(prefix)?;
+        if prefix == ACTIVE {
+            self.report_unreadable(&records);
+        }
         let (operations, revisions): (Vec<_>, Vec<_>) = records.into_iter().unzip();
         if operations.is_empty() || self.keyspace.handle().leader().is_none() {
             return Ok(());
         }
+
         let claims = self.read(CLAIMS)?;
         let active = Vec::from_iter(operations.into_iter().map(|operation| {
             let is_claimed = claims.iter().any(|claim| claim.key == operation.key(CLAIMS));
             Active { operation, is_claimed }
         }));
-        let (node, message) = (&self.config.name, |e: synod_client::Error| e.to_string());
-        let Some((position, next)) = next_step(&active, node, self.abilities, now_ms()) else {
+        let Some((position, mut next)) = next_step(&active, &self.config.name, abilities, now_ms())
+        else {
             return Ok(());
         };
-        let client = Client::connect_as([self.launcher.endpoint.clone()], &self.access)
-            .await
-            .map_err(message)?;
-        let conditions = vec![
-            Condition::Modified(next.key(ACTIVE), revisions[position]),
-            Condition::Created(next.key(CLAIMS), 0),
-        ];
+
+        let unchanged = Condition::Modified(next.active_key(), revisions[position]);
         if next.has_ended() {
-            return self.store(&client, &next, conditions).await.map(drop);
-        }
-        let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let options = SessionOptions {
-            ttl: CLAIM_TTL,
-            heartbeat: Some(RENEWAL_INTERVAL),
-            ..SessionOptions::named(&format!("operation {} at {node}", next.request.id))
-        };
-        let session = client.open_session(options).await.map_err(message)?;
-        let changes = vec![
-            Change::Put(next.key(CLAIMS), node.clone().into(), session.id()),
-            Change::Put(next.key(ACTIVE), encode(&next), 0),
-        ];
-        let claimed = client.write_if(conditions, changes, None).await.map_err(message);
-        let revision = claimed.clone().ok().flatten();
-        synod_task::spawn(async move {
-            if let Some(revision) = revision {
-                self.run(&client, (&session, revision), next, &cluster).await;
+            let conditions = vec![unchanged, Condition::Created(next.key(CLAIMS), 0)];
+            let changes = self.changes(&next)?;
+            let client = self.connect().await?;
+            if client
+                .write_if(conditions, changes, None)
+                .await
+                .map_err(|e| e.to_string())?
+                .is_some()
+            {
+                report_end(&next);
             }
-            let _ = session.close().await;
-        });
-        claimed.map(drop)
-    }
-
-    /// Writes a record, and returns whether the conditions held.
-    async fn store(
-        &self,
-        client: &Client,
-        one: &Operation,
-        conditions: Vec<Condition>,
-    ) -> Result<bool, String> {
-        let prefix = if one.has_ended() { ENDED } else { ACTIVE };
-        let mut changes = vec![Change::Put(one.key(prefix), encode(one), 0)];
-        if one.has_ended() {
-            let ended = Vec::from_iter(self.records(ENDED)?.into_iter().map(|(old, _)| old));
-            let forgotten =
-                surplus(&ended).into_iter().take(FORGOTTEN_MAX).map(|old| old.key(ENDED));
-            changes.extend(forgotten.chain([one.key(ACTIVE)]).map(Change::Delete));
+            return Ok(());
         }
-        let written =
-            client.write_if(conditions, changes, None).await.map_err(|e| e.to_string())?;
-        if written.is_some() && one.has_ended() {
-            let (id, state, error) = (&one.request.id, one.status.state.name(), &one.status.error);
-            *OUTCOMES.lock().unwrap_or_else(PoisonError::into_inner).entry(state).or_default() += 1;
-            tracing::info!(
-                operation = id,
-                command = one.request.title(),
-                event = state,
-                error,
-                "an operation has ended"
-            );
-        }
-        Ok(written.is_some())
-    }
 
-    /// Runs an operation whose claim was created at revision `claimed`, and stores its output and outcome.
-    async fn run(
-        &self,
-        client: &Client,
-        (session, claimed): (&Session, i64),
-        mut one: Operation,
-        cluster: &str,
-    ) {
-        let (id, attempt) = (one.request.id.clone(), one.status.attempts);
+        let cluster = super::identity::cluster_id(&self.keyspace).await?;
+        let Some(claim) = self.claim(&next, None, unchanged).await? else { return Ok(()) };
         tracing::info!(
-            operation = id,
-            command = one.request.title(),
-            count = attempt,
+            operation = next.request.id,
+            command = next.request.title(),
+            count = next.status.attempts,
             "an operation begins"
         );
+        synod_task::spawn(async move {
+            self.run(&claim, &mut next, &cluster).await;
+            let _ = claim.release().await;
+        });
+        Ok(())
+    }
+
+    /// Stores an operation that begins here, and takes its claim. That of a scheduled one includes its `lane`.
+    pub async fn claim(
+        &self,
+        operation: &Operation,
+        lane: Option<&str>,
+        is_due: Condition,
+    ) -> Result<Option<Claim>, String> {
+        let node = &self.config.name;
+        let mut keys = vec![operation.key(CLAIMS)];
+        keys.extend(lane.map(str::to_owned));
+
+        let terms = Terms {
+            keys,
+            holder: node.clone(),
+            session: SessionOptions {
+                ttl: CLAIM_TTL,
+                heartbeat: Some(RENEWAL_INTERVAL),
+                ..SessionOptions::named(&format!("operation {} at {node}", operation.request.id))
+            },
+            conditions: vec![is_due],
+            changes: self.changes(operation)?,
+        };
+        let client = self.connect().await?;
+        Claim::take(&client, terms).await.map_err(|e| e.to_string())
+    }
+
+    /// Returns the changes that store a record.
+    fn changes(&self, operation: &Operation) -> Result<Vec<Change>, String> {
+        if !operation.has_ended() {
+            return Ok(vec![Change::Put(operation.active_key(), encode(operation), 0)]);
+        }
+
+        let prefix = operation.ended_prefix();
+        let ended = Vec::from_iter(self.records(prefix)?.into_iter().map(|(old, _)| old));
+        let forgotten = surplus(&ended).into_iter().take(FORGOTTEN_MAX).map(|old| old.key(prefix));
+
+        let mut changes = vec![Change::Put(operation.key(prefix), encode(operation), 0)];
+        changes.extend(forgotten.chain([operation.active_key()]).map(Change::Delete));
+        Ok(changes)
+    }
+
+    /// Runs an operation, and stores its steps, output and outcome. If the claim is lost, the process is
+    /// stopped, and the operation stays unfinished.
+    pub async fn run(&self, claim: &Claim, operation: &mut Operation, cluster: &str) {
+        let id = operation.request.id.clone();
+        let session = claim.session();
         let deadline = watch::Sender::new(session.may_run_until_ms());
-        let mut process = Process::start(self, &one, cluster, deadline.subscribe());
+        let mut process = Process::start(self, operation, cluster, deadline.subscribe());
+
         let hold_claim = async {
             while tokio::time::timeout(RENEWAL_INTERVAL, session.closer_than(STOP_MARGIN))
                 .await
@@ -227,52 +295,79 @@ impl Runner {
                 deadline.send_replace(session.may_run_until_ms());
             }
         };
-        let mut stored_at = Instant::now();
-        let work = async {
-            loop {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                let key = one.key(ACTIVE);
-                let Ok(pairs) = self.read(&key) else { continue };
-                // An earlier write may have ended it without an answer.
-                let Some(pair) = pairs.iter().find(|pair| pair.key == key) else { return };
-                let stored = Operation::decode(ACTIVE, &pair.key, &pair.value);
-                one.status.is_cancelled = stored.status.is_cancelled;
-                if one.status.is_cancelled {
-                    process.interrupt();
-                }
-                while let Some(event) = process.next_event() {
-                    match event {
-                        Event::Printed(line) => one.push_line(line),
-                        Event::Exited(result) => one.end(result, now_ms()),
-                    }
-                }
-                let pause = (stored.status.output.bytes() / OUTPUT_BYTES_PER_MS) as u128;
-                let has_news = one.status.output != stored.status.output;
-                if one.has_ended() || has_news && stored_at.elapsed().as_millis() > pause {
-                    let conditions = vec![
-                        Condition::Modified(key, pair.mod_revision),
-                        Condition::Created(one.key(CLAIMS), claimed),
-                    ];
-                    (one.status.updated_ms, stored_at) = (now_ms(), Instant::now());
-                    if let Err(error) = self.store(client, &one, conditions).await {
-                        tracing::warn!(
-                            operation = id,
-                            error,
-                            "cannot store an operation's progress"
-                        );
-                        tokio::time::sleep(ERROR_PAUSE).await;
-                    }
-                }
-            }
-        };
         tokio::select! {
             biased;
             () = hold_claim => {
                 tracing::warn!(operation = id, "stopping an operation, because this node may lose its claim");
             }
-            () = work => {}
+            () = self.follow(claim, operation, &mut process) => {}
         }
-        // Another member may begin as soon as the session is closed.
+
+        // Another member may begin as soon as the claim is released.
         process.stop().await;
+    }
+
+    /// Keeps the record in step with the process, until the operation has ended or its record is gone.
+    async fn follow(&self, claim: &Claim, operation: &mut Operation, process: &mut Process) {
+        let key = operation.active_key();
+        let prefix = if operation.is_scheduled { SCHEDULED_ACTIVE } else { ACTIVE };
+        let began = Instant::now();
+        let mut stored_at = began;
+        let mut has_new_step = false;
+
+        loop {
+            has_new_step |= collect(process, operation, began).await;
+
+            let Ok(pairs) = self.read(&key) else { continue };
+            // An earlier write may have ended it without an answer.
+            let Some(pair) = pairs.iter().find(|pair| pair.key == key) else { return };
+            let stored = Operation::decode(prefix, &pair.key, &pair.value).status;
+
+            operation.status.is_cancelled = stored.is_cancelled;
+            operation.status.is_revoked = stored.is_revoked;
+            if stored.is_cancelled
+                || operation.check_time(began.elapsed().as_millis() as u64).is_err()
+            {
+                process.interrupt();
+            }
+
+            let pause_ms = (stored.output.bytes() / OUTPUT_BYTES_PER_MS) as u128;
+            let has_news = operation.status.output != stored.output
+                || operation.status.waiting != stored.waiting;
+            let is_due = has_new_step
+                || operation.has_ended()
+                || has_news && stored_at.elapsed().as_millis() > pause_ms;
+            if !is_due {
+                continue;
+            }
+
+            operation.status.updated_ms = now_ms();
+            stored_at = Instant::now();
+            match self.store(claim, operation, pair.mod_revision).await {
+                Ok(true) if operation.has_ended() => return report_end(operation),
+                Ok(true) if has_new_step => {
+                    has_new_step = false;
+                    process.confirm_step();
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    let id = &operation.request.id;
+                    tracing::warn!(operation = id, error, "cannot store an operation's progress");
+                    tokio::time::sleep(ERROR_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Replaces the record of this revision, so that no cancellation is overwritten. Returns whether it has.
+    async fn store(
+        &self,
+        claim: &Claim,
+        operation: &Operation,
+        revision: i64,
+    ) -> Result<bool, String> {
+        let unchanged = Condition::Modified(operation.active_key(), revision);
+        let changes = self.changes(operation)?;
+        claim.write_if(vec![unchanged], changes).await.map_err(|e| e.to_string())
     }
 }

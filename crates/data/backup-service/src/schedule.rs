@@ -1,27 +1,31 @@
-//! Runs `synod backup create`, `prune` and `verify` on the schedule in this node's settings.
+//! Submits backups, prunes, verifications and trials on the schedule in this node's settings.
 //!
 //! The target and the key file are settings, not keys, so nobody can redirect backups through the
-//! API, and a restored copy of the cluster does not write to the original's target. The nodes that
-//! have the settings use a session-bound key as a lock. Each step runs in a child process, which
-//! isolates its memory use and failures from the node. Trials may take hours, so they have a lane of
-//! their own, and delay no backup.
+//! API, and a restored copy of the cluster does not write to the original's target. Each step is an
+//! operation, whose claim includes the key of its lane. Older nodes claim only that key. Trials may
+//! take hours, so they have a lane of their own, and delay no backup.
 
 use super::status::{is_rehearsal, read_key, read_record};
 use crate::Config;
-use crate::child::{Launcher, Priority};
+use crate::operations::Runner;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
+use synod_backup::CLOCK_SKEW_MAX_MS;
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::LAST_BACKUP_KEY;
 use synod_backup::trials::{TRIALS_KEY, Trials};
-use synod_backup::{CLOCK_SKEW_MAX_MS, PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE};
-use synod_client::{Access, Change, Client, Condition, SessionOptions};
+use synod_client::claim::Claim;
+use synod_client::{Access, Change, Condition};
 use synod_http::InProcess;
+use synod_jobs::model::volumes::operations::{
+    BackupPrune, BackupTrial, Command, Line, Operation, State,
+};
 use synod_jobs::{Schedule, now_ms};
 use synod_kv_services::Keyspace;
 use synod_metrics::progress::Progress;
-use tokio::process::Command;
 
 pub(super) const RUNS_KEY: &str = "synod/backup/runs";
 pub(super) const BACKUPS: Lane = Lane { runs_key: RUNS_KEY, running_key: "synod/backup/running" };
@@ -31,7 +35,7 @@ pub(super) const TRIALS: Lane =
 const TRIAL_RETRY_MS: u64 = 3_600_000;
 const TRIAL_REPEAT_MS: u64 = 24 * 3_600_000;
 /// The directory of the temporary cluster, in the data directory.
-const VERIFY_DIR: &str = "backup-verify";
+pub(super) const VERIFY_DIR: &str = "backup-verify";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without progress after which the loop counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(24 * 3_600);
@@ -158,6 +162,18 @@ fn due_ms(step: Step, runs: &Runs, config: &Config) -> Option<u64> {
     due.map(|due| due.saturating_add(if has_failed_here { HEAD_START_MS } else { 0 }))
 }
 
+/// Returns the end of what an operation has printed, and its error.
+fn last_output(operation: &Operation) -> String {
+    let status = &operation.status;
+    let lines =
+        status.output.lines.iter().map(|(Line::Stdout(text) | Line::Stderr(text))| text.as_str());
+    let cancellation = (status.state == State::Cancelled).then_some("it was cancelled");
+    let text = Vec::from_iter(lines.chain(status.error.as_deref()).chain(cancellation)).join("\n");
+
+    let bytes = text.as_bytes();
+    String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..]).into_owned()
+}
+
 #[derive(Clone)]
 struct Scheduler {
     lane: Lane,
@@ -166,8 +182,7 @@ struct Scheduler {
     keyspace: Keyspace,
     /// The revision of the [`Runs`], and when this node first saw it, in Unix ms.
     runs_seen: (i64, u64),
-    access: Access,
-    launcher: Launcher,
+    runner: Arc<Runner>,
 }
 
 /// Starts to supervise trials, and to run the schedule if this node has one. `endpoint` is its client URL.
@@ -195,8 +210,7 @@ pub fn start(
         config: config.clone(),
         keyspace: keyspace.clone(),
         runs_seen: (0, 0),
-        access,
-        launcher: Launcher::new(config, endpoint)?,
+        runner: Runner::new(config.clone(), keyspace, endpoint, access)?,
     };
     if config.trial_schedule.is_some() {
         let trials = Scheduler { lane: TRIALS, ..scheduler.clone() };
@@ -268,95 +282,96 @@ impl Scheduler {
                 return Ok(());
             }
         }
+
         let cluster = super::identity::cluster_id(&self.keyspace).await?;
-        let (node, message) = (&self.config.name, |e: synod_client::Error| e.to_string());
-        let client = Client::connect_as([self.launcher.endpoint.clone()], &self.access)
-            .await
-            .map_err(message)?;
-        let options = SessionOptions::named(&format!("backups at {node}"));
-        let session = client.open_session(options).await.map_err(message)?;
+        let operation = self.operation(step, runs.get(step.name()))?;
         let unchanged = Condition::Modified(runs_key.into(), stored.mod_revision);
-        let conditions = vec![unchanged.clone(), Condition::Created(running_key.into(), 0)];
-        let claim = Change::Put(running_key.into(), node.clone().into(), session.id());
-        if client.write_if(conditions, vec![claim], None).await.map_err(message)?.is_some() {
-            let run = self.run(step, &cluster, runs.get(step.name())).await;
+        let claimed = self.runner.claim(&operation, Some(running_key), unchanged.clone()).await?;
+        let Some(claim) = claimed else { return Ok(()) };
+
+        let mut written = Ok(false);
+        if let Some(run) = self.run(step, &claim, operation, &cluster).await {
             runs.insert(step.name().into(), run);
             let json = serde_json::to_vec(&runs).map_err(|e| e.to_string())?;
             let record = Change::Put(runs_key.into(), json.into(), 0);
-            client.write_if(vec![unchanged], vec![record], None).await.map_err(message)?;
+            written = claim.write_if(vec![unchanged], vec![record]).await;
         }
-        session.close().await.map_err(message)
+
+        let released = claim.release().await;
+        written.and(released).map_err(|e| e.to_string())
     }
 
-    async fn run(&self, step: Step, cluster: &str, last: Option<&Run>) -> Run {
-        let (name, began_ms) = (step.name(), now_ms());
-        tracing::info!(step = name, "running a scheduled backup step");
+    /// Returns a step's operation. If the step cannot run, the operation has already failed.
+    fn operation(&self, step: Step, last: Option<&Run>) -> Result<Operation, String> {
+        let began_ms = now_ms();
         let is_early =
             |last: &Run| all_trials_due_ms(last, &self.config).is_none_or(|due| due > began_ms);
-        let is_repeat = step == Step::Trial && last.is_some_and(is_early);
-        let result = self.execute(step, cluster, is_repeat).await;
-        self.remove_verify_dir().await;
-        let ended_ms = now_ms();
-        let took_ms = ended_ms.saturating_sub(began_ms);
-        match &result {
-            Ok(output) => {
-                tracing::info!(step = name, took_ms, output, "a scheduled backup step succeeded");
+        let command = match step {
+            Step::Create => Command::BackupCreate,
+            Step::Prune => Command::BackupPrune(BackupPrune {
+                keep: self.config.keep.clone().unwrap_or_default(),
+            }),
+            Step::Verify => Command::BackupVerify,
+            Step::Trial => {
+                Command::BackupTrial(BackupTrial { problems: last.is_some_and(is_early) })
             }
-            Err(error) => {
-                tracing::error!(step = name, took_ms, error, "a scheduled backup step failed");
-            }
-        }
-        let trials = || read_record::<Trials>(self.keyspace.handle(), TRIALS_KEY);
-        let is_finding = |all: Trials| all.finished_ms >= began_ms && all.problems().count() > 0;
-        let has_findings = step == Step::Trial && trials().is_some_and(is_finding);
-        let failed = result.is_err() && !has_findings;
-        Run { node: self.config.name.clone(), began_ms, ended_ms, failed, has_findings, is_repeat }
-    }
+        };
 
-    fn command(&self, step: Step, cluster: &str) -> Command {
-        let Config { target, key_file, data_dir, .. } = &self.config;
-        let mut command = self.launcher.command(step.name());
-        command.arg("--key-file").arg(key_file);
-        if step == Step::Create {
-            command.arg("--to").arg(target);
-        } else {
-            command.arg("--from").arg(target).arg("--cluster").arg(cluster);
-        }
-        if matches!(step, Step::Create | Step::Trial) {
-            self.launcher.add_login(&mut command);
-        }
-        if step == Step::Prune {
-            command.arg("--keep").arg(self.config.keep.as_deref().unwrap_or_default());
-        } else if step == Step::Verify {
-            command.arg("--dir").arg(data_dir.join(VERIFY_DIR));
-        }
-        command
-    }
-
-    /// Runs a step's command, and returns what it printed.
-    async fn execute(&self, step: Step, cluster: &str, is_repeat: bool) -> Result<String, String> {
+        let id = format!("{:012x}", RandomState::new().hash_one(began_ms) >> 16);
+        let mut operation = Operation::scheduled(id, command, &self.config.name, began_ms);
         if step == Step::Trial
             && let Some(reason) = super::trials::obstacle(self.keyspace.handle())?
         {
-            return Err(reason);
+            operation.end(Err(reason), began_ms);
         }
-        let mut command = self.command(step, cluster);
-        command.args(is_repeat.then_some("--problems"));
-        let child = self.launcher.spawn(command, Priority::Background)?;
-        let output = child.wait_with_output().await.map_err(|e| e.to_string())?;
-        let text = |bytes: &[u8]| {
-            let tail = &bytes[bytes.len().saturating_sub(OUTPUT_BYTES_MAX)..];
-            String::from_utf8_lossy(tail).trim().to_owned()
-        };
-        // The next backup is followed by another prune, and a protected target is no fault.
-        if matches!(
-            output.status.code(),
-            Some(0 | PRUNE_DEFERRED_EXIT_CODE | PRUNE_REFUSED_EXIT_CODE)
-        ) {
-            Ok(text(&[output.stderr, output.stdout].concat()))
+        Ok(operation)
+    }
+
+    /// Runs a step's operation. Returns nothing if the claim was lost, so that the step stays due.
+    async fn run(
+        &self,
+        step: Step,
+        claim: &Claim,
+        mut operation: Operation,
+        cluster: &str,
+    ) -> Option<Run> {
+        let name = step.name();
+        tracing::info!(
+            step = name,
+            operation = operation.request.id,
+            "running a scheduled backup step"
+        );
+        if !operation.has_ended() {
+            self.runner.run(claim, &mut operation, cluster).await;
+        }
+        self.remove_verify_dir().await;
+        if !operation.has_ended() {
+            return None;
+        }
+
+        let began_ms = operation.submitted_ms;
+        let ended_ms = now_ms();
+        let took_ms = ended_ms.saturating_sub(began_ms);
+        let output = last_output(&operation);
+        let has_succeeded = operation.status.state == State::Succeeded;
+        if has_succeeded {
+            tracing::info!(step = name, took_ms, output, "a scheduled backup step succeeded");
         } else {
-            Err(format!("{}: {}", output.status, text(&output.stderr)))
+            tracing::error!(step = name, took_ms, error = output, "a scheduled backup step failed");
         }
+
+        let trials = || read_record::<Trials>(self.keyspace.handle(), TRIALS_KEY);
+        let is_finding = |all: Trials| all.finished_ms >= began_ms && all.problems().count() > 0;
+        let has_findings = step == Step::Trial && trials().is_some_and(is_finding);
+        Some(Run {
+            node: self.config.name.clone(),
+            began_ms,
+            ended_ms,
+            failed: !has_succeeded && !has_findings,
+            has_findings,
+            is_repeat: operation.request.command
+                == Command::BackupTrial(BackupTrial { problems: true }),
+        })
     }
 
     async fn remove_verify_dir(&self) {

@@ -9,7 +9,7 @@ const SHOWN_MAX = 20;
 
 /**
  * @typedef {{request: {id: string, kind: string, application: string | null, options: {volume?: string, dry_run?: boolean} | null}, user: string | null,
- *   submitted_ms: number, status: {state: string, node: string, error: string | null}}} Operation
+ *   submitted_ms: number, status: {state: string, node: string, error: string | null, waiting?: {message: string, way_out: string}}}} Operation
  */
 
 /** @param {Operation} operation */
@@ -27,10 +27,12 @@ function operation_item(operation) {
   const facts = definitions([
     ["User", user ?? ""],
     ["Node", status.node],
+    ["Way out", status.waiting?.way_out ?? ""],
     ["Error", status.error ? make("pre", status.error) : ""],
     ["Command", make("code", `synod backup operations ${request.id}`)],
   ]);
-  const summary = make("summary", ["failed", "unreadable"].includes(status.state) ? bad(what) : what, make("span.quiet", ` (${status.state})`));
+  const state = status.waiting?.message ?? status.state;
+  const summary = make("summary", ["failed", "unreadable"].includes(status.state) ? bad(what) : what, make("span.quiet", ` (${state})`));
   return /** @type {[string, Node]} */ ([submitted_ms ? format_time(submitted_ms) : "", make("details", summary, facts)]);
 }
 

@@ -1,6 +1,6 @@
-//! The leader's loop that cancels a team's operations once their user has lost the right to them.
+//! The leader's loop that cancels operations once their user or credential has lost the right to them.
 //!
-//! An operation outlives its credential, because `synod logout` must not interrupt a restore.
+//! A credential that only expires stops nothing: nobody has decided that it is no longer trusted.
 
 use super::read_all;
 use crate::access::Permissions;
@@ -25,13 +25,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) struct Revoker(pub Keyspace);
 
-fn must_cancel(one: &Operation, users: &AuthStore) -> bool {
-    let user = one.user.as_deref().filter(|_| one.is_confined && !one.status.is_cancelled);
-    user.is_some_and(|name| {
-        let principal = Principal::User(UserId::current(users, name.into()));
-        let permissions = Permissions { users, principal: &principal };
-        permissions.check_operation(one).is_err()
-    })
+fn must_cancel(operation: &Operation, users: &AuthStore) -> bool {
+    let Some(name) = operation.user.as_deref().filter(|_| !operation.status.is_cancelled) else {
+        return false;
+    };
+
+    // A record that an older node has written has only the name.
+    let submitter = operation.identity.as_ref().and_then(|text| UserId::decode(text.as_bytes()));
+    let submitter = submitter.unwrap_or_else(|| UserId::current(users, name.into()));
+
+    let permissions = Permissions { users, principal: &Principal::User(submitter) };
+    permissions.check_operation(operation).is_err()
 }
 
 impl Revoker {
@@ -44,6 +48,7 @@ impl Revoker {
         due.retain(|(one, _)| must_cancel(one, &users));
         for (mut one, revision) in due {
             one.status.is_cancelled = true;
+            one.status.is_revoked = true;
             let command = Command::Txn(transaction(
                 &[Condition::Modified(one.key(ACTIVE), revision)],
                 &[Change::Put(one.key(ACTIVE), encode(&one), 0)],
@@ -69,7 +74,7 @@ impl LeaderJob for Revoker {
         loop {
             tokio::time::sleep(INTERVAL).await;
             if let Err(error) = run_as(Principal::Member, self.round()).await {
-                tracing::warn!(%error, "cannot check the rights to the teams' operations; will retry");
+                tracing::warn!(%error, "cannot check the rights to the operations; will retry");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -100,7 +105,8 @@ mod tests {
         });
         let one: Operation = serde_json::from_value(record).unwrap();
         assert!(must_cancel(&one, &users), "the user was deleted");
-        assert!(!must_cancel(&Operation { is_confined: false, ..one.clone() }, &users));
+        assert!(must_cancel(&Operation { is_confined: false, ..one.clone() }, &users));
+        assert!(!must_cancel(&Operation { user: None, ..one.clone() }, &users));
         for (names, is_cancelled) in [("jobs bucket", false), ("jobs", true), ("bucket", true)] {
             let roles = names.split(' ').map(String::from).collect();
             users.users.insert("ann".into(), User { roles, ..User::default() });
@@ -108,6 +114,12 @@ mod tests {
         }
         users.users.get_mut("ann").unwrap().roles.insert("jobs".into());
         users.roles.insert(format!("{REVOKED_PREFIX}1f"), Vec::new());
-        assert!(!must_cancel(&one, &users), "only a credential was revoked");
+        assert!(!must_cancel(&one, &users), "the record names no credential");
+
+        for (serial, is_cancelled) in [("1f", true), ("2e", false)] {
+            let identity = Some(json!(["ann", 0, format!("{REVOKED_PREFIX}{serial}")]).to_string());
+            let operation = Operation { identity, ..one.clone() };
+            assert_eq!(must_cancel(&operation, &users), is_cancelled, "{serial}");
+        }
     }
 }

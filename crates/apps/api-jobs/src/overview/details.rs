@@ -151,7 +151,8 @@ async fn answer(api: JobApi, path: &str, query: Query, caller: Caller) -> Result
         // A record from before the action could look like its success.
         api.keyspace.barrier().await.map_err(job_error)?;
         if let Some(id) = query.get("operation").cloned() {
-            let found = api.operations(OperationQuery { id: Some(id), after: 0 }, &caller).await?;
+            let query = OperationQuery { id: Some(id), ..OperationQuery::default() };
+            let found = api.operations(query, &caller).await?;
             return Ok(json!(found.first().map(Report::of_operation)));
         }
     }

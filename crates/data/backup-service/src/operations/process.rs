@@ -2,14 +2,22 @@
 //!
 //! The process reads the record from stdin, and then one line for each new deadline of the claim. It stops
 //! when stdin ends, and kills itself at the deadline, so it does not outlive the claim of a node that hangs.
+//!
+//! Stdin is a socket, on which the process also sends its reports, as lines of JSON. After a step it waits
+//! for the line [`STEP_STORED`]. Its output may quote a team's programs, so that never carries a step.
 
 use super::Runner;
 use crate::child::Priority;
-use std::process::Stdio;
+use crate::schedule::VERIFY_DIR;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
-use synod_jobs::model::volumes::operations::{ERROR_MARK, Kind, Line, OUTPUT_BYTES_MAX, Operation};
+use synod_jobs::model::volumes::operations::{
+    ERROR_MARK, Kind, Line, OUTPUT_BYTES_MAX, Operation, Report, STEP_STORED,
+};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::process::{Child, ChildStdin};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::process::Child;
 use tokio::sync::{mpsc, oneshot, watch};
 
 const QUEUE_MAX: usize = 256;
@@ -18,13 +26,47 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) enum Event {
     Printed(Line),
+    Reported(Report),
     Exited(Result<(), String>),
 }
 
 /// Dropping it interrupts the process.
 pub(super) struct Process {
     events: mpsc::Receiver<Event>,
+    confirmations: mpsc::Sender<()>,
     keep_running: Option<oneshot::Sender<()>>,
+}
+
+/// The sources of a process's stdin.
+struct Input {
+    record: String,
+    deadline: watch::Receiver<u64>,
+    confirmations: mpsc::Receiver<()>,
+}
+
+/// Returns this node's end of a process's stdin, and the process's.
+fn socket_pair() -> std::io::Result<(UnixStream, OwnedFd)> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(ours)?, theirs.into()))
+}
+
+fn spawn(runner: &Runner, kind: Kind, cluster: &str) -> Result<(Child, UnixStream), String> {
+    let Runner { config, launcher, .. } = runner;
+    let (socket, stdin) = socket_pair().map_err(|e| format!("cannot create a socket: {e}"))?;
+
+    let mut command = launcher.command("run-operation");
+    command.args(["--cluster", cluster]).stdin(stdin);
+    launcher.add_login(&mut command);
+    if !config.target.is_empty() {
+        command.arg("--from").arg(&config.target).arg("--key-file").arg(&config.key_file);
+    }
+    if kind == Kind::BackupVerify {
+        command.arg("--dir").arg(config.data_dir.join(VERIFY_DIR));
+    }
+
+    let priority = if kind.changes_data() { Priority::Normal } else { Priority::Background };
+    Ok((launcher.spawn(command, priority)?, socket))
 }
 
 impl Process {
@@ -35,33 +77,38 @@ impl Process {
         cluster: &str,
         deadline: watch::Receiver<u64>,
     ) -> Process {
-        let Runner { config, launcher, .. } = runner;
-        let mut command = launcher.command("run-operation");
-        command.args(["--cluster", cluster]).stdin(Stdio::piped());
-        launcher.add_login(&mut command);
-        if !config.target.is_empty() {
-            command.arg("--from").arg(&config.target).arg("--key-file").arg(&config.key_file);
-        }
-        let priority = match operation.request.kind {
-            Kind::BackupCreate | Kind::VolumeBackups => Priority::Background,
-            _ => Priority::Normal,
-        };
-        let child = launcher.spawn(command, priority);
-        let input = format!("{}\n", serde_json::json!(operation));
-        let ((sender, events), (keep_running, stop)) =
-            (mpsc::channel(QUEUE_MAX), oneshot::channel());
+        let (sender, events) = mpsc::channel(QUEUE_MAX);
+        let (keep_running, stop) = oneshot::channel();
+        // A process sends no step before the last one is confirmed.
+        let (confirmations, confirmed) = mpsc::channel(1);
+
+        let record = serde_json::json!(operation).to_string();
+        let input = Input { record, deadline, confirmations: confirmed };
+        let spawned = spawn(runner, operation.request.kind(), cluster);
         synod_task::spawn(async move {
-            let result = match child {
-                Ok(child) => execute(child, &input, deadline, &sender, stop).await,
+            let result = match spawned {
+                Ok((child, socket)) => execute(child, socket, input, &sender, stop).await,
                 Err(reason) => Err(reason),
             };
             let _ = sender.send(Event::Exited(result)).await;
         });
-        Process { events, keep_running: Some(keep_running) }
+
+        Process { events, confirmations, keep_running: Some(keep_running) }
     }
 
-    pub fn next_event(&mut self) -> Option<Event> {
-        self.events.try_recv().ok()
+    /// Waits for the next event. None follows the exit.
+    pub async fn next_event(&mut self) -> Event {
+        match self.events.recv().await {
+            Some(event) => event,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Lets the process go on after its last step, unless it was interrupted.
+    pub fn confirm_step(&self) {
+        if self.keep_running.is_some() {
+            let _ = self.confirmations.try_send(());
+        }
     }
 
     pub fn interrupt(&mut self) {
@@ -75,13 +122,38 @@ impl Process {
     }
 }
 
-/// Writes the record, and then each deadline, until it is dropped.
-async fn feed(mut stdin: ChildStdin, record: &str, mut deadline: watch::Receiver<u64>) {
-    let mut text = format!("{record}{}\n", *deadline.borrow_and_update());
-    while stdin.write_all(text.as_bytes()).await.is_ok() && deadline.changed().await.is_ok() {
-        text = format!("{}\n", *deadline.borrow_and_update());
+/// Writes the record, and then each deadline and confirmation, until it is dropped.
+async fn feed(mut stdin: OwnedWriteHalf, input: Input) {
+    let Input { record, mut deadline, mut confirmations } = input;
+    let mut text = format!("{record}\n{}\n", *deadline.borrow_and_update());
+    while stdin.write_all(text.as_bytes()).await.is_ok() {
+        let is_confirmation = tokio::select! {
+            Ok(()) = deadline.changed() => false,
+            Some(()) = confirmations.recv() => true,
+            else => break,
+        };
+        text = match is_confirmation {
+            true => format!("{STEP_STORED}\n"),
+            false => format!("{}\n", *deadline.borrow_and_update()),
+        };
     }
+
     // A process that has exited may still have output to forward, however long that takes.
+    std::future::pending::<()>().await;
+}
+
+/// Forwards the reports. Returns only after an unreadable one, as from a program that was just upgraded.
+async fn receive(socket: OwnedReadHalf, events: &mpsc::Sender<Event>) {
+    let mut lines = BufReader::new(socket).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        match serde_json::from_str(&line) {
+            Ok(report) => drop(events.send(Event::Reported(report)).await),
+            Err(e) => {
+                let text = format!("stopping, because the node cannot read a step: {e}");
+                return drop(events.send(Event::Printed(Line::Stderr(text))).await);
+            }
+        }
+    }
     std::future::pending::<()>().await;
 }
 
@@ -107,18 +179,20 @@ async fn forward(
 
 async fn execute(
     mut child: Child,
-    input: &str,
-    deadline: watch::Receiver<u64>,
+    socket: UnixStream,
+    input: Input,
     events: &mpsc::Sender<Event>,
     stop: oneshot::Receiver<()>,
 ) -> Result<(), String> {
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let (reports, stdin) = socket.into_split();
+
     let interrupted = async move {
-        if let Some(stdin) = stdin {
-            tokio::select! {
-                () = feed(stdin, input, deadline) => {}
-                _ = stop => {}
-            }
+        tokio::select! {
+            () = feed(stdin, input) => {}
+            () = receive(reports, events) => {}
+            _ = stop => {}
         }
         tokio::time::sleep(STOP_TIMEOUT).await;
     };

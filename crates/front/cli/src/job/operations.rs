@@ -4,17 +4,16 @@ use super::with_timeout;
 use crate::CliResult;
 use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Args;
-use serde::Serialize;
 use std::time::{Duration, Instant};
 use synod_cli_base::{line, note, printable};
-use synod_jobs::model::volumes::operations::{Kind, Line, Operation, OperationQuery, State};
+use synod_jobs::model::volumes::operations::{Command, Line, Operation, OperationQuery, State};
 use synod_jobs::{JobClient, JobError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a watch outlasts a cluster that does not answer.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// The time in the queue after which a watch says why nothing happens.
-const QUEUED_NOTICE_DELAY: Duration = Duration::from_secs(5);
+/// The time for which an operation waits before a watch says why.
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
 const TOO_OLD: &str = "the node is too old for stored operations: upgrade it";
 
 /// Runs a command in the cluster, and prints its output. Returns false if the cluster has not taken it, so
@@ -22,17 +21,29 @@ const TOO_OLD: &str = "the node is too old for stored operations: upgrade it";
 pub async fn run_in_cluster(
     connect: &ConnectArgs,
     jobs: &JobClient,
-    (kind, application): (Kind, Option<&str>),
-    options: &impl Serialize,
+    application: Option<&str>,
+    command: Command,
 ) -> CliResult<bool> {
-    let options = serde_json::to_value(options).map_err(|e| e.to_string())?;
-    let request = synod_changes::operation_request(kind, application, options, connect.is_json());
+    match submit_and_watch(connect, jobs, application, command).await? {
+        Some(operation) => outcome(&operation).map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// Like [`run_in_cluster`], but returns the last record, whatever its [`outcome`].
+pub async fn submit_and_watch(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    application: Option<&str>,
+    command: Command,
+) -> CliResult<Option<Operation>> {
+    let request = synod_changes::operation_request(application, command, connect.is_json());
     let id = request.id.clone();
     let advice = || synod_advice::backup_operation(&id);
     let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
     match connect.await_quorum(jobs.call("operate", &request, None)).await.map_err(unknown)? {
         Ok(Some(true)) => {}
-        Ok(_) => return Ok(false),
+        Ok(_) => return Ok(None),
         Err(e @ JobError::Cluster(_)) => return Err(unknown(e.to_string())),
         Err(e) => return Err(e.to_string()),
     }
@@ -42,7 +53,7 @@ pub async fn run_in_cluster(
             "this runs in the cluster, and goes on without this command; {cancel} stops it"
         ));
     }
-    outcome(&watch(jobs, &id, true).await?).map(|()| true)
+    watch(jobs, &id, true).await.map(Some)
 }
 
 fn print(line: &Line) {
@@ -56,12 +67,25 @@ fn print(line: &Line) {
     }
 }
 
+fn reason_to_wait(operation: &Operation) -> Option<String> {
+    match &operation.status.waiting {
+        Some(waiting) => Some(printable(&waiting.to_string())),
+        // An older node gives no reason.
+        None if operation.status.state == State::Queued => {
+            Some("waiting for earlier operations: see `synod backup operations`".into())
+        }
+        None => None,
+    }
+}
+
 /// Waits for an operation's end. Unless it `prints` the output, the result has it.
 async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation> {
-    let (mut query, mut answered) =
-        (OperationQuery { id: Some(id.into()), after: 0 }, Instant::now());
+    let mut query = OperationQuery { id: Some(id.into()), ..OperationQuery::default() };
+    let mut answered = Instant::now();
     let mut has_gap = false;
-    let mut notice_at = Some(Instant::now() + QUEUED_NOTICE_DELAY);
+    let mut last_reason = None;
+    let mut notice_at = None;
+
     loop {
         let answer = jobs.call::<[Operation; 1]>("operations", &query, None);
         match tokio::time::timeout(OUTAGE_MAX, answer).await {
@@ -87,10 +111,16 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
                     return Ok(one);
                 }
                 answered = Instant::now();
-                if one.status.state == State::Queued
-                    && notice_at.take_if(|at| answered > *at).is_some()
+
+                let reason = reason_to_wait(&one);
+                if reason != last_reason {
+                    last_reason = reason;
+                    notice_at = Some(answered + NOTICE_DELAY);
+                }
+                if let Some(reason) = &last_reason
+                    && notice_at.take_if(|at: &mut Instant| answered > *at).is_some()
                 {
-                    note("waiting for earlier operations: see `synod backup operations`");
+                    note(reason);
                 }
             }
             Ok(Err(e)) if !matches!(e, JobError::Cluster(_)) => return Err(e.to_string()),
@@ -106,7 +136,8 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
     }
 }
 
-fn outcome(one: &Operation) -> CliResult {
+/// Fails unless the operation has succeeded.
+pub fn outcome(one: &Operation) -> CliResult {
     match one.status.state {
         State::Succeeded => Ok(()),
         State::Cancelled => Err(cancellation(one)),
@@ -115,9 +146,14 @@ fn outcome(one: &Operation) -> CliResult {
 }
 
 fn cancellation(one: &Operation) -> String {
-    let is_harmless = one.status.attempts == 0 || one.request.kind == Kind::BackupCreate;
+    let is_harmless = one.status.attempts == 0 || !one.request.kind().changes_data();
     let rest = if is_harmless { "" } else { ", and may be partly done: see `synod volume list`" };
-    format!("operation {} was cancelled{rest}", one.request.id)
+    let reason = if one.status.is_revoked {
+        " when its user or credential lost the right to it"
+    } else {
+        ""
+    };
+    format!("operation {} was cancelled{reason}{rest}", one.request.id)
 }
 
 /// Arguments of `synod backup operations`.
@@ -128,18 +164,24 @@ pub struct OperationsArgs {
     /// Stop the operation. What it has already done stays
     #[arg(long, requires = "id")]
     cancel: bool,
+    /// List the backups, prunes, verifications and trials of the schedule instead
+    #[arg(long, conflicts_with = "id")]
+    scheduled: bool,
     #[command(flatten)]
     connect: ConnectArgs,
 }
 
 impl OperationsArgs {
     pub async fn run(&self) -> CliResult {
-        let OperationsArgs { id, cancel, connect } = self;
+        let OperationsArgs { id, cancel, scheduled, connect } = self;
         let jobs = JobClient::new(synod_cli_base::access::connect(&connect.endpoints).await?);
-        let query = OperationQuery { id: id.clone(), after: usize::MAX };
+        let query = OperationQuery { id: id.clone(), after: usize::MAX, scheduled: *scheduled };
         let found = with_timeout(connect, jobs.call("operations", &query, None)).await?;
         let found: Vec<Operation> = found.ok_or(TOO_OLD)?;
         let Some(id) = id else {
+            if found.iter().any(|operation| operation.is_scheduled != *scheduled) {
+                return Err("the node is too old to list scheduled operations: upgrade it".into());
+            }
             list(connect, &found);
             return Ok(());
         };
@@ -183,6 +225,13 @@ fn list(connect: &ConnectArgs, operations: &[Operation]) {
     };
     let rows = Vec::from_iter(operations.iter().map(row));
     table::print(["ID", "SUBMITTED", "STATE", "APPLICATION", "USER", "NODE", "COMMAND"], &rows);
+
+    for operation in operations {
+        if let Some(waiting) = &operation.status.waiting {
+            note(&printable(&format!("{} is {waiting}", operation.request.id)));
+        }
+    }
+
     let unreadable = operations.iter().filter(|one| one.is_unreadable());
     for error in unreadable.filter_map(|one| one.status.error.as_ref()) {
         note(&format!("warning: {error}"));

@@ -1,17 +1,19 @@
 //! Submits an application's backups and restores, which a node then runs as commands.
 
 use super::call::{Call, Outcome, Receipt, Refusal};
-use serde_json::{Value, json};
-use synod_jobs::model::volumes::operations::{Kind, Operation, OperationQuery};
+use serde_json::json;
+use synod_jobs::model::volumes::operations::{
+    BackupSelection, Command, Kind, Operation, OperationQuery, VolumeBackups, VolumeRestore,
+};
 use synod_jobs::{DEFAULT_APPLICATION, JobSnapshot, VolumeKey, volume_label};
 
 fn operation_id(call: &Call) -> Result<String, Refusal> {
     Ok(format!("{:012x}", call.request_id()?))
 }
 
-async fn submit(call: &Call, kind: Kind, options: Value) -> Outcome {
-    let is_json = kind == Kind::VolumeBackups;
-    let mut request = synod_changes::operation_request(kind, Some(&call.name), options, is_json);
+async fn submit(call: &Call, command: Command) -> Outcome {
+    let is_json = command.kind() == Kind::VolumeBackups;
+    let mut request = synod_changes::operation_request(Some(&call.name), command, is_json);
     request.id = operation_id(call)?;
     match call.jobs.call::<bool>("operate", &request, None).await? {
         Some(true) => Ok(Receipt::following(json!({ "operation": request.id }))),
@@ -27,7 +29,7 @@ pub(super) async fn create(call: Call) -> Outcome {
             "only the cluster's backups have the jobs without an application",
         ));
     }
-    submit(&call, Kind::BackupCreate, Value::Null).await
+    submit(&call, Command::BackupCreate).await
 }
 
 /// Returns the application's volume that the parameter `volume` names, as `NAME/NUMBER`.
@@ -41,14 +43,14 @@ fn volume_of(call: &Call, view: &JobSnapshot) -> Result<VolumeKey, Refusal> {
 /// Each line of the operation's output is a copy of the volume, as JSON.
 pub(super) async fn list(call: Call) -> Outcome {
     let key = volume_of(&call, &call.view(&call.name).await?)?;
-    let options = json!({ "volume": volume_label(&key) });
-    submit(&call, Kind::VolumeBackups, options).await
+    let options = VolumeBackups { volume: volume_label(&key) };
+    submit(&call, Command::VolumeBackups(options)).await
 }
 
 /// Returns the operation that this request has submitted before. If that exists but cannot be read, the
 /// job API still refuses a second one with its ID.
 async fn earlier_attempt(call: &Call) -> Option<Operation> {
-    let query = OperationQuery { id: Some(operation_id(call).ok()?), after: 0 };
+    let query = OperationQuery { id: Some(operation_id(call).ok()?), ..OperationQuery::default() };
     call.jobs.call::<Vec<Operation>>("operations", &query, None).await.ok()??.pop()
 }
 
@@ -60,13 +62,18 @@ pub(super) async fn restore(call: Call, dry_run: bool) -> Outcome {
     let view = call.view(&call.name).await?;
     let (key, backup) = (volume_of(&call, &view)?, call.required("backup")?);
     // A restore changes this time, and the job API takes only an equal request for a repetition.
-    let seen_ms = match earlier_attempt(&call).await {
-        Some(earlier) => earlier.request.options["seen_ms"].as_u64(),
-        None => view.newest_replica_ms(&key),
+    let seen_ms = match earlier_attempt(&call).await.map(|earlier| earlier.request.command) {
+        Some(Command::VolumeRestore(earlier)) => earlier.seen_ms,
+        _ => view.newest_replica_ms(&key),
     };
-    let options = json!({
-        "volume": volume_label(&key), "selection": { "backup": backup }, "replace": true,
-        "seen_ms": seen_ms, "dry_run": dry_run,
-    });
-    submit(&call, Kind::VolumeRestore, options).await
+
+    let options = VolumeRestore {
+        volume: volume_label(&key),
+        selection: BackupSelection { backup: Some(backup), cluster: None },
+        replace: true,
+        seen_ms,
+        dry_run,
+        ..VolumeRestore::default()
+    };
+    submit(&call, Command::VolumeRestore(options)).await
 }

@@ -64,7 +64,8 @@ fn cluster_backs_up_prunes_and_verifies_on_a_schedule_while_a_node_dies() {
 
     cluster.kill(0);
     wait_for("a write", WITHIN, || try_synod(&survivor, "put late value", &[]));
-    wait_for("a backup with the late key", WITHIN, || {
+    // The dead node may hold the claim to a step.
+    wait_for("a backup with the late key", 2 * WITHIN, || {
         target.run(&survivor, "recover --prefix late")
     });
 

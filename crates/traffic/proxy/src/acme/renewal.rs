@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_client::claim::{Claim, Terms};
 use synod_client::{Change, Client, Condition, Entry, Error, Session, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
 use tokio::sync::watch;
@@ -129,9 +130,13 @@ pub(super) async fn replace_record(
     client.write_if(vec![unchanged], vec![put_record(host, record)], None).await
 }
 
-/// Opens a session with a short TTL, so that a dead balancer's file cache rarely delays a write.
+/// The TTL is short, so that a dead balancer's file cache rarely delays a write.
+fn session_options() -> SessionOptions {
+    SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("acme") }
+}
+
 pub(super) async fn open_session(client: &Client) -> Result<Session, Error> {
-    client.open_session(SessionOptions { ttl: SESSION_TTL, ..SessionOptions::named("acme") }).await
+    client.open_session(session_options()).await
 }
 
 /// Keeps the catalog's certificates current for as long as the future is polled. While the cluster
@@ -303,36 +308,39 @@ async fn try_order(
     entry: &Entry,
     replaces: Option<CertificateIdentifier<'_>>,
 ) -> Result<(), Error> {
-    let (record_key, order_key) = (format!("{CERTIFICATES}{host}"), format!("{ORDERS}{host}"));
-    let session = open_session(client).await?;
-    let claim_conditions = vec![
-        Condition::Modified(record_key.clone(), entry.modified),
-        Condition::Created(order_key.clone(), 0),
-    ];
-    let claim = Change::Put(order_key.clone(), Bytes::new(), session.id());
-    if let Some(claimed) = client.write_if(claim_conditions, vec![claim], None).await? {
-        tracing::info!(target: "synod::proxy", host, "ordering a certificate");
-        let outcome =
-            timeout(ORDER_TIMEOUT, order(client, &session, settings, host, replaces)).await;
-        let outcome = outcome
-            .unwrap_or_else(|_| Err("the CA did not complete the order in time".to_owned().into()));
-        let record = outcome.unwrap_or_else(|OrderFailure { reason, throttle_s }| {
-            let error: String =
-                reason.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
-            tracing::warn!(target: "synod::proxy", host, error, seconds = throttle_s, "cannot obtain a certificate");
-            let failed = decode(entry).after_failure(&settings.authority.id, error, now());
-            match throttle_s {
-                Some(delay_s) => failed.throttled(delay_s, now()),
-                None => failed,
-            }
-        });
-        let commit_conditions = vec![
-            Condition::Created(record_key, entry.created),
-            Condition::Created(order_key, claimed),
-        ];
-        client.write_if(commit_conditions, vec![put_record(host, &record)], None).await?;
-    }
-    session.close().await
+    let record_key = format!("{CERTIFICATES}{host}");
+    let terms = Terms {
+        keys: vec![format!("{ORDERS}{host}")],
+        session: session_options(),
+        conditions: vec![Condition::Modified(record_key.clone(), entry.modified)],
+        ..Terms::default()
+    };
+    let Some(claim) = Claim::take(client, terms).await? else { return Ok(()) };
+
+    // A CA limits the orders, so one goes on while its claim is only in doubt, as during an election.
+    tracing::info!(target: "synod::proxy", host, "ordering a certificate");
+    let ordering = timeout(ORDER_TIMEOUT, order(client, claim.session(), settings, host, replaces));
+    let outcome = tokio::select! {
+        outcome = ordering => outcome,
+        () = claim.session().over() => return Err(Error::SessionOver),
+    };
+
+    let outcome = outcome
+        .unwrap_or_else(|_| Err("the CA did not complete the order in time".to_owned().into()));
+    let record = outcome.unwrap_or_else(|OrderFailure { reason, throttle_s }| {
+        let error: String =
+            reason.replace(char::is_control, " ").chars().take(ERROR_MAX).collect();
+        tracing::warn!(target: "synod::proxy", host, error, seconds = throttle_s, "cannot obtain a certificate");
+        let failed = decode(entry).after_failure(&settings.authority.id, error, now());
+        match throttle_s {
+            Some(delay_s) => failed.throttled(delay_s, now()),
+            None => failed,
+        }
+    });
+
+    let is_same_record = Condition::Created(record_key, entry.created);
+    claim.write_if(vec![is_same_record], vec![put_record(host, &record)]).await?;
+    claim.release().await
 }
 
 async fn account_key(session: &Session) -> Result<Vec<u8>, String> {

@@ -4,9 +4,18 @@
 //! - A member writes a running operation's record only while it holds the operation's claim, a key that
 //!   ends with its session.
 //! - An operation has succeeded only if its process has exited with 0. One that has lost its member is
-//!   repeated if that is safe, and fails otherwise.
+//!   resumed if that is safe, and fails otherwise.
+//! - A step is durable before the process goes on, so the next attempt knows what may have happened.
 //! - The moves and restores of one application run one at a time, in order. So do its backups.
 //! - An unreadable record may be any restore of a newer release, so later moves and restores wait for it.
+
+mod request;
+mod steps;
+mod wait;
+
+pub use request::*;
+pub use steps::{PartCounts, Report, STEP_STORED, Step, Steps};
+pub use wait::{Wait, Waiting};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -16,6 +25,9 @@ use std::collections::BTreeMap;
 pub const ACTIVE: &str = "synod/backup/operation/active/";
 pub const ENDED: &str = "synod/backup/operation/ended/";
 pub const CLAIMS: &str = "synod/backup/operation/claim/";
+/// The schedule's operations have their own keys, because older nodes would take them for unreadable restores.
+pub const SCHEDULED_ACTIVE: &str = "synod/backup/operation/scheduled-active/";
+pub const SCHEDULED_ENDED: &str = "synod/backup/operation/scheduled-ended/";
 /// Begins the line of stderr that has a process's error as JSON. Messages never have control characters.
 pub const ERROR_MARK: char = '\x1e';
 
@@ -27,9 +39,8 @@ const RUNNING_PER_NODE_MAX: usize = 2;
 const ATTEMPTS_MAX: u32 = 3;
 /// Nobody expects a restore to begin long after it was asked for.
 const WAIT_MAX_MS: u64 = 3_600_000;
-const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// A record and a list nest the options further, and must stay within the depth that parsers accept.
-const OPTIONS_DEPTH_MAX: usize = 8;
+/// The time limit of a scheduled operation. One that hangs must not hold back the next day's backup.
+const SCHEDULED_HOURS_MAX: u64 = 23;
 pub const OUTPUT_BYTES_MAX: usize = 256 << 10;
 const ENDED_MAX: usize = 200;
 const ENDED_PER_APPLICATION_MAX: usize = 20;
@@ -49,42 +60,8 @@ const ADMINISTRATORS_ADVICE: [&str; 12] = [
     "synod volume recover",
 ];
 
-/// The command that an operation carries out.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    BackupCreate,
-    VolumeBackups,
-    BackupRecover,
-    VolumeMove,
-    VolumeRestore,
-    VolumeRecover,
-    /// The record cannot be read.
-    Unknown,
-}
-
-impl Kind {
-    pub fn command(self) -> &'static str {
-        match self {
-            Kind::BackupCreate => "backup create",
-            Kind::VolumeBackups => "volume backups",
-            Kind::BackupRecover => "backup recover",
-            Kind::VolumeMove => "volume move",
-            Kind::VolumeRestore => "volume restore",
-            Kind::VolumeRecover => "volume recover",
-            Kind::Unknown => "unknown command",
-        }
-    }
-
-    /// A second recovery could overwrite what was written after the first. The restore of one volume
-    /// checks that itself.
-    fn is_repeatable(self) -> bool {
-        !matches!(self, Kind::BackupRecover | Kind::VolumeRecover)
-    }
-}
-
 /// The operations that a member's settings allow it to run.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Abilities {
     /// Whether its processes can log in to the cluster.
     pub has_login: bool,
@@ -97,86 +74,6 @@ impl Abilities {
     }
 }
 
-/// The request of the job API's method `operate`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct OperationRequest {
-    /// Chosen by the client, so that a request that arrives twice takes effect once.
-    pub id: String,
-    pub kind: Kind,
-    /// The application whose data it concerns, unless that is the whole cluster.
-    #[serde(default)]
-    pub application: Option<String>,
-    /// The command's arguments, by name.
-    #[serde(default)]
-    pub options: Value,
-    /// Whether the command prints JSON.
-    #[serde(default)]
-    pub json: bool,
-}
-
-fn depth(value: &Value) -> usize {
-    match value {
-        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
-        Value::Object(fields) => 1 + fields.values().map(depth).max().unwrap_or(0),
-        _ => 0,
-    }
-}
-
-impl OperationRequest {
-    pub fn validate(&self) -> Result<(), String> {
-        let is_hex = self.id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_hex || !(8..=32).contains(&self.id.len()) {
-            return Err("an operation's ID must be 8 to 32 hexadecimal digits".into());
-        }
-        if self.options.to_string().len() > REQUEST_BYTES_MAX {
-            return Err(format!("an operation's options exceed {REQUEST_BYTES_MAX} bytes"));
-        }
-        if depth(&self.options) > OPTIONS_DEPTH_MAX {
-            return Err(format!("an operation's options exceed {OPTIONS_DEPTH_MAX} levels"));
-        }
-        // With `dry_run`, a real backup would pass the queue, and stay out of the list.
-        if self.kind == Kind::BackupCreate && !self.options.is_null() {
-            return Err("backup create takes no options in this node's release".into());
-        }
-        let name = self.application.as_deref();
-        name.map_or(Ok(()), |name| synod_jobs_placement::validate_name("application", name))
-    }
-
-    /// Returns the bucket that a recovery reads, and the one that it writes.
-    pub fn buckets(&self) -> Option<[&str; 2]> {
-        let from = self.options["bucket"].as_str().filter(|_| self.kind == Kind::BackupRecover)?;
-        Some([from, self.options["into"].as_str().unwrap_or(from)])
-    }
-
-    /// Returns whether the command can be confined to what a team has.
-    pub fn is_for_teams(&self) -> bool {
-        matches!(self.kind, Kind::BackupCreate | Kind::VolumeBackups | Kind::VolumeRestore)
-            || self.buckets().is_some()
-    }
-
-    pub fn is_read_only(&self) -> bool {
-        self.kind == Kind::VolumeBackups || self.options["dry_run"] == true
-    }
-
-    /// Returns the command with its main arguments.
-    pub fn title(&self) -> String {
-        let names = ["volume", "node", "service", "bucket"].into_iter();
-        let arguments = names.filter_map(|name| self.options[name].as_str());
-        Vec::from_iter([self.kind.command()].into_iter().chain(arguments)).join(" ")
-    }
-
-    fn conflicts_with(&self, other: &OperationRequest) -> bool {
-        let spans_all = |one: &OperationRequest| {
-            one.application.is_none()
-                && matches!(one.kind, Kind::BackupRecover | Kind::VolumeRecover | Kind::Unknown)
-        };
-        (self.application == other.application || spans_all(self) || spans_all(other))
-            && (self.kind == Kind::BackupCreate) == (other.kind == Kind::BackupCreate)
-            && !self.is_read_only()
-            && !other.is_read_only()
-    }
-}
-
 /// The request of the methods `operations` and `cancel-operation`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -185,6 +82,8 @@ pub struct OperationQuery {
     pub id: Option<String>,
     /// The number of lines of output that the client already has.
     pub after: usize,
+    /// Whether to list the schedule's operations instead, whose kinds older clients cannot read.
+    pub scheduled: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -257,14 +156,27 @@ pub struct Status {
     pub attempts: u32,
     pub updated_ms: u64,
     pub is_cancelled: bool,
+    /// Whether it was cancelled because its user or credential has lost the right to it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_revoked: bool,
     pub error: Option<String>,
     pub output: Output,
+    #[serde(skip_serializing_if = "Steps::is_empty")]
+    pub steps: Steps,
+    /// The record has the process's reason. The API adds that of an operation which no member runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting: Option<Waiting>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Operation {
     pub request: OperationRequest,
     pub user: Option<String>,
+    /// The submitter's encoded identity, which tells its credential, and a later user of the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub identity: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_scheduled: bool,
     /// Whether the user may touch only the request's application. The process runs as root, and enforces it.
     pub is_confined: bool,
     pub submitted_ms: u64,
@@ -272,6 +184,34 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Returns a queued operation.
+    pub fn new(
+        request: OperationRequest,
+        user: Option<String>,
+        is_confined: bool,
+        now_ms: u64,
+    ) -> Operation {
+        let status = Status { updated_ms: now_ms, ..Status::default() };
+        Operation {
+            request,
+            user,
+            identity: None,
+            is_scheduled: false,
+            is_confined,
+            submitted_ms: now_ms,
+            status,
+        }
+    }
+
+    /// Returns an operation of `node`'s schedule. It begins there at once, because it needs that node's settings.
+    pub fn scheduled(id: String, command: Command, node: &str, now_ms: u64) -> Operation {
+        let request = OperationRequest { id, application: None, command, json: false };
+        let mut operation =
+            Operation { is_scheduled: true, ..Operation::new(request, None, false, now_ms) };
+        operation.begin(node, now_ms);
+        operation
+    }
+
     /// Reads the record at a key below `prefix`. If that fails, returns a stand-in that says why.
     pub fn decode(prefix: &str, key: &[u8], value: &[u8]) -> Operation {
         let id = String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
@@ -285,15 +225,17 @@ impl Operation {
             let cancel = synod_advice::backup_operation(&id).flag("--cancel");
             error += &format!(". Later moves and restores wait for it, unless you run {cancel}");
         }
-        let (kind, options) = (Kind::Unknown, Value::Null);
-        let request = OperationRequest { id, kind, application: None, options, json: false };
+
+        let command = Command::from_wire(Kind::Unknown, Value::Null);
+        let request = OperationRequest { id, application: None, command, json: false };
         let status = Status {
             state: State::Unreadable,
             attempts: 1,
             error: Some(error),
             ..Status::default()
         };
-        Operation { request, user: None, is_confined: false, submitted_ms: 0, status }
+        let is_scheduled = [SCHEDULED_ACTIVE, SCHEDULED_ENDED].contains(&prefix);
+        Operation { status, is_scheduled, ..Operation::new(request, None, false, 0) }
     }
 
     pub fn is_unreadable(&self) -> bool {
@@ -306,6 +248,15 @@ impl Operation {
 
     pub fn key(&self, prefix: &str) -> String {
         format!("{prefix}{}", self.request.id)
+    }
+
+    /// Returns the key of the record while the operation is unfinished.
+    pub fn active_key(&self) -> String {
+        self.key(if self.is_scheduled { SCHEDULED_ACTIVE } else { ACTIVE })
+    }
+
+    pub fn ended_prefix(&self) -> &'static str {
+        if self.is_scheduled { SCHEDULED_ENDED } else { ENDED }
     }
 
     /// Marks the advised commands that the user may not run. The process writes its messages as root.
@@ -331,11 +282,54 @@ impl Operation {
         self.status.output.push(line);
     }
 
+    /// Records a step of the process, or what it waits for. A step ends a wait.
+    pub fn record(&mut self, report: Report) {
+        self.status.waiting = None;
+        match report {
+            Report::Step(step) => self.status.steps.apply(step),
+            Report::Wait(None) => {}
+            Report::Wait(Some(wait)) => {
+                let mut waiting = Waiting::new(wait, &self.request.id);
+                waiting.way_out = self.for_user(&waiting.way_out);
+                self.status.waiting = Some(waiting);
+            }
+        }
+    }
+
+    /// Begins the next attempt.
+    fn begin(&mut self, node: &str, now_ms: u64) {
+        let status = &mut self.status;
+        if status.attempts > 0 {
+            status.steps.has_gap |= status.steps.is_empty();
+            let verb = if status.steps.has_gap { "begins again" } else { "resumes" };
+            let text = format!("it was interrupted on {}, and {verb} on {node}", status.node);
+            status.output.push(Line::Stderr(text));
+        }
+
+        status.state = State::Running;
+        status.node = node.into();
+        status.attempts += 1;
+        status.updated_ms = now_ms;
+        status.waiting = None;
+    }
+
+    /// Fails if an attempt that has run for this long must be stopped. A user's operation has no limit,
+    /// because the user can see it and cancel it.
+    pub fn check_time(&self, running_ms: u64) -> Result<(), String> {
+        if self.is_scheduled && running_ms > SCHEDULED_HOURS_MAX * 3_600_000 {
+            return Err(format!(
+                "it was stopped, because it did not end within {SCHEDULED_HOURS_MAX} hours"
+            ));
+        }
+        Ok(())
+    }
+
     /// Records the outcome. A cancellation that came too late changes nothing.
     pub fn end(&mut self, result: Result<(), String>, now_ms: u64) {
         let result = result.map_err(|reason| self.for_user(&reason));
         let status = &mut self.status;
         status.updated_ms = now_ms;
+        status.waiting = None;
         (status.state, status.error) = match result {
             Ok(()) => (State::Succeeded, None),
             Err(_) if status.is_cancelled => (State::Cancelled, None),
@@ -343,17 +337,30 @@ impl Operation {
         };
     }
 
+    /// A second recovery could overwrite what was written after the first, unless it has the first one's
+    /// steps. The restore of one volume checks that itself.
+    fn is_repeatable(&self) -> bool {
+        let steps = &self.status.steps;
+        let is_recovery = matches!(self.request.kind(), Kind::BackupRecover | Kind::VolumeRecover);
+        !is_recovery || self.request.is_read_only() || steps.is_resumable && !steps.has_gap
+    }
+
     /// Returns why an operation that no member runs must not begin.
     fn reason_to_end(&self, now_ms: u64) -> Option<String> {
         let Status { node, attempts, updated_ms, is_cancelled, .. } = &self.status;
         let is_stale = now_ms.saturating_sub(*updated_ms) > WAIT_MAX_MS;
-        let may_repeat = self.request.kind.is_repeatable() && *attempts < ATTEMPTS_MAX;
+        let may_repeat = self.is_repeatable() && *attempts < ATTEMPTS_MAX;
         if *is_cancelled {
             Some(String::new())
+        } else if self.is_scheduled {
+            Some("it was interrupted, and the schedule submits it again".into())
         } else if self.is_unreadable() {
             None
         } else if *attempts == 0 {
-            is_stale.then(|| "nothing was changed: it could not begin within an hour".into())
+            is_stale.then(|| match &self.request.command {
+                Command::Unsupported(unsupported) => unsupported.reason.clone(),
+                _ => "nothing was changed: it could not begin within an hour".into(),
+            })
         } else {
             (is_stale || !may_repeat).then(|| {
                 format!("it was interrupted on {node}, and may be partly done: see `synod volume list` before you run it again")
@@ -375,10 +382,33 @@ impl Operation {
 }
 
 /// An unfinished operation.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Active {
     pub operation: Operation,
     pub is_claimed: bool,
+}
+
+/// Returns the first operation that must end before the one at `position` begins.
+fn blocker(active: &[Active], position: usize) -> Option<&OperationRequest> {
+    let request = &active[position].operation.request;
+    let mut earlier = active[..position].iter().map(|entry| &entry.operation.request);
+    earlier.find(|other| other.conflicts_with(request))
+}
+
+/// Returns what the operation at `position` waits for. `active` is in the order of submission.
+pub fn waiting(active: &[Active], position: usize) -> Option<Wait> {
+    let Active { operation, is_claimed } = &active[position];
+    if operation.is_unreadable() || operation.status.is_cancelled {
+        return None;
+    }
+    if *is_claimed {
+        return operation.status.waiting.as_ref().map(|waiting| waiting.wait.clone());
+    }
+
+    Some(match blocker(active, position) {
+        Some(earlier) => Wait::Operation { id: earlier.id.clone(), kind: earlier.kind() },
+        None => Wait::Member,
+    })
 }
 
 /// Returns the position and the new record of an operation that `node` is to begin or to end. `active` is
@@ -389,30 +419,26 @@ pub fn next_step(
     abilities: Abilities,
     now_ms: u64,
 ) -> Option<(usize, Operation)> {
-    let mut unclaimed = active.iter().enumerate().filter(|(_, one)| !one.is_claimed);
+    let mut unclaimed = active.iter().enumerate().filter(|(_, entry)| !entry.is_claimed);
     unclaimed.find_map(|(position, Active { operation, .. })| {
         let mut next = operation.clone();
         if let Some(reason) = operation.reason_to_end(now_ms) {
             next.end(Err(reason), now_ms);
             return Some((position, next));
         }
-        let running = active.iter().filter(|one| one.is_claimed).map(|one| &one.operation);
-        let here =
-            running.filter(|it| it.status.node == node && it.is_confined == operation.is_confined);
-        let conflicts = |one: &Active| one.operation.request.conflicts_with(&operation.request);
-        if !abilities.include(operation.request.kind)
-            || here.count() >= RUNNING_PER_NODE_MAX
-            || active[..position].iter().any(conflicts)
-        {
+
+        // A member of a newer version may understand the options.
+        let is_able = abilities.include(operation.request.kind())
+            && !matches!(operation.request.command, Command::Unsupported(_));
+        let running = active.iter().filter(|entry| entry.is_claimed).map(|entry| &entry.operation);
+        let here = running.filter(|other| {
+            other.status.node == node && other.is_confined == operation.is_confined
+        });
+        if !is_able || here.count() >= RUNNING_PER_NODE_MAX || blocker(active, position).is_some() {
             return None;
         }
-        let status = &mut next.status;
-        if status.attempts > 0 {
-            let text = format!("it was interrupted on {}, and begins again on {node}", status.node);
-            status.output.push(Line::Stderr(text));
-        }
-        (status.state, status.node, status.updated_ms) = (State::Running, node.into(), now_ms);
-        status.attempts += 1;
+
+        next.begin(node, now_ms);
         Some((position, next))
     })
 }
