@@ -113,6 +113,11 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs", "synod-s3-client"]),
+    (
+        "synod-operations",
+        4,
+        &["synod-api-records", "synod-backup", "synod-client", "synod-jobs", "synod-s3-client"],
+    ),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
     ("synod-cli-base", 4, &["synod-client"]),

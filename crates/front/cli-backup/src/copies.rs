@@ -1,71 +1,54 @@
-//! `synod volume backups`: the copies of one volume, which its team may see without the backups' key.
+//! `synod volume backups`.
 
-use crate::cluster::Jobs;
-use crate::operation::{check_owner, first_revision, owner_of};
-use crate::{CliResult, LocationArgs, SelectionArgs, format_age, kind_of};
+use crate::submit::{read_volumes, submit};
+use crate::{CliResult, LocationArgs};
 use clap::Args;
-use serde::{Deserialize, Serialize};
 use synod_cli::client::{ConnectArgs, table};
-use synod_cli_base::printable;
-use synod_jobs::model::volumes::operations::Kind;
+use synod_cli::host;
+use synod_jobs::model::volumes::operations::{Command, VolumeBackups};
 use synod_jobs_placement::format_bytes;
+use synod_operations::copies::{self, ListedCopy};
+use synod_operations::ownership::owner_of;
+use synod_operations::summary::format_age;
 
-#[derive(Args, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Args)]
 pub(super) struct CopiesArgs {
     /// Volume whose copies to list
     #[arg(value_name = "NAME[/NUMBER]")]
     volume: String,
     #[command(flatten)]
-    #[serde(skip)]
-    pub location: LocationArgs,
+    location: LocationArgs,
 }
 
 impl CopiesArgs {
-    pub fn submit(&self, connect: &ConnectArgs) -> CliResult {
+    pub fn submit(self, connect: &ConnectArgs) -> CliResult {
+        let request = VolumeBackups { volume: self.volume };
         if self.location.is_default() {
-            let jobs = Jobs::connect(connect)?;
-            if jobs.submit((Kind::VolumeBackups, owner_of(&jobs.volumes()?, &self.volume)), self)? {
+            let view = read_volumes(connect)?;
+            let owner = owner_of(&view, &request.volume);
+            if submit(connect, owner, Command::VolumeBackups(request.clone()))? {
                 return Ok(());
             }
         }
-        self.run(connect, None)
-    }
 
-    /// Prints the copies, oldest first. The user may be confined to the application `team`.
-    pub fn run(&self, connect: &ConnectArgs, team: Option<&str>) -> CliResult {
-        let mut history = SelectionArgs::default().history(&self.location.open()?.for_volumes())?;
-        if team.is_some() {
-            let view = Jobs::connect(connect)?.view()?;
-            check_owner(&view, &self.volume, team)?;
-            self.location.check_own(&history)?;
-            history = history.since(first_revision(&view, team));
-        }
-        let mut rows = Vec::new();
-        for backup in history.backups() {
-            let copies = backup.dumps();
-            for (volumes, dump) in
-                copies.filter(|(v, _)| v.has(&self.volume) || v.labels().contains(&self.volume))
-            {
-                let (kind, instance) = (kind_of(volumes), volumes.instance);
-                if connect.is_json() {
-                    let copy = serde_json::json!({
-                        "backup": backup.id, "created": backup.created, "instance": instance, "kind": kind,
-                        "dump_bytes": dump.content_bytes(),
-                    });
-                    println!("{copy}");
-                }
-                let (age, size) =
-                    (format_age(history.age_ms(backup)), format_bytes(dump.content_bytes()));
-                rows.push([backup.id.clone(), age, instance.to_string(), kind.into(), size]);
-            }
-        }
-        if rows.is_empty() {
-            return Err(printable(&format!("the backups have no copy of volume {}", self.volume)));
-        }
-        if !connect.is_json() {
-            table::print(["BACKUP", "AGE", "INSTANCE", "KIND", "SIZE"], &rows);
-        }
+        print(connect, &copies::list(&host::context(connect), &self.location, &request, None)?);
         Ok(())
     }
+}
+
+pub(super) fn print(connect: &ConnectArgs, copies: &[ListedCopy]) {
+    if connect.is_json() {
+        return copies.iter().for_each(|copy| println!("{}", serde_json::json!(copy)));
+    }
+
+    let row = |copy: &ListedCopy| {
+        [
+            copy.backup.clone(),
+            format_age(copy.age_ms),
+            copy.instance.to_string(),
+            copy.kind.to_owned(),
+            format_bytes(copy.dump_bytes),
+        ]
+    };
+    table::print(["BACKUP", "AGE", "INSTANCE", "KIND", "SIZE"], copies.iter().map(row));
 }

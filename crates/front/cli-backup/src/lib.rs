@@ -1,24 +1,18 @@
 //! `synod backup`: creates, checks, prunes and restores backups of a whole cluster. `synod volume` is here
-//! too, because it recovers volumes from backups.
+//! too, because it recovers volumes from backups. The work itself is in `synod-operations`.
 //!
 //! **Must not know**: the server, except in `restore` and `verify`, which build a node's files. The
 //! client has neither.
 
-mod archives;
-mod cluster;
 mod copies;
 mod create;
 mod dump;
-mod interrupt;
-mod load;
 mod location;
 mod operation;
-mod postgres_wal;
 mod recover;
-mod replicas;
 #[cfg(feature = "server")]
 mod restore;
-mod saved;
+mod submit;
 #[cfg(feature = "server")]
 mod survey;
 mod transfer;
@@ -28,30 +22,25 @@ mod trial_report;
 #[cfg(feature = "server")]
 mod verify;
 mod volume_command;
-mod volumes;
 
 use clap::{Args, Subcommand};
 use location::LocationArgs;
-use serde::{Deserialize, Serialize};
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use synod_backup::{
-    BackupError, BackupKey, Damage, History, Manifest, PRUNE_DEFERRED_EXIT_CODE,
-    PRUNE_REFUSED_EXIT_CODE, Repository, Retention, Selection, VolumeCopy,
+    BackupError, BackupKey, Damage, Manifest, PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE,
+    Retention, Selection,
 };
 use synod_cli::client::{ConnectArgs, OutputFormat, table};
+use synod_cli::host;
 use synod_cli_base::{CliResult, note, printable};
+use synod_jobs::model::volumes::operations::{self, BackupSelection};
 use synod_jobs_placement::format_bytes;
+use synod_operations::summary::{describe, has_saved_namesake, report_left_out, to_json};
+use synod_operations::{archives, new_runtime};
 use synod_supervisor::terminal;
 
 pub use volume_command::VolumeArgs;
-
-/// The interval between lines of progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of unreadable objects that are named in messages.
-const UNREADABLE_SHOWN: usize = 10;
 
 /// Arguments of `synod backup`.
 #[derive(Args)]
@@ -143,8 +132,7 @@ struct SourceArgs {
     output: OutputFormat,
 }
 
-#[derive(Args, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Args, Default)]
 struct SelectionArgs {
     /// Backup to read; restore all members from the same one [default: the latest, if the target
     /// holds backups of only one cluster]
@@ -155,15 +143,13 @@ struct SelectionArgs {
     cluster: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum CopyKind {
     Files,
     Dump,
 }
 
-#[derive(Args, Default, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Args, Default)]
 struct KindArg {
     /// Kind of copy to take, for a database that has both
     #[arg(long, value_enum)]
@@ -171,25 +157,17 @@ struct KindArg {
 }
 
 impl KindArg {
-    fn filter(&self, history: History) -> History {
-        match self.kind {
-            Some(kind) => history.of_kind(kind == CopyKind::Files),
-            None => history,
-        }
-    }
-}
-
-fn warn_of_unreadable(backups: &synod_backup::Unreadable) {
-    for (id, reason) in backups {
-        note(&printable(&format!("warning: ignoring backup {id}, which cannot be read: {reason}")));
+    fn get(&self) -> Option<operations::CopyKind> {
+        self.kind.map(|kind| match kind {
+            CopyKind::Files => operations::CopyKind::Files,
+            CopyKind::Dump => operations::CopyKind::Dump,
+        })
     }
 }
 
 impl SelectionArgs {
-    fn history(&self, repository: &Repository) -> CliResult<History> {
-        let history = repository.history(self.get()).map_err(|e| e.to_string())?;
-        warn_of_unreadable(history.unreadable());
-        Ok(history)
+    fn into_request(self) -> BackupSelection {
+        BackupSelection { backup: self.backup, cluster: self.cluster }
     }
 
     fn get(&self) -> Selection<'_> {
@@ -226,10 +204,13 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::Survey(args) => survey::run(args),
         BackupCommand::Dump(args) => dump::run(&args),
         BackupCommand::Prune { source, keep, cluster, dry_run } => {
-            prune(&source, &keep, cluster.as_deref(), dry_run)
+            match prune(&source, &keep, cluster.as_deref(), dry_run)? {
+                0 => Ok(()),
+                code => terminal::exit(code),
+            }
         }
         BackupCommand::Recover { args, connect } => {
-            args.submit(&cluster::reachable_first(&connect)?)
+            args.submit(&submit::reachable_first(&connect)?)
         }
         #[cfg(feature = "server")]
         BackupCommand::Restore(args) => restore::run(&args),
@@ -253,112 +234,15 @@ fn generate_key(file: &Path, output: OutputFormat) -> CliResult {
     Ok(())
 }
 
-/// Returns a progress callback that prints whole lines, so the output also suits a nightly job's
-/// log.
-fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
-    let last = Cell::new(Instant::now());
-    move |phase, done, total| {
-        if last.get().elapsed() >= PROGRESS_INTERVAL {
-            last.set(Instant::now());
-            let total =
-                total.filter(|_| done > 0).map(|total| format!(" of {}", format_bytes(total)));
-            let done = (done > 0).then(|| format!(": {}", format_bytes(done)));
-            note(&format!("{phase}{}{}", done.unwrap_or_default(), total.unwrap_or_default()));
-        }
-    }
-}
-
-fn to_json(manifest: &Manifest) -> serde_json::Value {
-    let cells = manifest.cells.iter().map(|cell| {
-        serde_json::json!({ "name": cell.name, "revision": cell.revision, "keys": cell.keys })
-    });
-    let cells: Vec<serde_json::Value> = cells.collect();
-    let volumes = manifest.volumes.iter().map(|volumes| {
-        let bytes = volumes.dump().map(|dump| dump.content_bytes());
-        serde_json::json!({
-            "service": volumes.service, "instance": volumes.instance, "names": volumes.names,
-            "dump_bytes": bytes, "kind": bytes.map(|_| kind_of(volumes)), "left_out": volumes.omission_reason(),
-            "database": volumes.database, "remark": volumes.remark, "primary": volumes.is_primary,
-        })
-    });
-    let volumes: Vec<serde_json::Value> = volumes.collect();
-    serde_json::json!({
-        "id": manifest.id,
-        "created": manifest.created,
-        "cluster": manifest.cluster,
-        "release": manifest.release,
-        "sealed": manifest.sealed,
-        "cells": cells,
-        "keys": manifest.keys(),
-        "blobs": manifest.catalog.count,
-        "object_bytes": manifest.blob_bytes,
-        "added_bytes": manifest.added_bytes,
-        "volumes": volumes,
-        "unreadable": manifest.unreadable,
-    })
-}
-
-/// Returns whether volumes that were left out are orphans beside the saved volumes of the same name.
-fn has_saved_namesake(manifest: &Manifest, omitted: &synod_backup::InstanceVolumes) -> bool {
-    manifest.dumps().any(|(saved, _)| {
-        saved.instance == omitted.instance && omitted.names.iter().all(|n| saved.names.contains(n))
-    })
-}
-
-/// Prints warnings about the volumes and objects that are missing from the backup.
-fn report_left_out(manifest: &Manifest) {
-    let warn = |subject: &str, reason: &str| {
-        note(&printable(&format!("warning: {subject} is not in the backup: {reason}")));
-    };
-    for volumes in &manifest.volumes {
-        if let Some(remark) = &volumes.remark {
-            note(&printable(&format!("warning: volume {}: {remark}", volumes.labels().join(", "))));
-        }
-        if let Some(reason) = volumes.omission_reason() {
-            let what =
-                if has_saved_namesake(manifest, volumes) { "another directory of " } else { "" };
-            match volumes.names.first().filter(|name| name.starts_with('/')) {
-                Some(host_path) => warn(host_path, reason),
-                None => warn(&format!("{what}volume {}", volumes.labels().join(", ")), reason),
-            }
-        }
-    }
-    for blob in manifest.unreadable.iter().take(UNREADABLE_SHOWN) {
-        warn(&blob.object, &blob.reason);
-    }
-    if manifest.unreadable.len() > UNREADABLE_SHOWN {
-        note("`synod backup list --output json` lists the other unreadable objects");
-    }
-}
-
-/// Formats a duration in its two largest units.
-fn format_age(ms: u64) -> String {
-    let unit = match ms / 1_000 {
-        0..3_600 => 1,
-        3_600..86_400 => 60,
-        _ => 3_600,
-    };
-    synod_promql::format_duration((ms / 1_000 / unit * unit).max(1) as i64 * 1_000)
-}
-
-fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
-    let (size, age) =
-        (format_bytes(copy.dump.content_bytes()), format_age(history.age_ms(copy.backup)));
-    format!("the {} in backup {} ({size}, {age} old)", kind_of(copy.volumes), copy.backup.id)
-}
-
-fn kind_of(volumes: &synod_backup::InstanceVolumes) -> &'static str {
-    if volumes.is_files { "files" } else { "dump" }
-}
-
-fn new_runtime() -> CliResult<tokio::runtime::Runtime> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|e| format!("cannot start a runtime: {e}"))
-}
-
-fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: bool) -> CliResult {
+/// Returns the exit code, which says if the deletions were deferred or refused.
+fn prune(
+    source: &SourceArgs,
+    keep: &Retention,
+    cluster: Option<&str>,
+    dry_run: bool,
+) -> CliResult<i32> {
     let repository = source.location.open()?;
-    interrupt::release_locks_on_signal(&repository)?;
+    host::without_cluster(source.output).host.release_on_interrupt(&repository)?;
     let report = synod_backup::prune(&repository, keep, cluster, dry_run);
     let report = report.map_err(|e| e.to_string())?;
     if source.output == OutputFormat::Json {
@@ -378,15 +262,15 @@ fn prune(source: &SourceArgs, keep: &Retention, cluster: Option<&str>, dry_run: 
         note(
             "nothing was deleted, because a backup is running: prune again after it finishes, or 15 minutes after it was killed",
         );
-        terminal::exit(PRUNE_DEFERRED_EXIT_CODE);
+        return Ok(PRUNE_DEFERRED_EXIT_CODE);
     }
     if report.refused {
         note(
             "the target has refused deletions: prune with a key that may delete, or after the bucket's lock has expired",
         );
-        terminal::exit(PRUNE_REFUSED_EXIT_CODE);
+        return Ok(PRUNE_REFUSED_EXIT_CODE);
     }
-    Ok(())
+    Ok(0)
 }
 
 fn list(source: &SourceArgs) -> CliResult {
@@ -417,7 +301,9 @@ fn list(source: &SourceArgs) -> CliResult {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
         trials.print();
         let latest = ids.last().and_then(|id| repository.manifest(id).ok());
-        latest.iter().for_each(archives::note_unarchived);
+        if let Some(latest) = &latest {
+            archives::note_unarchived(&host::without_cluster(source.output), latest);
+        }
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
@@ -433,22 +319,19 @@ fn count_saved(manifest: &Manifest) -> String {
     }
 }
 
-fn describe(manifest: &Manifest) -> String {
-    format!("backup {} of cluster {}, created {}", manifest.id, manifest.cluster, manifest.created)
-}
-
 fn check(source: &SourceArgs, selection: Selection<'_>) -> CliResult {
     let repository = source.location.open()?;
+    let context = &host::without_cluster(source.output);
     let (with_archives, mut in_archives) = (!matches!(selection, Selection::Backup(_)), Vec::new());
     let (backup, mut damage) = match repository.select(selection) {
         Ok(manifest) => {
             note(&format!("checking {}", describe(&manifest)));
-            report_left_out(&manifest);
+            report_left_out(context, &manifest);
             if with_archives {
-                let found = archives::check(&repository, &manifest);
+                let found = archives::check(context, &repository, &manifest);
                 in_archives = found.map_err(|e| printable(&e.to_string()))?;
             }
-            let found = synod_backup::check(&repository, &manifest, &progress_printer());
+            let found = synod_backup::check(&repository, &manifest, &context.progress());
             (Some(to_json(&manifest)), found.map_err(|e| e.to_string())?)
         }
         Err(BackupError::Damaged { name, reason }) => (None, vec![Damage { name, reason }]),

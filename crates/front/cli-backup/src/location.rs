@@ -3,8 +3,9 @@
 use crate::CliResult;
 use clap::Args;
 use std::path::PathBuf;
-use synod_backup::{BackupKey, Repository, Target};
+use synod_backup::{BackupKey, Target};
 use synod_cli_base::{note, printable};
+use synod_operations::{Backups, Location};
 use synod_setup::BackupSettings;
 
 #[derive(Args, Clone, Default)]
@@ -26,15 +27,6 @@ pub(super) struct LocationArgs {
     /// The ID of the cluster's own backups, if a node has named its target.
     #[arg(skip)]
     pub own_cluster: Option<String>,
-}
-
-/// A target, and the key of its backups.
-pub(super) struct Location {
-    /// The target as the user would write it.
-    pub name: String,
-    pub target: Target,
-    key: BackupKey,
-    own_cluster: Option<String>,
 }
 
 fn user_variable(name: &str) -> Option<String> {
@@ -87,38 +79,19 @@ impl KeyFileArg {
 }
 
 impl LocationArgs {
-    pub fn locate(&self) -> CliResult<Location> {
-        let location = self.key.locate(self.from.as_deref(), "--from")?;
-        Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
-    }
-
-    pub fn is_named_by_user(&self) -> bool {
-        self.from.is_some() && self.own_cluster.is_none()
-    }
-
-    /// Fails if a history is that of another cluster in the target, whose applications a team's is not.
-    pub fn check_own(&self, history: &synod_backup::History) -> CliResult {
-        let own = self.own_cluster.as_deref();
-        match history.backups().iter().all(|backup| Some(backup.cluster_id()) == own) {
-            true => Ok(()),
-            false => Err("only an administrator may read the backups of another cluster".into()),
-        }
-    }
-
     /// Returns whether the user means the cluster's own target, which the cluster can reach by itself.
     pub fn is_default(&self) -> bool {
         self.from.is_none() && self.key.key_file.is_none()
     }
-
-    pub fn open(&self) -> CliResult<Repository> {
-        self.locate()?.open()
-    }
 }
 
-impl Location {
-    pub fn open(self) -> CliResult<Repository> {
-        let mut repository = Repository::open(self.target, self.key).map_err(|e| e.to_string())?;
-        repository.own_cluster = self.own_cluster;
-        Ok(repository)
+impl Backups for LocationArgs {
+    fn locate(&self) -> CliResult<Location> {
+        let location = self.key.locate(self.from.as_deref(), "--from")?;
+        Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
+    }
+
+    fn is_named_by_user(&self) -> bool {
+        self.from.is_some() && self.own_cluster.is_none()
     }
 }

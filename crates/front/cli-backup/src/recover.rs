@@ -1,38 +1,22 @@
-//! `synod backup recover`: writes part of a backup into a running cluster.
-//!
-//! It deletes nothing, and overwrites only with `--replace`. Each kind says what it will overwrite,
-//! and authenticates its data, before it writes.
+//! `synod backup recover`, `synod volume restore` and `synod volume recover`.
 
-mod bucket;
-mod database;
-mod dumps;
-mod files;
-mod keys;
-mod moment;
-mod replay;
-mod services;
-mod team;
-pub(super) mod volume;
-
-use super::{LocationArgs, SelectionArgs, describe, format_age, new_runtime};
-use crate::CliResult;
+use crate::submit::{read_volumes, submit, submit_for_record};
+use crate::{CliResult, KindArg, LocationArgs, SelectionArgs};
 use clap::{ArgGroup, Args};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use synod_backup::{History, Manifest, Repository};
+use std::time::UNIX_EPOCH;
 use synod_cli::client::ConnectArgs;
-use synod_cli_base::{note, printable};
-use synod_jobs::VolumeKey;
-use synod_jobs::model::volumes::operations::Kind;
-use tokio::runtime::Runtime;
+use synod_cli::host;
+use synod_cli::job::operations::outcome;
+use synod_jobs::model::volumes::operations::{
+    Approval, BackupRecover, Command, Operation, VolumeRecover, VolumeRestore,
+};
+use synod_operations::ownership::owner_of;
+use synod_operations::recover::volume::{NodeRecovery, Restore};
+use synod_operations::transfer::parse_key;
+use synod_operations::{Question, recover};
 
-/// Begins the error with which a stored recovery asks its user. The backup's ID follows.
-const UNAPPROVED: &str =
-    "nothing was changed, because the user must first approve the plan for backup ";
-
-#[derive(Args, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Args)]
 #[command(group(
     ArgGroup::new("part")
         .required(true)
@@ -40,8 +24,7 @@ const UNAPPROVED: &str =
 ))]
 pub(super) struct RecoverArgs {
     #[command(flatten)]
-    #[serde(skip)]
-    pub location: LocationArgs,
+    location: LocationArgs,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Recover the keys that begin with this prefix, in all cells
@@ -74,193 +57,151 @@ pub(super) struct RecoverArgs {
     /// Do not ask before overwriting or abandoning data. Without a terminal, nothing is asked
     #[arg(long, short)]
     yes: bool,
-    #[arg(skip)]
-    approval: Approval,
 }
 
-/// The way to a user's consent, before anything is destroyed.
-#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Approval {
-    #[default]
-    Given,
-    /// The user is at this process's terminal.
-    Ask,
-    /// The user watches a stored operation, and has approved the plan for this backup, if any.
-    Remote(Option<String>),
-}
-
-/// The outcome of recovering a set of keys, objects, services, routes or dumps.
-#[derive(Default)]
-struct Counts {
-    recovered: u64,
-    /// Items that already exist and were left unchanged.
-    existing: u64,
-    /// Items that cannot be recovered, such as keys that belong to a lease or to Synod itself.
-    skipped: u64,
-    /// The reasons why the command fails, after it has recovered the rest.
-    failures: Vec<String>,
-    /// For dumps: the copy that each instance got.
-    details: Vec<serde_json::Value>,
-}
-
-impl Counts {
-    fn new(recovered: u64, existing: u64) -> Counts {
-        Counts { recovered, existing, ..Counts::default() }
-    }
-}
-
-/// The state shared by all kinds of recovery.
-struct Recovery<'a> {
-    repository: &'a Repository,
-    /// The selected backup, and the history that it ends.
-    manifest: &'a Manifest,
-    history: &'a History,
-    runtime: Runtime,
-    connect: &'a ConnectArgs,
+#[derive(Args)]
+pub(super) struct RestoreArgs {
+    /// Volume to restore. A replicated database is always restored as a whole
+    #[arg(value_name = "NAME[/NUMBER]")]
+    volume: String,
+    #[command(flatten)]
+    location: LocationArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    kind: KindArg,
+    /// Restore the volume even if it has data, or its node is down. That data is kept as an orphan
+    #[arg(long)]
     replace: bool,
-    dry_run: bool,
-    approval: Approval,
-    /// If set, only these volumes are recovered, and each gets a new directory.
-    only: Option<BTreeSet<VolumeKey>>,
-    /// The replica whose copy a database gets, instead of the primary's.
+    /// For a replicated database: take this replica's copy, although it may lack commits [default: the
+    /// primary's]
+    #[arg(long, value_name = "NUMBER")]
     replica: Option<u32>,
+    /// For the PostgreSQL of deploy/postgres.yaml: restore this moment, such as 2026-03-01T14:05:30Z, from
+    /// its WAL archive. Without --replace, it starts as a new service beside the original
+    #[arg(long, value_parser = parse_time, conflicts_with_all = ["backup", "kind", "replica"])]
+    time: Option<u64>,
+    /// Show what would be restored, without changing anything
+    #[arg(long)]
+    dry_run: bool,
 }
 
-impl Recovery<'_> {
-    fn includes(&self, key: &VolumeKey) -> bool {
-        self.only.as_ref().is_none_or(|keys| keys.contains(key))
-    }
-
-    /// Runs one request to the cluster.
-    fn call<T, E: ToString>(&self, request: impl Future<Output = Result<T, E>>) -> CliResult<T> {
-        super::cluster::call(&self.runtime, self.connect, request)
-    }
-
-    /// Prints a plan, and asks for approval if it is destructive. Returns false in a dry run.
-    fn review(&self, plan: &[String], is_destructive: bool) -> CliResult<bool> {
-        plan.iter().for_each(|line| note(&printable(line)));
-        match &self.approval {
-            _ if self.dry_run || !is_destructive => Ok(!self.dry_run),
-            Approval::Ask => ask_to_continue().map(|()| true),
-            Approval::Remote(id) if id.as_ref() != Some(&self.manifest.id) => {
-                Err(format!("{UNAPPROVED}{}", self.manifest.id))
-            }
-            _ => Ok(true),
-        }
-    }
-
-    /// Reviews the recovery of keys or objects, of which `count` returns how many are missing and
-    /// how many exist. Counting takes long, so it is skipped if nobody would read the result.
-    /// Returns the counts of a dry run.
-    fn review_counts(
-        &self,
-        kind: &str,
-        count: impl FnOnce() -> CliResult<(u64, u64)>,
-    ) -> CliResult<Option<Counts>> {
-        if !(self.dry_run || self.replace && self.approval != Approval::Given) {
-            return Ok(None);
-        }
-        let (missing, existing) = count()?;
-        let replaced = if self.replace { existing } else { 0 };
-        let age = format_age(self.history.age_ms(self.manifest));
-        let plan = format!(
-            "{kind}: create {missing}, and overwrite {replaced} with copies that are {age} old"
-        );
-        let goes_on = self.review(&[plan], replaced > 0)?;
-        Ok((!goes_on).then(|| Counts::new(missing + replaced, existing - replaced)))
-    }
+#[derive(Args)]
+pub(super) struct RecoverNodeArgs {
+    /// Node that is down
+    node: String,
+    #[command(flatten)]
+    location: LocationArgs,
+    #[command(flatten)]
+    selection: SelectionArgs,
+    /// Accept the loss of what was written since this time, such as 2026-03-01T03:00:00Z. Nothing is
+    /// changed if a volume's last copy is older
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    accept_loss_since: Option<u64>,
+    /// Accept that these volumes start empty: replicas, and volumes that are in no backup
+    #[arg(long, value_name = "NAME/NUMBER", value_delimiter = ',')]
+    start_empty: Vec<String>,
+    /// Take the backups' copies even of volumes that have a standby, as --backup does too
+    #[arg(long)]
+    no_standby: bool,
+    /// Show what would be restored and lost, without changing anything
+    #[arg(long)]
+    dry_run: bool,
 }
 
-fn ask_to_continue() -> CliResult {
-    let question = "Data that is newer than the backup will be lost. Continue?";
-    synod_cli_base::input::require_yes(question, "nothing was changed")
+fn parse_time(text: &str) -> Result<u64, String> {
+    let time = humantime::parse_rfc3339(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
+    time.map(|time| time.as_millis() as u64)
+        .ok_or("expected a time such as 2026-03-01T03:00:00Z".into())
+}
+
+/// Returns the backup whose plan the user must approve, if that is why a recovery has ended.
+fn unapproved_backup(operation: &Operation) -> Option<&str> {
+    let status = &operation.status;
+    let error = status.error.as_deref()?;
+    status.steps.unapproved.as_deref().or_else(|| synod_facts::legacy::unapproved_backup(error))
 }
 
 impl RecoverArgs {
     /// Lets the cluster recover from its own target, and recovers from any other here.
-    pub fn submit(mut self, connect: &ConnectArgs) -> CliResult {
+    pub fn submit(self, connect: &ConnectArgs) -> CliResult {
+        let context = &host::context(connect);
         let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        self.approval = if asks { Approval::Remote(None) } else { Approval::Given };
+        let mut request = BackupRecover {
+            selection: self.selection.into_request(),
+            prefix: self.prefix,
+            cell: self.cell,
+            bucket: self.bucket,
+            into: self.into,
+            application: self.application,
+            service: self.service,
+            volumes: self.volumes,
+            replace: self.replace,
+            dry_run: self.dry_run,
+            yes: self.yes,
+            approval: if asks { Approval::Remote(None) } else { Approval::Given },
+        };
+
         while self.location.is_default() {
-            let kind = (Kind::BackupRecover, self.application.as_deref());
-            match super::cluster::Jobs::connect(connect)?.submit(kind, &self) {
-                Ok(true) => return Ok(()),
-                Ok(false) => break,
-                Err(error) => {
-                    let Some(id) = error.strip_prefix(UNAPPROVED) else { return Err(error) };
-                    ask_to_continue()?;
-                    self.approval = Approval::Remote(Some(id.to_owned()));
-                }
-            }
+            let command = Command::BackupRecover(request.clone());
+            let ended = submit_for_record(connect, request.application.as_deref(), command)?;
+            let Some(operation) = ended else { break };
+            let Some(backup) = unapproved_backup(&operation) else { return outcome(&operation) };
+
+            context.host.ask(Question::LoseNewerData)?;
+            request.approval = Approval::Remote(Some(backup.to_owned()));
         }
-        self.approval = if asks { Approval::Ask } else { Approval::Given };
-        run(&self, connect, None)
+
+        request.approval = if asks { Approval::Ask } else { Approval::Given };
+        recover::run(context, &self.location, &request, None)
     }
 }
 
-/// Recovers on behalf of a user. If that user is confined, `team` has the application and the user's name.
-pub(super) fn run(
-    args: &RecoverArgs,
-    connect: &ConnectArgs,
-    team: Option<(&str, &str)>,
-) -> CliResult {
-    let repository = &args.location.open()?;
-    let history = &args.selection.history(repository)?;
-    let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
-    if let Some(team) = team {
-        args.location.check_own(history)?;
-        team::check(args, connect, (repository, manifest), team)?;
-    }
-    note(&format!("recovering from {}", describe(manifest)));
-    let RecoverArgs { replace, dry_run, .. } = *args;
-    let runtime = new_runtime()?;
-    let recovery = Recovery {
-        repository,
-        manifest,
-        history,
-        runtime,
-        connect,
-        replace,
-        dry_run,
-        approval: args.approval.clone(),
-        only: None,
-        replica: None,
-    };
-    let counts = if let Some(bucket) = &args.bucket {
-        let into = args.into.as_ref().unwrap_or(bucket);
-        vec![("objects", bucket::recover(&recovery, bucket, into)?)]
-    } else if args.prefix.is_some() || args.cell.is_some() {
-        let prefix = args.prefix.as_deref().unwrap_or_default();
-        vec![("keys", keys::recover(&recovery, args.cell.as_deref(), prefix)?)]
-    } else if args.volumes {
-        vec![("dumps", services::recover_volumes(&recovery)?)]
-    } else {
-        services::recover(&recovery, args.application.as_deref(), args.service.as_deref())?
-    };
-    for (kind, Counts { recovered, existing, skipped, details, .. }) in &counts {
-        if connect.is_json() {
-            let mut line = serde_json::json!({
-                "kind": kind, "recovered": recovered, "existing": existing, "skipped": skipped,
-                "dry_run": dry_run,
-            });
-            if *kind == "dumps" {
-                line["volumes"] = details.clone().into();
+impl RestoreArgs {
+    /// Lets the cluster restore from its own target, and restores from any other here.
+    pub fn submit(self, connect: &ConnectArgs) -> CliResult {
+        let mut request = VolumeRestore {
+            volume: self.volume,
+            selection: self.selection.into_request(),
+            kind: self.kind.get(),
+            replace: self.replace,
+            replica: self.replica,
+            seen_ms: None,
+            time: self.time,
+            dry_run: self.dry_run,
+        };
+
+        if self.location.is_default() {
+            let view = read_volumes(connect)?;
+            let key = parse_key(&view, &request.volume)?;
+            request.seen_ms = view.newest_replica_ms(&key);
+            if submit(connect, owner_of(&view, &key.0), Command::VolumeRestore(request.clone()))? {
+                return Ok(());
             }
-            println!("{line}");
-        } else if dry_run {
-            println!("{kind}: {recovered} would be recovered, {existing} already exist");
-        } else {
-            println!(
-                "{kind}: {recovered} recovered, {existing} already exist and were not changed"
-            );
         }
+
+        Restore::new(request, &self.location).run(&host::context(connect))
     }
-    let failures: Vec<String> =
-        counts.into_iter().flat_map(|(_, counts)| counts.failures).collect();
-    if failures.is_empty() {
-        return Ok(());
+}
+
+impl RecoverNodeArgs {
+    /// Lets the cluster recover from its own target, and recovers from any other here.
+    pub fn submit(self, connect: &ConnectArgs) -> CliResult {
+        let request = VolumeRecover {
+            node: self.node,
+            selection: self.selection.into_request(),
+            accept_loss_since: self.accept_loss_since,
+            start_empty: self.start_empty,
+            no_standby: self.no_standby,
+            dry_run: self.dry_run,
+        };
+
+        if self.location.is_default()
+            && submit(connect, None, Command::VolumeRecover(request.clone()))?
+        {
+            return Ok(());
+        }
+
+        NodeRecovery { request, backups: &self.location }.run(&host::context(connect))
     }
-    let verb = if dry_run { "would be" } else { "was" };
-    Err(format!("not everything {verb} recovered:\n  {}", failures.join("\n  ")))
 }

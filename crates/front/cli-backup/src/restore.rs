@@ -1,13 +1,13 @@
 //! `synod backup restore`: builds the data directory of one member of a new cluster.
 
-use crate::{
-    SelectionArgs, SourceArgs, describe, progress_printer, report_left_out, warn_of_unreadable,
-};
+use crate::{SelectionArgs, SourceArgs};
 use clap::Args;
 use synod_backup::{Manifest, NewMember, Repository};
 use synod_cli_base::{CliResult, note};
 use synod_cli_tools::snapshot::NewNodeArgs;
 use synod_kv_state::REVISION_BUMP;
+use synod_operations::Context;
+use synod_operations::summary::{describe, report_left_out, warn_of_unreadable};
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {
@@ -31,14 +31,19 @@ pub(super) struct RestoreArgs {
 
 /// Warns if a cluster has reached the revision at which this one would start, as one that was
 /// restored earlier does.
-fn warn_of_lower_revision(repository: &Repository, restored: &Manifest, bump: i64) {
+fn warn_of_lower_revision(
+    context: &Context,
+    repository: &Repository,
+    restored: &Manifest,
+    bump: i64,
+) {
     let (backups, unreadable) = match repository.manifests() {
         Ok(read) => read,
         Err(e) => {
             return note(&format!("warning: cannot check the revisions of the other backups: {e}"));
         }
     };
-    warn_of_unreadable(&unreadable);
+    warn_of_unreadable(context, &unreadable);
     let highest = backups.into_iter().max_by_key(Manifest::revision);
     let Some(other) = highest.filter(|other| other.revision() - restored.revision() >= bump) else {
         return;
@@ -77,15 +82,16 @@ pub(super) fn run(
     let repository = source.location.open()?;
     let manifest = repository.select(selection).map_err(|e| e.to_string())?;
     note(&format!("restoring {}", describe(&manifest)));
-    warn_of_lower_revision(&repository, &manifest, revision_bump);
-    let progress = progress_printer();
+    let context = &synod_cli::host::without_cluster(source.output);
+    warn_of_lower_revision(context, &repository, &manifest, revision_bump);
+    let progress = context.progress();
     let result =
         synod_backup::restore(&repository, &manifest, &member, || node.create_target(), &progress);
     let revision = result.map_err(|e| e.to_string())?;
     if *no_advice {
         return Ok(());
     }
-    report_left_out(&manifest);
+    report_left_out(context, &manifest);
     if manifest.sealed {
         note(
             "the secrets in this backup are sealed: start the node with the original cluster's cluster-file or sealing-key-file",

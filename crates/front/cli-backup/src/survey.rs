@@ -1,13 +1,16 @@
 //! `synod backup survey`: tells `synod init --from-backup` what a restore of a backup would lack.
 
-use crate::saved::Saved;
-use crate::{CliResult, LocationArgs, SelectionArgs, UNREADABLE_SHOWN};
+use crate::{CliResult, LocationArgs, SelectionArgs};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
+use synod_cli::client::OutputFormat;
 use synod_jobs::{JobSnapshot, volume_label};
 use synod_kv_coordination::KEYRING;
+use synod_operations::read_history;
+use synod_operations::saved::Saved;
+use synod_operations::summary::UNREADABLE_SHOWN;
 use synod_server::settings::Settings;
 
 #[derive(Args)]
@@ -84,9 +87,10 @@ fn unseals(repository: &Repository, backup: &Manifest, cluster_file: PathBuf) ->
 
 pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliResult {
     let repository = &location.open()?;
-    let history = selection.history(repository)?;
+    let context = &synod_cli::host::without_cluster(OutputFormat::Json);
+    let history = read_history(context, repository, selection.get())?;
     let backup = history.backups().last().ok_or("the target holds no complete backup")?;
-    let saved = Saved::read(repository, backup)?.jobs;
+    let saved = Saved::read(context, repository, backup)?.jobs;
     let workers =
         saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
     let survey = serde_json::json!({

@@ -1,25 +1,13 @@
 //! Shows the results of trials.
 
-use crate::{format_age, kind_of};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_backup::trials::{Trials, VolumeTrials};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::table;
 use synod_cli_base::{line, note};
-
-pub(super) fn is_same_volume(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
-    saved.has(&trials.volume) || saved.labels().contains(&trials.volume)
-}
-
-/// Returns whether these are the trials of a backup's entry. One without a copy stands for both kinds.
-pub(super) fn concerns(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
-    is_same_volume(trials, saved)
-        && match saved.data {
-            synod_backup::VolumeData::Skipped(_) => false,
-            _ => saved.dump().is_none() || trials.kind == kind_of(saved),
-        }
-}
+use synod_operations::summary::{self, format_age, kind_of};
+use synod_operations::trial::concerns;
 
 pub(super) fn to_json(trials: &VolumeTrials) -> Value {
     let VolumeTrials { volume, kind, application, service, last, last_worked, .. } = trials;
@@ -52,14 +40,14 @@ impl Listing {
     /// Adds the next backup, and returns it as JSON, with the latest trial of each volume.
     pub fn add(&mut self, repository: &Repository, backup: &Manifest) -> Value {
         if backup.application().is_some() {
-            return crate::to_json(backup);
+            return summary::to_json(backup);
         }
         let (volumes, trials) = self.0.entry(backup.cluster.clone()).or_insert_with(|| {
             let warn = |e| note(&format!("warning: cannot read the results of trials: {e}"));
             (Vec::new(), repository.trials(&backup.cluster).map_err(warn).ok())
         });
         volumes.clone_from(&backup.volumes);
-        let mut line = crate::to_json(backup);
+        let mut line = summary::to_json(backup);
         for (index, saved) in backup.volumes.iter().enumerate() {
             let found = trials.iter().flat_map(|all| &all.volumes).find(|one| concerns(one, saved));
             line["volumes"][index]["trial"] = found.map(to_json).into();

@@ -3,12 +3,8 @@
 //! The cluster is one member in this process, without any listener or API. So it needs no login,
 //! exposes no data, runs none of the restored jobs, and expires neither leases nor objects.
 
-use super::cluster::block_on;
-use super::{
-    LocationArgs, SelectionArgs, describe, new_runtime, progress_printer, report_left_out, to_json,
-    trial, trial_report,
-};
-use crate::CliResult;
+use crate::submit::reachable_first;
+use crate::{CliResult, LocationArgs, SelectionArgs, trial_report};
 use bytes::Bytes;
 use clap::Args;
 use serde_json::json;
@@ -18,11 +14,15 @@ use std::time::Duration;
 use synod_backup::trials::{Trials, VolumeTrials};
 use synod_backup::{Manifest, NewMember, Repository};
 use synod_cli::client::{ConnectArgs, OutputFormat};
+use synod_cli::host;
 use synod_cli_base::{note, printable};
 use synod_consensus::Protocol;
 use synod_jobs_placement::format_bytes;
 use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
 use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
+use synod_operations::cluster::block_on;
+use synod_operations::summary::{describe, report_left_out, to_json};
+use synod_operations::{Context, new_runtime, trial};
 use synod_server::settings::Settings;
 
 const MEMBER_NAME: &str = "verify";
@@ -37,17 +37,17 @@ const PAGE_BYTES: usize = 4 << 20;
 #[derive(Args)]
 pub(super) struct VerifyArgs {
     #[command(flatten)]
-    location: LocationArgs,
+    pub location: LocationArgs,
     #[command(flatten)]
-    selection: SelectionArgs,
+    pub selection: SelectionArgs,
     /// Directory in which the temporary cluster is created [default: TMPDIR]
     #[arg(long, value_name = "DIR")]
-    dir: Option<PathBuf>,
+    pub dir: Option<PathBuf>,
     /// Also try the copies of volumes in the cluster at --endpoints, as `synod backup trial` does
     #[arg(long)]
-    load: bool,
+    pub load: bool,
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub connect: ConnectArgs,
 }
 
 pub(super) fn run(
@@ -63,13 +63,18 @@ pub(super) fn run(
     builder.prefix("synod-verify-").permissions(PermissionsExt::from_mode(0o700));
     let dir = builder.tempdir_in(&parent).map_err(failed)?;
     note(&format!("verifying {} in {}", describe(&manifest), dir.path().display()));
-    restore_and_compare(&repository, &manifest, dir.path())?;
+    let context = &host::without_cluster(connect.output);
+    restore_and_compare(context, &repository, &manifest, dir.path())?;
     dir.close().map_err(failed)?;
-    report_left_out(&manifest);
+    report_left_out(context, &manifest);
     let (repository, backup, is_latest) = (&repository, &manifest, selection.backup.is_none());
     let request =
         trial::Request { repository, backup, is_latest, volumes: &[], only_problems: false };
-    let trials = if *load { request.run(connect)? } else { Trials::default() };
+    let trials = if *load {
+        request.run(&host::context(&reachable_first(connect)?))?
+    } else {
+        Trials::default()
+    };
     if !connect.is_json() && !trials.volumes.is_empty() {
         trial_report::print(&trials.volumes);
     }
@@ -84,7 +89,7 @@ pub(super) fn run(
         );
     }
     let dumps = manifest.dumps().map(|(volumes, _)| volumes);
-    let dumps = dumps.filter(|saved| !worked.iter().any(|one| trial_report::concerns(one, saved)));
+    let dumps = dumps.filter(|saved| !worked.iter().any(|one| trial::concerns(one, saved)));
     let dumps: Vec<String> = dumps.flat_map(|volumes| volumes.labels()).collect();
     match connect.output {
         OutputFormat::Json => println!(
@@ -167,8 +172,13 @@ async fn wait_until_ready(main: &MemberHandle, manifest: &Manifest) -> CliResult
     Ok(())
 }
 
-fn restore_and_compare(repository: &Repository, manifest: &Manifest, dir: &Path) -> CliResult {
-    let (config, progress) = (member_config(dir)?, progress_printer());
+fn restore_and_compare(
+    context: &Context,
+    repository: &Repository,
+    manifest: &Manifest,
+    dir: &Path,
+) -> CliResult {
+    let (config, progress) = (member_config(dir)?, context.progress());
     let name = MEMBER_NAME.to_owned();
     let member = NewMember {
         data_dir: dir.to_owned(),

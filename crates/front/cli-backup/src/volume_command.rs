@@ -1,14 +1,12 @@
 //! `synod volume`: the commands that need backups or the user's files, and those of `synod-cli`.
 
-use super::cluster::Jobs;
 use super::copies::CopiesArgs;
-use super::recover::volume::{RecoverNodeArgs, RestoreArgs};
+use super::recover::{RecoverNodeArgs, RestoreArgs};
 use super::transfer::{ExportArgs, ImportArgs};
 use crate::CliResult;
 use clap::{Args, Subcommand};
 use synod_cli::client::ConnectArgs;
 use synod_cli::job::VolumeCommand;
-use synod_jobs::model::volumes::operations::Kind;
 
 /// Arguments of `synod volume`.
 #[derive(Args)]
@@ -40,18 +38,14 @@ impl VolumeArgs {
     /// Runs `synod volume`.
     pub fn run(self) -> CliResult {
         let VolumeArgs { command, connect } = self;
-        let reachable = || super::cluster::reachable_first(&connect);
+        let reachable = || super::submit::reachable_first(&connect);
         match command {
             Command::Basic(command) => synod_cli::job::run_volume(command, connect),
             Command::Import(args) => args.run(&reachable()?),
             Command::Export(args) => args.run(&reachable()?),
             Command::Backups(args) => args.submit(&reachable()?),
             Command::Restore(args) => args.submit(&reachable()?),
-            Command::Recover(args) => {
-                let connect = &reachable()?;
-                let submit = || Jobs::connect(connect)?.submit((Kind::VolumeRecover, None), &args);
-                if args.location.is_default() && submit()? { Ok(()) } else { args.run(connect) }
-            }
+            Command::Recover(args) => args.submit(&reachable()?),
         }
     }
 }

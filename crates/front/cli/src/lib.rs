@@ -5,6 +5,8 @@
 pub mod client;
 #[cfg(feature = "server")]
 pub mod hadoop;
+pub mod host;
+mod interrupt;
 pub mod job;
 pub mod manual;
 #[cfg(feature = "server")]

@@ -4,6 +4,7 @@ mod key;
 mod workers;
 
 pub(crate) use key::confirm_rotation;
+pub use synod_operations::objects::cluster_key_pair;
 
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -17,21 +18,15 @@ use serde_json::{from_slice, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_cli_base::{note, printable, progress::Progress};
-use synod_client::http::anonymous;
-use synod_client::{Client, address_of};
+use synod_client::Client;
 use synod_jobs_placement::format_bytes;
+use synod_operations::objects::call_node;
 use synod_s3_client::KeyPair;
 use synod_s3_client::admin::{
     ActionDecision, NodeStatus, ObjectReport, ScrubProgress, StorageStatus,
 };
 use synod_s3_client::cluster::{NODES, NodeRecord};
-use synod_s3_client::records::KEY_PAIR_KEY;
-use synod_s3_client::signing::presign;
-use synod_s3_client::time::now;
 
-/// Lifetime of a presigned request, in seconds.
-const PRESIGN_TTL_SECS: u64 = 60;
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `synod object`.
@@ -248,19 +243,6 @@ async fn print_explanation(store: &Store<'_>, object: &str, user: Option<&str>) 
     Ok(())
 }
 
-/// Returns the cluster's S3 key pair.
-pub async fn cluster_key_pair(client: &Client) -> CliResult<KeyPair> {
-    parse_key_pair(client.get(KEY_PAIR_KEY).await)
-}
-
-fn parse_key_pair(found: Result<Option<bytes::Bytes>, synod_client::Error>) -> CliResult<KeyPair> {
-    let found = found.map_err(|e| e.to_string())?.ok_or(
-        "the cluster has no object store: start its nodes with --listen-s3-urls, such as \
-         http://HOST:9000",
-    )?;
-    from_slice(&found).map_err(|e| format!("cannot parse key {KEY_PAIR_KEY}: {e}"))
-}
-
 /// Formats a key pair as shell variable assignments.
 pub fn shell_variables(access: &KeyPair) -> String {
     format!("AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}", access.access_key, access.secret_key)
@@ -296,7 +278,17 @@ impl Store<'_> {
             let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
             let node: NodeRecord = from_slice(&node)
                 .map_err(|e| format!("cannot parse the record of node {name}: {e}"))?;
-            match call_node(&self.key_pair, &node.url, &method, path, query, body).await {
+            match call_node(
+                synod_cli_base::access::access(),
+                &self.key_pair,
+                &node.url,
+                &method,
+                path,
+                query,
+                body,
+            )
+            .await
+            {
                 Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
                 Ok((status, text)) => {
                     let text = String::from_utf8_lossy(&text).into_owned();
@@ -312,23 +304,6 @@ impl Store<'_> {
         }
         Err(format!("no storage node responded:\n{}", errors.join("\n")))
     }
-}
-
-/// Sends a signed request to one storage node, and returns the status and body.
-pub async fn call_node(
-    access: &KeyPair,
-    url: &str,
-    method: &Method,
-    path: &str,
-    query: (&str, &str),
-    body: &[u8],
-) -> CliResult<(u16, Vec<u8>)> {
-    let host = address_of(url);
-    let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
-    let request = anonymous(method.clone(), url, &path).body(bytes::Bytes::copy_from_slice(body));
-    let response =
-        synod_cli_base::access::access().exchange(url, request, MAX_RESPONSE_BYTES).await;
-    response.map(|r| (r.status().as_u16(), r.into_body().into())).map_err(|e| e.to_string())
 }
 
 /// Formats an object's details as text.

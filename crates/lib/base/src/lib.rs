@@ -11,6 +11,7 @@
 mod checksum;
 pub mod codec;
 mod dates;
+mod escape;
 pub mod feature_level;
 mod hexadecimal;
 mod id;
@@ -22,6 +23,7 @@ pub use checksum::{crc_digest, crc32c, crc32c_concat, hash64};
 pub use dates::{
     civil_from_days, format_timestamp, format_timestamp_ms, month_start, parse_duration_ns,
 };
+pub use escape::printable;
 pub use hexadecimal::{hex, parse_hex};
 pub use id::{CellId, NodeId, Tick};
 pub use planted_bugs::is_planted;

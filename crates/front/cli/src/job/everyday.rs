@@ -21,7 +21,7 @@ mod target;
 
 pub(super) use changes::stop_at_once;
 
-use super::exec::{ExecArgs, find_run};
+use super::exec::ExecArgs;
 use super::exec_output::Printer;
 use super::{variables, with_timeout};
 use crate::CliResult;
@@ -30,6 +30,7 @@ use std::path::PathBuf;
 use synod_cli_base::note;
 use synod_compose::Variables;
 use synod_jobs::exec::Builtin;
+use synod_operations::exec::find_run;
 use synod_supervisor::terminal;
 use target::{Intent, ProjectArgs};
 

@@ -4,24 +4,15 @@ use super::exec_output::Printer;
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::terminal_mode::ModeGuard;
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
 use rustix::termios::{Termios, tcgetwinsize};
-use std::convert::Infallible;
 use std::io::{self, IsTerminal, Read};
-use synod_cli_base::access::access;
-use synod_client::address_of;
-use synod_client::http::{read_body, text_of};
-use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
+use synod_jobs::JobSnapshot;
 use synod_jobs::exec::{BUILTIN_PREFIX, ExecRequest, FRAME_BYTES_MAX, FrameKind, Terminal};
-use synod_jobs::{JobSnapshot, TaskState};
-use tokio::io::{AsyncWriteExt, DuplexStream};
+use synod_operations::exec::{find_run, start_session};
+use tokio::io::DuplexStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 
 /// Maximum number of input frames queued for sending.
 const QUEUE_MAX: usize = 4;
@@ -57,7 +48,8 @@ impl ExecArgs {
         let command = if self.command.is_empty() { vec!["sh".to_owned()] } else { self.command };
         let (input, frames) = mpsc::channel(QUEUE_MAX);
         let request = ExecRequest { run, command, terminal };
-        let output = start_session(connect, &address, &request, frames).await?;
+        let output =
+            start_session(&crate::host::context(connect), &address, &request, frames).await?;
         // Raw mode passes every keystroke to the task's terminal.
         let raw = has_terminal.then(|| ModeGuard::change(Termios::make_raw));
         let _raw = raw.transpose().map_err(|e| e.to_string())?;
@@ -80,26 +72,6 @@ impl ExecArgs {
     }
 }
 
-/// Returns the address of a running task's node, and the name of its run.
-pub(super) fn find_run(
-    view: &JobSnapshot,
-    name: &str,
-    task: Option<u32>,
-) -> CliResult<(String, String)> {
-    let job = &super::find_job(view, name)?.record.job;
-    let is_running = |number: &u32| {
-        view.task(name, *number).is_some_and(|task| matches!(task.state, TaskState::Running { .. }))
-    };
-    let primaries = view.primaries(job).into_iter().filter(|_| task.is_none());
-    let mut numbers = primaries.chain(task.map_or(0..=job.count, |task| task..=task));
-    let found = numbers.find(is_running).and_then(|number| view.output_location(name, number));
-    let status = synod_advice::job_status(name);
-    found.ok_or_else(|| match task {
-        Some(task) => format!("task {task} of job {name} is not running: see {status}"),
-        None => format!("no task of job {name} is running: see {status}"),
-    })
-}
-
 /// Returns whether a command gets a terminal.
 pub(super) fn uses_terminal(no_tty: bool) -> bool {
     !no_tty && io::stdin().is_terminal() && io::stdout().is_terminal()
@@ -107,82 +79,6 @@ pub(super) fn uses_terminal(no_tty: bool) -> bool {
 
 pub(super) fn terminal_kind() -> String {
     std::env::var("TERM").unwrap_or_else(|_| "xterm".into())
-}
-
-/// Starts a command without a terminal in a task. `input` and the result both carry frames.
-pub async fn start(
-    connect: &ConnectArgs,
-    view: &JobSnapshot,
-    job: &str,
-    task: u32,
-    command: Vec<String>,
-    input: mpsc::Receiver<Vec<u8>>,
-) -> CliResult<DuplexStream> {
-    let (address, run) = find_run(view, job, Some(task))?;
-    start_session(connect, &address, &ExecRequest { run, command, terminal: None }, input).await
-}
-
-/// Starts a command on the node at `address`, and returns the frames of its output.
-pub(super) async fn start_session(
-    connect: &ConnectArgs,
-    address: &str,
-    request: &impl serde::Serialize,
-    input: mpsc::Receiver<Vec<u8>>,
-) -> CliResult<DuplexStream> {
-    let request = serde_json::to_string(request).map_err(|e| e.to_string())?;
-    let ticket = fetch_ticket(connect, &request).await?;
-    let opened = open(address, &request, &ticket, input);
-    let body = tokio::time::timeout(connect.time_limit(), opened).await;
-    let body = body.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
-    let mut body = body.map_err(|error| format!("{}: {error}", address_of(address)))?;
-    // HTTP chunks do not align with exec frames.
-    let (reader, mut writer) = tokio::io::duplex(FRAME_BYTES_MAX);
-    synod_task::spawn(async move {
-        while let Some(Ok(chunk)) = body.frame().await {
-            if writer.write_all(&chunk.into_data().unwrap_or_default()).await.is_err() {
-                return;
-            }
-        }
-    });
-    Ok(reader)
-}
-
-/// Fetches an exec ticket. Tries the endpoints sequentially, to avoid duplicate audit entries.
-pub(super) async fn fetch_ticket(connect: &ConnectArgs, request: &str) -> CliResult<String> {
-    let mut errors = Vec::new();
-    for endpoint in &connect.endpoints {
-        let response = access().post(endpoint, ISSUE_EXEC_PATH, request.as_bytes());
-        let error = match tokio::time::timeout(connect.time_limit(), response).await {
-            Ok(Ok((200, _, ticket))) => return Ok(String::from_utf8_lossy(&ticket).into_owned()),
-            Ok(Ok((404, ..))) => "this node is too old for `exec`: upgrade it".into(),
-            Ok(Ok((_, _, reason))) => String::from_utf8_lossy(&reason).trim_end().to_owned(),
-            Ok(Err(e)) => e.to_string(),
-            Err(elapsed) => elapsed.to_string(),
-        };
-        errors.push(format!("{}: {error}", address_of(endpoint)));
-    }
-    Err(format!("cannot get permission to run the command: {}", errors.join("; ")))
-}
-
-/// Starts the command, and returns the body that carries its output.
-pub(super) async fn open(
-    address: &str,
-    request: &str,
-    ticket: &str,
-    input: mpsc::Receiver<Vec<u8>>,
-) -> CliResult<Incoming> {
-    let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
-    let path = format!("{EXEC_PATH}?request={request}&ticket={ticket}");
-    // In a cluster without users, a worker's address contains its key. Send no other credentials.
-    let post = synod_client::Access::default().request(hyper::Method::POST, address, &path);
-    let frame = |bytes: Vec<u8>| Ok::<_, Infallible>(Frame::data(Bytes::from(bytes)));
-    let body = StreamBody::new(ReceiverStream::new(input).map(frame));
-    let post = post.body(body).map_err(|e| e.to_string())?;
-    let response = access().send(address, post).await.map_err(|e| e.to_string())?;
-    if response.status().is_success() {
-        return Ok(response.into_body());
-    }
-    Err(read_body(response, FRAME_BYTES_MAX).await.map_or_else(|e| e.to_string(), |r| text_of(&r)))
 }
 
 fn send_stdin(frames: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {

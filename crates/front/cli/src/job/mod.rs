@@ -5,7 +5,7 @@ mod compose;
 mod deploy;
 mod drain;
 mod everyday;
-pub mod exec;
+mod exec;
 mod exec_output;
 mod follow;
 mod hold;
@@ -32,7 +32,6 @@ mod variables;
 mod volume_command;
 mod volume_move;
 mod volume_standby;
-pub mod volume_transfer;
 mod volumes;
 
 use crate::CliResult;
@@ -57,9 +56,7 @@ use synod_jobs_placement::Explanation;
 use synod_join::messages::Revocation;
 use synod_supervisor::terminal;
 pub use volume_command::{VolumeCommand, run as run_volume};
-pub use volume_move::{
-    VolumeMove, hand_over_volumes, move_before_reboot, select as select_volume, wait_for_services,
-};
+pub use volume_move::{hand_over_volumes, move_before_reboot};
 
 pub use synod_jobs::TRIAL_VARIABLE;
 

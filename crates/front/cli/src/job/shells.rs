@@ -1,6 +1,5 @@
 //! `synod job shells`: lists and ends the commands that `job exec` runs in tasks.
 
-use super::exec::{fetch_ticket, open};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use http_body_util::{BodyExt, Limited};
@@ -8,11 +7,19 @@ use serde_json::json;
 use std::time::Duration;
 use synod_jobs::exec::{Shell, ShellsRequest};
 use synod_jobs::{JobSnapshot, NodeState, now_ms};
+use synod_operations::exec::{fetch_ticket, open};
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 async fn ask(address: &str, request: &str, ticket: &str) -> CliResult<Vec<Shell>> {
-    let body = open(address, request, ticket, tokio::sync::mpsc::channel(1).1).await?;
+    let body = open(
+        synod_cli_base::access::access(),
+        address,
+        request,
+        ticket,
+        tokio::sync::mpsc::channel(1).1,
+    )
+    .await?;
     let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|e| e.to_string())?;
     serde_json::from_slice(&body.to_bytes()).map_err(|e| e.to_string())
 }
@@ -25,7 +32,7 @@ pub(super) async fn run(
 ) -> CliResult {
     let request = json!(end.clone().map_or(ShellsRequest::List {}, |id| ShellsRequest::End { id }))
         .to_string();
-    let ticket = fetch_ticket(connect, &request).await?;
+    let ticket = fetch_ticket(&crate::host::context(connect), &request).await?;
     let calls = view.offers.values().map(|offer| {
         tokio::time::timeout(connect.time_limit(), ask(&offer.record.address, &request, &ticket))
     });

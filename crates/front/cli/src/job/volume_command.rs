@@ -1,7 +1,6 @@
 //! `synod volume`: lists, moves, removes and reattaches the local volumes of services.
 
 use super::logs::watch_views;
-use super::volume_transfer::Reseeder;
 use super::{volume_standby, with_timeout};
 use crate::CliResult;
 use crate::client::{ConnectArgs, format_timestamp, table};
@@ -16,6 +15,8 @@ use synod_jobs::{
     VolumeRecord, volume_label as label,
 };
 use synod_jobs_placement::format_bytes;
+use synod_operations::volume_move::delete_replaced;
+use synod_operations::volume_transfer::Reseeder;
 
 /// The commands of `synod volume` that need nothing but the cluster.
 #[derive(Subcommand)]
@@ -318,7 +319,8 @@ async fn adopt_as_primary(
     let job = view.database_with(&orphan.name).ok_or_else(|| {
         format!("volume {} belongs to no replicated database: leave out --as-primary", orphan.name)
     })?;
-    let reseeder = Reseeder { connect, jobs, job, seed: orphan.instance };
+    let context = &crate::host::context(connect);
+    let reseeder = Reseeder { context, jobs, job, seed: orphan.instance };
     let source = SeedSource::Orphans(node.into(), orphan.created_ms);
     reseeder.run(&reseeder.plan(&view, source, Default::default()).await?).await?;
     print_adopted(connect, node, orphan);
@@ -376,7 +378,8 @@ async fn remove_orphan(
         _ => return Err(format!("{volume:?} has several such orphans: name one instance")),
     };
     let by_ms = view.check_orphan_removal(node, orphan)?;
-    super::volume_move::delete_replaced(connect, view, node, vec![orphan.clone()], by_ms).await?;
+    let context = &crate::host::context(connect);
+    delete_replaced(context, view, node, vec![orphan.clone()], by_ms).await?;
     // The node reports its orphans every few seconds, and the next command should not list this one.
     let mut views = watch_views(connect, jobs).await?;
     let unlisted = views.wait_for(|view| view.orphaned_volumes().all(|one| one != (node, orphan)));

@@ -21,7 +21,7 @@ pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliRe
         Err(error) if crate::client::routes::is_denied(&error) => {
             get_json(connect, "/synod/objects/key").await
         }
-        found => super::parse_key_pair(found),
+        found => synod_operations::objects::parse_key_pair(found),
     }
 }
 
@@ -62,8 +62,15 @@ pub(crate) async fn confirm_rotation(client: &Client) -> CliResult<KeyPair> {
     // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         if let Ok(node) = serde_json::from_slice::<NodeRecord>(&node) {
-            let confirm =
-                call_node(&new_pair, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
+            let confirm = call_node(
+                synod_cli_base::access::access(),
+                &new_pair,
+                &node.url,
+                &Method::GET,
+                "/",
+                ("max-buckets", "1"),
+                &[],
+            );
             let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
         }
     }

@@ -3,11 +3,12 @@
 use super::target::Finder;
 use crate::CliResult;
 use crate::client::ConnectArgs;
-use crate::job::exec::{explain_start_failure, find_run, start_session};
+use crate::job::exec::explain_start_failure;
 use crate::job::with_timeout;
 use synod_cli_base::printable;
 use synod_jobs::JobClient;
 use synod_jobs::exec::{Builtin, ExecRequest, FrameKind};
+use synod_operations::exec::{find_run, start_session};
 use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 
@@ -51,7 +52,8 @@ impl Instance {
     ) -> CliResult<(mpsc::Sender<Vec<u8>>, DuplexStream)> {
         let ((address, run), (input, frames)) = (self.find_run().await?, mpsc::channel(QUEUE_MAX));
         let request = ExecRequest { run, command: command.to_command(), terminal: None };
-        Ok((input, start_session(&self.connect, &address, &request, frames).await?))
+        let context = crate::host::context(&self.connect);
+        Ok((input, start_session(&context, &address, &request, frames).await?))
     }
 }
 

@@ -1,0 +1,53 @@
+//! Carries out backups, trials, moves and restores in a running cluster.
+//!
+//! An operation takes a typed request and a [`Context`]. It runs in a user's command, or in the child
+//! process of a node.
+//!
+//! **Invariants**
+//! - An operation is interrupted by the end of its process, at any moment. Its holds end with its
+//!   session, and a later attempt knows only the cluster's state and the stored steps.
+//! - Messages and results leave only as [`Event`]s and return values.
+//!
+//! **Must not know**: flags, terminals, the `cli` crates, or the server.
+
+pub mod archives;
+pub mod cluster;
+mod context;
+pub mod copies;
+pub mod create;
+pub mod dump;
+pub mod exec;
+mod load;
+mod location;
+pub mod objects;
+pub mod ownership;
+mod postgres_wal;
+pub mod recover;
+mod replicas;
+pub mod saved;
+pub mod summary;
+pub mod transfer;
+pub mod trial;
+pub mod volume_move;
+pub mod volume_transfer;
+mod volumes;
+
+pub use context::{CellConnection, Context, Event, Host, Question};
+pub use location::{Backups, Location, of_kind, read_history};
+
+/// A result whose error is a message for the user.
+pub type OpResult<T = ()> = Result<T, String>;
+
+/// Returns a runtime with one thread.
+pub fn new_runtime() -> OpResult<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))
+}
+
+/// Applies the timeout to a call and converts its error to a message.
+async fn with_timeout<T>(
+    context: &Context,
+    call: impl Future<Output = Result<T, synod_jobs::JobError>>,
+) -> OpResult<T> {
+    context.await_quorum(call).await?.map_err(|e| e.to_string())
+}

@@ -1,0 +1,283 @@
+//! Restores a replicated database as a whole, from the copy of one replica or from its WAL archive.
+
+use super::dumps::Plan;
+use super::files::restored_record;
+use super::replay::{self, Replay};
+use crate::load::Loader;
+use crate::saved::{application_keys, archived_until_ms};
+use crate::summary::describe_copy;
+use crate::volume_transfer::Reseeder;
+use crate::volumes::RemoteCommand;
+use crate::{OpResult, replicas};
+use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
+use synod_jobs::exec::VolumeOperation;
+use synod_jobs::{
+    ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
+    volume_label,
+};
+use synod_s3_client::time::iso;
+
+/// Follows the backup's ID in the record of a volume that was rolled forward.
+const ROLLED_FORWARD: &str = "+wal";
+
+/// The restore of one database.
+pub(super) struct DatabaseRestore<'a> {
+    job: Job,
+    copy: VolumeCopy<'a>,
+    work: Work,
+    /// After a success: the moment that was reached, if the database was rolled forward.
+    pub result: Option<OpResult<Option<String>>>,
+}
+
+enum Work {
+    Switch(VolumeSwitch, Option<Box<Replay>>),
+    /// An interrupted restore has already switched to these directories.
+    Confirm(Vec<VolumeId>),
+}
+
+/// Returns the directories that an interrupted restore of this copy has put in place.
+fn unconfirmed(plan: &Plan<'_>, job: &Job, copy: &VolumeCopy<'_>) -> Vec<VolumeId> {
+    let directory = |key: VolumeKey| {
+        let record = &plan.view.volumes.get(&key)?.record;
+        (record.is_unconfirmed
+            && record.loaded_from.trim_end_matches(ROLLED_FORWARD) == copy.backup.id)
+            .then(|| VolumeId::new(&key, record))
+    };
+    job.volume_keys(copy.volumes.instance).filter_map(directory).collect()
+}
+
+/// Fails unless a database that has data needs nothing from the backup.
+fn check_kept(plan: &Plan<'_>, job: &Job, backup: &Manifest) -> OpResult {
+    let replace = "With --replace, all its replicas switch to the backup's data, and what they have becomes orphans";
+    if plan.recovery.only.is_some() {
+        return Err(format!("it has data. {replace}"));
+    }
+    let mut records = job.replica_keys().filter_map(|key| plan.view.volumes.get(&key));
+    if records.all(|v| v.record.data_id() > backup.created_ms() && v.record.loaded_from.is_empty())
+    {
+        return Err(format!("it was created empty after the backup. {replace}"));
+    }
+    match job.replica_keys().find(|key| plan.view.volume_condition(&job.name, key).needs_load()) {
+        Some(key) => Err(format!(
+            "only some of its replicas have data. After {}, that replica copies the primary. {replace}",
+            synod_advice::volume_forget(volume_label(&key))
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the replay to the end of the archive, if the database was lost and the archive is newer than
+/// its copy. Whoever names a volume or an older backup, or replaces the data that was backed up, wants
+/// the copy: the archive would repeat the mistake that they are undoing.
+fn roll_forward(
+    plan: &Plan<'_>,
+    job: &Job,
+    copy: &VolumeCopy<'_>,
+    saved: &ApplicationKeys,
+) -> OpResult<Option<Replay>> {
+    let (recovery, copied_ms) = (plan.recovery, copy.backup.created_ms());
+    let has_original = job.replica_keys().any(|key| {
+        plan.view.volume_condition(&job.name, &key).has_data()
+            && plan.view.volumes.get(&key).is_some_and(|v| v.record.data_id() <= copied_ms)
+    });
+    if !job.archives_wal()
+        || job.own_volumes().count() > 1
+        || recovery.only.is_some()
+        || has_original
+    {
+        return Ok(None);
+    }
+    let cluster = &recovery.manifest.cluster;
+    match recovery.repository.select(Selection::LatestOf(cluster)) {
+        Ok(latest) if latest.id == recovery.manifest.id => {}
+        // The selected backup is readable, so a damaged one is newer.
+        Ok(_) | Err(BackupError::Damaged { .. }) => return Ok(None),
+        Err(e) => return Err(e.to_string()),
+    }
+    // A namesake that was created empty has another system ID.
+    let is_saved = |id: u64| {
+        saved.iter().any(|(key, value)| key.ends_with("/initialize") && *value == id.to_string())
+    };
+    let windows = replay::windows(recovery.repository, cluster, job)?.into_iter();
+    let newer =
+        windows.filter(|one| is_saved(one.series.system_id) && one.mark.time_ms > copied_ms);
+    let Some(window) = newer.max_by_key(|one| one.mark.time_ms) else { return Ok(None) };
+    // If the archive has not advanced since the backup ended, it may have stalled before the copy.
+    if window.mark.time_ms <= archived_until_ms(recovery.repository, copy.backup, &job.name)?
+        && replicas::position(recovery.context, recovery.repository, copy)?
+            > Some(window.mark.into())
+    {
+        return Ok(None);
+    }
+    if window.series.has_successor().map_err(|e| e.to_string())? {
+        recovery.context.warn(&format!(
+            "the latest archive of {} has no base backup yet, so an earlier one is used. If you had just restored the database, repeat that with `--cluster {cluster}`",
+            job.name
+        ));
+    }
+    Replay::new(window, None).map(Some)
+}
+
+/// Adds the way around an archive that cannot be used.
+fn advise_copy(job: &Job, reason: &str) -> String {
+    let volume = job.own_volumes().next().map_or("", |mount| &mount.name);
+    let restore = synod_advice::volume_restore(volume).flag("--replace");
+    format!(
+        "{reason}. If that persists, {restore} takes the backup's older copy instead of the WAL archive"
+    )
+}
+
+/// Plans the restore of a database.
+pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpResult {
+    let (recovery, name) = (plan.recovery, &job.name);
+    let conditions =
+        Vec::from_iter(job.replica_keys().map(|key| plan.view.volume_condition(name, &key)));
+    let has_data = conditions.iter().any(VolumeCondition::has_data);
+    let saved = || recovery.history.backups().iter().flat_map(Manifest::dumps);
+    let Some(volume) = job.own_volumes().find(|mount| saved().any(|(v, _)| v.has(&mount.name)))
+    else {
+        if has_data && !recovery.replace {
+            recovery.context.warn(&format!("the backups have no copy of database {name}"));
+            return Ok(());
+        }
+        return Err("the backups have no copy of it".into());
+    };
+    let (copy, why) = replicas::choose(
+        recovery.context,
+        recovery.repository,
+        recovery.history,
+        &volume.name,
+        recovery.replica,
+    )?;
+    plan.check_copy(job, &copy)?;
+    let (seed, source) = (copy.volumes.instance, describe_copy(recovery.history, &copy));
+    let work = if has_data && !recovery.replace {
+        let directories = unconfirmed(plan, job, &copy);
+        if directories.is_empty() {
+            check_kept(plan, job, copy.backup)?;
+            plan.lines.push(format!("database {name}: keep its data"));
+            plan.counts.existing += 1;
+            return Ok(());
+        }
+        plan.lines.push(format!("database {name}: finish the interrupted restore of {source}"));
+        Work::Confirm(directories)
+    } else {
+        for condition in conditions.iter().filter(|_| !recovery.replace) {
+            if let VolumeCondition::Stranded(node) = condition {
+                let adopt = synod_advice::volume_adopt_all(node);
+                return Err(format!("it has data on {node}: {adopt} reattaches it"));
+            }
+        }
+        if !copy.volumes.is_files {
+            return Err(format!(
+                "only its primary can load the output of a dump command: get {}/{seed} with `synod backup dump`, \
+                 and pass it to the restore command with `synod exec`",
+                volume.name
+            ));
+        }
+        let keys = job.volume_keys(seed).filter(|key| copy.volumes.has(&key.0));
+        let saved_keys =
+            application_keys(recovery.repository, copy.backup, job.application_name())?;
+        let replay =
+            roll_forward(plan, job, &copy, &saved_keys).map_err(|e| advise_copy(job, &e))?;
+        let records = keys.map(|key| {
+            let mut record = restored_record(plan, job, &key, &copy);
+            record.loaded_from.extend(replay.as_ref().map(|_| ROLLED_FORWARD));
+            (key, record)
+        });
+        let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
+        let planned = reseeder.plan(&plan.view, SeedSource::Copies(records.collect()), saved_keys);
+        let switch = recovery.runtime.block_on(planned)?;
+        let displaces = has_data || conditions.iter().any(VolumeCondition::needs_load);
+        let effect = if displaces { "; the data of all replicas becomes orphans" } else { "" };
+        plan.is_destructive |= displaces;
+        let source = match &replay {
+            Some(replay) => {
+                format!("its WAL archive, to {} or later", iso(replay.window.mark.time_ms))
+            }
+            None => format!("{source}, from replica {seed}, {why}"),
+        };
+        plan.lines.push(format!("database {name}: restore {source}{effect}"));
+        plan.warn_of_shrinkage(&copy);
+        plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
+        Work::Switch(switch, replay.map(Box::new))
+    };
+    plan.databases.push(DatabaseRestore { job: job.clone(), copy, work, result: None });
+    Ok(())
+}
+
+impl<'a> DatabaseRestore<'a> {
+    pub fn source_of(&self, key: &VolumeKey) -> Option<&'a Manifest> {
+        self.job.replica_keys().any(|own| own == *key).then_some(self.copy.backup)
+    }
+
+    /// Succeeds once the database runs with the data. Returns the moment to which it was rolled forward.
+    pub fn run(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> OpResult<Option<String>> {
+        let (job, seed) = (&self.job, self.copy.volumes.instance);
+        let is_rolled = match &self.work {
+            Work::Switch(_, replay) => replay.is_some(),
+            Work::Confirm(directories) => directories.iter().any(|id| {
+                plan.view.volumes[&id.key()].record.loaded_from.ends_with(ROLLED_FORWARD)
+            }),
+        };
+        if !is_rolled {
+            return self.reseed(plan, loader).map(|()| None);
+        }
+        self.reseed(plan, loader).map_err(|reason| advise_copy(job, &reason))?;
+        let reached = replay::reached(plan.recovery.context, loader, (&job.name, seed))?;
+        loader.context.note(&format!("database {}: rolled forward to {reached}", job.name));
+        Ok(Some(reached))
+    }
+
+    fn reseed(&self, plan: &Plan<'_>, loader: &Loader<'_>) -> OpResult {
+        let (recovery, job, seed) = (plan.recovery, &self.job, self.copy.volumes.instance);
+        let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
+        let (switch, replay) = match &self.work {
+            Work::Confirm(directories) => {
+                return recovery.runtime.block_on(reseeder.finish(directories));
+            }
+            Work::Switch(switch, replay) => (switch, replay),
+        };
+        if let Some(replay) = replay {
+            replay.send(recovery.context, loader, switch)?;
+        } else {
+            recovery
+                .context
+                .note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
+            let request = (VolumeOperation::Receive, switch.copies());
+            RemoteCommand::start_transfer(
+                recovery.context,
+                &loader.view()?,
+                &switch.node,
+                request,
+            )?
+            .load(
+                recovery.repository,
+                self.copy.dump,
+                &recovery.context.progress(),
+            )?;
+        }
+        let view = loader.view()?;
+        let has_data = |key| view.volume_condition(&job.name, &key).has_data();
+        if !recovery.replace && job.replica_keys().any(has_data) {
+            return Err("a replica has got data meanwhile, so nothing was switched".into());
+        }
+        recovery.runtime.block_on(reseeder.run(switch))
+    }
+
+    /// Counts the result. In a dry run, counts what the restore would do.
+    pub fn count(self, plan: &mut Plan<'_>) {
+        let (VolumeCopy { backup, volumes, dump }, name) = (self.copy, &self.job.name);
+        let error = self.result.clone().and_then(Result::err);
+        plan.counts.details.push(serde_json::json!({
+            "service": name, "instance": volumes.instance, "kind": "files", "names": volumes.names,
+            "replicas": self.job.count, "backup": backup.id, "created": backup.created,
+            "dump_bytes": dump.content_bytes(), "loaded": matches!(self.result, Some(Ok(_))), "error": error,
+            "reached": self.result.and_then(Result::ok),
+        }));
+        match error {
+            None => plan.counts.recovered += 1,
+            Some(reason) => plan.fail(&format!("database {name}"), &reason),
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! `synod volume restore --time`: returns a database to a moment, beside the original or in its place.
+
+mod fallback;
+
+use super::Recovery;
+use super::replay::{self, Replay};
+use crate::OpResult;
+use crate::load::{Loader, POLL_INTERVAL};
+use crate::saved::application_keys;
+use crate::volume_transfer::{self, Reseeder};
+use serde_json::json;
+use std::time::{Duration, Instant};
+use synod_backup::wal_archive::Window;
+use synod_jobs::{
+    ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeId, VolumeRecord, now_ms,
+};
+use synod_s3_client::time::iso;
+
+/// How long after a moment its WAL is waited for, and the delay between two looks.
+const ARCHIVE_DELAY_MS: u64 = 90_000;
+const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Returns the window with the latest base backup that leads to a time.
+fn find_window(
+    recovery: &Recovery<'_>,
+    job: &Job,
+    time_ms: u64,
+    first_revision: i64,
+) -> OpResult<Window> {
+    let mut has_waited = false;
+    loop {
+        let mut windows =
+            replay::windows(recovery.repository, recovery.manifest.cluster_id(), job)?;
+        windows.retain(|window| window.series.revision >= first_revision.unsigned_abs());
+        if let Some(index) = windows.iter().rposition(|window| window.covers(time_ms)) {
+            return Ok(windows.swap_remove(index));
+        }
+        let (spans, name) = (Window::spans(&windows), &job.name);
+        let Some((_, end_ms)) = spans.last() else {
+            return Err(format!("database {name} has no WAL archive in this target yet"));
+        };
+        let is_recent = now_ms().checked_sub(time_ms).is_some_and(|age| age < ARCHIVE_DELAY_MS);
+        if time_ms < *end_ms || !is_recent {
+            let spans =
+                spans.iter().map(|(start, end)| format!("{} to {}", iso(*start), iso(*end)));
+            return Err(format!(
+                "the archive of {name} does not have {}. It has:\n  {}",
+                iso(time_ms),
+                Vec::from_iter(spans).join("\n  ")
+            ));
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            recovery.context.note("waiting for the WAL of that moment to reach the archive");
+        }
+        std::thread::sleep(ARCHIVE_POLL_INTERVAL);
+    }
+}
+
+fn saved_keys(recovery: &Recovery<'_>, job: &Job) -> OpResult<ApplicationKeys> {
+    let mut saved =
+        application_keys(recovery.repository, recovery.manifest, job.application_name())?;
+    // Patroni keeps its current settings.
+    saved.retain(|key, _| !key.ends_with("/config"));
+    Ok(saved)
+}
+
+struct Restore<'a> {
+    recovery: &'a Recovery<'a>,
+    loader: Loader<'a>,
+    replay: Replay,
+    /// The new volume's owner, and the source of its data.
+    record: VolumeRecord,
+}
+
+impl Restore<'_> {
+    fn replace(&self, job: &Job) -> OpResult {
+        let Restore { recovery, loader, replay, record } = self;
+        let view = loader.view()?;
+        let current = job.replica_keys().find_map(|key| view.volumes.get(&key));
+        let origin_ms = current.map_or(0, |stored| stored.record.data_id());
+        let record = VolumeRecord { origin_ms, ..record.clone() };
+        let source =
+            SeedSource::Copies(job.volume_keys(0).map(|key| (key, record.clone())).collect());
+        let saved = saved_keys(recovery, job)?;
+        let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed: 0 };
+        let mut switch = recovery.runtime.block_on(reseeder.plan(&view, source, saved))?;
+        if recovery.dry_run {
+            return Ok(());
+        }
+        replay.send(recovery.context, loader, &switch)?;
+        // The primary may have changed during the transfer.
+        loader.view()?.set_fallback(job, &mut switch);
+        let done = recovery.runtime.block_on(reseeder.run(&switch));
+        done.map_err(|reason| fallback::handle_failure(recovery, loader, reseeder, reason))
+    }
+
+    fn start_beside(&self, copy: &Job) -> OpResult {
+        let Restore { recovery, loader, replay, record } = self;
+        let view = loader.view()?;
+        if !view.has_begun_copy(copy, record)? {
+            let records = copy.volume_keys(0).map(|key| (key, record.clone())).collect();
+            let switch = view.plan_replacement(&records, &[copy], now_ms())?;
+            if !recovery.dry_run {
+                replay.send(recovery.context, loader, &switch)?;
+                // The transfer may have taken long.
+                loader.view()?.has_begun_copy(copy, record)?;
+                let switched =
+                    volume_transfer::switch(recovery.context, &loader.jobs, &switch, async {
+                        Ok(())
+                    });
+                recovery.runtime.block_on(switched)?;
+            }
+        }
+        if recovery.dry_run {
+            return Ok(());
+        }
+        let last_exit =
+            |view: &synod_jobs::JobSnapshot| Some(view.task(&copy.name, 0)?.attempts.last()?.at_ms);
+        loader.call(loader.jobs.deploy(&copy.name, false, |current| match current {
+            Some(other) if other.volumes != copy.volumes => Err(format!("{} exists", copy.name)),
+            _ => Ok(copy.clone()),
+        }))?;
+        recovery.context.note(&format!("waiting for {} to replay the WAL", copy.name));
+        let deadline = Instant::now() + Duration::from_millis(copy.catch_up_millis());
+        loop {
+            let now = loader.view()?;
+            if now.task(&copy.name, 0).is_some_and(|task| task.healthy_ms.is_some()) {
+                return Ok(());
+            }
+            let is_stopped = now.jobs.get(&copy.name).is_none_or(|stored| stored.record.stopped);
+            if is_stopped || last_exit(&now) > last_exit(&view) || Instant::now() > deadline {
+                let logs = synod_advice::job_logs(&copy.name);
+                return Err(format!("{} has not become healthy: see {logs}", copy.name));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+/// Finishes a replacement that was interrupted after its switch. It replaces nothing again, because
+/// clients may have written since.
+pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> OpResult {
+    let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
+    let (view, name) = (loader.view()?, &job.name);
+    let records = Vec::from_iter(view.volumes.iter().filter(|(key, _)| job.owns(&key.0)));
+    let unconfirmed = records.iter().filter(|(_, stored)| stored.record.is_unconfirmed);
+    let directories =
+        Vec::from_iter(unconfirmed.map(|(key, stored)| VolumeId::new(key, &stored.record)));
+    if let Some(seed) = directories.first().map(|id| id.instance).filter(|_| !recovery.dry_run) {
+        recovery.context.note(&format!("database {name}: finish the interrupted restore"));
+        let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
+        let done = recovery.runtime.block_on(reseeder.finish(&directories));
+        done.map_err(|reason| fallback::handle_failure(recovery, &loader, reseeder, reason))?;
+    }
+    if !records.iter().any(|(_, stored)| stored.record.loaded_from == iso(time_ms)) {
+        return Err(format!(
+            "database {name} has returned to its earlier data, or was moved or restored meanwhile: check its data before you restore it again"
+        ));
+    }
+    report(recovery, &loader, name, job, None)
+}
+
+pub(super) fn restore(
+    recovery: &Recovery<'_>,
+    job: &Job,
+    time_ms: u64,
+    first_revision: i64,
+) -> OpResult {
+    let Recovery { context, replace, dry_run, .. } = *recovery;
+    let loader = Loader::connect(recovery.repository, &recovery.runtime, context)?;
+    let is_interrupted = loader.view()?.volumes.iter().any(|(key, stored)| {
+        let VolumeRecord { fallback, loaded_from, .. } = &stored.record;
+        job.owns(&key.0) && fallback.is_some() && *loaded_from == iso(time_ms)
+    });
+    if replace && is_interrupted && !dry_run {
+        return resume(recovery, job, time_ms);
+    }
+    let replay = find_window(recovery, job, time_ms, first_revision)
+        .and_then(|w| Replay::new(w, Some(time_ms)));
+    let replay = replay.map_err(|reason| format!("nothing was changed: {reason}"))?;
+    let (time, base, name) = (iso(time_ms), iso(replay.window.start_ms()), &job.name);
+    let owner = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
+    let record = VolumeRecord {
+        application: owner.unwrap_or_default().into(),
+        loaded_from: time.clone(),
+        ..VolumeRecord::default()
+    };
+    let restore = Restore { recovery, loader, replay, record };
+    let plan = format!("database {name}: restore {time}, from the base backup of {base}");
+    let restored = if replace {
+        recovery.context.note(&format!("{plan}; the data of all replicas becomes orphans"));
+        restore.replace(job).map(|()| job.clone())?
+    } else {
+        let copy = job.copy_at(time_ms)?;
+        copy.validate()?;
+        recovery.context.note(&format!("{plan}, as the new service {}", copy.name));
+        restore.start_beside(&copy).map(|()| copy)?
+    };
+    report(recovery, &restore.loader, name, &restored, Some(&base))
+}
+
+/// Reports the moment that `restored` has reached, which is the database `name` or its copy.
+fn report(
+    recovery: &Recovery<'_>,
+    loader: &Loader<'_>,
+    name: &str,
+    restored: &Job,
+    base: Option<&str>,
+) -> OpResult {
+    let Recovery { context, dry_run, .. } = *recovery;
+    let (service, volumes) =
+        (&restored.name, Vec::from_iter(restored.own_volumes().map(|v| &v.name)));
+    let reached = (!dry_run).then(|| replay::reached(context, loader, (service, 0))).transpose()?;
+    let volume = json!({
+        "service": service, "instance": 0, "kind": "files", "names": volumes, "created": base,
+        "replicas": restored.count, "loaded": !dry_run, "reached": reached, "error": null,
+    });
+    let line = reached.map(|reached| format!("restored database {service} as of {reached}"));
+    let json = json!({ "volumes": [volume], "emptied": [], "dry_run": dry_run });
+    context.report(json, Vec::from_iter(line));
+
+    if !dry_run {
+        for volume in volumes.into_iter().filter(|_| service != name) {
+            let (stop, remove) =
+                (synod_advice::job_stop(service), synod_advice::volume_remove(volume));
+            context.advise(&format!(
+                "{name} is unchanged. When you are done with the copy, run {stop} and {remove}"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,449 @@
+//! `synod volume restore` and `synod volume recover`. Neither writes to a directory that has data:
+//! whatever they displace remains as an orphan.
+
+mod standby;
+mod stored;
+
+use super::dumps::Plan;
+use super::{Counts, Recovery, files, moment};
+use crate::cluster::Jobs;
+use crate::load::Loader;
+use crate::location::selected;
+use crate::saved::Saved;
+use crate::transfer::{orphan_advice, parse_key};
+use crate::volume_move::wait_for_services;
+use crate::{Backups, Context, OpResult, new_runtime, of_kind, read_history};
+use serde_json::json;
+use std::collections::BTreeSet;
+use synod_backup::{History, Repository};
+use synod_jobs::model::volumes::operations::{VolumeRecover, VolumeRestore};
+use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
+
+/// The restore of one volume, or of a replicated database.
+pub struct Restore<'a> {
+    request: VolumeRestore,
+    backups: &'a dyn Backups,
+    /// Whether the user may not start a stopped service, whose spec an administrator may have written.
+    is_confined: bool,
+    /// Whether an earlier attempt may have switched the database to the moment.
+    is_resumed: bool,
+    /// The revision before which the user may read no backup or archive.
+    first_revision: i64,
+}
+
+/// The recovery of all volumes of a node that is down.
+pub struct NodeRecovery<'a> {
+    pub request: VolumeRecover,
+    pub backups: &'a dyn Backups,
+}
+
+impl<'a> Recovery<'a> {
+    fn of_volumes(
+        (repository, history): (&'a Repository, &'a History),
+        context: &'a Context,
+        volumes: BTreeSet<VolumeKey>,
+        (replace, dry_run): (bool, bool),
+    ) -> OpResult<Recovery<'a>> {
+        let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
+        let (runtime, only) = (new_runtime()?, Some(volumes));
+        Ok(Recovery {
+            repository,
+            manifest,
+            history,
+            runtime,
+            context,
+            replace,
+            dry_run,
+            approval: super::Approval::Given,
+            only,
+            replica: None,
+        })
+    }
+
+    /// Reports the result, once the services of the selected volumes are healthy.
+    fn finish(&self, loader: &Loader<'_>, counts: Counts, emptied: &[String]) -> OpResult {
+        let must_wait = !self.dry_run && counts.failures.is_empty();
+        let keys = Vec::from_iter(self.only.iter().flatten().filter(|_| must_wait).cloned());
+        let healthy = self.runtime.block_on(wait_for_services(self.context, &loader.jobs, &keys));
+        if healthy.is_err() {
+            // A script still learns which data is in place.
+            self.context.report(result_json(&counts, emptied, self.dry_run), Vec::new());
+            return healthy;
+        }
+        report(self.context, counts, emptied, self.dry_run)
+    }
+
+    /// Plans the recovery of the selected volumes, and fails unless each of them gets a copy.
+    fn plan(&'a self, loader: &Loader<'_>, jobs: &[&Job]) -> OpResult<Plan<'a>> {
+        let plan = Plan::new(
+            self,
+            loader,
+            jobs,
+            &Saved::read(self.context, self.repository, self.manifest)?.jobs,
+        )?;
+        if !plan.counts.failures.is_empty() {
+            return Err(format!("nothing was changed:\n  {}", plan.counts.failures.join("\n  ")));
+        }
+        match self.only.iter().flatten().find(|key| plan.source_of(key).is_none()) {
+            Some(key) => Err(format!(
+                "nothing was changed: the backups have no copy that volume {} can take",
+                volume_label(key)
+            )),
+            None => Ok(plan),
+        }
+    }
+}
+
+fn result_json(counts: &Counts, emptied: &[String], dry_run: bool) -> serde_json::Value {
+    json!({ "volumes": counts.details, "emptied": emptied, "dry_run": dry_run })
+}
+
+/// Reports the result, and fails if a volume was not recovered.
+fn report(context: &Context, counts: Counts, emptied: &[String], dry_run: bool) -> OpResult {
+    let mut lines = Vec::new();
+    if !dry_run {
+        for copy in counts.details.iter().filter(|copy| copy["loaded"] == true) {
+            let names =
+                copy["names"].as_array().into_iter().flatten().filter_map(|name| name.as_str());
+            let labels: Vec<String> =
+                names.map(|name| format!("{name}/{}", copy["instance"])).collect();
+            let subject = match copy["service"].as_str().filter(|_| copy["replicas"].is_number()) {
+                Some(service) => format!("database {service}"),
+                None => labels.join(", "),
+            };
+            let time = copy["reached"].as_str().or(copy["created"].as_str());
+            lines.push(format!("restored {subject} as of {}", time.unwrap_or_default()));
+        }
+        for label in emptied {
+            lines.push(format!("{label} starts empty"));
+        }
+    }
+    context.report(result_json(&counts, emptied, dry_run), lines);
+
+    match counts.failures.is_empty() {
+        true => Ok(()),
+        false => Err(format!("not everything is recovered:\n  {}", counts.failures.join("\n  "))),
+    }
+}
+
+impl<'a> Restore<'a> {
+    pub fn new(request: VolumeRestore, backups: &'a dyn Backups) -> Restore<'a> {
+        Restore { request, backups, is_confined: false, is_resumed: false, first_revision: 0 }
+    }
+
+    fn open(&self, context: &Context) -> OpResult<(Repository, History)> {
+        let repository = self.backups.open()?.for_volumes();
+        let history = read_history(context, &repository, selected(&self.request.selection))?;
+        // An archive needs no backup of its own time, and checks the revision itself.
+        let history =
+            if self.request.time.is_some() { history } else { history.since(self.first_revision) };
+        Ok((repository, of_kind(history, self.request.kind)))
+    }
+
+    fn restore_database(&self, context: &Context, view: &JobSnapshot, job: &Job) -> OpResult {
+        let is_down =
+            |key| matches!(view.volume_condition(&job.name, &key), VolumeCondition::NodeDown(_));
+        if !self.request.replace && self.request.time.is_none() && job.replica_keys().any(is_down) {
+            return Err(format!(
+                "database {} has data on a node that is down. With --replace, all its replicas switch to the backup's data",
+                job.name
+            ));
+        }
+        let ((repository, history), flags) =
+            (self.open(context)?, (self.request.replace, self.request.dry_run));
+        let mut recovery = Recovery::of_volumes(
+            (&repository, &history),
+            context,
+            job.replica_keys().collect(),
+            flags,
+        )?;
+        if let Some(time_ms) = self.request.time {
+            if self.is_resumed {
+                return moment::resume(&recovery, job, time_ms);
+            }
+            return moment::restore(&recovery, job, time_ms, self.first_revision);
+        }
+        recovery.replica = self.request.replica;
+        let loader = Loader::connect(&repository, &recovery.runtime, context)?;
+        let mut plan = recovery.plan(&loader, &[job])?;
+        if recovery.review(&plan.lines, false)? {
+            files::restore_all(&mut plan, &loader);
+        }
+        report(context, plan.into_counts(), &[], self.request.dry_run)
+    }
+
+    pub fn run(&self, context: &Context) -> OpResult {
+        let view = Jobs::connect(context)?.view()?;
+        let key = parse_key(&view, &self.request.volume)?;
+        if self.request.time.is_some() && !view.database_with(&key.0).is_some_and(Job::archives_wal)
+        {
+            return Err(format!(
+                "--time: volume {} has no WAL archive, so it can return only to a backup, which --backup chooses. {}",
+                key.0,
+                crate::archives::HOW_TO_ARCHIVE
+            ));
+        }
+        if let Some(job) = view.database_with(&key.0) {
+            return self.restore_database(context, &view, job);
+        }
+        if self.request.replica.is_some() {
+            return Err(format!("--replica: volume {} belongs to no replicated database", key.0));
+        }
+        let (label, mut jobs) = (volume_label(&key), view.jobs_with([&key]));
+        let is_used = !jobs.is_empty();
+        if !is_used {
+            let specs =
+                view.jobs.values().filter(|s| s.record.job.mounted_keys(key.1).any(|k| k == key));
+            jobs.extend(
+                specs.max_by_key(|stored| stored.modified).map(|stored| &stored.record.job),
+            );
+        }
+        let Some(job) = jobs.first() else {
+            return Err(format!(
+                "no service mounts volume {label}: recover its service with `synod backup recover --service`"
+            ));
+        };
+        let (repository, history) = self.open(context)?;
+        if history.last_copy(&key.0, key.1, None).is_none() {
+            return Err(format!("nothing was changed: the backups have no copy of volume {label}"));
+        }
+        let condition = view.volume_condition(&job.name, &key);
+        if !self.request.replace
+            && (condition.has_data() || matches!(condition, VolumeCondition::NodeDown(_)))
+        {
+            return Err(format!(
+                "volume {label} has data. With --replace, its services switch to the copy, and that data becomes an orphan"
+            ));
+        }
+        let flags = (self.request.replace, self.request.dry_run);
+        let recovery =
+            Recovery::of_volumes((&repository, &history), context, [key.clone()].into(), flags)?;
+        let loader = Loader::connect(&repository, &recovery.runtime, context)?;
+        let mut plan = recovery.plan(&loader, &jobs)?;
+        // Only a running service can load a dump.
+        let must_start = !is_used && !plan.loads.is_empty();
+        if must_start && self.is_confined {
+            return Err(stored::start_first(job));
+        }
+        plan.lines.extend(must_start.then(|| format!("service {}: start", job.name)));
+        if recovery.review(&plan.lines, false)? {
+            files::restore_all(&mut plan, &loader);
+            // This marks the volume before the service starts, so that no client finds it empty.
+            loader.advance(&mut plan.loads);
+            if must_start && plan.loads.iter().all(|load| load.result.is_none()) {
+                loader.call(loader.jobs.deploy(&job.name, false, |_| Ok((*job).clone())))?;
+            }
+            loader.finish(&mut plan.loads);
+        }
+        let (counts, now) = (plan.into_counts(), loader.view().unwrap_or_else(|_| view.clone()));
+        let created_ms = |view: &JobSnapshot| view.volumes.get(&key).map(|s| s.record.created_ms);
+        if let Some(old) = view.volumes.get(&key).filter(|_| condition.has_data())
+            && created_ms(&now) != created_ms(&view)
+        {
+            context.note(&orphan_advice(&key, &old.record));
+        }
+        recovery.finish(&loader, counts, &[])
+    }
+}
+
+/// Returns the volumes that an earlier recovery may have switched. No record names the node that one has left.
+fn switched_volumes(view: &JobSnapshot) -> Vec<VolumeKey> {
+    let view = view.clone().without_trials();
+    let switched = view.volumes.iter().filter(|(_, stored)| {
+        let record = &stored.record;
+        view.offers.contains_key(&record.node)
+            && (record.moved_from_ms.is_some() || !record.loaded_from.is_empty())
+    });
+    switched.map(|(key, _)| key.clone()).collect()
+}
+
+impl NodeRecovery<'_> {
+    /// Divides the node's volumes that take no standby into those that start empty, and those that need a copy.
+    fn divide(
+        &self,
+        context: &Context,
+        view: &JobSnapshot,
+        history: Option<&History>,
+        promoted: &[VolumeKey],
+    ) -> OpResult<[BTreeSet<VolumeKey>; 2]> {
+        let (node, mut lost) = (&self.request.node, view.lost_volumes());
+        lost.retain(|volume| volume.node == *node && !promoted.contains(&volume.key));
+        if view.offers.contains_key(node) && promoted.is_empty() {
+            return Err(format!(
+                "node {node} is up: {} loses nothing",
+                synod_advice::job_drain_moving_volumes(node)
+            ));
+        }
+        if lost.is_empty() && promoted.is_empty() {
+            let nothing = format!("no service waits for a volume on {node:?}");
+            // An interrupted recovery may have left a dump unloaded.
+            if !view.nodes.contains_key(node) || !view.pending_loads.is_empty() {
+                return Err(format!("{nothing}; see `synod volume list`"));
+            }
+            context.note(&format!("nothing is left to recover: {nothing}"));
+            return Ok(Default::default());
+        }
+        let labels: Vec<String> = lost.iter().map(|volume| volume_label(&volume.key)).collect();
+        if let Some(other) = self.request.start_empty.iter().find(|label| !labels.contains(label)) {
+            return Err(format!(
+                "--start-empty {other}: the volumes on {node} are {}",
+                labels.join(", ")
+            ));
+        }
+        let (mut empty, mut restored, mut refusals) =
+            (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        for (LostVolume { key, has_data, is_replica, .. }, label) in lost.into_iter().zip(labels) {
+            let has_copy = history.is_some_and(|h| h.last_copy(&key.0, key.1, None).is_some());
+            let flag = format!("`--start-empty {label}`");
+            let has_peer = view.database_with(&key.0).is_some_and(|job| {
+                job.replica_keys().any(|key| view.volume_condition(&job.name, &key).has_data())
+            });
+            match (self.request.start_empty.contains(&label), is_replica || has_peer, has_copy) {
+                _ if !has_data => drop(empty.insert(key)),
+                (false, ..) if has_peer => refusals.push(format!(
+                    "{label} is a replica of a database that still has data. With {flag}, it copies the primary"
+                )),
+                (_, false, false) if history.is_some_and(|h| !h.unreadable().is_empty()) => refusals.push(format!(
+                    "{label} may be in a backup that cannot be read. If that cannot be repaired, {} lets it start empty",
+                    synod_advice::volume_forget(&label)
+                )),
+                (true, true, _) | (true, false, false) => drop(empty.insert(key)),
+                (false, false, true) => drop(restored.insert(key)),
+                (true, false, true) => refusals.push(format!("{label} has a copy: leave it out of --start-empty")),
+                (false, true, _) => refusals.push(format!(
+                    "{label} has healthy peers. If they replicate to it, add {flag}. If not, run {} first",
+                    synod_advice::volume_restore(&label)
+                )),
+                (false, false, false) => refusals.push(format!(
+                    "{label} is in none of these backups: it needs --from with a backup that has it, or {flag}, which loses all its data"
+                )),
+            }
+        }
+        match refusals.is_empty() {
+            true => Ok([empty, restored]),
+            false => Err(format!("nothing was changed:\n  {}", refusals.join("\n  "))),
+        }
+    }
+
+    /// Fails unless the user has accepted the loss of all that is newer than the oldest copy.
+    fn check_loss(&self, oldest_ms: u64, oldest: &str) -> OpResult {
+        if self.request.accept_loss_since.is_some_and(|since_ms| since_ms <= oldest_ms) {
+            return Ok(());
+        }
+        Err(format!(
+            "nothing was changed: to accept the loss of what was written after these copies, pass `--accept-loss-since {oldest}`"
+        ))
+    }
+
+    /// Abandons volumes, so that their instances start with new ones. Returns those that it did.
+    fn abandon(
+        &self,
+        jobs: &Jobs<'_>,
+        view: &JobSnapshot,
+        keys: &BTreeSet<VolumeKey>,
+        failures: &mut Vec<String>,
+    ) -> Vec<String> {
+        let mut emptied = Vec::new();
+        for key in keys {
+            let (label, created) = (volume_label(key), view.volumes[key].created);
+            jobs.context.note(&format!(
+                "volume {label}: start empty; this abandons it on {}",
+                self.request.node
+            ));
+            let result = if self.request.dry_run {
+                Ok(())
+            } else {
+                jobs.call(jobs.client.remove_volume(key, created, true))
+            };
+            match result {
+                Ok(()) => emptied.push(label),
+                Err(reason) => failures.push(format!("volume {label}: {reason}")),
+            }
+        }
+        emptied
+    }
+
+    fn open_backups(&self, context: &Context) -> OpResult<(Repository, History)> {
+        let repository = self.backups.open()?.for_volumes();
+        let history = read_history(context, &repository, selected(&self.request.selection))?;
+        Ok((repository, history))
+    }
+
+    /// Returns the volumes that only a backup can bring back.
+    fn needing_backups(&self, view: &JobSnapshot, promoted: &[VolumeKey]) -> Vec<String> {
+        let mut lost = view.lost_volumes();
+        lost.retain(|one| one.node == self.request.node && one.has_data && !one.is_replica);
+        let keys = lost.iter().map(|one| &one.key).filter(|key| !promoted.contains(key));
+        keys.map(volume_label).filter(|label| !self.request.start_empty.contains(label)).collect()
+    }
+
+    pub fn run(&self, context: &Context) -> OpResult {
+        let jobs = Jobs::connect(context)?;
+        let mut standbys = standby::Promotions::plan(self, &jobs)?;
+        let waiting = self.needing_backups(&jobs.view()?, &standbys.keys());
+        let needs_backups =
+            self.backups.is_named_by_user() || !waiting.is_empty() || standbys.may_be_stale();
+        let backups = match needs_backups.then(|| self.open_backups(context)).transpose() {
+            Err(reason) if !standbys.keys().is_empty() => {
+                context.warn(&format!("going on without the backups: {reason}"));
+                None
+            }
+            opened => opened?,
+        };
+        let (repository, history) = backups.unzip();
+        if let Some(history) = &history {
+            standbys.yield_to(history);
+        }
+        standbys.review()?;
+        let promoted = standbys.keys();
+        let (view, is_partial) = (jobs.view()?, history.is_none() && !waiting.is_empty());
+        let [empty, restored] = match is_partial {
+            true => [standbys.added.clone(), BTreeSet::new()],
+            false => self.divide(context, &view, history.as_ref(), &promoted)?,
+        };
+        let is_repeated = promoted.is_empty() && empty.is_empty() && restored.is_empty();
+        let awaited = if is_repeated { switched_volumes(&view) } else { promoted };
+        let wait_for_switched = |counts: &mut Counts| {
+            if !self.request.dry_run && !awaited.is_empty() && counts.failures.is_empty() {
+                let healthy = wait_for_services(context, &jobs.client, &awaited);
+                counts.failures.extend(jobs.runtime.block_on(healthy).err());
+            }
+        };
+        let Some(source) =
+            repository.as_ref().zip(history.as_ref()).filter(|_| !restored.is_empty())
+        else {
+            let mut counts = Counts::default();
+            standbys.run(self, context, &jobs, &mut counts)?;
+            let emptied = self.abandon(&jobs, &view, &empty, &mut counts.failures);
+            wait_for_switched(&mut counts);
+            let left = |label| format!("{label} needs backups that can be read, or --start-empty");
+            counts.failures.extend(waiting.iter().filter(|_| is_partial).map(left));
+            return report(context, counts, &emptied, self.request.dry_run);
+        };
+        let recovery =
+            Recovery::of_volumes(source, context, restored.clone(), (false, self.request.dry_run))?;
+        let loader = Loader::connect(source.0, &recovery.runtime, context)?;
+        let mut plan = recovery.plan(&loader, &view.jobs_with(&restored))?;
+        if plan.view.offers.contains_key(&self.request.node) {
+            return Err(format!("nothing was changed: node {} has returned", self.request.node));
+        }
+        if recovery.review(&plan.lines, false)? {
+            let sources = restored.iter().filter_map(|key| plan.source_of(key));
+            sources
+                .min_by_key(|backup| backup.created_ms())
+                .map_or(Ok(()), |b| self.check_loss(b.created_ms(), &b.created))?;
+        }
+        standbys.run(self, context, &jobs, &mut plan.counts)?;
+        if !self.request.dry_run {
+            files::restore_all(&mut plan, &loader);
+        }
+        // An instance that loads a dump may also mount one of these.
+        let emptied = self.abandon(&jobs, &view, &empty, &mut plan.counts.failures);
+        if !self.request.dry_run {
+            loader.finish(&mut plan.loads);
+        }
+        let mut counts = plan.into_counts();
+        wait_for_switched(&mut counts);
+        recovery.finish(&loader, counts, &emptied)
+    }
+}

@@ -1,0 +1,79 @@
+//! Reads the jobs and the routes in a backup.
+
+use crate::{Context, OpResult};
+use synod_api_records::console::ROUTE_VALUE;
+use synod_api_records::routes::ROUTES;
+use synod_backup::{Manifest, Repository, read_keys};
+use synod_client::Entry;
+use synod_jobs::{ApplicationKeys, Entries, JobSnapshot, etcd_prefix};
+use synod_kv_coordination::JOBS;
+use synod_kv_state::KeyValue;
+
+/// The state of the applications when a backup was made.
+pub struct Saved {
+    pub jobs: JobSnapshot,
+    pub routes: Vec<KeyValue>,
+}
+
+impl Saved {
+    pub fn read(
+        context: &Context,
+        repository: &Repository,
+        manifest: &Manifest,
+    ) -> OpResult<Saved> {
+        let main = manifest.cells.first().ok_or("the backup has no cells")?;
+        let (mut entries, mut routes) = (Entries::new(), Vec::new());
+        let read = read_keys(repository, main, b"", |pairs| {
+            for pair in pairs {
+                if pair.key.starts_with(JOBS.as_bytes()) {
+                    let (created, modified) = (pair.create_revision, pair.mod_revision);
+                    let entry = Entry { value: pair.value, created, modified, session: pair.lease };
+                    entries.insert(pair.key, entry);
+                } else if pair.key.starts_with(ROUTES.as_bytes()) && pair.value != ROUTE_VALUE {
+                    routes.push(pair);
+                }
+            }
+            Ok(())
+        });
+        read.map_err(|e| e.to_string())?;
+        let jobs = JobSnapshot::from_entries(&entries).without_trials();
+        for key in jobs.unreadable.keys() {
+            context.warn(&format!("the record {key:?} in backup {} cannot be read", manifest.id));
+        }
+        Ok(Saved { jobs, routes })
+    }
+}
+
+/// Reads the keys of an application's containers.
+pub(super) fn application_keys(
+    repository: &Repository,
+    manifest: &Manifest,
+    application: &str,
+) -> OpResult<ApplicationKeys> {
+    let main = manifest.cells.first().ok_or("the backup has no cells")?;
+    let mut keys = ApplicationKeys::new();
+    let read = read_keys(repository, main, etcd_prefix(application).as_bytes(), |pairs| {
+        for pair in pairs {
+            keys.insert(String::from_utf8_lossy(&pair.key).into_owned(), pair.value);
+        }
+        Ok(())
+    });
+    read.map(|()| keys).map_err(|e| e.to_string())
+}
+
+/// Returns how far a database's WAL archive reached at the end of a backup, in Unix ms.
+pub(super) fn archived_until_ms(
+    repository: &Repository,
+    manifest: &Manifest,
+    service: &str,
+) -> OpResult<u64> {
+    let main = manifest.cells.first().ok_or("the backup has no cells")?;
+    let (key, mut until_ms) = (format!("{}{service}", synod_backup::status::ARCHIVES), 0);
+    let read = read_keys(repository, main, key.as_bytes(), |pairs| {
+        for pair in pairs.into_iter().filter(|pair| pair.key == key) {
+            until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(u64::MAX);
+        }
+        Ok(())
+    });
+    read.map(|()| until_ms).map_err(|e| e.to_string())
+}

@@ -1,0 +1,245 @@
+//! `synod backup trial` and `synod backup verify --load`: start each copy of a volume in a temporary
+//! service, check it, and record the result.
+
+mod census;
+mod checks;
+mod file_census;
+mod plan;
+mod stage;
+
+use crate::cluster::call;
+use crate::load::Loader;
+use crate::saved::Saved;
+use crate::summary::kind_of;
+use crate::{Context, OpResult};
+use plan::Plan;
+use std::time::{Duration, Instant};
+use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KEY};
+use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
+use synod_backup::{InstanceVolumes, Manifest, Repository};
+use synod_base::printable;
+use synod_client::{Change, Condition, Session, SessionOptions};
+use synod_jobs::{JobSnapshot, now_ms};
+
+/// How long to wait for the trials of another command.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The limits on the notes of a trial. The results of all volumes share one key.
+const NOTES_MAX: usize = 4;
+const NOTE_CHARS_MAX: usize = 500;
+
+/// The trials of one backup.
+pub struct Request<'a> {
+    pub repository: &'a Repository,
+    pub backup: &'a Manifest,
+    /// The results of an older backup must neither raise nor end an alert.
+    pub is_latest: bool,
+    /// Empty for all.
+    pub volumes: &'a [String],
+    pub only_problems: bool,
+}
+
+fn take_lock(loader: &Loader<'_>) -> OpResult<Session> {
+    let (client, started, mut has_noted) = (loader.jobs.client(), Instant::now(), false);
+    let session = loader.call(client.open_session(SessionOptions::named("synod backup trial")))?;
+    while started.elapsed() < LOCK_TIMEOUT {
+        let free = Condition::Created(TRIAL_LOCK_KEY.into(), 0);
+        let claim = Change::Put(TRIAL_LOCK_KEY.into(), Default::default(), session.id());
+        if loader.call(client.write_if(vec![free], vec![claim], None))?.is_some() {
+            return Ok(session);
+        }
+        if !std::mem::replace(&mut has_noted, true) {
+            loader.context.note("waiting for the trials of another command");
+        }
+        std::thread::sleep(LOCK_POLL_INTERVAL);
+    }
+    Err("another command is still running trials".into())
+}
+
+/// Puts a note on one line. Its start says what has failed, and the end of a program's output says why.
+fn shorten(text: &str) -> String {
+    let line = printable(&Vec::from_iter(text.split_whitespace()).join(" "));
+    let mut chars = Vec::from_iter(line.trim_end_matches(':').chars());
+    if chars.len() > NOTE_CHARS_MAX {
+        chars.splice(NOTE_CHARS_MAX / 2..=chars.len() - NOTE_CHARS_MAX / 2, ['…']);
+    }
+    String::from_iter(chars)
+}
+
+/// Returns whether a failure outlasts a backup that lacks the copy, because the service was stopped or
+/// its automatic dump has failed.
+fn is_unresolved(trials: &VolumeTrials, saved: &InstanceVolumes, jobs: &JobSnapshot) -> bool {
+    let is_wanted = |name: &String| {
+        let key = (name.clone(), saved.instance);
+        jobs.volumes.contains_key(&key) && jobs.job_excluding(&key).is_none()
+    };
+    trials.last.outcome == Outcome::Failed
+        && is_same_volume(trials, saved)
+        && (saved.dump().is_none() || saved.remark.is_some())
+        && saved.names.iter().any(is_wanted)
+}
+
+impl Request<'_> {
+    /// Returns the recorded trials, or `None` if this cluster is not to record those of this backup.
+    fn recorded(&self, loader: &Loader<'_>, jobs: &JobSnapshot) -> OpResult<Option<Trials>> {
+        let client = loader.jobs.client();
+        let read = |key| loader.call(client.get(key));
+        let is_own = match read(IDENTITY_KEY)? {
+            Some(json) => serde_json::from_slice::<Identity>(&json)
+                .is_ok_and(|own| own.id == self.backup.cluster),
+            None => read(LAST_BACKUP_KEY)?.is_some(),
+        };
+        // New results replace a damaged record.
+        let stored = read(TRIALS_KEY)?.and_then(|json| serde_json::from_slice(&json).ok());
+        let mut trials: Trials = stored.unwrap_or_default();
+        let is_stale = trials.volumes.iter().any(|one| one.last.backup > self.backup.id);
+        if !is_own || !self.is_latest || is_stale || read(REHEARSAL_KEY)?.is_some() {
+            loader
+                .context
+                .note("the results are recorded only for the latest backup of this cluster itself");
+            return Ok(None);
+        }
+        trials.volumes.retain(|one| {
+            self.backup
+                .volumes
+                .iter()
+                .any(|saved| concerns(one, saved) || is_unresolved(one, saved, jobs))
+        });
+        Ok(Some(trials))
+    }
+
+    fn store(&self, loader: &Loader<'_>, trials: &Trials) -> OpResult {
+        let put = Change::Put(TRIALS_KEY.into(), serde_json::json!(trials).to_string().into(), 0);
+        loader.call(loader.jobs.client().write_if(Vec::new(), vec![put], None))?;
+        if let Err(e) = self.repository.store_trials(&self.backup.cluster, trials) {
+            loader.context.warn(&format!("`synod backup list` will not show this result: {e}"));
+        }
+        Ok(())
+    }
+
+    /// Tries one copy, and adds the result for each of its volumes.
+    fn try_copy(&self, loader: &Loader<'_>, plan: &Plan<'_>, trials: &mut Trials) -> OpResult {
+        let (kind, began_ms) = (kind_of(plan.copy.volumes), now_ms());
+        loader
+            .context
+            .note(&printable(&format!("trying the {kind} of volume {}", plan.labels.join(", "))));
+        let earlier = plan.labels.iter().find_map(|label| trials.find(label, kind));
+        let mut found = checks::examine(loader, plan, earlier);
+        found.notes.sort_by_key(|(outcome, _)| std::cmp::Reverse(*outcome));
+        let last = Trial {
+            backup: self.backup.id.clone(),
+            began_ms,
+            took_ms: now_ms().saturating_sub(began_ms),
+            outcome: found.notes.first().map_or(Outcome::Passed, |(outcome, _)| *outcome),
+            notes: found.notes.iter().take(NOTES_MAX).map(|(_, text)| shorten(text)).collect(),
+        };
+        if last.outcome.is_problem()
+            && self.repository.list().is_ok_and(|ids| !ids.contains(&last.backup))
+        {
+            return Err(format!("backup {} was pruned during its trial", last.backup));
+        }
+        for label in &plan.labels {
+            let new = VolumeTrials {
+                volume: label.clone(),
+                kind: kind.into(),
+                application: plan.application.into(),
+                service: plan.copy.volumes.service.clone(),
+                last: last.clone(),
+                last_worked: None,
+                healthy_specs: found.healthy_specs.clone(),
+                failed_checks: found.failed.clone(),
+                sqlite_files: found.sqlite_files.clone(),
+            };
+            trials.record(new, &found.passed);
+        }
+        Ok(())
+    }
+
+    /// Runs the trials one after the other, and returns their results.
+    pub fn run(&self, context: &Context) -> OpResult<Trials> {
+        let saved = Saved::read(context, self.repository, self.backup)?.jobs;
+        let mut plans = Plan::all(self.backup, &saved, now_ms());
+        let has = |plan: &Plan<'_>, name: &String| {
+            plan.labels.contains(name) || plan.copy.volumes.has(name)
+        };
+        if let Some(name) = self.volumes.iter().find(|name| !plans.iter().any(|one| has(one, name)))
+        {
+            return Err(format!(
+                "the backup has no copy of volume {name:?}: see `synod volume list`"
+            ));
+        }
+        plans.retain(|one| {
+            self.volumes.is_empty() || self.volumes.iter().any(|name| has(one, name))
+        });
+        // Its thread renews the session while this one waits for a check.
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.map_err(|e| e.to_string())?;
+        let loader = &Loader::connect(self.repository, &runtime, context)?;
+        let (session, began_ms) = (take_lock(loader)?, now_ms());
+        let recorded = self.recorded(loader, &saved)?;
+        if self.only_problems {
+            let known = recorded.as_ref().ok_or("--problems needs recorded results")?;
+            plans.retain(|plan| {
+                let kind = kind_of(plan.copy.volumes);
+                known.problems().any(|one| one.kind == kind && plan.labels.contains(&one.volume))
+            });
+        }
+        let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
+        let store = |trials: &Trials| if records { self.store(loader, trials) } else { Ok(()) };
+        stage::clear(loader)?;
+        // If trials keep breaking off, each copy still gets its turn.
+        plans.sort_by_key(|plan| {
+            let earlier = trials.find(plan.labels.first()?, kind_of(plan.copy.volumes));
+            earlier.map(|one| one.last.began_ms)
+        });
+        for plan in &plans {
+            if records && !plan.is_current(&loader.view()?) {
+                context.note(&printable(&format!(
+                    "skipping volume {}, which was removed or replaced",
+                    plan.labels.join(", ")
+                )));
+                trials.volumes.retain(|one| !plan.labels.contains(&one.volume));
+                continue;
+            }
+            self.try_copy(loader, plan, &mut trials)?;
+            if *session.state().borrow() == synod_client::SessionState::Expired {
+                return Err("the connection to the cluster was lost for too long".into());
+            }
+            store(&trials)?;
+            stage::clear(loader)?;
+        }
+        if self.volumes.is_empty() {
+            trials.finished_ms = now_ms();
+            store(&trials)?;
+        }
+        call(&runtime, context, session.close())?;
+        trials.volumes.retain(|one| one.last.began_ms >= began_ms);
+        Ok(trials)
+    }
+}
+
+/// Fails if a copy has failed, or its trial was blocked.
+pub fn conclude(trials: &Trials) -> OpResult {
+    let problems = trials.problems().map(|VolumeTrials { volume, kind, last, .. }| {
+        let reason = last.notes.first().map_or("", String::as_str);
+        format!("\n  the {kind} of volume {volume}: {reason}")
+    });
+    match String::from_iter(problems) {
+        lines if lines.is_empty() => Ok(()),
+        lines => Err(format!("these copies were not shown to work:{lines}")),
+    }
+}
+
+fn is_same_volume(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
+    saved.has(&trials.volume) || saved.labels().contains(&trials.volume)
+}
+
+/// Returns whether these are the trials of a backup's entry. One without a copy stands for both kinds.
+pub fn concerns(trials: &VolumeTrials, saved: &InstanceVolumes) -> bool {
+    is_same_volume(trials, saved)
+        && match saved.data {
+            synod_backup::VolumeData::Skipped(_) => false,
+            _ => saved.dump().is_none() || trials.kind == kind_of(saved),
+        }
+}
