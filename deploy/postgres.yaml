@@ -140,6 +140,7 @@ configs:
   patroni-run:
     content: |
       """Runs Patroni, and keeps its strict mode strict while there is no standby."""
+      import subprocess, sys
       from collections.abc import Collection
       from patroni import global_config
       from patroni.__main__ import main
@@ -157,6 +158,8 @@ configs:
       SyncHandler.set_synchronous_standby_names = require_standby
       if __name__ == "__main__":
           main()
+          # A stalled archive must not hold up the stop.
+          subprocess.call(["timeout", "15", sys.executable, "/etc/patroni/pgbackrest.py", "report-shutdown"])
   patroni-standby:
     content: |
       """Says why a standby is unhealthy, and has it copied anew if the WAL that it needs is gone."""
@@ -259,6 +262,7 @@ configs:
       REPLAY, REACHED = DATA.parent / "replay", DATA.parent / "reached"
       NODES = collections.deque(env.get("SYNOD_ETCD_ENDPOINTS", "").split(","))
       INTERVAL = 30
+      SEGMENT_HEADER_BYTES = 40
       # pgBackRest's exit codes for a repository that lacks one of its two info files, and for conflicting WAL.
       INCOMPLETE, CONFLICT = (40, 55), 45
       # Synod encrypts the files, and knows the caller by its connection.
@@ -495,6 +499,29 @@ configs:
               while time.monotonic() < began + delay and (not reporter.backup or reporter.backup.poll() is None):
                   time.sleep(1)
 
+      def report_shutdown() -> None:
+          """Extends the archive to a primary's last commit. If its data is being replaced, no successor does that."""
+          if OFF.exists() or BROKEN.exists() or not CONFIG.exists() or is_standby():
+              return
+          lines = subprocess.check_output(["pg_controldata"], env=env | {"LC_ALL": "C"}, text=True).splitlines()
+          control = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+          high, low = control["Latest checkpoint location"].split("/")
+          lsn = (int(high, 16) << 32) + int(low, 16) - SEGMENT_HEADER_BYTES
+          size = int(control["Bytes per WAL segment"])
+
+          # A clean shutdown begins a segment for its checkpoint, so the earlier ones have every commit.
+          if control["Database cluster state"] != "shut down" or lsn % size:
+              return
+          for ready in sorted(DATA.glob("pg_wal/archive_status/*.ready")):
+              subprocess.run(["pgbackrest", "archive-push", "--log-level-console=error", f"pg_wal/{ready.stem}"], cwd=DATA, check=True)
+
+          # By now, a successor may have newer commits.
+          time_ms = int((DATA / "global/pg_control").stat().st_mtime * 1000)
+          timeline = int(control["Latest checkpoint's TimeLineID"])
+          path = CONFIG.read_text().partition("repo1-path=/")[2].split()[0]
+          if enroll(path):
+              post(f"/synod-archive/{path}/?report", dict(time_ms=time_ms, timeline=timeline, lsn=lsn, segment_bytes=size))
+
       def recover(*settings: str) -> subprocess.Popen[str] | None:
           """Returns a server that has replayed the WAL, or None if no commit follows the target time."""
           fixed = ("listen_addresses=", "archive_mode=off", "hot_standby=off", "synchronous_standby_names=", "lc_messages=C",
@@ -552,7 +579,8 @@ configs:
               file.unlink(missing_ok=True)
 
       commands: dict[str, Callable[..., None]]
-      commands = {"push": push, "back-up": back_up, "report": report, "replay": replay, "reached": lambda: print(REACHED.read_text())}
+      commands = {"push": push, "back-up": back_up, "report": report, "report-shutdown": report_shutdown,
+                  "replay": replay, "reached": lambda: print(REACHED.read_text())}
       commands[sys.argv[1]](*sys.argv[2:])
 
 volumes:

@@ -27,7 +27,7 @@ FROM = ["--from", TARGET, "--key-file=backup.key"]
 RESTORE = ["volume", "restore", VOLUME]
 SCHEDULE = [f"--backup-to={TARGET}", "--backup-key-file=backup.key", "--backup-schedule=@every 24h"]
 # Backups are quick while the database is small, and `failover` leaves two machines.
-PHASES = ["alert", "rights", "loss", "replay", "failover", "gap", "check"]
+PHASES = ["alert", "rights", "loss", "shutdown", "replay", "failover", "gap", "check"]
 CHOSEN = PHASES if sys.argv[3] == "all" else sorted(sys.argv[3].split(","), key=PHASES.index)
 PROGRESS = "synod/backup/archives/shop-db"
 QUEUE_SEGMENTS = 10
@@ -106,7 +106,9 @@ class Site:
         synod("cluster-file", "cluster.pem")
         synod("backup", "key", "backup.key")
         # Most of the waits are for the primary's next report.
-        Path("postgres.yaml").write_text((ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 30", "INTERVAL = 6"))
+        template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 30", "INTERVAL = 6")
+        assert "delay = reporter.step()" in template
+        Path("postgres.yaml").write_text(template.replace("delay = reporter.step()", 'delay = 1 if (RUN / "no-reports").exists() else reporter.step()'))
         Path(".env").write_text(f"POSTGRES_PASSWORD=secret\nPOSTGRES_ARCHIVE_QUEUE_MB={QUEUE_SEGMENTS * 16}\n")
         self.messages = start_webhook()
         self.spoiled: set[str] = set()
@@ -169,6 +171,15 @@ class Site:
             wait_for("the diagnosis", lambda: "SynodWalArchiveStalled" in synod("explain", check=False))
         wait_for_archive(now())
         wait_for("the end of the warning", lambda: warning not in synod("doctor", check=False))
+
+    def shutdown(self) -> None:
+        """The last commit of replaced data is in the archive, although no periodic report has followed it."""
+        moment = add(1)
+        wait_for_archive(moment)
+        inside(primary(), "touch", "/run/postgresql/no-reports")
+        last = add(2)
+        synod(*RESTORE, "--time", moment, "--replace")
+        assert sql(ROWS) == "1" and restore_beside(last) == "1,2"
 
     def replay(self) -> None:
         """A base backup is authentic but useless, and the command is killed after its switch."""
