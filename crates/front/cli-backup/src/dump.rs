@@ -8,7 +8,7 @@ use synod_cli::host;
 use synod_cli_base::{note, printable};
 use synod_operations::dump::{choose, extract_files, write, write_file};
 use synod_operations::summary::{describe_copy, kind_of};
-use synod_operations::{of_kind, read_history};
+use synod_operations::{Backups, of_kind, read_history};
 
 #[derive(Args)]
 pub(super) struct DumpArgs {

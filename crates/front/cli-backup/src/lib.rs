@@ -37,7 +37,7 @@ use synod_cli_base::{CliResult, note, printable};
 use synod_jobs::model::volumes::operations::{self, BackupSelection};
 use synod_jobs_placement::format_bytes;
 use synod_operations::summary::{describe, has_saved_namesake, report_left_out, to_json};
-use synod_operations::{archives, new_runtime};
+use synod_operations::{Backups, archives, new_runtime};
 use synod_supervisor::terminal;
 
 pub use volume_command::VolumeArgs;

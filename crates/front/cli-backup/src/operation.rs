@@ -13,7 +13,7 @@ use synod_cli::host;
 use synod_jobs::model::volumes::operations::{Command, ERROR_MARK, Operation};
 use synod_operations::cluster::Jobs;
 use synod_operations::recover::volume::{NodeRecovery, Restore};
-use synod_operations::{Context, copies, create, recover, volume_move};
+use synod_operations::{Backups, Context, copies, create, recover, volume_move};
 use synod_supervisor::terminal;
 
 #[derive(Args)]

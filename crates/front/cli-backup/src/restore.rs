@@ -6,8 +6,8 @@ use synod_backup::{Manifest, NewMember, Repository};
 use synod_cli_base::{CliResult, note};
 use synod_cli_tools::snapshot::NewNodeArgs;
 use synod_kv_state::REVISION_BUMP;
-use synod_operations::Context;
 use synod_operations::summary::{describe, report_left_out, warn_of_unreadable};
+use synod_operations::{Backups, Context};
 
 #[derive(Args)]
 pub(super) struct RestoreArgs {

@@ -8,9 +8,9 @@ use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
 use synod_jobs::{JobSnapshot, volume_label};
 use synod_kv_coordination::KEYRING;
-use synod_operations::read_history;
 use synod_operations::saved::Saved;
 use synod_operations::summary::UNREADABLE_SHOWN;
+use synod_operations::{Backups, read_history};
 use synod_server::settings::Settings;
 
 #[derive(Args)]

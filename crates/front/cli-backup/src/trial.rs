@@ -6,6 +6,7 @@ use clap::Args;
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli_base::note;
+use synod_operations::Backups;
 use synod_operations::summary::{describe, report_left_out};
 use synod_operations::trial::{Request, conclude};
 

@@ -22,7 +22,7 @@ use synod_kv_runtime::{MemberConfig, MemberHandle, RestoreTarget};
 use synod_kv_state::{KeyRange, KeyValue, REVISION_BUMP};
 use synod_operations::cluster::block_on;
 use synod_operations::summary::{describe, report_left_out, to_json};
-use synod_operations::{Context, new_runtime, trial};
+use synod_operations::{Backups, Context, new_runtime, trial};
 use synod_server::settings::Settings;
 
 const MEMBER_NAME: &str = "verify";

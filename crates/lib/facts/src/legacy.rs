@@ -47,6 +47,12 @@ pub fn job_api_kind(message: &str) -> ErrorKind {
     }
 }
 
+/// Returns the backup's ID in the error with which a recovery asks for approval.
+pub fn unapproved_backup(error: &str) -> Option<&str> {
+    let words = "nothing was changed, because the user must first approve the plan for backup ";
+    error.strip_prefix(words)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
