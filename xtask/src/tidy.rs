@@ -12,6 +12,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-facts", 0, &["synod-advice", "synod-base"]),
     ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
     ("synod-kv-state", 1, &[]),
@@ -113,6 +114,11 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs", "synod-s3-client"]),
+    (
+        "synod-operations",
+        4,
+        &["synod-api-records", "synod-backup", "synod-client", "synod-jobs", "synod-s3-client"],
+    ),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
     ("synod-cli-base", 4, &["synod-client"]),
@@ -144,6 +150,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "facts",
     "consensus",
     "kv-state",
     "kv-coordination",
