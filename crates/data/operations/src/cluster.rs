@@ -194,8 +194,7 @@ pub(super) async fn find_storage_nodes(context: &Context) -> OpResult<StorageNod
     let client = context.client().await?;
     let key_pair = crate::objects::cluster_key_pair(&client).await?;
     let records = client.list(NODES).await.map_err(|e| e.to_string())?;
-    let nodes =
-        records.iter().filter_map(|(_, json)| serde_json::from_slice::<NodeRecord>(json).ok());
+    let nodes = records.iter().filter_map(|(_, json)| synod_facts::if_readable::<NodeRecord>(json));
     let urls = nodes.filter(|node| !node.lost && !node.url.is_empty()).map(|node| node.url);
     Ok(StorageNodes { key_pair, urls: urls.collect() })
 }

@@ -13,6 +13,7 @@ use synod_backup::{
     ReadError, Repository,
 };
 use synod_base::printable;
+use synod_facts::{Record, if_readable};
 use synod_jobs::{VOLUME_COPIES_KEY, VolumeCopies, now_ms};
 use synod_jobs_placement::format_bytes;
 use synod_s3_client::backup::BlobRange;
@@ -191,7 +192,7 @@ fn read_last_backup(runtime: &Runtime, context: &Context) -> OpResult<Option<Las
         let client = cluster::call(runtime, context, context.client())?;
         cluster::call(runtime, context, client.get(LAST_BACKUP_KEY))
     })?;
-    stored.map(|json| serde_json::from_slice(&json).map_err(|e| e.to_string())).transpose()
+    Ok(Record::<LastBackup>::read(LAST_BACKUP_KEY, stored.as_deref()).known()?)
 }
 
 /// Records when each volume was last copied. One that this backup lacks keeps its earlier time.
@@ -205,8 +206,9 @@ fn record_copies(runtime: &Runtime, context: &Context, manifest: &Manifest) -> O
     cluster::with_retries(|| {
         let client = cluster::call(runtime, context, context.client())?;
         let stored = cluster::call(runtime, context, client.get(VOLUME_COPIES_KEY))?;
+        // The times are only hints, and each backup renews them, so they replace an unreadable record.
         let mut copies: VolumeCopies =
-            stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+            stored.and_then(|json| if_readable(&json)).unwrap_or_default();
         copies.retain(|label, _| manifest.application().is_some() || listed.contains(label));
         copies.extend(saved.clone().map(|label| (label, manifest.created_ms())));
         let json = serde_json::to_vec(&copies).map_err(|e| e.to_string())?;

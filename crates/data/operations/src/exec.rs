@@ -5,15 +5,69 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use std::convert::Infallible;
+use std::fmt;
+use std::time::Duration;
 use synod_client::http::{read_body, text_of};
 use synod_client::{Access, address_of};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX};
+use synod_jobs::exec::{ExecRequest, FRAME_BYTES_MAX, FrameKind};
 use synod_jobs::{JobError, JobSnapshot, TaskState};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
+
+/// How long a node may be silent. It sends pings while a command runs.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How much of a failed command's stderr is reported.
+const STDERR_BYTES_MAX: usize = 1 << 10;
+
+/// The reason why a remote command has not succeeded.
+#[derive(Debug)]
+pub(crate) enum CommandError {
+    Exited {
+        code: u8,
+        stderr: String,
+    },
+    /// It has exited with 0 before the end of its input.
+    InputUnread,
+    /// It was not reached, was cut off, or its output is of no use.
+    Other(String),
+}
+
+impl CommandError {
+    pub fn exit_code(&self) -> Option<u8> {
+        match self {
+            CommandError::Exited { code, .. } => Some(*code),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for CommandError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CommandError::Exited { code, stderr } => write!(f, "exit code {code}: {stderr}"),
+            CommandError::InputUnread => {
+                f.write_str("the command exited without reading the whole dump")
+            }
+            CommandError::Other(reason) => f.write_str(reason),
+        }
+    }
+}
+
+impl From<String> for CommandError {
+    fn from(reason: String) -> CommandError {
+        CommandError::Other(reason)
+    }
+}
+
+impl From<CommandError> for String {
+    fn from(error: CommandError) -> String {
+        error.to_string()
+    }
+}
 
 /// Returns the address of a running task's node, and the name of its run.
 pub fn find_run(view: &JobSnapshot, name: &str, task: Option<u32>) -> OpResult<(String, String)> {
@@ -107,4 +161,34 @@ pub async fn open(
         return Ok(response.into_body());
     }
     Err(read_body(response, FRAME_BYTES_MAX).await.map_or_else(|e| e.to_string(), |r| text_of(&r)))
+}
+
+/// Forwards the stdout of a command or an operation, and fails unless it exits with 0. Only a
+/// command's exit code means something to the user.
+pub(crate) async fn forward_output(
+    mut frames: DuplexStream,
+    stdout: mpsc::Sender<Vec<u8>>,
+    is_command: bool,
+) -> Result<(), CommandError> {
+    let mut stderr = Vec::new();
+    loop {
+        let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
+        let frame = frame.map_err(|_| "the node has stopped responding".to_owned())?;
+        match frame.map_err(|e| format!("the connection was lost: {e}"))? {
+            (FrameKind::Stdout, data) => drop(stdout.send(data).await),
+            (FrameKind::Stderr, data) => {
+                stderr.extend(data);
+                stderr.drain(..stderr.len().saturating_sub(STDERR_BYTES_MAX));
+            }
+            (FrameKind::Exit, code) => {
+                let stderr = String::from_utf8_lossy(&stderr).trim().to_owned();
+                return match code.first().copied().unwrap_or(1) {
+                    0 => Ok(()),
+                    code if is_command => Err(CommandError::Exited { code, stderr }),
+                    _ => Err(CommandError::Other(stderr)),
+                };
+            }
+            _ => {}
+        }
+    }
 }

@@ -2,7 +2,6 @@
 
 use crate::OpResult;
 use hyper::Method;
-use serde_json::from_slice;
 use synod_client::http::anonymous;
 use synod_client::{Access, Client, address_of};
 use synod_s3_client::KeyPair;
@@ -27,7 +26,7 @@ pub fn parse_key_pair(
         "the cluster has no object store: start its nodes with --listen-s3-urls, such as \
          http://HOST:9000",
     )?;
-    from_slice(&found).map_err(|e| format!("cannot parse key {KEY_PAIR_KEY}: {e}"))
+    Ok(synod_facts::decode(KEY_PAIR_KEY.as_bytes(), &found)?)
 }
 
 /// Sends a signed request to one storage node, and returns the status and body.

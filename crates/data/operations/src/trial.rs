@@ -85,12 +85,14 @@ impl Request<'_> {
         let client = loader.jobs.client();
         let read = |key| loader.call(client.get(key));
         let is_own = match read(IDENTITY_KEY)? {
-            Some(json) => serde_json::from_slice::<Identity>(&json)
-                .is_ok_and(|own| own.id == self.backup.cluster),
+            Some(json) => {
+                synod_facts::decode::<Identity>(IDENTITY_KEY.as_bytes(), &json)?.id
+                    == self.backup.cluster
+            }
             None => read(LAST_BACKUP_KEY)?.is_some(),
         };
         // New results replace a damaged record.
-        let stored = read(TRIALS_KEY)?.and_then(|json| serde_json::from_slice(&json).ok());
+        let stored = read(TRIALS_KEY)?.and_then(|json| synod_facts::if_readable(&json));
         let mut trials: Trials = stored.unwrap_or_default();
         let is_stale = trials.volumes.iter().any(|one| one.last.backup > self.backup.id);
         if !is_own || !self.is_latest || is_stale || read(REHEARSAL_KEY)?.is_some() {

@@ -6,17 +6,13 @@ use crate::exec::start_session;
 use crate::{Context, OpResult, with_timeout};
 use std::time::Duration;
 use synod_client::SessionOptions;
-use synod_jobs::exec::{FrameKind, VolumeOperation, VolumeRequest};
+use synod_jobs::exec::{VolumeOperation, VolumeRequest};
 use synod_jobs::{JobClient, JobSnapshot, SwitchStep, VolumeId, VolumeSwitch, now_ms};
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 
 pub use reseed::Reseeder;
 
-/// How long a node may be silent. It sends pings while a command runs.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much of a failed command's stderr is reported.
-const STDERR_BYTES_MAX: usize = 1 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a switch outlasts a cluster that does not answer.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -57,37 +53,11 @@ pub async fn start_with(
 /// Forwards the stdout of a command or an operation, and fails unless it exits with 0. Only a
 /// command's exit code means something to the user.
 pub async fn receive(
-    mut frames: DuplexStream,
+    frames: DuplexStream,
     stdout: mpsc::Sender<Vec<u8>>,
     is_command: bool,
 ) -> OpResult {
-    let mut stderr = Vec::new();
-    loop {
-        let frame = tokio::time::timeout(SILENCE_TIMEOUT, FrameKind::read(&mut frames)).await;
-        let frame = frame.map_err(|_| "the node has stopped responding")?;
-        match frame.map_err(|e| format!("the connection was lost: {e}"))? {
-            (FrameKind::Stdout, data) => drop(stdout.send(data).await),
-            (FrameKind::Stderr, data) => {
-                stderr.extend(data);
-                stderr.drain(..stderr.len().saturating_sub(STDERR_BYTES_MAX));
-            }
-            (FrameKind::Exit, code) => {
-                let stderr = String::from_utf8_lossy(&stderr);
-                return match code.first().copied().unwrap_or(1) {
-                    0 => Ok(()),
-                    code if is_command => Err(format!("exit code {code}: {}", stderr.trim())),
-                    _ => Err(stderr.trim().to_owned()),
-                };
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Returns the exit code and the stderr in an error of [`receive`], if the command has exited.
-pub fn exit_of(error: &str) -> Option<(u8, String)> {
-    let (code, stderr) = error.strip_prefix("exit code ")?.split_once(':')?;
-    Some((code.parse().ok()?, stderr.trim().to_owned()))
+    Ok(crate::exec::forward_output(frames, stdout, is_command).await?)
 }
 
 /// Stops the tasks of the volumes, runs `complete_copies`, and switches the volumes to the copies. If

@@ -5,6 +5,7 @@ mod earlier;
 mod output;
 
 use crate::cluster::{block_on, with_retries};
+use crate::exec::CommandError;
 use crate::{Context, OpResult, exec, volume_transfer};
 use earlier::EarlierCopies;
 use output::{Output, Stored};
@@ -35,7 +36,6 @@ const FAILOVER_TIME: Duration = Duration::from_secs(45);
 const PRIMARY_COPIES_MAX: usize = 3;
 /// The capacity of the frame queue in each direction.
 const QUEUE_MAX: usize = 16;
-pub(super) const DUMP_UNREAD: &str = "the command exited without reading the whole dump";
 
 /// Runs its first argument with `pipefail`, without which `pg_dump | gzip` would hide a failure.
 /// Some versions of dash lack that option.
@@ -58,7 +58,7 @@ pub(super) struct RemoteCommand {
     runtime: Runtime,
     input: mpsc::Sender<Vec<u8>>,
     stdout: mpsc::Receiver<Vec<u8>>,
-    result: tokio::task::JoinHandle<OpResult>,
+    result: tokio::task::JoinHandle<Result<(), CommandError>>,
 }
 
 /// Why a command runs. Each purpose has its own budget: nobody has asked for the automatic dumps, and a
@@ -134,7 +134,7 @@ impl RemoteCommand {
             (mpsc::channel(QUEUE_MAX), mpsc::channel(QUEUE_MAX));
         let output = runtime.block_on(start(frames))?;
         let result =
-            runtime.spawn(synod_task::boxed(volume_transfer::receive(output, sender, is_command)));
+            runtime.spawn(synod_task::boxed(exec::forward_output(output, sender, is_command)));
         Ok(RemoteCommand { runtime, input, stdout, result })
     }
 
@@ -166,31 +166,41 @@ impl RemoteCommand {
     }
 
     /// Ends the input, discards the rest of the output, and fails unless the command exits with 0.
-    pub fn finish(mut self) -> OpResult {
+    pub fn wait(mut self) -> Result<(), CommandError> {
         self.send(&[])?;
         while self.next_output()?.is_some() {}
         self.runtime.block_on(&mut self.result).map_err(|e| e.to_string())?
     }
 
+    /// Like [`Self::wait`], for a caller that needs only the message.
+    pub fn finish(self) -> OpResult {
+        Ok(self.wait()?)
+    }
+
+    /// Like [`Self::feed`], for a caller that needs only the message.
+    pub fn load(self, repository: &Repository, dump: &Dump, progress: ProgressFn<'_>) -> OpResult {
+        Ok(self.feed(repository, dump, progress)?)
+    }
+
     /// Streams a dump to the command's stdin.
-    pub fn load(
+    pub fn feed(
         mut self,
         repository: &Repository,
         dump: &Dump,
         progress: ProgressFn<'_>,
-    ) -> OpResult {
+    ) -> Result<(), CommandError> {
         let mut done = 0;
         for chunk in dump.read(repository) {
             for piece in chunk.map_err(|e| e.to_string())?.chunks(FRAME_BYTES_MAX) {
                 if !self.send(piece)? {
-                    self.finish()?;
-                    return Err(DUMP_UNREAD.into());
+                    self.wait()?;
+                    return Err(CommandError::InputUnread);
                 }
                 done += piece.len() as u64;
                 progress("loading a dump", done, Some(dump.content_bytes().max(done)));
             }
         }
-        self.finish()
+        self.wait()
     }
 }
 
@@ -340,7 +350,7 @@ impl VolumeSaver<'_> {
         match (started.map(|running| Output::new(running, budget, self.progress)), files) {
             (Ok(output), Some(writer)) => output.store_files(self.repository, writer),
             (Ok(output), None) => output.store_whole(self.repository, &[]),
-            (Err(reason), _) => Ok(Err(reason)),
+            (Err(reason), _) => Ok(Err(reason.into())),
         }
     }
 

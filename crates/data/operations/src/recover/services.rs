@@ -145,7 +145,7 @@ pub(super) fn recover(
         jobs.push(running.filter(|job| !job.volumes.is_empty()).ok_or_else(unknown)?);
     }
     routes.retain(|route| {
-        let target = serde_json::from_slice::<RouteTarget>(&route.value);
+        let target = synod_facts::decode::<RouteTarget>(&route.key, &route.value);
         if let Err(e) = &target {
             let key = String::from_utf8_lossy(&route.key);
             recovery.context.warn(&printable(&format!(

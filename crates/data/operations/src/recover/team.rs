@@ -12,7 +12,7 @@ use synod_s3_client::backup::{access_rules_key, bucket_grant_prefix, bucket_key}
 
 /// Returns whether a bucket's access rules have a policy that may deny something.
 fn may_deny(setting: &[u8]) -> bool {
-    let Ok(setting) = serde_json::from_slice::<Value>(setting) else { return true };
+    let Some(setting) = synod_facts::if_readable::<Value>(setting) else { return true };
     let Some(text) = setting["policy"].as_str() else { return false };
     let Ok(policy) = serde_json::from_str::<Value>(text) else { return true };
     let statements = &policy["Statement"];

@@ -14,6 +14,8 @@ use synod_jobs_placement::format_bytes;
 
 /// The exit codes of a built-in check that cannot be made, or that finds no shell or program.
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];
+/// The exit code of a built-in check whose database has not become ready.
+const NEVER_READY: u8 = 75;
 /// A volume of this size has data, and so its dump must have some.
 const NOT_EMPTY_BYTES: u64 = 1 << 20;
 /// A dump of this size has no more than a header.
@@ -307,8 +309,7 @@ impl Examination<'_> {
                 }
             }
             Err((code, text))
-                if NOT_CHECKED.contains(&code)
-                    || !self.must_run() && text.contains("gave up waiting") =>
+                if NOT_CHECKED.contains(&code) || !self.must_run() && code == NEVER_READY =>
             {
                 self.gap(&format!("the database's integrity was not checked: {text}"));
             }

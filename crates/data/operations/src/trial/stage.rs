@@ -1,9 +1,10 @@
 //! The temporary volumes of one trial, and the containers that run on them.
 
 use super::plan::Plan;
+use crate::exec::CommandError;
 use crate::load::{Loader, POLL_INTERVAL};
-use crate::volumes::{DUMP_UNREAD, RemoteCommand};
-use crate::{OpResult, exec, volume_transfer};
+use crate::volumes::RemoteCommand;
+use crate::{OpResult, exec};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 use synod_backup::BackupError;
@@ -236,7 +237,7 @@ impl<'a> Stage<'a> {
     fn execute(
         &self,
         job: &Job,
-        converse: impl FnOnce(&JobSnapshot) -> OpResult<String>,
+        converse: impl FnOnce(&JobSnapshot) -> Result<String, CommandError>,
     ) -> Result<Exit, Halt> {
         let before = self.view()?;
         let error = match converse(&before) {
@@ -251,17 +252,18 @@ impl<'a> Stage<'a> {
         } else if run(&after).is_none() || run(&after) != run(&before) {
             return Err(last_exit(&after, job));
         }
-        if error == DUMP_UNREAD {
-            return Err(Halt::Failed(error));
+        match error {
+            CommandError::Exited { code, stderr } => Ok(Err((code, stderr))),
+            CommandError::InputUnread => Err(Halt::Failed(error.to_string())),
+            CommandError::Other(reason) => Err(Halt::Blocked(reason)),
         }
-        volume_transfer::exit_of(&error).map(Err).ok_or(Halt::Blocked(error))
     }
 
     /// Runs a script with the dump as its input.
     pub fn load(&self, job: &Job, script: &Script) -> Result<Exit, Halt> {
         self.execute(job, |view| {
             let remote = RemoteCommand::start(self.loader.context, view, (&job.name, 0), script)?;
-            let loaded = remote.load(
+            let loaded = remote.feed(
                 self.loader.repository,
                 self.plan.copy.dump,
                 &self.loader.context.progress(),
@@ -297,15 +299,15 @@ impl<'a> Stage<'a> {
     }
 }
 
-fn read_output(mut remote: RemoteCommand) -> OpResult<String> {
+fn read_output(mut remote: RemoteCommand) -> Result<String, CommandError> {
     let (started, mut output) = (Instant::now(), Vec::new());
     remote.end_input();
     while let Some(piece) = remote.next_output()? {
         output.extend(piece);
         output.truncate(OUTPUT_BYTES_MAX);
         if started.elapsed() > CHECK_TIMEOUT {
-            return Err("a check took more than an hour".into());
+            return Err("a check took more than an hour".to_owned().into());
         }
     }
-    remote.finish().map(|()| String::from_utf8_lossy(&output).into_owned())
+    remote.wait().map(|()| String::from_utf8_lossy(&output).into_owned())
 }

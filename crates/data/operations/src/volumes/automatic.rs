@@ -2,8 +2,7 @@
 
 use super::output::Stored;
 use super::{Purpose, RemoteCommand, VolumeSaver};
-use crate::OpResult;
-use crate::volume_transfer::exit_of;
+use crate::exec::CommandError;
 use synod_backup::{BackupError, Dump, InstanceVolumes, VolumeData};
 use synod_jobs::{
     AUTOMATIC_DUMP_VARIABLE, AutomaticDump, Database, DumpTarget, Job, RedisFlush, Script, VolumeId,
@@ -52,6 +51,21 @@ impl VolumeSaver<'_> {
         self.store(target, purpose, started, None)
     }
 
+    /// Returns whether a failed probe leaves it open if Redis runs in a service whose spec shows none.
+    fn may_hide_redis(
+        &mut self,
+        instance: (&str, u32),
+        error: &CommandError,
+    ) -> Result<bool, BackupError> {
+        // In an image without a shell, any script exits with an error.
+        if error.exit_code().is_some() {
+            return Ok(false);
+        }
+
+        let before = self.refresh()?;
+        Ok(self.view.has_kept_running(&before, instance))
+    }
+
     /// Returns nothing if the service has no database to dump.
     fn dump_automatically(
         &mut self,
@@ -62,23 +76,31 @@ impl VolumeSaver<'_> {
         if self.view.jobs.get(&job.name).is_none_or(|stored| stored.record.stopped) {
             return Ok(None);
         }
-        let mut run = |script: &Script| {
-            self.run_script(target, Purpose::AutomaticDump, (job.name.as_str(), 0), script)
-        };
+        let instance = (job.name.as_str(), 0);
         let entry = |dump| automatic_entry(target, job, *database, dump);
-        let probed = probe.as_ref().map(&mut run).transpose()?;
+
+        // A release may have replaced the instance while its files were copied.
+        self.refresh_if_old()?;
+        let probed = match probe {
+            Some(probe) => {
+                Some(self.run_script(target, Purpose::AutomaticDump, instance, probe)?)
+            }
+            None => None,
+        };
         let is_proven = matches!(probed, Some(Ok(_)));
         let rank = match (planned.is_dedicated || is_proven, planned.is_preferred) {
             (true, true) => DumpRank::Preferred,
             (true, false) => DumpRank::Substitute,
             (false, _) if planned.is_recognised => DumpRank::Supplement,
             (false, _) => {
-                // Only a probe that has exited says that this is no database.
-                let failure = probed.and_then(Result::err).filter(|e| exit_of(e).is_none());
-                return Ok(failure.map(|reason| (entry(Err(reason)), DumpRank::Supplement)));
+                let Some(Err(error)) = probed else { return Ok(None) };
+                let is_doubtful = self.may_hide_redis(instance, &error)?;
+                return Ok(is_doubtful.then(|| (entry(Err(error)), DumpRank::Supplement)));
             }
         };
-        Ok(match run(&database.dump_script(job))? {
+
+        let script = database.dump_script(job);
+        Ok(match self.run_script(target, Purpose::AutomaticDump, instance, &script)? {
             Err(reason) if *database == Database::Redis && is_skipped(&reason) => None,
             dump => Some((entry(dump), rank)),
         })
@@ -92,7 +114,7 @@ impl VolumeSaver<'_> {
         flush: &RedisFlush,
     ) -> Result<FlushOutcome, BackupError> {
         let outcome = self.attempt_flush(target, flush)?;
-        if !matches!(&outcome, FlushOutcome::Failed(reason) if exit_of(reason).is_none()) {
+        if !matches!(&outcome, FlushOutcome::Failed(reason) if reason.exit_code().is_none()) {
             return Ok(outcome);
         }
         self.wait_for_reload(target)?;
@@ -109,18 +131,23 @@ impl VolumeSaver<'_> {
     ) -> Result<FlushOutcome, BackupError> {
         let instance = (flush.service.as_str(), flush.instance);
         if let Err(reason) = self.run_script(target, Purpose::Flush, instance, &flush.probe)? {
-            return Ok(FlushOutcome::of_error(reason, flush.is_recognised));
+            let matters = flush.is_recognised || self.may_hide_redis(instance, &reason)?;
+            return Ok(if matters {
+                FlushOutcome::of_error(reason)
+            } else {
+                FlushOutcome::Skipped
+            });
         }
         (self.progress)("waiting for Redis to write a snapshot", 0, None);
         Ok(match self.run_script(target, Purpose::Flush, instance, &flush.script)? {
             Ok(_) => FlushOutcome::Flushed,
-            Err(reason) => FlushOutcome::of_error(reason, true),
+            Err(reason) => FlushOutcome::of_error(reason),
         })
     }
 }
 
-fn is_skipped(reason: &str) -> bool {
-    matches!(exit_of(reason), Some((EXIT_SKIPPED, _)))
+fn is_skipped(error: &CommandError) -> bool {
+    error.exit_code() == Some(EXIT_SKIPPED)
 }
 
 /// Returns whether a restore takes one of these dumps instead of the service's files.
@@ -130,22 +157,16 @@ fn restores_dump(dumps: &[RankedDump], service: &str) -> bool {
     })
 }
 
-#[derive(PartialEq, Eq, Debug)]
 enum FlushOutcome {
     Flushed,
     /// No running server keeps snapshots in the volumes.
     Skipped,
-    Failed(String),
+    Failed(CommandError),
 }
 
 impl FlushOutcome {
-    /// In an image without a shell, any script fails. That matters only if Redis is known to run.
-    fn of_error(reason: String, has_redis: bool) -> FlushOutcome {
-        if is_skipped(&reason) || !has_redis && exit_of(&reason).is_some() {
-            FlushOutcome::Skipped
-        } else {
-            FlushOutcome::Failed(reason)
-        }
+    fn of_error(error: CommandError) -> FlushOutcome {
+        if is_skipped(&error) { FlushOutcome::Skipped } else { FlushOutcome::Failed(error) }
     }
 }
 
@@ -174,7 +195,7 @@ fn automatic_entry(
     target: &DumpTarget,
     job: &Job,
     database: Database,
-    dump: OpResult<Dump>,
+    dump: Result<Dump, CommandError>,
 ) -> InstanceVolumes {
     let mut created_ms = target.volumes.clone();
     created_ms.retain(|name, _| {
@@ -186,7 +207,7 @@ fn automatic_entry(
         instance: 0,
         names: created_ms.keys().cloned().collect(),
         created_ms,
-        data: dump.map_or_else(VolumeData::Failed, VolumeData::Dump),
+        data: dump.map_or_else(|error| VolumeData::Failed(error.to_string()), VolumeData::Dump),
         is_files: false,
         database: Some(database.name().into()),
         remark: None,
@@ -281,19 +302,17 @@ mod tests {
 
     #[test]
     fn only_a_script_that_has_exited_shows_that_no_flush_is_needed() {
-        let skips = |reason: &str, has_redis| {
-            FlushOutcome::of_error(reason.into(), has_redis) == FlushOutcome::Skipped
-        };
-        assert!(skips("exit code 77: ", true) && skips("exit code 127: no sh", false));
-        assert!(!skips("exit code 127: no sh", true));
-        assert!(!skips("the node has stopped responding", false));
+        let exited = |code| CommandError::Exited { code, stderr: String::new() };
+        assert!(is_skipped(&exited(77)));
+        assert!(!is_skipped(&exited(127)));
+        assert!(!is_skipped(&CommandError::Other("exit code 77: ".into())));
     }
 
     #[test]
     fn failed_dump_does_not_hide_a_failed_flush() {
         let mut files = copy(true, true);
         let outcomes = vec![
-            ("db".into(), FlushOutcome::Failed("full".into())),
+            ("db".into(), FlushOutcome::Failed(CommandError::Other("full".into()))),
             ("queue".into(), FlushOutcome::Flushed),
             ("cache".into(), FlushOutcome::Skipped),
         ];

@@ -2,6 +2,7 @@
 
 use super::{DumpBudget, IDLE_TIMEOUT, RemoteCommand, stall_error};
 use crate::OpResult;
+use crate::exec::CommandError;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::time::Instant;
 use synod_backup::{BackupError, Dump, DumpWriter, PackedWriter, ProgressFn, Repository};
@@ -11,7 +12,7 @@ use synod_jobs::exec::{FRAME_BYTES_MAX, FrameKind, INCREMENTAL_GREETING, PauseRe
 const REPORT_BYTES_MAX: u64 = 64 << 10;
 
 /// The inner error comes from the command, the outer one from the backup target.
-pub(super) type Stored = Result<OpResult<Dump>, BackupError>;
+pub(super) type Stored = Result<Result<Dump, CommandError>, BackupError>;
 
 pub(super) struct Output<'a> {
     command: RemoteCommand,
@@ -73,12 +74,12 @@ impl<'a> Output<'a> {
     }
 
     /// Returns the dump if the command has succeeded too. One that has ended knows best what went wrong.
-    fn finish(self, dump: io::Result<Dump>) -> OpResult<Dump> {
+    fn finish(self, dump: io::Result<Dump>) -> Result<Dump, CommandError> {
         if dump.is_ok() || self.has_ended {
-            self.command.finish()?;
+            self.command.wait()?;
         }
         match dump.map_err(|e| e.to_string())? {
-            Dump { bytes: 0, .. } => Err("the command wrote nothing to stdout".into()),
+            Dump { bytes: 0, .. } => Err("the command wrote nothing to stdout".to_owned().into()),
             dump => Ok(dump),
         }
     }

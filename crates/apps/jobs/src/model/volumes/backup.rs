@@ -93,6 +93,17 @@ impl JobSnapshot {
         Some(DumpAction::Run(job.command_in(DUMP_VARIABLE)?.to_owned()))
     }
 
+    /// Returns whether an instance has had the same run since an earlier view, and so should have answered
+    /// a command. One that a rollout has just started may not be ready for it.
+    pub fn has_kept_running(&self, before: &JobSnapshot, (job, instance): (&str, u32)) -> bool {
+        let Some((task, token)) = before.running_instance(job, instance) else { return false };
+        let is_updating =
+            before.jobs.get(job).is_some_and(|stored| stored.record.rollout.in_progress);
+        let is_starting = is_updating && task.healthy_ms.is_none();
+
+        !is_starting && self.running_instance(job, instance).is_some_and(|(_, now)| now == token)
+    }
+
     /// Lists the automatic dumps that accompany the files of these volumes.
     pub fn automatic_dumps(&self, copied: &[VolumeId]) -> Vec<AutomaticDump> {
         let keys: BTreeSet<VolumeKey> = copied.iter().map(VolumeId::key).collect();

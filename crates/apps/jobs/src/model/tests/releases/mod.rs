@@ -377,3 +377,14 @@ fn application_stops_after_its_clients_and_starts_again() {
     world.settle();
     assert_eq!(world.running(), whole(2));
 }
+
+#[test]
+fn backup_expects_no_answer_from_an_instance_that_a_release_has_replaced() {
+    let mut world = deployed(&[file(1)]);
+    let before = world.view.clone();
+    world.deploy(&file(3));
+    world.settle();
+
+    assert!(world.view.has_kept_running(&before, ("shop-db", 0)));
+    assert!(!world.view.has_kept_running(&before, ("shop-web", 0)));
+}

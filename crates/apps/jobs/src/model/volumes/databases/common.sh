@@ -7,7 +7,8 @@ setting() {
 option() { IFS= read -r word; eval "$1=$word"; }
 await() {
     for _ in $(seq 3000); do "$@" </dev/null && return; sleep 0.2; done
-    fail "gave up waiting for: $*"
+    echo "gave up waiting for: $*" >&2
+    exit 75
 }
 # The variables that the service's own script sets.
 IFS= read -r assignments
