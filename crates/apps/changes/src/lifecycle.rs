@@ -22,6 +22,7 @@ pub fn is_orphan(
 ) -> bool {
     let target = view.targets.get(job.application_name());
     target.is_some_and(|target| target.record.has_dropped(&job.name))
+        || job.is_moment_copy()
         || is_in_file.map_or(has_successor, |is_in| !is_in)
 }
 

@@ -1,5 +1,7 @@
 //! Builds a member's data directory from a backup.
 
+mod moment_copies;
+
 use crate::check::verify;
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
@@ -113,6 +115,7 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
+    moment_copies::retire(editor)?;
     record_original_nodes(editor)
 }
 

@@ -13,6 +13,8 @@ use synod_kv_state::KeyValue;
 pub struct Saved {
     pub jobs: JobSnapshot,
     pub routes: Vec<KeyValue>,
+    /// The names of the temporary jobs, which `jobs` lacks.
+    pub temporary: Vec<String>,
 }
 
 impl Saved {
@@ -36,11 +38,16 @@ impl Saved {
             Ok(())
         });
         read.map_err(|e| e.to_string())?;
-        let jobs = JobSnapshot::from_entries(&entries).without_trials();
+
+        let all = JobSnapshot::from_entries(&entries);
+        let temporary = all.jobs.iter().filter(|(_, stored)| stored.record.job.is_temporary());
+        let temporary = temporary.map(|(name, _)| name.clone()).collect();
+
+        let jobs = all.without_temporary_jobs();
         for key in jobs.unreadable.keys() {
             context.warn(&format!("the record {key:?} in backup {} cannot be read", manifest.id));
         }
-        Ok(Saved { jobs, routes })
+        Ok(Saved { jobs, routes, temporary })
     }
 }
 

@@ -274,7 +274,10 @@ impl Observation {
             && step.version == rollout.newest_version()
             && !rollout.origin.as_ref()?.is_revert;
         let successes = releases.earlier.iter().filter(|one| one.state == RunState::Succeeded);
-        successes.map(|one| one.number).max().filter(|_| is_own)
+        successes
+            .map(|one| one.number)
+            .max()
+            .filter(|number| is_own && run.returns_to != Some(*number))
     }
 
     /// Returns the command that undoes a service's last change. Like the console, it undoes a whole release.

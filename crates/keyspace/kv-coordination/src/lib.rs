@@ -87,10 +87,10 @@ pub use lock::sequencer::{BadSequencer, Mode, Sequencer};
 pub use lock::token_tracker::Newest;
 pub use lock::txns::{
     ACME_PAUSED, CONSOLE_ROUTE, EnqueueResult, JOB_LEADER_LOCK, JOB_PENDING_LOADS, JOB_RECORDS,
-    JOB_TARGETS, JOBS, JOBS_CONFINED, JOBS_HEADER, QueueEntry, RELEASES, RESOURCE_GRANTS,
-    RESOURCE_REQUESTS, ROUTES, SESSIONS, claim_key, enqueue, fence, fenced, leave, mark_held,
-    parse_enqueue_result, parse_resource_request_id, resign, resource_request_id, resume,
-    session_key, withdraw,
+    JOB_TARGETS, JOBS, JOBS_CONFINED, JOBS_HEADER, MOMENT_COPY_COMMAND, QueueEntry, RELEASES,
+    RESOURCE_GRANTS, RESOURCE_REQUESTS, ROUTES, SESSIONS, claim_key, enqueue, fence, fenced, leave,
+    mark_held, parse_enqueue_result, parse_resource_request_id, resign, resource_request_id,
+    resume, session_key, withdraw,
 };
 pub use session_clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
 

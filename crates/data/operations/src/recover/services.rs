@@ -20,13 +20,15 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
     let (live, saved) =
         (loader.view()?, Saved::read(recovery.context, recovery.repository, recovery.manifest)?);
-    let services: Vec<&Job> =
-        live.jobs.keys().filter_map(|name| active_spec(&live, name)).collect();
+    let active = live.jobs.keys().filter_map(|name| active_spec(&live, name));
+    let services: Vec<&Job> = active.filter(|job| !job.is_temporary()).collect();
     let mut plan = Plan::new(recovery, &loader, &services, &saved.jobs)?;
     let mut undeployed = 0;
     for (volumes, _) in recovery.manifest.dumps() {
         let is_mounted = |job: &&Job| job.volumes.iter().any(|v| volumes.names.contains(&v.name));
-        if !services.iter().any(is_mounted) && !volumes.service.is_empty() {
+        // Backups of version 0.4 have the volumes of temporary services.
+        let is_temporary = saved.temporary.contains(&volumes.service);
+        if !services.iter().any(is_mounted) && !volumes.service.is_empty() && !is_temporary {
             undeployed += 1;
             let service = printable(&volumes.service);
             recovery.context.note(&format!(
@@ -121,7 +123,7 @@ pub(super) fn recover(
     service: Option<&str>,
 ) -> OpResult<Vec<(&'static str, Counts)>> {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
-    let Saved { jobs: saved, mut routes } =
+    let Saved { jobs: saved, mut routes, .. } =
         Saved::read(recovery.context, recovery.repository, recovery.manifest)?;
     let live = loader.view()?;
     let selected = saved.jobs.values().map(|stored| &stored.record).filter(|record| {

@@ -535,7 +535,7 @@ fn rollback_command(view: &JobSnapshot, record: &JobRecord) -> synod_advice::Com
         steps.any(|step| step.job == record.job.name && step.version == record.rollout.version)
     });
 
-    match unfinished.and_then(|target| target.last_success()) {
+    match unfinished.and_then(|target| target.advised_release()) {
         Some(number) => synod_advice::rollback_to(application, number),
         None => synod_advice::rollback(compose::scope::target_of(&record.job)),
     }

@@ -25,6 +25,9 @@ pub const JOBS: &str = "synod/job/";
 
 /// The key prefix of job records, followed by the job name.
 pub const JOB_RECORDS: &str = "synod/job/job/";
+
+/// The command in the record of a job that runs a database's moment beside the original.
+pub const MOMENT_COPY_COMMAND: [&str; 3] = ["sh", "/etc/patroni/start.sh", "copy"];
 /// The key prefix of the marks of the volumes whose dumps have not been loaded.
 pub const JOB_PENDING_LOADS: &str = "synod/job/unloaded/";
 

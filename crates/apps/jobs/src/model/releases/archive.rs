@@ -65,7 +65,10 @@ impl Archive<'_> {
     pub fn whole_release(&self, number: u64) -> Result<Release<Job>, JobError> {
         let Release { number, kind, user, at_ms, commit, source, content } =
             self.release(number)?;
-        let content = content.try_map(|hash| self.spec(hash))?;
+        let mut content = content.try_map(|hash| self.spec(hash))?;
+        // Version 0.4 has recorded these, and a rollback would start them without their data.
+        content.services.retain(|service| !service.spec.is_moment_copy());
+
         Ok(Release { number, kind, user, at_ms, commit, source, content })
     }
 

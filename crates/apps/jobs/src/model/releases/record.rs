@@ -204,6 +204,9 @@ pub struct Run {
     /// Until this time, a failed release goes on if its services recover. Unix time, ms.
     #[serde(default, skip_serializing_if = "is_default")]
     pub resumes_until_ms: Option<u64>,
+    /// For a rollback: the release that it returns to.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub returns_to: Option<u64>,
     /// Whether the submitter is limited to applications.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) is_confined: bool,
@@ -507,6 +510,12 @@ impl Target {
     /// Returns the number of the newest release that has succeeded.
     pub fn last_success(&self) -> Option<u64> {
         self.outcomes().find(|one| one.state == RunState::Succeeded).map(|one| one.number)
+    }
+
+    /// Returns the release to advise after a failure, unless the failure is that of a rollback to it.
+    pub fn advised_release(&self) -> Option<u64> {
+        let tried = self.release.as_ref().filter(|run| run.state != RunState::Cancelled);
+        self.last_success().filter(|number| tried.is_none_or(|run| run.returns_to != Some(*number)))
     }
 
     /// Returns whether a job has left the application, so that starting the application leaves it out.

@@ -24,6 +24,9 @@ pub struct UnfinishedRelease {
     pub migrations: Vec<String>,
     /// The release to which a rollback returns.
     pub last_success: Option<u64>,
+    /// Whether this release was itself a rollback to that one.
+    #[serde(skip)]
+    pub has_failed_to_return: bool,
 }
 
 impl UnfinishedRelease {
@@ -48,6 +51,10 @@ impl UnfinishedRelease {
     pub fn remedy(&self) -> String {
         let application = &self.application;
         match self.last_success {
+            Some(number) if self.has_failed_to_return => format!(
+                "the return to release {number} has failed, and {} says why. Remove that cause, or deploy a corrected release",
+                synod_advice::explain_job(&self.job)
+            ),
             Some(number) if self.broken_route.is_some() => format!(
                 "deploy again if the site works by now, or else return to release {number} with {}",
                 synod_advice::rollback_to(application, number)
@@ -107,6 +114,7 @@ impl JobSnapshot {
             unchanged: Vec::new(),
             migrations: Vec::new(),
             last_success: target.last_success(),
+            has_failed_to_return: target.advised_release() != target.last_success(),
         };
         // The steps do not show a failure to switch routes or secrets.
         let mut is_outstanding = run.state == RunState::Failed && run.failures().next().is_none();

@@ -11,7 +11,7 @@ use super::{
     Submission, Target, source_key,
 };
 use crate::model::scheduling::decide::Transaction;
-use crate::{Job, JobError, JobRecord, TRIAL_VARIABLE};
+use crate::{Job, JobError, JobRecord};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Change;
@@ -146,9 +146,7 @@ impl<'a> Draft<'a> {
     /// Returns the application's services and schedules that have not been stopped.
     pub fn lasting_jobs(&self) -> impl Iterator<Item = &'a JobRecord> + use<'a> {
         self.cluster.jobs.jobs_of(self.archive.application).filter(|record| {
-            record.job.is_lasting()
-                && !record.stopped
-                && !record.job.env.contains_key(TRIAL_VARIABLE)
+            record.job.is_lasting() && !record.stopped && !record.job.is_temporary()
         })
     }
 
@@ -269,6 +267,7 @@ impl<'a> Draft<'a> {
             resumes_until_ms: None,
             is_confined: self.authority.is_confined(),
             takes_over: false,
+            returns_to: None,
             carried: BTreeMap::new(),
             verification: Verification::default(),
             steps,
@@ -358,6 +357,7 @@ impl<'a> Draft<'a> {
         });
         self.target.dropped.extend(wanted.stop.iter().cloned());
         let Wanted { kind, commit, has_own_source, takes_over, .. } = wanted;
+        let returns_to = if let ReleaseKind::Rollback(to) = kind { to } else { None };
         let source = if has_own_source { Some(number) } else { wanted.source };
         self.submission.source_key =
             has_own_source.then(|| source_key(self.archive.application, number));
@@ -375,6 +375,7 @@ impl<'a> Draft<'a> {
         let run = self.new_run(RunKind::Release(number), steps);
         self.target.release = Some(Run {
             undoes_failure,
+            returns_to,
             carried,
             verification,
             takes_over: takes_over && !run.is_confined,

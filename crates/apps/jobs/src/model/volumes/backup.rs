@@ -203,7 +203,7 @@ impl JobSnapshot {
             }));
         let mut keys: BTreeSet<&VolumeKey> = self.pending_loads.keys().chain(&unreadable).collect();
         keys.extend(existing.map(|(key, _)| key));
-        keys.retain(|key| !self.is_trial_volume(key));
+        keys.retain(|key| !self.is_trial_volume(key) && !self.is_moment_copy_volume(&key.0));
         let mut instances: BTreeMap<(&str, u32), BTreeSet<VolumeKey>> = BTreeMap::new();
         for key in keys {
             let service = self.volume_user(key).unwrap_or_default();

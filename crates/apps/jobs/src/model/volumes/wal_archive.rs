@@ -4,6 +4,7 @@ use crate::{
     CommandCheck, ExtraResources, Isolation, Job, JobSnapshot, RunEnd, VolumeRecord, VolumeSwitch,
 };
 use synod_jobs_placement::validate_name;
+use synod_kv_coordination::MOMENT_COPY_COMMAND;
 
 /// The script of `deploy/postgres.yaml` that archives and replays.
 pub const WAL_ARCHIVE_SCRIPT: &str = "/etc/patroni/pgbackrest.py";
@@ -23,6 +24,16 @@ impl Job {
     pub fn archives_wal(&self) -> bool {
         let mut mounts = self.isolation.iter().flat_map(|own| &own.container.mounts);
         self.uses_etcd() && mounts.any(|mount| mount.path == WAL_ARCHIVE_SCRIPT)
+    }
+
+    /// Returns whether this is a [copy](Job::copy_at) of a database.
+    pub fn is_moment_copy(&self) -> bool {
+        self.command == MOMENT_COPY_COMMAND
+    }
+
+    /// Returns whether the job is a copy or a trial. Such a job is in no release and no backup.
+    pub fn is_temporary(&self) -> bool {
+        self.is_moment_copy() || self.has_trial_variable()
     }
 
     /// Returns the service that runs this database's data of a moment. It has none of the original's
@@ -49,7 +60,7 @@ impl Job {
         isolation.networks.retain(|network| !network.shared);
         Ok(Job {
             name,
-            command: ["sh", "/etc/patroni/start.sh", "copy"].map(String::from).into(),
+            command: MOMENT_COPY_COMMAND.map(String::from).into(),
             count: 1,
             every_node: false,
             extras: ExtraResources { ports: Vec::new(), ..self.extras.clone() },
@@ -68,6 +79,30 @@ impl Job {
 }
 
 impl JobSnapshot {
+    /// Returns whether only a [copy](Job::copy_at) mounts a volume. If another service has taken the
+    /// volume over, its data is there to stay.
+    pub(super) fn is_moment_copy_volume(&self, name: &str) -> bool {
+        let jobs = self.jobs.values().map(|stored| &stored.record.job);
+        let users = jobs.filter(|job| job.volumes.iter().any(|mount| mount.name == name));
+
+        match Vec::from_iter(users)[..] {
+            [job] => {
+                job.is_moment_copy() && self.check_jobs_readable(job.application_name()).is_ok()
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns the state without the specs and the volumes of temporary jobs.
+    pub fn without_temporary_jobs(mut self) -> JobSnapshot {
+        let copied = self.volumes.keys().filter(|key| self.is_moment_copy_volume(&key.0));
+        let copied = Vec::from_iter(copied.cloned());
+
+        self.volumes.retain(|key, _| !copied.contains(key));
+        self.jobs.retain(|_, stored| !stored.record.job.is_moment_copy());
+        self.without_trials()
+    }
+
     /// Makes the directory of a database's primary the [`VolumeRecord::fallback`] of a switch.
     pub fn set_fallback(&self, job: &Job, switch: &mut VolumeSwitch) {
         let fallback = self.sole_primary(job).and_then(|(primary, _)| {
@@ -139,6 +174,33 @@ mod tests {
         assert_eq!(after(1, 11, true), None);
         assert_eq!(after(REPLAY_FAILED, 9, true), None);
         assert_eq!(after(REPLAY_FAILED, 11, false), None);
+    }
+
+    #[test]
+    fn volume_of_a_copy_is_backed_up_only_if_another_service_mounts_it() {
+        fn stored<T>(record: T) -> Stored<T> {
+            Stored { record, created: 1, modified: 1, session: 0 }
+        }
+
+        let add = |view: &mut JobSnapshot, job: Job| {
+            let json = serde_json::json!({ "job": job, "submitted_ms": 1 });
+            view.jobs.insert(job.name, stored(serde_json::from_value(json).unwrap()));
+        };
+        let original = Job {
+            isolation: Some(Isolation::default()),
+            volumes: vec![VolumeMount::new("data", "/data")],
+            ..Job::service("db")
+        };
+        let copy = original.copy_at(0).unwrap();
+
+        let mut view = JobSnapshot::default();
+        view.volumes.insert(("data-at-000000".into(), 0), stored(VolumeRecord::default()));
+        add(&mut view, copy.clone());
+        assert!(view.dump_targets().is_empty());
+        assert!(view.clone().without_temporary_jobs().volumes.is_empty());
+
+        add(&mut view, Job { volumes: copy.volumes, ..original });
+        assert_eq!(view.dump_targets().len(), 1);
     }
 
     #[test]

@@ -388,3 +388,40 @@ fn backup_expects_no_answer_from_an_instance_that_a_release_has_replaced() {
     assert!(world.view.has_kept_running(&before, ("shop-db", 0)));
     assert!(!world.view.has_kept_running(&before, ("shop-web", 0)));
 }
+
+#[test]
+fn rollback_does_not_bring_back_the_copy_of_a_database() {
+    let mut world = deployed(&[file(1)]);
+    let command = synod_kv_coordination::MOMENT_COPY_COMMAND;
+    world.acts_as.insert(command[1], "serve");
+    redeploy(&mut world, "shop-db", |job| {
+        job.name = "shop-db-at-010203".into();
+        job.command = command.map(String::from).into();
+        job.isolation.as_mut().unwrap().names = vec!["db-at-010203".into()];
+    });
+    world.settle();
+    world.deploy(&file(3));
+    world.settle();
+    assert!(world.running().contains(command[1]), "a release leaves the copy running");
+
+    world.submit(Intent::Stop(Some(vec!["shop-db-at-010203".into()])));
+    world.settle();
+    world.deploy(&file(4));
+    world.settle();
+    world.submit(ROLLBACK);
+    world.settle();
+    assert_eq!(world.running(), whole(3));
+}
+
+#[test]
+fn failed_rollback_does_not_advise_itself() {
+    let mut world = deployed(&[file(1), File { broken: "web", ..file(3) }]);
+    let remedy = |world: &World| world.view.unfinished_release(SHOP, world.now).unwrap().remedy();
+    assert!(remedy(&world).contains("--to 1"));
+
+    world.acts_as.insert("worker 1", "fail");
+    world.submit(ROLLBACK);
+    world.settle();
+    assert_eq!(states(&world)[0], RunState::Failed);
+    assert!(!remedy(&world).contains("--to 1"), "{}", remedy(&world));
+}
