@@ -40,6 +40,11 @@ impl Journal {
         self.is_repeated
     }
 
+    /// Returns whether the steps outlive this process.
+    pub fn is_durable(&self) -> bool {
+        self.link.is_some()
+    }
+
     pub fn steps(&self) -> Steps {
         self.reported().steps.clone()
     }

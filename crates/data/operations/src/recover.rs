@@ -2,7 +2,10 @@
 //!
 //! It deletes nothing, and overwrites only with `--replace`. Each kind says what it will overwrite,
 //! and authenticates its data, before it writes.
+//!
+//! After an interruption, the next attempt reads the same backup, and writes nothing a second time.
 
+mod batches;
 mod bucket;
 mod database;
 mod dumps;
@@ -19,7 +22,7 @@ use crate::ownership::check_own_history;
 use crate::summary::{describe, format_age};
 use crate::{Backups, Context, OpResult, Question, new_runtime, read_history};
 use std::collections::BTreeSet;
-use synod_backup::{History, Manifest, Repository};
+use synod_backup::{History, Manifest, Repository, Selection};
 use synod_base::printable;
 use synod_jobs::VolumeKey;
 use synod_jobs::model::volumes::operations::{Approval, BackupRecover, Step};
@@ -84,6 +87,13 @@ impl Recovery<'_> {
             _ if self.dry_run || !is_destructive => Ok(!self.dry_run),
             Approval::Ask => self.context.host.ask(Question::LoseNewerData).map(|()| true),
             Approval::Remote(id) if id.as_ref() != Some(&self.manifest.id) => {
+                if self.context.journal.is_repeated() {
+                    return Err(
+                        "it may be partly done, and the rest needs your approval: run it again"
+                            .into(),
+                    );
+                }
+
                 self.context.journal.store(Step::Unapproved(self.manifest.id.clone()))?;
                 Err(format!("{UNAPPROVED}{}", self.manifest.id))
             }
@@ -99,7 +109,9 @@ impl Recovery<'_> {
         kind: &str,
         count: impl FnOnce() -> OpResult<(u64, u64)>,
     ) -> OpResult<Option<Counts>> {
-        if !(self.dry_run || self.replace && self.approval != Approval::Given) {
+        // An attempt that has begun to write has passed the review.
+        let has_begun = self.context.journal.steps().batch.is_some();
+        if has_begun || !(self.dry_run || self.replace && self.approval != Approval::Given) {
             return Ok(None);
         }
         let (missing, existing) = count()?;
@@ -121,7 +133,10 @@ pub fn run(
     team: Option<(&str, &str)>,
 ) -> OpResult {
     let repository = &backups.open()?;
-    let history = &read_history(context, repository, selected(&request.selection))?;
+    let earlier = context.journal.steps();
+    let selection =
+        earlier.backup.as_deref().map_or(selected(&request.selection), Selection::Backup);
+    let history = &read_history(context, repository, selection)?;
     let manifest = history.backups().last().ok_or("the target holds no complete backup")?;
     if let Some(team) = team {
         check_own_history(repository, history)?;
@@ -129,6 +144,13 @@ pub fn run(
     }
     context.note(&format!("recovering from {}", describe(manifest)));
     let BackupRecover { replace, dry_run, .. } = *request;
+    if !earlier.is_resumable {
+        if request.selection.backup.is_none() {
+            context.journal.store(Step::Backup(manifest.id.clone()))?;
+        }
+        context.journal.store(Step::Resumable)?;
+    }
+
     let runtime = new_runtime()?;
     let recovery = Recovery {
         repository,

@@ -1,5 +1,6 @@
 //! Recovers the current objects of a bucket, through the S3 API of the running cluster.
 
+use super::batches::{Batches, version_of};
 use super::{Counts, Recovery};
 use crate::cluster::{
     StorageNodes, TRANSFER_TIMEOUT, block_on, find_storage_nodes, s3_error, xml_text,
@@ -17,6 +18,8 @@ const PART_BYTES_MIN: u64 = 16 << 20;
 /// S3's limit on the parts of an object.
 const PARTS_MAX: u64 = 10_000;
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The number of objects between two stored steps.
+const BATCH_OBJECTS: usize = 100;
 static NO_HEADERS: BTreeMap<String, String> = BTreeMap::new();
 
 fn request<'a>(
@@ -66,6 +69,24 @@ impl ObjectWriter<'_> {
             self.nodes.urls.rotate_left(1);
         }
         Err(reason)
+    }
+
+    /// Returns a number that changes with the object, or `None` if that does not exist.
+    fn version(&mut self, path: &str) -> OpResult<Option<u64>> {
+        let response = self.send(&request(Method::HEAD, path, &[]))?;
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+
+        // An object with a customer's key refuses the request, but can still be replaced.
+        if response.status() == StatusCode::BAD_REQUEST {
+            return Ok(Some(1));
+        }
+
+        let response = require_success(response)?;
+        let headers =
+            ["etag", "last-modified"].into_iter().filter_map(|name| response.headers().get(name));
+        Ok(Some(version_of(&Vec::from_iter(headers.map(|value| value.as_bytes())))))
     }
 
     fn exists(&mut self, path: &str) -> OpResult<bool> {
@@ -190,19 +211,34 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> OpRe
         require_success(writer.send(&request(Method::PUT, &root, &[]))?)?;
     }
     let total: u64 = objects.iter().map(|object| object.size).sum();
-    let (progress, mut counts, mut done) = (recovery.context.progress(), Counts::default(), 0);
-    for object in &objects {
-        let path = format!("{root}/{}", object.key);
-        let failed = |reason: String| format!("{into}/{}: {reason}", object.key.escape_debug());
-        let data = reader.read(object).map(|piece| piece.map_err(|e| e.to_string()));
-        let should_write = recovery.replace || !writer.exists(&path).map_err(failed)?;
-        if should_write && writer.write(&path, object, data).map_err(failed)? {
-            counts.recovered += 1;
-        } else {
-            counts.existing += 1;
+    let path_of = |object: &ObjectRecord| format!("{root}/{}", object.key);
+    let progress = recovery.context.progress();
+    let mut batches = Batches::new(recovery.context.journal.clone());
+    let mut done = 0_u64;
+
+    for batch in objects.chunks(BATCH_OBJECTS) {
+        let unwritten = batches.begin(Vec::from_iter(batch), |batch| {
+            let versions = batch.iter().map(|object| writer.version(&path_of(object)));
+            versions.map(|version| version.map(Option::unwrap_or_default)).collect()
+        })?;
+        let batch_end = done + batch.iter().map(|object| object.size).sum::<u64>();
+
+        for object in unwritten {
+            let path = path_of(object);
+            let failed = |reason: String| format!("{into}/{}: {reason}", object.key.escape_debug());
+            let data = reader.read(object).map(|piece| piece.map_err(|e| e.to_string()));
+            let should_write = recovery.replace || !writer.exists(&path).map_err(failed)?;
+            if should_write && writer.write(&path, object, data).map_err(failed)? {
+                batches.counts.recovered += 1;
+            } else {
+                batches.counts.existing += 1;
+            }
+
+            done += object.size;
+            progress("recovering objects", done, Some(total));
         }
-        done += object.size;
-        progress("recovering objects", done, Some(total));
+        done = batch_end;
     }
-    Ok(Counts { skipped, failures, ..counts })
+
+    Ok(Counts { skipped, failures, ..batches.counts })
 }

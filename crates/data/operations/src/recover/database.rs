@@ -90,6 +90,8 @@ fn roll_forward(
     let cluster = &recovery.manifest.cluster;
     match recovery.repository.select(Selection::LatestOf(cluster)) {
         Ok(latest) if latest.id == recovery.manifest.id => {}
+        // The backup was the latest when the first attempt chose it.
+        Ok(_) if recovery.context.journal.steps().backup.is_some() => {}
         // The selected backup is readable, so a damaged one is newer.
         Ok(_) | Err(BackupError::Damaged { .. }) => return Ok(None),
         Err(e) => return Err(e.to_string()),

@@ -1,5 +1,6 @@
 //! Recovers the keys of a prefix or a cell.
 
+use super::batches::Batches;
 use super::{Counts, Recovery};
 use crate::{CellConnection, OpResult};
 use synod_api_proto::etcdserverpb as pb;
@@ -9,6 +10,7 @@ use synod_api_proto::etcdserverpb::request_op::Request;
 use synod_api_proto::etcdserverpb::response_op::Response;
 use synod_backup::{BackupError, CellManifest, read_keys};
 use synod_client::Connection;
+use synod_jobs::Journal;
 use synod_kv_state::{FIRST_CELL, KeyValue};
 
 /// The prefix of Synod's internal records. They are consistent only as a set, so they are never
@@ -69,26 +71,56 @@ impl<'a> KeyWriter<'a> {
         Ok(KeyWriter { recovery, client, headers, batch: Vec::new(), only_counts: false })
     }
 
-    fn push(&mut self, pair: KeyValue, counts: &mut Counts) -> OpResult {
+    fn send(&mut self, txn: pb::TxnRequest) -> OpResult<pb::TxnResponse> {
+        let mut request = tonic::Request::new(txn);
+        request.metadata_mut().clone_from(&self.headers);
+
+        let Recovery { runtime, context, .. } = self.recovery;
+        let response = runtime.block_on(context.await_quorum(self.client.txn(request)))?;
+        response.map(tonic::Response::into_inner).map_err(|e| synod_client::reason(&e))
+    }
+
+    /// Returns the revision of each key's last change, or 0 if it does not exist.
+    fn read_revisions(&mut self, pairs: &[KeyValue]) -> OpResult<Vec<u64>> {
+        let mut txn = pb::TxnRequest::default();
+        for KeyValue { key, .. } in pairs {
+            let range =
+                pb::RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
+            txn.success.push(pb::RequestOp { request: Some(Request::RequestRange(range)) });
+        }
+
+        let mut responses = self.send(txn)?.responses.into_iter();
+        let mut revisions = Vec::new();
+        for _ in pairs {
+            let Some(Response::ResponseRange(range)) = responses.next().and_then(|op| op.response)
+            else {
+                return Err("the cluster has not answered the read of a key".into());
+            };
+            revisions.push(range.kvs.first().map_or(0, |pair| pair.mod_revision.unsigned_abs()));
+        }
+        Ok(revisions)
+    }
+
+    fn push(&mut self, pair: KeyValue, batches: &mut Batches) -> OpResult {
         let bytes = self.batch.iter().map(size).sum::<usize>() + size(&pair);
         if self.batch.len() >= BATCH_KEYS_MAX || bytes > BATCH_BYTES_MAX {
-            self.flush(counts)?;
+            self.flush(batches)?;
         }
         self.batch.push(pair);
         Ok(())
     }
 
-    fn flush(&mut self, counts: &mut Counts) -> OpResult {
-        let Recovery { runtime, context, replace, .. } = self.recovery;
+    fn flush(&mut self, batches: &mut Batches) -> OpResult {
+        let pairs = std::mem::take(&mut self.batch);
+        self.batch = batches.begin(pairs, |pairs| self.read_revisions(pairs))?;
+
+        let counts = &mut batches.counts;
         while !self.batch.is_empty() {
-            let mut txn = write_txn(&self.batch, *replace && !self.only_counts);
+            let mut txn = write_txn(&self.batch, self.recovery.replace && !self.only_counts);
             if self.only_counts {
                 txn.success.clear();
             }
-            let mut request = tonic::Request::new(txn);
-            request.metadata_mut().clone_from(&self.headers);
-            let response = runtime.block_on(context.await_quorum(self.client.txn(request)))?;
-            let response = response.map_err(|e| synod_client::reason(&e))?.into_inner();
+            let response = self.send(txn)?;
             let before = self.batch.len();
             if response.succeeded {
                 self.batch.clear();
@@ -141,13 +173,18 @@ pub(super) fn recover(
         ));
     }
     let mut write_all = |only_counts: bool| -> OpResult<Counts> {
-        let (progress, mut done, mut counts) = (recovery.context.progress(), 0, Counts::default());
+        let journal =
+            if only_counts { Journal::default() } else { recovery.context.journal.clone() };
+        let mut batches = Batches::new(journal);
+        let progress = recovery.context.progress();
+        let mut done = 0;
+
         for (cell, writer) in &mut writers {
             writer.only_counts = only_counts;
             let written = read_keys(repository, cell, prefix.as_bytes(), |pairs| {
                 for pair in pairs.into_iter().filter(|pair| is_recoverable(pair, cell)) {
                     done += size(&pair) as u64;
-                    writer.push(pair, &mut counts).map_err(BackupError::Local)?;
+                    writer.push(pair, &mut batches).map_err(BackupError::Local)?;
                 }
                 progress(
                     if only_counts { "counting keys" } else { "recovering keys" },
@@ -157,9 +194,9 @@ pub(super) fn recover(
                 Ok(())
             });
             written.map_err(|e| e.to_string())?;
-            writer.flush(&mut counts)?;
+            writer.flush(&mut batches)?;
         }
-        Ok(counts)
+        Ok(batches.counts)
     };
     let count = || write_all(true).map(|counts| (counts.recovered, counts.existing));
     let counts = recovery.review_counts("keys", count)?.map_or_else(|| write_all(false), Ok)?;

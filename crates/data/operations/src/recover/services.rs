@@ -1,5 +1,6 @@
 //! Recovers services: their specs, their routes, and the data in their volumes.
 
+use super::batches::{Batches, version_of};
 use super::dumps::{Plan, check_owner};
 use super::{Counts, Recovery, files};
 use crate::OpResult;
@@ -8,6 +9,7 @@ use crate::saved::Saved;
 use synod_api_records::routes::RouteTarget;
 use synod_base::printable;
 use synod_client::{Change, Condition};
+use synod_jobs::model::volumes::operations::{PartCounts, Step};
 use synod_jobs::{Job, JobSnapshot};
 use synod_kv_state::KeyValue;
 
@@ -49,6 +51,13 @@ pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
 }
 
 fn start(loader: &Loader<'_>, job: &Job) -> OpResult {
+    // If an earlier attempt has started the service, a user has stopped it since.
+    let journal = &loader.context.journal;
+    let part = format!("service {}", job.name);
+    if journal.steps().parts.contains_key(&part) {
+        return Err(format!("the recovery is partly done, and {} was stopped meanwhile", job.name));
+    }
+
     // The owners were checked against the backup, in which a service may have had another
     // application's volume.
     let jobs = loader.jobs.clone().with_take_over(true);
@@ -57,7 +66,9 @@ fn start(loader: &Loader<'_>, job: &Job) -> OpResult {
     } else {
         loader.call(jobs.submit(job))
     };
-    started.map_err(|reason| format!("cannot start {}: {reason}", job.name))
+    started.map_err(|reason| format!("cannot start {}: {reason}", job.name))?;
+
+    journal.store(Step::Part { name: part, counts: PartCounts::default() })
 }
 
 /// Fails if `job` would start beside a service that may be the same program under a new name.
@@ -78,8 +89,10 @@ fn check_not_renamed(job: &Job, saved: &JobSnapshot, live: &JobSnapshot) -> OpRe
 /// The routes of the recovered services.
 #[derive(Default)]
 struct Routes {
-    /// The routes to write, each with whether it replaces another.
-    missing: Vec<(String, KeyValue, bool)>,
+    saved: Vec<(String, KeyValue)>,
+    /// The keys of those that replace a different route.
+    replaced: Vec<String>,
+    /// The number of those that exist, and are to stay.
     existing: u64,
 }
 
@@ -90,18 +103,28 @@ impl Routes {
             let key = String::from_utf8_lossy(&route.key).into_owned();
             match loader.call(client.get(&key))? {
                 Some(_) if !replace => routes.existing += 1,
-                current => {
-                    let differs = current.is_some_and(|value| value != route.value);
-                    routes.missing.push((key, route, differs));
-                }
+                Some(value) if value != route.value => routes.replaced.push(key.clone()),
+                _ => {}
             }
+            routes.saved.push((key, route));
         }
         Ok(routes)
     }
 
     fn write(self, loader: &Loader<'_>, replace: bool) -> OpResult<Counts> {
-        let (client, mut counts) = (loader.jobs.client(), Counts::new(0, self.existing));
-        for (key, route, _) in self.missing {
+        let client = loader.jobs.client();
+        let mut batches = Batches::new(loader.context.journal.clone());
+        let unwritten = batches.begin(self.saved, |routes| {
+            let mut versions = Vec::new();
+            for (key, _) in routes {
+                let value = loader.call(client.get(key))?;
+                versions.push(value.map_or(0, |value| version_of(&[&value[..]])));
+            }
+            Ok(versions)
+        })?;
+
+        let mut counts = batches.counts;
+        for (key, route) in unwritten {
             let absent = Vec::from_iter((!replace).then(|| Condition::Created(key.clone(), 0)));
             match loader.call(client.write_if(
                 absent,
@@ -165,11 +188,11 @@ pub(super) fn recover(
     let mut started = Counts::new(0, (jobs.len() - first.len() - rest.len()) as u64);
     let mut lines = std::mem::take(&mut plan.lines);
     lines.extend(first.iter().chain(&rest).map(|job| format!("service {}: start", job.name)));
-    let replaced = routes.missing.iter().filter(|(.., differs)| *differs);
-    lines.extend(replaced.clone().map(|(key, ..)| format!("route {key}: overwrite")));
-    if !recovery.review(&lines, plan.is_destructive || replaced.count() > 0)? {
+
+    lines.extend(routes.replaced.iter().map(|key| format!("route {key}: overwrite")));
+    if !recovery.review(&lines, plan.is_destructive || !routes.replaced.is_empty())? {
         started.recovered = (first.len() + rest.len()) as u64;
-        let routed = Counts::new(routes.missing.len() as u64, routes.existing);
+        let routed = Counts::new(routes.saved.len() as u64 - routes.existing, routes.existing);
         return Ok(vec![("services", started), ("dumps", plan.into_counts()), ("routes", routed)]);
     }
     if !files::restore_all(&mut plan, &loader) {

@@ -14,7 +14,7 @@ mod steps;
 mod wait;
 
 pub use request::*;
-pub use steps::{PartCounts, Report, STEP_STORED, Step, Steps};
+pub use steps::{Batch, PartCounts, Report, STEP_STORED, Step, Steps};
 pub use wait::{Wait, Waiting};
 
 use serde::{Deserialize, Serialize};

@@ -17,6 +17,16 @@ pub struct PartCounts {
     pub skipped: u64,
 }
 
+/// The keys, objects or routes that a recovery is about to write. It has handled all earlier ones.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Batch {
+    /// The number of earlier items, and their results.
+    pub first: u64,
+    pub counts: PartCounts,
+    /// A number for each item, which changes whenever the item is written.
+    pub versions: Vec<u64>,
+}
+
 /// A fact that must be durable before an operation goes on. Storing it twice changes nothing.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -29,6 +39,8 @@ pub enum Step {
     Resumable,
     /// A part of a recovery, such as its routes, is complete.
     Part { name: String, counts: PartCounts },
+    /// It replaces the batch before it.
+    Batch(Batch),
     /// The sequence of the volume `NAME/NUMBER` has reached this state.
     Volume { label: String, sequence: Box<SequenceState> },
 }
@@ -51,6 +63,7 @@ pub struct Steps {
     pub backup: Option<String>,
     pub unapproved: Option<String>,
     pub is_resumable: bool,
+    pub batch: Option<Batch>,
     pub parts: BTreeMap<String, PartCounts>,
     pub volumes: BTreeMap<String, SequenceState>,
 }
@@ -64,6 +77,7 @@ impl Steps {
         match step {
             Step::Backup(id) => self.backup = Some(id),
             Step::Unapproved(id) => self.unapproved = Some(id),
+            Step::Batch(batch) => self.batch = Some(batch),
             Step::Resumable => self.is_resumable = true,
             Step::Part { name, counts } => {
                 self.parts.insert(name, counts);
