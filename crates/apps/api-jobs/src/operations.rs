@@ -188,6 +188,13 @@ impl JobApi {
                 one.identity = Some(String::from_utf8_lossy(&id.encode()).into_owned());
             }
             permissions.check_operation(&one)?;
+
+            let active = read_all(replica, ACTIVE)?.into_iter().map(|(operation, _)| operation);
+            let active = Vec::from_iter(active);
+            if permissions.allows(AuthAction::Call(RequiredAccess::Root)) {
+                one.inherit_author(&active);
+            }
+
             match find(replica, &one.request.id)? {
                 Some((known, _)) if known.request == one.request && known.user == one.user => {
                     Ok(None)
@@ -198,8 +205,7 @@ impl JobApi {
                         .into(),
                 )),
                 None => {
-                    let active = read_all(replica, ACTIVE)?.into_iter().map(|(one, _)| one);
-                    one.check_room(&Vec::from_iter(active)).map_err(JobError::Invalid)?;
+                    one.check_room(&active).map_err(JobError::Invalid)?;
                     Ok(Some(one))
                 }
             }

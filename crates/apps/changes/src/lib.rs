@@ -39,5 +39,5 @@ pub fn operation_request(
 ) -> OperationRequest {
     let id = format!("{:012x}", RandomState::new().hash_one(()) >> 16);
     let application = application.filter(|name| *name != DEFAULT_APPLICATION).map(Into::into);
-    OperationRequest { id, application, command, json }
+    OperationRequest { id, application, command, json, evacuation: None }
 }

@@ -13,7 +13,7 @@ use synod_cli::host;
 use synod_jobs::model::volumes::operations::{Command, ERROR_MARK, Operation};
 use synod_operations::cluster::Jobs;
 use synod_operations::recover::volume::{NodeRecovery, Restore};
-use synod_operations::{Backups, Context, copies, create, recover, volume_move};
+use synod_operations::{Backups, Context, copies, create, drain, recover};
 use synod_supervisor::terminal;
 
 #[derive(Args)]
@@ -88,7 +88,9 @@ impl RunArgs {
             Command::VolumeRecover(request) => NodeRecovery { request, backups }.run(context),
             Command::VolumeMove(request) => {
                 let jobs = Jobs::connect(context)?;
-                jobs.runtime.block_on(volume_move::run(context, &jobs.client, &request))
+                let work =
+                    drain::run_stored_move(context, &jobs.client, &operation.request, &request);
+                jobs.runtime.block_on(work)
             }
             Command::BackupPrune(request) => {
                 let keep: Retention = request.keep.parse()?;

@@ -3,11 +3,11 @@
 use crate::submit::{read_volumes, submit, submit_for_record};
 use crate::{CliResult, KindArg, LocationArgs, SelectionArgs};
 use clap::{ArgGroup, Args};
-use std::io::IsTerminal;
 use std::time::UNIX_EPOCH;
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli::job::operations::outcome;
+use synod_cli_base::input::Confirmation;
 use synod_jobs::model::volumes::operations::{
     Approval, BackupRecover, Command, Operation, VolumeRecover, VolumeRestore,
 };
@@ -126,7 +126,7 @@ impl RecoverArgs {
     /// Lets the cluster recover from its own target, and recovers from any other here.
     pub fn submit(self, connect: &ConnectArgs) -> CliResult {
         let context = &host::context(connect);
-        let asks = !self.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        let asks = Confirmation::of(self.yes) == Confirmation::Ask;
         let mut request = BackupRecover {
             selection: self.selection.into_request(),
             prefix: self.prefix,

@@ -6,6 +6,8 @@ use std::fmt::Display;
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
 use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::cells_client::CellsClient;
 use synod_client::{Client, Connection, NO_GRPC};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
@@ -220,5 +222,53 @@ pub fn display_inline(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
+    }
+}
+
+/// Selects the cell that a command applies to.
+#[derive(Args, Clone)]
+pub struct CellFlag {
+    /// Use this cell instead of main
+    #[arg(long, global = true, value_name = "NAME")]
+    pub cell: Option<String>,
+}
+
+impl CellFlag {
+    /// Timeout for listing cells. A server without cell support fails immediately.
+    const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+    /// Returns whether a cell other than `main` is selected.
+    pub fn is_named(&self) -> bool {
+        self.cell.as_ref().is_some_and(|name| name != "main")
+    }
+
+    /// Wraps `message` in a request for the selected cell. An older server would apply it to
+    /// `main`, so the cells are listed first. Listing needs a quorum; without one, the server
+    /// validates the name.
+    pub async fn wrap_request<T>(
+        &self,
+        connect: &ConnectArgs,
+        channel: &Connection,
+        message: T,
+    ) -> CliResult<tonic::Request<T>> {
+        let mut request = tonic::Request::new(message);
+        let Some(name) = &self.cell else { return Ok(request) };
+        let mut client = CellsClient::new(channel.clone());
+        let list = tokio::time::timeout(Self::LIST_TIMEOUT, client.list(v1::CellListRequest {}));
+        let cells = match list.await {
+            Err(_) => None,
+            Ok(Err(e)) if e.code() == tonic::Code::Unavailable => None,
+            Ok(list) => Some(connect.call(async { list }).await?.cells),
+        };
+        if let Some(cells) = cells.filter(|cells| cells.iter().all(|cell| cell.name != *name)) {
+            let cell_names: Vec<&str> = cells.iter().map(|cell| &cell.name[..]).collect();
+            return Err(format!(
+                "cell {name:?} not found; available cells: {}",
+                cell_names.join(", ")
+            ));
+        }
+        let name = name.parse().map_err(|_| format!("{name:?} is not a valid cell name"))?;
+        request.metadata_mut().insert(synod_kv_twophase::CELL_HEADER, name);
+        Ok(request)
     }
 }

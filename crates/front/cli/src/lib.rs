@@ -5,8 +5,6 @@
 pub mod client;
 #[cfg(feature = "server")]
 pub mod hadoop;
-pub mod host;
-mod interrupt;
 pub mod job;
 pub mod manual;
 #[cfg(feature = "server")]
@@ -14,6 +12,8 @@ pub mod mapreduce;
 pub mod object;
 mod quarantine;
 mod rules;
+
+pub use synod_cli_operations::host;
 
 /// Returns the runtime of a command, which has one thread.
 fn runtime() -> CliResult<tokio::runtime::Runtime> {

@@ -46,7 +46,9 @@ mod zones;
 pub(crate) use explain::scoped_json;
 pub(crate) use members::member_urls;
 pub(crate) use synod_base::format_timestamp;
-pub use synod_cli_base::connect::{ConnectArgs, OutputFormat, display_inline, unreachable_message};
+pub use synod_cli_base::connect::{
+    CellFlag, ConnectArgs, OutputFormat, display_inline, unreachable_message,
+};
 pub(crate) use synod_cli_base::connect::{endpoint, no_answer};
 pub(crate) use synod_cli_base::password;
 pub use synod_cli_base::password::ask_hidden;
@@ -57,9 +59,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
-use std::time::Duration;
 use synod_api_proto::synod::v1;
-use synod_api_proto::synod::v1::cells_client::CellsClient;
 use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_cli_base::connect::{DIAL_TIMEOUT, HEDGE_AFTER, no_quorum};
 use synod_cli_base::{note, words};
@@ -220,54 +220,6 @@ impl ClientCommand {
             terminal::exit(terminal::EXIT_INTERRUPTED);
         }
         done
-    }
-}
-
-/// Selects the cell that a command applies to.
-#[derive(Args, Clone)]
-pub struct CellFlag {
-    /// Use this cell instead of main
-    #[arg(long, global = true, value_name = "NAME")]
-    pub cell: Option<String>,
-}
-
-impl CellFlag {
-    /// Timeout for listing cells. A server without cell support fails immediately.
-    const LIST_TIMEOUT: Duration = Duration::from_secs(2);
-
-    /// Returns whether a cell other than `main` is selected.
-    pub fn is_named(&self) -> bool {
-        self.cell.as_ref().is_some_and(|name| name != "main")
-    }
-
-    /// Wraps `message` in a request for the selected cell. An older server would apply it to
-    /// `main`, so the cells are listed first. Listing needs a quorum; without one, the server
-    /// validates the name.
-    pub async fn wrap_request<T>(
-        &self,
-        connect: &ConnectArgs,
-        channel: &Connection,
-        message: T,
-    ) -> CliResult<tonic::Request<T>> {
-        let mut request = tonic::Request::new(message);
-        let Some(name) = &self.cell else { return Ok(request) };
-        let mut client = CellsClient::new(channel.clone());
-        let list = tokio::time::timeout(Self::LIST_TIMEOUT, client.list(v1::CellListRequest {}));
-        let cells = match list.await {
-            Err(_) => None,
-            Ok(Err(e)) if e.code() == tonic::Code::Unavailable => None,
-            Ok(list) => Some(connect.call(async { list }).await?.cells),
-        };
-        if let Some(cells) = cells.filter(|cells| cells.iter().all(|cell| cell.name != *name)) {
-            let cell_names: Vec<&str> = cells.iter().map(|cell| &cell.name[..]).collect();
-            return Err(format!(
-                "cell {name:?} not found; available cells: {}",
-                cell_names.join(", ")
-            ));
-        }
-        let name = name.parse().map_err(|_| format!("{name:?} is not a valid cell name"))?;
-        request.metadata_mut().insert(synod_kv_twophase::CELL_HEADER, name);
-        Ok(request)
     }
 }
 

@@ -18,7 +18,6 @@ mod logs;
 pub mod network;
 mod node_list;
 mod nodes;
-pub mod operations;
 pub(crate) mod output;
 mod placement_bench;
 mod ready;
@@ -30,7 +29,6 @@ mod spec_args;
 mod upload;
 mod variables;
 mod volume_command;
-mod volume_move;
 mod volume_standby;
 mod volumes;
 
@@ -41,7 +39,6 @@ use clap::{Args, Subcommand};
 pub(crate) use compose::discover::full_name;
 pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
-pub use drain::drain_node;
 pub use everyday::EverydayCommand;
 #[cfg(feature = "server")]
 pub(crate) use jobspec::read_job_file;
@@ -50,13 +47,13 @@ use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
 use std::path::PathBuf;
 use synod_cli_base::note;
+pub use synod_cli_operations::stored as operations;
 pub(crate) use synod_jobs::model::units::parse_bytes;
 use synod_jobs::{Job, JobClient, JobError, JobRecord, JobSnapshot, QueueShare, Scope, Stored};
 use synod_jobs_placement::Explanation;
 use synod_join::messages::Revocation;
 use synod_supervisor::terminal;
 pub use volume_command::{VolumeCommand, run as run_volume};
-pub use volume_move::{hand_over_volumes, move_before_reboot};
 
 pub use synod_jobs::TRIAL_VARIABLE;
 

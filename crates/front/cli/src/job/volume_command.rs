@@ -96,7 +96,7 @@ pub fn run(command: VolumeCommand, connect: ConnectArgs) -> CliResult {
                 Ok(())
             }
             VolumeCommand::Move { volume, node, health_timeout } => {
-                super::volume_move::run(
+                synod_cli_operations::moves::move_volume(
                     &connect.reachable_first().await,
                     &jobs,
                     &volume,

@@ -16,7 +16,9 @@ use std::time::Duration;
 use synod_cli_base::access::access;
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note};
+use synod_cli_operations::moves::evacuate;
 use synod_client::Wait;
+use synod_jobs::model::volumes::operations::Purpose;
 use synod_jobs::{JobClient, JobSnapshot, now_ms};
 
 /// The cluster's lock outlasts a killed command until that command's machine is seen to be down.
@@ -95,22 +97,28 @@ impl Cluster<'_> {
         self.link.runtime.block_on(wait_within(timeout, async || Ok(attempt().await)))
     }
 
-    fn move_volumes(&self, name: &str, timeout: Duration) -> Result {
+    fn move_volumes(&self, name: &str, avoid: Vec<String>, timeout: Duration) -> Result {
         self.wait(timeout, Strength::of)?;
         let jobs = JobClient::new(self.link.client.clone());
-        let moving = synod_cli::job::move_before_reboot(self.connect, &jobs, name);
+        let moving = evacuate(self.connect, &jobs, name, Purpose::Reboot { avoid });
         self.link.runtime.block_on(moving).map_err(|e| {
             Error::Cluster(format!("{e}\nTo reboot without moving volumes, add --leave-volumes"))
         })
     }
 
     /// Reboots a machine, and returns when the cluster is as strong as it was before.
-    fn reboot(&self, name: &str, destination: &str, args: &RebootArgs) -> Result {
+    fn reboot(
+        &self,
+        name: &str,
+        destination: &str,
+        avoid: Vec<String>,
+        args: &RebootArgs,
+    ) -> Result {
         let (host, before) = inspect(name, destination)?;
         let timeout = args.wait;
         before.check()?;
         if !args.leave_volumes {
-            self.move_volumes(name, timeout)?;
+            self.move_volumes(name, avoid, timeout)?;
         }
         if before.member {
             let copies = replicas::await_copies(&self.link.client, Some(name));
@@ -215,7 +223,7 @@ impl RebootArgs {
         }
         mode.confirm()?;
         for (index, name) in plan.reboot.iter().enumerate() {
-            let rebooted = cluster.reboot(name, &hosts[name], self);
+            let rebooted = cluster.reboot(name, &hosts[name], plan.to_avoid(index, &moves), self);
             rebooted.map_err(|e| plan.stopped(index, &e))?;
         }
         let jobs = JobClient::new(cluster.link.client.clone());

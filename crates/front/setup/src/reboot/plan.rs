@@ -218,6 +218,16 @@ impl Plan {
         Plan { reboot, needed, moves, warnings, dry_run }
     }
 
+    /// Returns the machines that should get no volume from the one with this index: those that reboot later,
+    /// unless the plan has had to accept such a move.
+    pub fn to_avoid(&self, index: usize, moves: &[Move]) -> Vec<String> {
+        let from = &self.reboot[index];
+        let mut later = self.reboot[index + 1..].to_vec();
+        later.retain(|name| !moves.iter().any(|step| step.from == *from && step.to == *name));
+
+        later
+    }
+
     /// Describes the end of a run at the machine with this index.
     pub fn stopped(&self, index: usize, cause: &Error) -> Error {
         let list =

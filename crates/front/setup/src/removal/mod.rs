@@ -18,6 +18,8 @@ use synod_api_proto::etcdserverpb::{self as pb, MemberListRequest, MemberRemoveR
 use synod_cli_base::access::{self, access};
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{CliResult, line, note};
+use synod_cli_operations::moves::evacuate;
+use synod_jobs::model::volumes::operations::Purpose;
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms, volume_label};
 use synod_join::identity::CHECK_INTERVAL;
 use synod_join::machine;
@@ -211,8 +213,8 @@ impl Removal {
 
     async fn move_volumes(&self) -> CliResult {
         let (jobs, _) = read_jobs(&self.connect).await?;
-        let heir = self.facts.heir.as_ref().ok_or("no machine takes them")?;
-        synod_cli::job::hand_over_volumes(&self.connect, &jobs, &self.facts.name, heir).await
+        let heir = self.facts.heir.clone().ok_or("no machine takes them")?;
+        evacuate(&self.connect, &jobs, &self.facts.name, Purpose::Replacement { heir }).await
     }
 
     async fn drain(&self) -> CliResult {
@@ -220,7 +222,8 @@ impl Removal {
         let earlier = view.drains.get(name).cloned().unwrap_or_default();
         // The cluster refuses if the machine has got its first volume since the plan.
         let drain = Drain { leave_volumes: self.facts.abandons_volumes(), ..earlier };
-        synod_cli::job::drain_node(&self.connect, &jobs, name, drain).await
+        let context = synod_cli_operations::host::context(&self.connect);
+        synod_operations::drain::drain_node(&context, &jobs, name, drain).await
     }
 
     /// Revokes only the balancer, unless that is done. Returns whether the machine has one.

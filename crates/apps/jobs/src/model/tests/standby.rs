@@ -5,6 +5,7 @@ use crate::model::state::keys;
 use crate::model::state::records::encode;
 use crate::model::tests::rollout::World;
 use crate::model::tests::volume::{database, lose, run};
+use crate::model::volumes::operations::{Evacuation, EvacuationStep, Purpose};
 use crate::model::volumes::standby::{StandbyRecord, StandbyReport};
 use crate::{
     Application, Drain, Job, JobRecord, NodeOffer, NodeRecord, NodeState, QuotaKind, SwitchStep,
@@ -169,6 +170,43 @@ fn planned_move_takes_the_standby_unless_it_is_sealed_and_gets_a_new_one() {
     assert_eq!(world.keys.snapshot().plan_move_to_standby(&data(), None, world.now), None);
     commit(&mut world, &switch);
     assert_eq!((home(&world), retired(&mut world)), (node, vec![true, false]));
+}
+
+#[test]
+fn volume_that_cannot_move_stops_a_drain_but_no_reboot() {
+    let (mut world, standby) = protected();
+    let drain = Evacuation { node: home(&world), purpose: Purpose::Drain };
+    let reboot = Evacuation { node: home(&world), purpose: Purpose::Reboot { avoid: Vec::new() } };
+
+    let view = world.keys.snapshot();
+    let to_standby = Ok(EvacuationStep::Move { key: data(), to: standby });
+    assert_eq!(drain.next_step(&view, world.now), to_standby);
+    assert_eq!(reboot.next_step(&view, world.now), to_standby);
+
+    for node in view.offers.keys().filter(|node| **node != drain.node) {
+        world.keys.put(keys::drain(node), encode(&Drain::default()), 0);
+    }
+
+    let view = world.keys.snapshot();
+    assert!(drain.next_step(&view, world.now).is_err());
+    let step = reboot.next_step(&view, world.now);
+    assert!(matches!(step, Ok(EvacuationStep::Done { staying }) if staying.len() == 2));
+}
+
+#[test]
+fn reboot_passes_over_a_standby_whose_machine_is_still_to_reboot() {
+    let (world, standby) = protected();
+    let view = world.keys.snapshot();
+    let target = |avoid: Vec<String>| {
+        let reboot = Evacuation { node: home(&world), purpose: Purpose::Reboot { avoid } };
+        match reboot.next_step(&view, world.now) {
+            Ok(EvacuationStep::Move { to, .. }) => to,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    assert_ne!(target(vec![standby.clone()]), standby);
+    assert_eq!(target(view.offers.keys().cloned().collect()), standby);
 }
 
 #[test]

@@ -9,10 +9,12 @@
 //! - The moves and restores of one application run one at a time, in order. So do its backups.
 //! - An unreadable record may be any restore of a newer release, so later moves and restores wait for it.
 
+mod evacuation;
 mod request;
 mod steps;
 mod wait;
 
+pub use evacuation::{Evacuation, EvacuationStep, Purpose, volume_keys_on};
 pub use request::*;
 pub use steps::{Batch, PartCounts, Report, STEP_STORED, Step, Steps};
 pub use wait::{Wait, Waiting};
@@ -205,7 +207,8 @@ impl Operation {
 
     /// Returns an operation of `node`'s schedule. It begins there at once, because it needs that node's settings.
     pub fn scheduled(id: String, command: Command, node: &str, now_ms: u64) -> Operation {
-        let request = OperationRequest { id, application: None, command, json: false };
+        let request =
+            OperationRequest { id, application: None, command, json: false, evacuation: None };
         let mut operation =
             Operation { is_scheduled: true, ..Operation::new(request, None, false, now_ms) };
         operation.begin(node, now_ms);
@@ -227,7 +230,8 @@ impl Operation {
         }
 
         let command = Command::from_wire(Kind::Unknown, Value::Null);
-        let request = OperationRequest { id, application: None, command, json: false };
+        let request =
+            OperationRequest { id, application: None, command, json: false, evacuation: None };
         let status = Status {
             state: State::Unreadable,
             attempts: 1,

@@ -3,6 +3,7 @@
 //! A request never names a target or a file, because a member carries it out as root. Older nodes refuse
 //! options that they do not know, so a new field is left out while it has its default.
 
+use super::Evacuation;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -261,6 +262,8 @@ pub struct OperationRequest {
     pub command: Command,
     /// Whether the command prints JSON.
     pub json: bool,
+    /// The work that goes on after this move. An older node ignores it, and leaves that to the command.
+    pub evacuation: Option<Evacuation>,
 }
 
 /// A request as it is sent and stored.
@@ -274,17 +277,34 @@ struct WireRequest {
     options: Value,
     #[serde(default)]
     json: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    evacuation: Option<Evacuation>,
 }
 
 impl From<WireRequest> for OperationRequest {
-    fn from(WireRequest { id, kind, application, options, json }: WireRequest) -> Self {
-        OperationRequest { id, application, command: Command::from_wire(kind, options), json }
+    fn from(WireRequest { id, kind, application, options, json, evacuation }: WireRequest) -> Self {
+        OperationRequest {
+            id,
+            application,
+            command: Command::from_wire(kind, options),
+            json,
+            evacuation,
+        }
     }
 }
 
 impl From<OperationRequest> for WireRequest {
-    fn from(OperationRequest { id, application, command, json }: OperationRequest) -> Self {
-        WireRequest { id, kind: command.kind(), application, options: command.options(), json }
+    fn from(
+        OperationRequest { id, application, command, json, evacuation }: OperationRequest,
+    ) -> Self {
+        WireRequest {
+            id,
+            kind: command.kind(),
+            application,
+            options: command.options(),
+            json,
+            evacuation,
+        }
     }
 }
 
@@ -321,6 +341,15 @@ impl OperationRequest {
         }
         if self.kind().is_only_scheduled() {
             return Err(format!("only a node's schedule submits {}", self.kind().command()));
+        }
+
+        if let Some(evacuation) = &self.evacuation {
+            let bytes = json!(evacuation).to_string().len();
+            if self.kind() != Kind::VolumeMove || bytes > REQUEST_BYTES_MAX {
+                return Err(format!(
+                    "only a move takes an evacuation, of up to {REQUEST_BYTES_MAX} bytes"
+                ));
+            }
         }
 
         let name = self.application.as_deref();

@@ -18,6 +18,7 @@ fn queued(kind: Kind, application: &str) -> Active {
         application: Some(application.to_owned()),
         command: Command::from_wire(kind, options),
         json: false,
+        evacuation: None,
     };
     Active { operation: Operation::new(request, None, true, 0), is_claimed: false }
 }

@@ -2,11 +2,14 @@
 
 use super::with_timeout;
 use crate::CliResult;
-use crate::client::{ConnectArgs, format_timestamp, table};
 use clap::Args;
 use std::time::{Duration, Instant};
-use synod_cli_base::{line, note, printable};
-use synod_jobs::model::volumes::operations::{Command, Line, Operation, OperationQuery, State};
+use synod_base::format_timestamp;
+use synod_cli_base::connect::ConnectArgs;
+use synod_cli_base::{line, note, printable, table};
+use synod_jobs::model::volumes::operations::{
+    Command, Line, Operation, OperationQuery, OperationRequest, State,
+};
 use synod_jobs::{JobClient, JobError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,6 +41,14 @@ pub async fn submit_and_watch(
     command: Command,
 ) -> CliResult<Option<Operation>> {
     let request = synod_changes::operation_request(application, command, connect.is_json());
+    submit_request(connect, jobs, request).await
+}
+
+pub(crate) async fn submit_request(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    request: OperationRequest,
+) -> CliResult<Option<Operation>> {
     let id = request.id.clone();
     let advice = || synod_advice::backup_operation(&id);
     let unknown = |e: String| format!("{e}; {} shows whether it has begun", advice());
@@ -47,13 +58,25 @@ pub async fn submit_and_watch(
         Err(e @ JobError::Cluster(_)) => return Err(unknown(e.to_string())),
         Err(e) => return Err(e.to_string()),
     }
+
+    follow(connect, jobs, &request).await.map(Some)
+}
+
+/// Prints the output of an operation that the cluster has taken, and returns its last record.
+pub(crate) async fn follow(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    request: &OperationRequest,
+) -> CliResult<Operation> {
     if !request.is_read_only() {
-        let cancel = advice().flag("--cancel");
+        let cancel = synod_advice::backup_operation(&request.id).flag("--cancel");
         note(&format!(
             "this runs in the cluster, and goes on without this command; {cancel} stops it"
         ));
     }
-    watch(jobs, &id, true).await.map(Some)
+
+    // Another command may have submitted it, for another output format.
+    watch(jobs, &request.id, request.json == connect.is_json()).await
 }
 
 fn print(line: &Line) {

@@ -1,10 +1,10 @@
 //! Runs operations in a command's own process, and prints their events.
 
 use crate::CliResult;
-use crate::client::{CellFlag, ConnectArgs, OutputFormat, unreachable_message};
 use std::sync::Arc;
 use synod_backup::Repository;
 use synod_cli_base::access::access;
+use synod_cli_base::connect::{CellFlag, ConnectArgs, OutputFormat, unreachable_message};
 use synod_cli_base::{line, note};
 use synod_jobs_placement::format_bytes;
 use synod_operations::{CellConnection, Context, Event, Host, Question};
