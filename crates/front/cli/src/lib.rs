@@ -13,6 +13,8 @@ pub mod object;
 mod quarantine;
 mod rules;
 
+pub use synod_cli_operations::host;
+
 /// Returns the runtime of a command, which has one thread.
 fn runtime() -> CliResult<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
