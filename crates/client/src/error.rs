@@ -182,6 +182,7 @@ pub(crate) fn is_learner_rejection(status: &Status) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::{Error, ErrorKind, KIND_HEADER, Status};
     use crate::Client;
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -233,5 +234,21 @@ mod tests {
                 assert!(no_grpc_error.contains(super::NO_GRPC), "{stops:?}: {no_grpc_error}");
             }
         }
+    }
+
+    #[test]
+    fn kind_decides_and_words_count_only_without_one() {
+        let error = |kind: Option<&str>, message: &str| {
+            let mut status = Status::failed_precondition(message);
+            if let Some(kind) = kind {
+                status.metadata_mut().insert(KIND_HEADER, kind.parse().unwrap());
+            }
+            Error::from(status)
+        };
+
+        assert!(matches!(error(Some("stale_sequencer"), "reworded"), Error::Stale(_)));
+        assert!(matches!(error(None, "the sequencer is stale"), Error::Stale(_)));
+        assert!(matches!(error(Some("other"), "the sequencer is stale"), Error::Refused(_)));
+        assert_eq!(error(Some("not_sealed"), "reworded").kind(), ErrorKind::NotSealed);
     }
 }

@@ -21,7 +21,7 @@ fn oldest_route(keyspace: &Keyspace, job: &str) -> Option<i64> {
     let range = prefix_range(ROUTES.as_bytes());
     let routes = keyspace.handle().published().page(&range, ROUTES_MAX, ROUTE_BYTES_MAX).ok()?;
     let own = routes.into_iter().filter(|route| {
-        serde_json::from_slice::<RouteTarget>(&route.value).is_ok_and(|to| to.service == job)
+        synod_facts::if_readable::<RouteTarget>(&route.value).is_some_and(|to| to.service == job)
     });
     Some(own.map(|route| route.create_revision).min().unwrap_or(i64::MAX))
 }

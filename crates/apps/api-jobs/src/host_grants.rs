@@ -31,7 +31,7 @@ fn compute(replica: &Replica, users: &AuthStore) -> Result<HostGrants, JobError>
     let permissions = Permissions { users, principal: &Principal::Member };
     let mut owners = BTreeMap::<String, String>::new();
     for prefix in ["*", "tls:*"] {
-        for target in stored_routes(replica, prefix)?.into_values() {
+        for target in stored_routes(replica, prefix)?.readable.into_values() {
             let owner = owner_of(replica, permissions, &target.service)?;
             owners.extend(owner.map(|owner| (target.service, owner)));
         }

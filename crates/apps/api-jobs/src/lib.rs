@@ -31,6 +31,7 @@ mod shells;
 mod spec;
 pub mod status;
 pub mod tickets;
+mod unreadable;
 pub mod worker_guard;
 mod workers;
 mod writes;
@@ -70,6 +71,8 @@ pub struct Config {
     pub operations: synod_jobs::model::volumes::operations::Abilities,
     /// The age at which a backup counts as old, or 0 if none does.
     pub backup_max_age_s: u64,
+    /// The tables whose unreadable records an administrator may discard.
+    pub schemas: Vec<synod_facts::Schema>,
 }
 
 /// Registers the endpoints that every member has.

@@ -17,7 +17,7 @@ impl OriginalNodes {
     pub(crate) fn read(handle: &MemberHandle) -> Option<OriginalNodes> {
         let range = prefix_range(ORIGINAL_NODES_KEY.as_bytes());
         let stored = handle.published().page(&range, 1, usize::MAX).ok()?.pop()?;
-        let sessions = serde_json::from_slice(&stored.value).ok()?;
+        let sessions = synod_facts::if_readable(&stored.value)?;
         Some(OriginalNodes { sessions, revision: stored.mod_revision })
     }
 

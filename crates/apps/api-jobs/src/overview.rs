@@ -45,7 +45,7 @@ fn report(
     let range = prefix_range(ROUTES.as_bytes());
     let stored = keyspace.handle().published().page(&range, ROUTES_MAX, usize::MAX).ok()?;
     let route = |kv: &KeyValue| {
-        let target: RouteTarget = serde_json::from_slice(&kv.value).ok()?;
+        let target: RouteTarget = synod_facts::if_readable(&kv.value)?;
         Some((String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned(), target))
     };
     let routes: Vec<(String, RouteTarget)> = stored.iter().filter_map(route).collect();

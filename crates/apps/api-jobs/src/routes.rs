@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use synod_api_records::console::{HOST_KEY, check_route};
 use synod_api_records::routes::{CHANGE_ATTEMPTS_MAX, RouteChanges, check_changes, host_of};
-use synod_api_records::routes::{ROUTES, RouteTarget, route_key};
+use synod_api_records::routes::{ROUTES, RouteTarget, StoredRoutes, read_route, route_key};
 use synod_http::Caller;
 use synod_jobs::api::RouteRequest;
 use synod_jobs::model::releases::{Cluster, Submission};
@@ -22,23 +22,28 @@ const CHANGES_MAX: usize = 100;
 /// Maximum size of the pages of all routes that a release changes. Its records hold them too.
 const PAGES_BYTES_MAX: usize = 256 << 10;
 
+/// An unreadable route has no service, so no team may see, change or remove it.
 fn service_of(route: &KeyValue) -> Option<String> {
-    serde_json::from_slice::<RouteTarget>(&route.value).ok().map(|target| target.service)
+    synod_facts::if_readable::<RouteTarget>(&route.value).map(|target| target.service)
 }
 
-/// Returns the readable routes whose names begin with `prefix`.
-pub(crate) fn stored_routes(
+/// Returns the routes whose names begin with `prefix`.
+pub(crate) fn stored_routes(replica: &Replica, prefix: &str) -> Result<StoredRoutes, JobError> {
+    let range = prefix_range(format!("{ROUTES}{prefix}").as_bytes());
+    let entries = replica.reader()(range.key, range.end, 0)?;
+    Ok(StoredRoutes::new(&mut entries.iter().map(|(key, entry)| (&key[..], &entry.value[..]))))
+}
+
+/// Checks that changes fit the stored routes.
+fn check_fit(
     replica: &Replica,
-    prefix: &str,
-) -> Result<BTreeMap<String, RouteTarget>, JobError> {
-    let (range, mut routes) =
-        (prefix_range(format!("{ROUTES}{prefix}").as_bytes()), BTreeMap::new());
-    for (key, entry) in replica.reader()(range.key, range.end, 0)? {
-        if let Ok(target) = serde_json::from_slice(&entry.value) {
-            routes.insert(String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned(), target);
-        }
-    }
-    Ok(routes)
+    changes: &BTreeMap<String, Option<RouteTarget>>,
+) -> Result<(), JobError> {
+    check_console(replica, changes)?;
+
+    let routes = stored_routes(replica, "")?;
+    routes.check_claims(changes)?;
+    check_changes(routes.readable, changes).map_err(JobError::Invalid)
 }
 
 /// Returns the console's host name, if it has one.
@@ -93,11 +98,9 @@ fn check_target(
 
 /// Checks that the routes after a release keep each other's restrictions.
 pub(crate) fn check_release(replica: &Replica, submission: &Submission) -> Result<(), JobError> {
-    let read = |value: &[u8]| serde_json::from_slice::<RouteTarget>(value).ok();
-    let routes = stored_routes(replica, "")?;
     let mut changes = BTreeMap::<String, Option<RouteTarget>>::new();
     for (name, value) in &submission.routes {
-        changes.insert(name.clone(), value.as_deref().and_then(read));
+        changes.insert(name.clone(), read_route(name, value.as_deref()).known()?);
     }
     let pages = changes.values().flatten().flat_map(|target| target.options.pages());
     if pages.map(String::len).sum::<usize>() > PAGES_BYTES_MAX {
@@ -106,8 +109,7 @@ pub(crate) fn check_release(replica: &Replica, submission: &Submission) -> Resul
             PAGES_BYTES_MAX >> 10
         )));
     }
-    check_console(replica, &changes)?;
-    check_changes(routes, &changes).map_err(JobError::Invalid)
+    check_fit(replica, &changes)
 }
 
 /// Checks a running release's routes again, because others may have been set since its plan.
@@ -116,11 +118,13 @@ pub(crate) fn check_pending(
     cluster: Cluster<'_>,
     application: &str,
 ) -> Result<(), JobError> {
-    let read = |value: Bytes| serde_json::from_slice::<RouteTarget>(&value).ok();
-    let pending = cluster.pending_routes(application)?.into_iter();
-    let changes = BTreeMap::from_iter(pending.map(|(route, value)| (route, value.and_then(read))));
-    check_console(replica, &changes)?;
-    check_changes(stored_routes(replica, "")?, &changes).map_err(JobError::Invalid)
+    let mut changes = BTreeMap::new();
+    for (route, value) in cluster.pending_routes(application)? {
+        let target = read_route(&route, value.as_deref()).known()?;
+        changes.insert(route, target);
+    }
+
+    check_fit(replica, &changes)
 }
 
 /// Refuses a new route for the requests of a host whose TLS connections go to another application.
@@ -180,7 +184,7 @@ impl JobApi {
             let owner = owner.or_else(|| permissions.owner_of_name(&service));
             if owner.is_some_and(|owner| permissions.has_application(&owner, KeyPermission::Read)) {
                 let name = String::from_utf8_lossy(&route.key[ROUTES.len()..]).into_owned();
-                routes.insert(name, serde_json::from_slice(&route.value).unwrap_or_default());
+                routes.insert(name, synod_facts::decode(&route.key, &route.value)?);
             }
         }
         Ok(json!({ "routes": routes }))
@@ -285,8 +289,9 @@ impl JobApi {
                 check_console(replica, &changes)?;
                 let routes = stored_routes(replica, "")?;
                 let owner = |service: &str| owner_of(replica, permissions, service);
-                check_hosts_stay_whole(&routes, &changes, owner)?;
-                check_changes(routes, &changes).map_err(JobError::Invalid)?;
+                routes.check_claims(&changes)?;
+                check_hosts_stay_whole(&routes.readable, &changes, owner)?;
+                check_changes(routes.readable, &changes).map_err(JobError::Invalid)?;
                 Ok(replica.revision)
             });
             // The check holds only for the routes that it has seen.

@@ -34,6 +34,7 @@ pub struct JobApi {
     pub(super) series_of: crate::SeriesOf,
     pub(super) abilities: synod_jobs::model::volumes::operations::Abilities,
     pub(super) backup_max_age_s: u64,
+    pub(super) schemas: Arc<[synod_facts::Schema]>,
 }
 
 /// Converts an error of the keyspace.
@@ -82,6 +83,7 @@ impl JobApi {
             series_of: config.series_of.clone(),
             abilities: config.operations,
             backup_max_age_s: config.backup_max_age_s,
+            schemas: config.schemas.as_slice().into(),
         };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
@@ -172,6 +174,7 @@ impl JobApi {
             "operate" => json!(self.operate(parse(request)?, caller).await?),
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
+            "discard-record" => json!(self.discard_record(parse(request)?, caller).await?),
             "balancer-ports" => self.balancer_ports(caller).await?,
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,

@@ -1,6 +1,7 @@
 //! Job status from a node's local replica: metrics, and signals for the diagnosis.
 
 use crate::original_nodes::OriginalNodes;
+use crate::unreadable::UnreadableKeys;
 use crate::workers;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_diagnose::{FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume};
+use synod_facts::{Record, Schema};
 use synod_http::{InProcess, Request, query_param};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
@@ -179,11 +181,14 @@ pub fn read_production(handle: &MemberHandle) -> Option<JobSnapshot> {
 fn lost_volumes(handle: &MemberHandle, view: &JobSnapshot) -> Vec<WaitingVolume> {
     let range = prefix_range(VOLUME_COPIES_KEY.as_bytes());
     let found = handle.published().page(&range, 1, usize::MAX).ok().and_then(|mut kvs| kvs.pop());
-    let copies: VolumeCopies =
-        found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+    let stored = found.as_ref().map(|kv| &kv.value[..]);
+    let copies = Record::<VolumeCopies>::read(VOLUME_COPIES_KEY, stored).known();
+    let knows_copies = copies.is_ok();
+    let copies = copies.ok().flatten().unwrap_or_default();
+
     // These are advised to start empty, which lets the rest of their groups take the standbys.
     let mut added = view.uncopied_additions();
-    added.retain(|key| !copies.contains_key(&volume_label(key)));
+    added.retain(|key| knows_copies && !copies.contains_key(&volume_label(key)));
     let rest = (!added.is_empty()).then(|| view.clone().without_volumes(&added));
     let rest = rest.as_ref().unwrap_or(view);
     let original = OriginalNodes::read(handle);
@@ -213,7 +218,7 @@ pub(crate) fn network_status(handle: &MemberHandle, view: &JobSnapshot) -> Optio
     let stored =
         handle.published().page(&prefix_range(RECORD_KEY.as_bytes()), 1, usize::MAX).ok()?.pop()?;
     let nodes = view.nodes.iter().map(|(name, node)| (name, Some(&node.record)));
-    Some(NetworkStatus::new(&serde_json::from_slice(&stored.value).ok()?, &machines(nodes)))
+    Some(NetworkStatus::new(&synod_facts::if_readable(&stored.value)?, &machines(nodes)))
 }
 
 /// Lists the services that are down until a dump is loaded, each with the volume.
@@ -255,7 +260,11 @@ fn full_disks(view: &JobSnapshot) -> Vec<VolumeDisk> {
     disks.take(SIGNALLED_MAX).collect()
 }
 
-fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeUpkeep)> {
+fn scan(
+    handle: &MemberHandle,
+    stall: &mut StallDetector,
+    others: &UnreadableKeys,
+) -> Option<(Scan, NodeUpkeep)> {
     let ((view, has_scheduler), now_ms) = (read_snapshot(handle)?, now_ms());
     // Without a scheduler, writes are due for a known reason.
     if has_scheduler {
@@ -284,7 +293,13 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
                 .map(|original| original.remaining(&view))
                 .unwrap_or_default(),
             standbys: view.standby_statuses(now_ms),
-            unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
+            unreadable: view
+                .unreadable
+                .keys()
+                .cloned()
+                .chain(others.find(handle)?)
+                .take(SIGNALLED_MAX)
+                .collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
             failed_schedules: failed_schedules(&view, &totals),
             retried: view.retried_jobs(now_ms).into_iter().take(SIGNALLED_MAX).collect(),
@@ -302,7 +317,8 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
 
 impl JobScanner {
     /// Starts scanning. Must be called within a Tokio runtime.
-    pub fn watch(handle: MemberHandle) -> JobScanner {
+    pub fn watch(handle: MemberHandle, schemas: Vec<Schema>) -> JobScanner {
+        let unreadable = Arc::new(UnreadableKeys::new(schemas));
         let last_scan = Arc::<Mutex<Scan>>::default();
         let weak_scan = Arc::downgrade(&last_scan);
         let in_process = Arc::<OnceLock<InProcess>>::default();
@@ -323,9 +339,11 @@ impl JobScanner {
                     || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
                 if std::mem::replace(&mut seen, revision) != revision || is_due {
                     let handle = handle.clone();
+                    let unreadable = unreadable.clone();
                     let mut detector = std::mem::take(&mut stall);
                     let scan = move || {
-                        scan(&handle, &mut detector).map(|(scan, upkeep)| (scan, upkeep, detector))
+                        scan(&handle, &mut detector, &unreadable)
+                            .map(|(scan, upkeep)| (scan, upkeep, detector))
                     };
                     let scanned = match revision {
                         Some(_) => synod_task::spawn_blocking(scan).await.ok().flatten(),

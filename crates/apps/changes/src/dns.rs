@@ -18,11 +18,9 @@ pub async fn read(client: &Client) -> Result<Zones, String> {
     for (key, entry) in &entries {
         let key = String::from_utf8_lossy(key);
         let Some(name) = key.strip_prefix(keys::ZONES) else { continue };
-        let zone: Zone =
-            serde_json::from_slice(&entry.value).map_err(|e| format!("cannot read {key}: {e}"))?;
+        let zone: Zone = synod_facts::decode(key.as_bytes(), &entry.value)?;
         let stored = entries.get(format!("{}{name}", keys::STATUSES).as_bytes());
-        let status =
-            stored.and_then(|found| serde_json::from_slice::<ZoneStatus>(&found.value).ok());
+        let status = stored.and_then(|found| synod_facts::if_readable::<ZoneStatus>(&found.value));
         zones.insert(name.to_owned(), (zone, status.unwrap_or_default()));
     }
     Ok(zones)
@@ -51,7 +49,15 @@ pub async fn write(client: &Client, changes: Vec<Change>) -> Result<i64, String>
 /// Returns whether a machine's balancer is up.
 pub async fn is_present(client: &Client, machine: &str) -> Result<bool, String> {
     let all = client.list(keys::PRESENCES).await.map_err(|e| e.to_string())?;
-    Ok(all.iter().any(|(_, json)| {
-        serde_json::from_slice::<Presence>(json).is_ok_and(|found| found.machine == machine)
-    }))
+
+    // A machine that counts as absent is stopped without leaving the DNS first.
+    let mut answer = Ok(false);
+    for (key, value) in &all {
+        match synod_facts::decode::<Presence>(key, value) {
+            Ok(found) if found.machine == machine => return Ok(true),
+            Ok(_) => {}
+            Err(unreadable) => answer = Err(String::from(unreadable)),
+        }
+    }
+    answer
 }

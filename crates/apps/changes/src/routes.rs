@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_api_records::console;
 use synod_api_records::routes::{
-    CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, check_changes, host_of,
+    CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, StoredRoutes,
+    check_changes, host_of,
 };
 use synod_client::{Change, Client, Condition, Entry};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
@@ -30,9 +31,10 @@ pub async fn set_maintenance(
     for (key, value) in list(client).await? {
         let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         let is_named = route == subject || host_of(&route).eq_ignore_ascii_case(subject);
-        let mut target = match serde_json::from_slice::<RouteTarget>(&value) {
+        let mut target = match synod_facts::decode::<RouteTarget>(&key, &value) {
             Ok(target) if is_named || target.service == subject.replace('/', "-") => target,
-            Err(e) if is_named => return Err(format!("cannot read the route {route}: {e}").into()),
+            Err(_) if value == console::ROUTE_VALUE => continue,
+            Err(unreadable) if is_named => return Err(unreadable.into()),
             _ => continue,
         };
         if target.options.passthrough {
@@ -91,7 +93,12 @@ fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<
         let checked = claims.try_for_each(|(route, _)| console::check_route(&host, route));
         checked.map_err(|reason| reason + "; see `synod console host --help`")?;
     }
-    let routes = BTreeMap::from_iter(stored.iter().filter_map(|(key, one)| parse(key, &one.value)));
+
+    let routes =
+        StoredRoutes::new(&mut stored.iter().map(|(key, entry)| (&key[..], &entry.value[..])));
+    routes.check_claims(&changes.targets)?;
+
+    let routes = routes.readable;
     let lasting = |to: &RouteTarget| {
         (to.service.clone(), RouteOptions { maintenance_s: None, ..to.options.clone() })
     };
@@ -174,12 +181,7 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>,
 /// Returns the valid routes that the user may list. A user who may only write single routes has none.
 pub async fn visible_routes(client: &Client) -> Result<BTreeMap<String, RouteTarget>, Error> {
     let listed = try_list(client).await?.unwrap_or_default();
-    Ok(listed.iter().filter_map(|(key, value)| parse(key, value)).collect())
-}
-
-fn parse(key: &[u8], value: &[u8]) -> Option<(String, RouteTarget)> {
-    let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-    Some((name, serde_json::from_slice(value).ok()?))
+    Ok(StoredRoutes::new(&mut listed.iter().map(|(key, value)| (&key[..], &value[..]))).readable)
 }
 
 #[cfg(test)]

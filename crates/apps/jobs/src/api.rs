@@ -234,6 +234,13 @@ pub struct ImageResponse {
     pub volumes: Vec<String>,
 }
 
+/// The request to delete a record that the node cannot read.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DiscardRequest {
+    pub key: String,
+}
+
 /// The body of an error response.
 #[derive(Serialize, Deserialize, Clone, Debug)]
 pub struct ErrorResponse {

@@ -140,18 +140,19 @@ impl Registry {
             Ok(pair) => pair,
             Err(_) => Some(client.fetch(OWN_KEY_PAIR_PATH).await.map_err(no_access)?.into()),
         };
-        let credentials = pair.and_then(|pair| serde_json::from_slice::<KeyPair>(&pair).ok());
+        let credentials = synod_facts::Record::<KeyPair>::read(S3_ACCESS, pair.as_deref()).known();
+        let credentials = credentials.map_err(|e| e.to_string())?;
         let urls: Vec<String> = match nodes {
             Ok(nodes) => {
                 let nodes = nodes.iter().filter_map(|(name, node)| {
-                    let node: NodeRecord = serde_json::from_slice(node).ok()?;
+                    let node: NodeRecord = synod_facts::if_readable(node)?;
                     Some((!is_key_of(name, preferred_node), node.url))
                 });
                 BTreeSet::from_iter(nodes).into_iter().map(|(_, url)| url).collect()
             }
             Err(_) => {
-                let urls = client.fetch(URLS_PATH).await.map_err(no_access)?;
-                serde_json::from_slice(&urls).map_err(no_access)?
+                let body = client.fetch(URLS_PATH).await.map_err(no_access)?;
+                serde_json::from_slice(&body).map_err(no_access)?
             }
         };
         let Some(credentials) = credentials.filter(|_| !urls.is_empty()) else {
@@ -180,7 +181,7 @@ impl Registry {
     /// Returns the S3 URLs of the members. Storage workers serve no clients.
     pub async fn node_urls(client: &Client) -> Result<Vec<String>, String> {
         let nodes = client.list(NODES).await.map_err(|e| e.to_string())?;
-        let nodes = nodes.iter().filter_map(|(_, node)| serde_json::from_slice(node).ok());
+        let nodes = nodes.iter().filter_map(|(_, node)| synod_facts::if_readable(node));
         let members = nodes.filter(|node: &NodeRecord| node.worker.is_none());
         Ok(members.map(|node| node.url).collect())
     }

@@ -54,7 +54,7 @@ async fn run_if_due(config: &Config, keyspace: &Keyspace) -> Result<(), String> 
     let last: LastBackup = try_read_record(handle, LAST_BACKUP_KEY)?.unwrap_or_default();
 
     // A damaged record must not end the audits. The next one still expects the last backup.
-    let mut audit: Audit = serde_json::from_slice(&stored.value).unwrap_or_default();
+    let mut audit: Audit = synod_facts::if_readable(&stored.value).unwrap_or_default();
     if !audit.is_due(&last.id, now_ms()) || !may_audit(config, handle)? {
         return Ok(());
     }

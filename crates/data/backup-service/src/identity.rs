@@ -42,7 +42,8 @@ pub(super) async fn cluster_id(keyspace: &Keyspace) -> Result<String, String> {
 pub fn keep_identity(keys: &mut StateEditor<'_>, old: u64, new: u64) -> Result<(), StartError> {
     let read = |key: &'static str| keys.pairs(single_key(key)).map(|mut found| found.pop());
     let has_backups = read(LAST_BACKUP_KEY)?.or(read(RUNS_KEY)?).is_some();
-    let stored = read(IDENTITY_KEY)?.map(|pair| serde_json::from_slice(&pair.value)).transpose();
+    let stored =
+        read(IDENTITY_KEY)?.map(|pair| synod_facts::decode(&pair.key, &pair.value)).transpose();
     // An unreadable record stays as it is, and the next backup reports it.
     let Ok(stored) = stored else { return Ok(()) };
     let Some(id) = Identity::existing_id(stored, old, has_backups) else { return Ok(()) };

@@ -248,7 +248,7 @@ impl Scheduler {
         let Lane { runs_key, running_key } = self.lane;
         let stored = read_key(handle, runs_key)?.unwrap_or_default();
         // A damaged record only makes every step due, and the first one replaces it.
-        let mut runs: Runs = serde_json::from_slice(&stored.value).unwrap_or_default();
+        let mut runs: Runs = synod_facts::if_readable(&stored.value).unwrap_or_default();
         if self.runs_seen.0 != stored.mod_revision {
             self.runs_seen = (stored.mod_revision, now_ms());
         }

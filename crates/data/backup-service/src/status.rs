@@ -84,8 +84,8 @@ pub(super) fn try_read_record<T: DeserializeOwned>(
     handle: &MemberHandle,
     key: &'static str,
 ) -> Result<Option<T>, String> {
-    let record = read_key(handle, key)?.map(|pair| serde_json::from_slice(&pair.value));
-    record.transpose().map_err(|e| format!("cannot read {key}: {e}"))
+    let record = read_key(handle, key)?.map(|pair| synod_facts::decode(&pair.key, &pair.value));
+    record.transpose().map_err(|e| e.to_string())
 }
 
 /// [`BackupStatus::warnings`] reports the errors that this hides.

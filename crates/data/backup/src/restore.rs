@@ -98,16 +98,18 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     let mut marks = editor.pairs(prefix_range(JOB_PENDING_LOADS.as_bytes()))?;
     marks.extend(editor.pairs(prefix_range(JOB_TARGETS.as_bytes()))?);
     let restored = marks.into_iter().filter_map(|mark| {
-        let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&mark.value).ok()?;
-        fields.insert("is_restored".into(), true.into());
-        Some((mark.key.into(), serde_json::to_vec(&fields).ok()?))
+        let value = synod_facts::edit(&mark.value, &|fields| {
+            fields.insert("is_restored".into(), true.into());
+        })?;
+        Some((mark.key.into(), value))
     });
     editor.put_all(restored.collect())?;
     let records = editor.pairs(prefix_range(format!("{JOBS}node/").as_bytes()))?.into_iter();
     let without_network = records.filter_map(|node| {
-        let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&node.value).ok()?;
-        fields.remove("network")?;
-        Some((node.key.into(), serde_json::to_vec(&fields).ok()?))
+        let value = synod_facts::edit(&node.value, &|fields| {
+            fields.remove("network");
+        })?;
+        Some((node.key.into(), value))
     });
     editor.put_all(without_network.collect())?;
     for prefix in node_prefixes() {
@@ -122,7 +124,7 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
 /// Lets the diagnosis tell the original's machines from those of this cluster that have failed.
 fn record_original_nodes(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     let field = |json: &[u8], name: &str| -> Option<Value> {
-        serde_json::from_slice::<Value>(json).ok()?.get(name).cloned()
+        synod_facts::if_readable::<Value>(json)?.get(name).cloned()
     };
     let mut sessions = serde_json::Map::new();
     for volume in editor.pairs(prefix_range(format!("{JOBS}volume/").as_bytes()))? {
@@ -147,13 +149,15 @@ fn record_original_nodes(editor: &mut StateEditor<'_>) -> Result<(), StartError>
 fn clear_addresses(record: &mut Value) {
     match record {
         Value::Array(items) => items.iter_mut().for_each(clear_addresses),
-        Value::Object(fields) => {
-            fields.values_mut().for_each(clear_addresses);
-            if let Some(Value::String(address)) = fields.get_mut("address") {
-                address.clear();
-            }
-        }
+        Value::Object(fields) => clear_fields(fields),
         _ => {}
+    }
+}
+
+fn clear_fields(fields: &mut serde_json::Map<String, Value>) {
+    fields.values_mut().for_each(clear_addresses);
+    if let Some(Value::String(address)) = fields.get_mut("address") {
+        address.clear();
     }
 }
 
@@ -165,9 +169,8 @@ fn mark_rehearsal(editor: &mut StateEditor<'_>, backup: &str) -> Result<(), Star
     editor.delete_prefix(dns::ZONES.as_bytes())?;
     let tasks = editor.pairs(prefix_range(format!("{JOBS}task/").as_bytes()))?.into_iter();
     let cleared = tasks.filter_map(|task| {
-        let mut record = serde_json::from_slice(&task.value).ok()?;
-        clear_addresses(&mut record);
-        Some((task.key.into(), record.to_string().into_bytes()))
+        let value = synod_facts::edit(&task.value, &clear_fields)?;
+        Some((task.key.into(), value))
     });
     let marks = [REHEARSAL_KEY, JOBS_CONFINED, ACME_PAUSED].map(|key| (key.into(), backup.into()));
     editor.put_all(cleared.chain(marks).collect())

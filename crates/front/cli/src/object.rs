@@ -276,8 +276,13 @@ impl Store<'_> {
         let mut errors = Vec::new();
         for (key, node) in self.client.list(NODES).await.map_err(|e| e.to_string())? {
             let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
-            let node: NodeRecord = from_slice(&node)
-                .map_err(|e| format!("cannot parse the record of node {name}: {e}"))?;
+            let node: NodeRecord = match synod_facts::decode(&key, &node) {
+                Ok(node) => node,
+                Err(unreadable) => {
+                    errors.push(format!("  {name}: {unreadable}"));
+                    continue;
+                }
+            };
             match call_node(
                 synod_cli_base::access::access(),
                 &self.key_pair,
@@ -289,7 +294,7 @@ impl Store<'_> {
             )
             .await
             {
-                Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
+                Ok((200, body)) => return from_slice(&body).map_err(|e| format!("{name}: {e}")),
                 Ok((status, text)) => {
                     let text = String::from_utf8_lossy(&text).into_owned();
                     let inner = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());

@@ -21,7 +21,7 @@ use synod_kv_state::KeyPermission;
 pub fn check_output(handle: &MemberHandle, service: &str, instance: &str) -> Option<String> {
     let key = single_key(keys::task(service, instance.split_once('@')?.0.parse().ok()?));
     let stored = handle.published().page(&key, 1, usize::MAX).ok()?.pop()?;
-    let task: TaskRecord = serde_json::from_slice(&stored.value).ok()?;
+    let task: TaskRecord = synod_facts::if_readable(&stored.value)?;
     Some(task.health_error).filter(|error| !error.is_empty())
 }
 

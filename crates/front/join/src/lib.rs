@@ -41,3 +41,5 @@ mod scope;
 mod service;
 mod token;
 pub mod worker_args;
+
+pub use records::TOKEN_SCHEMA;

@@ -4,11 +4,14 @@ use crate::messages::TokenInfo;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use synod_facts::Schema;
 use synod_kv_coordination::{JOINS, UserDeletion, worker_user};
 use synod_kv_state::AuthStore;
 
+pub const TOKEN_SCHEMA: Schema = Schema::of::<TokenRecord>("synod/join/token/");
+
 pub(super) fn token_key(id: &str) -> String {
-    format!("{JOINS}token/{id}")
+    [TOKEN_SCHEMA.prefix, id].concat()
 }
 
 pub(super) fn worker_key(name: &str) -> String {
@@ -65,7 +68,7 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(
     key: &[u8],
     value: &[u8],
 ) -> Result<T, String> {
-    serde_json::from_slice(value).map_err(|_| {
+    synod_facts::if_readable(value).ok_or_else(|| {
         let key = key.escape_ascii();
         format!("the record {key} cannot be read: it is damaged, or a newer release wrote it")
     })
@@ -78,7 +81,7 @@ pub(crate) fn host_in(key: &str, stored: Option<&[u8]>) -> Result<Option<String>
 
 /// Returns whether a worker's stored record may be that of a whole machine, which has a balancer.
 pub(crate) fn may_be_machine(value: &[u8]) -> bool {
-    !matches!(serde_json::from_slice(value), Ok(WorkerRecord { machine: None, .. }))
+    !matches!(synod_facts::if_readable(value), Some(WorkerRecord { machine: None, .. }))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ fn page(keyspace: &Keyspace, range: &KeyRange) -> Vec<KeyValue> {
 }
 
 fn read<T: DeserializeOwned>(keyspace: &Keyspace, key: &KeyRange) -> Option<T> {
-    serde_json::from_slice(&page(keyspace, key).pop()?.value).ok()
+    synod_facts::if_readable(&page(keyspace, key).pop()?.value)
 }
 
 /// Returns the names of the jobs that have a task on a worker.
@@ -62,14 +62,14 @@ fn is_holders_write(old: &VolumeRecord, revision: i64, write: &VolumeWrite<'_>) 
         return write.revision.is_some_and(|required| (1..revision).contains(&required));
     }
     let Op::Put(put) = write.op else { return old.removing };
-    let new = serde_json::from_slice::<VolumeRecord>(&put.value);
-    put.lease == 0 && new.is_ok_and(|new| is_initialization(old, &new))
+    let new = synod_facts::if_readable::<VolumeRecord>(&put.value);
+    put.lease == 0 && new.is_some_and(|new| is_initialization(old, &new))
 }
 
 fn may_write_volume(keyspace: &Keyspace, worker: &str, write: &VolumeWrite<'_>) -> bool {
     let Some(stored) = page(keyspace, &single_key(write.key.to_vec())).pop() else { return false };
-    serde_json::from_slice::<VolumeRecord>(&stored.value)
-        .is_ok_and(|old| old.node == worker && is_holders_write(&old, stored.mod_revision, write))
+    synod_facts::if_readable::<VolumeRecord>(&stored.value)
+        .is_some_and(|old| old.node == worker && is_holders_write(&old, stored.mod_revision, write))
 }
 
 /// Returns whether a worker may register the service of one of its tasks, or read a file that one of its

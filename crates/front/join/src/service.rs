@@ -176,7 +176,7 @@ impl JoinService {
         self.keyspace.barrier().await?;
         let pairs = self.page(&prefix_range(token_key("").as_bytes()))?;
         let records =
-            pairs.iter().filter_map(|kv| serde_json::from_slice::<TokenRecord>(&kv.value).ok());
+            pairs.iter().filter_map(|kv| synod_facts::if_readable::<TokenRecord>(&kv.value));
         let mut tokens: Vec<TokenInfo> = records.map(|record| record.info).collect();
         tokens.sort_by_key(|token| token.expires_ms);
         Ok(tokens)
@@ -295,7 +295,7 @@ impl JoinService {
         let key = keys::node(name);
         let Some(stored) = self.page(&single_key(key.clone()))?.pop() else { return Ok(()) };
         // A worker must not keep its key by writing a record that cannot be read.
-        let node = serde_json::from_slice::<NodeRecord>(&stored.value).ok();
+        let node = synod_facts::if_readable::<NodeRecord>(&stored.value);
         let unchanged = mod_revision_eq(key.clone(), stored.mod_revision);
         let change = match node {
             Some(node) => put(key, encode(&NodeRecord { network: None, ..node }), 0),

@@ -18,7 +18,7 @@ pub(crate) fn list(handle: &MemberHandle) -> Vec<Labels> {
     let path_of = |service: &str| {
         let key = single_key(format!("{JOB_RECORDS}{service}"));
         let stored = published.page(&key, 1, usize::MAX).ok()?.pop()?;
-        let job = serde_json::from_slice::<JobRecord>(&stored.value).ok()?.job;
+        let job = synod_facts::if_readable::<JobRecord>(&stored.value)?.job;
         Some((metrics_path(&job)?, job.application_name().to_owned()))
     };
     let (mut paths, mut targets) = (BTreeMap::new(), Vec::new());

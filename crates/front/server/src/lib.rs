@@ -22,6 +22,7 @@ mod proxy_access_log;
 mod proxy_load;
 mod proxy_ports;
 mod public_dns;
+mod schemas;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;

@@ -308,7 +308,7 @@ async fn start_apis(
     zookeeper::route(&mut router, keyspace);
     let consul_listeners = settings.listen_consul()?;
     let all_listeners = [listening, &zookeeper_listeners, &consul_listeners].concat();
-    let load = JobScanner::watch(handle.clone());
+    let load = JobScanner::watch(handle.clone(), crate::schemas::all());
     synod_api_jobs::list::route(&mut router, handle.clone());
     let job_api = synod_api_jobs::route(&mut router, keyspace, job_api_config(context));
     synod_join::routes::route(
@@ -385,6 +385,7 @@ fn job_api_config(
     let (objects, monitor) = (objects.clone(), monitor.cloned());
     synod_api_jobs::Config {
         authorities: [settings.trusted_ca_file.clone(), settings.peer_trusted_ca_file.clone()],
+        schemas: crate::schemas::all(),
         log_days: settings.job_log_days,
         log_bytes: settings.job_log_bytes,
         has_object_store: !settings.listen_s3_urls.is_empty(),

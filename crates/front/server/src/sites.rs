@@ -36,14 +36,14 @@ fn is_stopped(handle: &MemberHandle, service: &str) -> bool {
     let found =
         handle.published().page(&single_key(format!("{JOB_RECORDS}{service}")), 1, usize::MAX);
     let record =
-        found.ok().and_then(|kvs| serde_json::from_slice::<JobRecord>(&kvs.first()?.value).ok());
+        found.ok().and_then(|kvs| synod_facts::if_readable::<JobRecord>(&kvs.first()?.value));
     record.is_some_and(|record| record.stopped || record.job.count == 0)
 }
 
 fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
     let (mut routes, mut probes) = (Vec::new(), 0);
     for kv in list(handle, ROUTES)? {
-        let Ok(target) = serde_json::from_slice::<RouteTarget>(&kv.value) else { continue };
+        let Some(target) = synod_facts::if_readable::<RouteTarget>(&kv.value) else { continue };
         let route = String::from_utf8_lossy(&kv.key[ROUTES.len()..]).into_owned();
         let has_probe = target.probe_path(&route).is_some();
         probes += usize::from(has_probe);
@@ -64,9 +64,8 @@ fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
 impl Reader {
     /// Returns the new signals, or `None` if the replica cannot be read.
     fn read(&mut self, handle: &MemberHandle) -> Option<Option<SiteSignals>> {
-        let parse = |kv: &KeyValue| {
-            Some((kv.lease, serde_json::from_slice::<ProbeReport>(&kv.value).ok()?))
-        };
+        let parse =
+            |kv: &KeyValue| Some((kv.lease, synod_facts::if_readable::<ProbeReport>(&kv.value)?));
         let (sessions, reports): (BTreeSet<i64>, Vec<ProbeReport>) =
             list(handle, PROBE_REPORTS)?.iter().filter_map(parse).unzip();
         // A follower keeps watch too, because it may lead when the balancers are gone.

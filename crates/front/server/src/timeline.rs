@@ -39,15 +39,15 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
         // Synod creates the log archive's bucket by itself.
         let listing = listing.filter(|kv| prefix != BUCKETS || name(&kv.key) != "synod-logs");
         // A release writes its routes again without a change.
-        let state = |value: &[u8], version| match serde_json::from_slice::<RouteTarget>(value) {
-            Ok(RouteTarget { service, strip, probe, options }) => {
+        let state = |value: &[u8], version| match synod_facts::if_readable::<RouteTarget>(value) {
+            Some(RouteTarget { service, strip, probe, options }) => {
                 let strip = if strip { ", without its prefix" } else { "" };
                 let probe = probe.map(|path| format!(", probe {path}")).unwrap_or_default();
                 [vec![format!("to {service}{strip}{probe}")], options.describe()]
                     .concat()
                     .join(", ")
             }
-            Err(_) => format!("revision {version}"),
+            None => format!("revision {version}"),
         };
         Some(listing.map(|kv| (name(&kv.key), state(&kv.value, kv.version))).collect())
     };

@@ -366,7 +366,8 @@ pub async fn balancer_is_current() -> Attempt<()> {
     let page = String::from_utf8_lossy(&page);
     let state = page.lines().next().unwrap_or_default();
 
-    let serves = match headers.get(synod_api_records::routes::SERVING_HEADER) {
+    let name = format!("{}: ", synod_api_records::routes::SERVING_HEADER);
+    let serves = match headers.lines().find_map(|line| line.strip_prefix(name.as_str())) {
         Some(value) => value == "1",
         None => synod_facts::legacy::balancer_serves(state),
     };

@@ -271,7 +271,7 @@ fn certificate_problems(handle: &MemberHandle) -> (Vec<String>, Vec<String>) {
     let pairs = handle.published().page(&range, CERTIFICATES_MAX, CERTIFICATES_BYTES_MAX);
     let (pairs, now) = (pairs.unwrap_or_default(), (unix_ms(SystemTime::now()) / 1_000) as i64);
     let reports = pairs.iter().filter_map(|kv| {
-        let record: CertificateRecord = serde_json::from_slice(&kv.value).ok()?;
+        let record: CertificateRecord = synod_facts::if_readable(&kv.value)?;
         let report = record.report(&String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]), now)?;
         Some((report.replace(char::is_control, " "), record.throttled_until.is_some()))
     });

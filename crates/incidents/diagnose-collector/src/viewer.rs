@@ -52,7 +52,7 @@ impl Owners {
         let keys = state.range(&RangeRequest { range, keys_only: true, ..RangeRequest::default() });
         let owner = |key: &Bytes| {
             let stored = state.page(&single_key(key.clone()), 1, usize::MAX).ok()?.pop()?;
-            let record: JobRecord = serde_json::from_slice(&stored.value).ok()?;
+            let record: JobRecord = synod_facts::if_readable(&stored.value)?;
             Some((stored.mod_revision, record.job.application_name().to_owned()))
         };
         let mut known = std::mem::take(&mut self.by_job);

@@ -183,10 +183,10 @@ fn failing_sites(handle: &MemberHandle) -> Result<BTreeSet<String>, String> {
         page.map_err(|e| format!("cannot read the probes: {e}"))
     };
     let reports = read(prefix_range(PROBE_REPORTS.as_bytes()))?;
-    let reports = reports.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok());
+    let reports = reports.iter().filter_map(|kv| synod_facts::if_readable(&kv.value));
     let routes = BTreeSet::from_iter(reports.flat_map(|one: ProbeReport| one.failures.into_keys()));
     let service = |stored: &[u8]| {
-        let target: serde_json::Value = serde_json::from_slice(stored).ok()?;
+        let target: serde_json::Value = synod_facts::if_readable(stored)?;
         Some(target["service"].as_str()?.to_owned())
     };
     let mut services = BTreeSet::new();
@@ -315,7 +315,7 @@ pub fn publish(router: &Router, monitor: Option<&Monitor>, findings: &FindingsFn
 fn notes(handle: &MemberHandle, service: &str) -> Vec<KnownIncident> {
     let range = prefix_range(format!("{INCIDENT_NOTES}{service}/").as_bytes());
     let pairs = handle.published().page(&range, NOTES_MAX, NOTES_BYTES_MAX).unwrap_or_default();
-    pairs.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect()
+    pairs.iter().filter_map(|kv| synod_facts::if_readable(&kv.value)).collect()
 }
 
 /// Returns the dependencies that registered instances declare.

@@ -38,7 +38,7 @@ type Timeline = BTreeMap<i64, Tally>;
 
 /// Returns the criteria in an incident's record. Those that this release cannot read are never met.
 pub(crate) fn decode(record: &[u8]) -> Vec<Criterion> {
-    let record: Value = serde_json::from_slice(record).unwrap_or_default();
+    let record: Value = synod_facts::if_readable(record).unwrap_or_default();
     let harms = record["criteria"].as_object().into_iter().flat_map(|all| all.values());
     let criteria = harms.filter_map(Value::as_object).flat_map(|all| all.values());
     criteria.filter_map(|one| serde_json::from_value(one.clone()).ok()).collect()

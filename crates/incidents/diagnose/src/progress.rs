@@ -57,10 +57,10 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         context: Default::default(),
     });
     let unreadable = jobs.unreadable.first().map(|first| Incident {
-        impact: "the jobs that depend on it keep running, but cannot be changed or started again".into(),
+        impact: "what depends on it cannot be changed or started again, and an unreadable route serves nobody".into(),
         ..stalled(
             "",
-            format!("The scheduler cannot read the record {first}"),
+            format!("The leader cannot read the record {first}"),
             format!("unreadable records: {}", jobs.unreadable.join(", ")),
             "if a newer release wrote it, upgrade all nodes; if it is damaged, `synod application discard KEY` deletes it".into(),
         )
@@ -94,7 +94,7 @@ mod tests {
             summaries("1"),
             [
                 "The scheduler makes no progress with job a",
-                "The scheduler cannot read the record synod/job/job/b",
+                "The leader cannot read the record synod/job/job/b",
                 "On n1, scraping has stopped"
             ]
         );

@@ -7,9 +7,8 @@
 
 use crate::Service;
 use crate::findings::Observation;
-use crate::records::key;
 use crate::routes::{Refusal, audit, conflict, parse};
-use crate::store::Store;
+use crate::store::{ERRORS, Store};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +37,7 @@ const RECENT_MS: u64 = 600_000;
 const INHERITANCE_MS: u64 = 26 * 3_600_000;
 
 fn record_key(name: &str) -> String {
-    key(&format!("error/{name}"))
+    ERRORS.key(name)
 }
 
 fn ignored_key(name: &str) -> String {
@@ -49,21 +48,25 @@ fn forget(name: &str) -> [Op; 2] {
     [record_key(name), ignored_key(name)].map(|key| delete(single_key(key)))
 }
 
-/// Records by `SERVICE/ID`, and those of their names that are ignored.
-type Records = (BTreeMap<String, ErrorRecord>, BTreeSet<String>);
+/// Errors by `SERVICE/ID`.
+struct Records {
+    records: BTreeMap<String, ErrorRecord>,
+    ignored: BTreeSet<String>,
+    unreadable: BTreeSet<String>,
+}
 
 impl Store {
     /// Reads the errors whose `SERVICE/ID` has a prefix.
     fn errors(&self, prefix: &str) -> Result<Records> {
-        let list = |key: fn(&str) -> String| -> Result<Vec<_>> {
-            let found = self.page(&prefix_range(key(prefix).as_bytes()))?.into_iter();
-            let name = |full: &[u8]| String::from_utf8_lossy(&full[key("").len()..]).into_owned();
-            Ok(found.map(|kv| (name(&kv.key), kv.value)).collect())
-        };
-        let records = list(record_key)?.into_iter();
-        let records =
-            records.filter_map(|(name, value)| Some((name, serde_json::from_slice(&value).ok()?)));
-        Ok((records.collect(), list(ignored_key)?.into_iter().map(|(name, _)| name).collect()))
+        let listing = self.list(&ERRORS, prefix)?;
+        let marks = self.page(&prefix_range(ignored_key(prefix).as_bytes()))?;
+        let name = |key: &[u8]| String::from_utf8_lossy(&key[IGNORED_ERRORS.len()..]).into_owned();
+
+        Ok(Records {
+            records: listing.present.into_iter().collect(),
+            ignored: marks.iter().map(|kv| name(&kv.key)).collect(),
+            unreadable: listing.unreadable.into_iter().map(|(name, _)| name).collect(),
+        })
     }
 }
 
@@ -107,8 +110,13 @@ impl ErrorKeeper {
                     && !finding.is_event
                     && now_ms < finding.since_ms + RECENT_MS
             });
-            let (mut records, ignored) = service.store.errors(&format!("{job}/"))?;
+            let Records { mut records, ignored, unreadable } =
+                service.store.errors(&format!("{job}/"))?;
             for (name, (example, is_exception)) in errors.clone() {
+                if unreadable.contains(&name) {
+                    continue;
+                }
+
                 let before = records.get(&name).cloned();
                 // A group that its deepest cause sets apart starts in the state of the undivided one.
                 let outer = example.outer_id.as_ref().map(|id| format!("{job}/{id}"));
@@ -163,7 +171,7 @@ impl ErrorKeeper {
 
 /// Returns the deletions of the next expired records. An ignored error lasts as long as its service.
 fn expired(store: &Store, Observation { jobs, now_ms, .. }: &Observation) -> Result<Vec<Op>> {
-    let (records, ignored) = store.errors("")?;
+    let Records { records, ignored, .. } = store.errors("")?;
     let expired = records.iter().filter(|(name, record)| {
         let job = name.rsplit_once('/').map_or("", |(job, _)| job);
         let has_service = jobs.jobs.contains_key(job) || jobs.is_frozen(job);
@@ -183,7 +191,8 @@ impl Service {
 
     pub(crate) async fn list_errors(&self, caller: &Caller) -> std::result::Result<Value, Refusal> {
         self.store.0.barrier().await?;
-        let ((records, ignored), mut rights) = (self.store.errors("")?, BTreeMap::new());
+        let Records { records, ignored, .. } = self.store.errors("")?;
+        let mut rights = BTreeMap::new();
         let shown = records.iter().filter_map(|(name, record)| {
             let may_read = || self.may(caller, &record.application, KeyPermission::Read);
             let may_read = *rights.entry(record.application.clone()).or_insert_with(may_read);
@@ -205,7 +214,7 @@ impl Service {
         let name = format!("{service}/{id}");
         self.store.0.barrier().await?;
         let stored = self.store.page(&single_key(record_key(&name)))?.pop();
-        let record = stored.and_then(|kv| serde_json::from_slice::<ErrorRecord>(&kv.value).ok());
+        let record = stored.and_then(|kv| synod_facts::if_readable::<ErrorRecord>(&kv.value));
         if !record.is_some_and(|one| self.may(caller, &one.application, KeyPermission::Write)) {
             let reason = "there is no such error in a service that you may change";
             return Err(Refusal(StatusCode::FORBIDDEN, reason.into()));

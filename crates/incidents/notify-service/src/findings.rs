@@ -70,6 +70,8 @@ pub(crate) struct Observation {
     pub secrets: Arc<KnownSecrets>,
     /// The balancers' certificates, by host.
     pub certificates: Arc<Vec<(String, CertificateRecord)>>,
+    /// The hosts whose records of certificates cannot be read.
+    pub unreadable_certificates: Vec<String>,
     /// The names of all receivers. Only the leader reads them.
     pub receivers: Vec<String>,
     pub failing_receivers: Vec<String>,
@@ -218,6 +220,9 @@ impl Observation {
                 self.jobs.is_frozen(job)
             }
             Some(("standby" | "unprotected", job)) => self.is_standby_unknown(job),
+            Some(("certificate", host)) => {
+                self.unreadable_certificates.iter().any(|other| other == host)
+            }
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
                 kind == "alert" || kind == Cause::DiskNearlyFull.as_str()

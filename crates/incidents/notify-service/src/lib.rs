@@ -27,6 +27,7 @@ mod store;
 mod transport;
 
 pub use records::METRICS as INCIDENT_METRICS;
+pub use store::SCHEMAS;
 pub use transport::METRICS;
 
 use bytes::Bytes;

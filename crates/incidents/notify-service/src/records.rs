@@ -6,11 +6,12 @@
 //! | `past/END-ID` | one that has ended |
 //! | `fence` | nothing. Each write is conditional on its revision, so a deposed leader overwrites nothing |
 //!
-//! **Invariant**: a record that cannot be decoded is neither overwritten nor deleted.
+//! **Invariant**: a record that cannot be decoded is neither overwritten nor deleted. The diagnosis
+//! reports it.
 
 use crate::Service;
 use crate::routes::{Refusal, invalid};
-use crate::store::Store;
+use crate::store::{OPEN, PAST, Store};
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -58,20 +59,28 @@ pub(crate) fn key(rest: &str) -> String {
 }
 
 fn open_key(id: &str) -> String {
-    format!("{}{id}", synod_diagnose::OPEN_INCIDENTS)
+    OPEN.key(id)
 }
 
 fn past_key(until_ms: u64, id: &str) -> String {
-    key(&format!("past/{until_ms:020}-{id}"))
+    PAST.key(&format!("{until_ms:020}-{id}"))
 }
 
 impl Store {
     fn records(&self, range: &KeyRange) -> Result<Vec<IncidentRecord>> {
-        Ok(self
-            .page(range)?
-            .iter()
-            .filter_map(|kv| serde_json::from_slice(&kv.value).ok())
-            .collect())
+        Ok(self.page(range)?.iter().filter_map(|kv| synod_facts::if_readable(&kv.value)).collect())
+    }
+
+    /// Fails if the incident with this ID has a record that cannot be read.
+    fn check_incident_readable(&self, id: &str) -> Result<()> {
+        let mut unreadable = self.list(&OPEN, id)?.unreadable;
+        unreadable.extend(self.list(&PAST, "")?.unreadable);
+
+        let suffix = format!("-{id}");
+        match unreadable.into_iter().find(|(name, _)| name == id || name.ends_with(&suffix)) {
+            Some((_, record)) => Err(record.into()),
+            None => Ok(()),
+        }
     }
 
     pub fn open_incidents(&self) -> Result<Vec<IncidentRecord>> {
@@ -79,7 +88,7 @@ impl Store {
     }
 
     fn past_incidents(&self, since_ms: u64) -> Result<Vec<IncidentRecord>> {
-        self.records(&between(past_key(since_ms, ""), prefix_range(key("past/").as_bytes()).end))
+        self.records(&between(past_key(since_ms, ""), prefix_range(PAST.key("").as_bytes()).end))
     }
 
     /// Returns whether the cluster has jobs, services or incidents. The clients of a cluster that only
@@ -267,6 +276,13 @@ impl Service {
         let [sees_cluster, reads_jobs, reads_series] =
             [RequiredAccess::READ_NODE, RequiredAccess::READ_JOBS, RequiredAccess::READ_SERIES]
                 .map(|access| self.allows(caller, AuthAction::Call(access)));
+        if let Some(id) = id.filter(|_| sees_cluster && records.is_empty()) {
+            let service = self.clone();
+            let id = id.to_owned();
+            let check = move || service.store.check_incident_readable(&id);
+            synod_task::spawn_blocking(check).await.map_err(failed)??;
+        }
+
         let shown = records.into_iter().filter_map(|record| {
             let is_team = self.is_team(caller, &record.worst.application, KeyPermission::Read);
             show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })

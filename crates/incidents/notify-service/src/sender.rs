@@ -63,6 +63,7 @@ pub(crate) struct Observer {
     needs_rules: bool,
     rule_groups: Option<Arc<Vec<serde_json::Value>>>,
     certificates: Arc<Vec<(String, CertificateRecord)>>,
+    unreadable_certificates: Vec<String>,
     alerts_due: Instant,
 }
 
@@ -85,6 +86,7 @@ impl Observer {
             needs_rules: false,
             rule_groups: None,
             certificates,
+            unreadable_certificates: Vec::new(),
             alerts_due: now,
         }
     }
@@ -107,7 +109,11 @@ impl Observer {
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
         }
         if started >= self.alerts_due {
-            self.certificates = Arc::new(store.certificates().ok()?);
+            let listing = store.certificates().ok()?;
+            self.certificates = Arc::new(listing.present);
+            self.unreadable_certificates =
+                listing.unreadable.into_iter().map(|(host, _)| host).collect();
+
             self.alerts_due = started + ALERTS_INTERVAL;
             let alerts = fetch_list(config, config.alerts_url.as_deref(), "/data/alerts").await;
             self.lacks_alerts = alerts.is_none();
@@ -130,6 +136,7 @@ impl Observer {
             rule_groups: self.rule_groups.clone(),
             secrets: self.secrets.clone(),
             certificates: self.certificates.clone(),
+            unreadable_certificates: self.unreadable_certificates.clone(),
             receivers: Vec::new(),
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,

@@ -2,29 +2,35 @@
 
 use bytes::Bytes;
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_facts::{Listing, Record, Schema, Table};
 use synod_kv_coordination::txn::{change_if, compare_eq, delete, mod_revision_eq, put, single_key};
 use synod_kv_coordination::{KEYRING, prefix_range};
 use synod_kv_services::sealing::{SealState, is_sealed};
 use synod_kv_services::{Error, Keyspace, Result};
 use synod_kv_state::{Command, Compare, CompareTarget, KeyRange, KeyValue, Op, Outcome};
-use synod_notify::{Ledger, Receiver, Silence};
+use synod_notify::{ErrorRecord, IncidentRecord, Ledger, Receiver, Silence};
+
+pub(crate) const OPEN: Table<IncidentRecord> = Table::new(synod_diagnose::OPEN_INCIDENTS);
+pub(crate) const PAST: Table<IncidentRecord> = Table::new("synod/keyring/incident/past/");
+pub(crate) const ERRORS: Table<ErrorRecord> = Table::new("synod/keyring/incident/error/");
+const LEDGERS: Table<Ledger> = Table::new("synod/keyring/notify/ledger/");
+const SILENCES: Table<Silence> = Table::new("synod/keyring/notify/silence/");
+
+pub const SCHEMAS: &[Schema] =
+    &[OPEN.schema(), PAST.schema(), ERRORS.schema(), LEDGERS.schema(), SILENCES.schema()];
 
 /// Returns a key below the keyring. Every release refuses clients' writes there, so no permission on
 /// keys lets a user add a receiver, or wipe one.
-fn key(kind: &str, name: &str) -> String {
-    format!("{KEYRING}/notify/{kind}/{name}")
-}
-
 fn receiver_key(name: &str) -> String {
-    key("receiver", name)
+    format!("{KEYRING}/notify/receiver/{name}")
 }
 
 fn ledger_key(name: &str) -> String {
-    key("ledger", name)
+    LEDGERS.key(name)
 }
 
 fn silence_key(id: &str) -> String {
-    key("silence", id)
+    SILENCES.key(id)
 }
 
 /// A receiver's record.
@@ -51,6 +57,16 @@ impl Store {
         Ok(self.0.handle().published().page(range, usize::MAX, usize::MAX)?)
     }
 
+    /// Lists the records whose names have a prefix.
+    pub fn list<T: serde::de::DeserializeOwned>(
+        &self,
+        table: &Table<T>,
+        prefix: &str,
+    ) -> Result<Listing<T>> {
+        let pairs = self.page(&prefix_range(table.key(prefix).as_bytes()))?;
+        Ok(table.list(&mut pairs.iter().map(|kv| (&kv.key[..], &kv.value[..]))))
+    }
+
     /// Returns whether the condition held.
     pub async fn commit(&self, condition: Compare, changes: Vec<Op>) -> Result<bool> {
         let (outcome, _) =
@@ -73,9 +89,8 @@ impl Store {
     /// Lists the receivers in this node's replica.
     pub fn receivers(&self) -> Result<Vec<StoredReceiver>> {
         let prefix = receiver_key("");
-        // A parser's error could quote the URL.
         let parse = |json: Bytes| {
-            serde_json::from_slice(&json).map_err(|_| "this release cannot read it".to_owned())
+            synod_facts::if_readable(&json).ok_or_else(|| "this release cannot read it".to_owned())
         };
         let stored = |kv: KeyValue| StoredReceiver {
             name: String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned(),
@@ -108,15 +123,23 @@ impl Store {
         self.commit(stored.still_exists(), keys.map(|key| delete(single_key(key))).into()).await
     }
 
-    pub fn ledger(&self, name: &str) -> Result<Ledger> {
+    fn stored_ledger(&self, name: &str) -> Result<Record<Ledger>> {
         let found = self.page(&single_key(ledger_key(name)))?.pop();
-        Ok(found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default())
+        Ok(LEDGERS.read(name, found.as_ref().map(|kv| &kv.value[..])))
     }
 
-    /// Lists the silences in this node's replica, with those that have expired.
+    pub fn ledger(&self, name: &str) -> Result<Ledger> {
+        match self.stored_ledger(name)? {
+            Record::Present(ledger) => Ok(ledger),
+            // Repeating a message is better than sending none.
+            Record::Absent | Record::Unreadable(_) => Ok(Ledger::default()),
+        }
+    }
+
+    /// Lists the silences in this node's replica, with those that have expired. An unreadable one mutes
+    /// nothing.
     pub fn silences(&self) -> Result<Vec<Silence>> {
-        let stored = self.page(&prefix_range(silence_key("").as_bytes()))?;
-        Ok(stored.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect())
+        Ok(self.list(&SILENCES, "")?.present.into_iter().map(|(_, silence)| silence).collect())
     }
 
     /// Returns `false` if the ID is taken.
@@ -131,16 +154,17 @@ impl Store {
     }
 
     /// Lists the hosts for which the balancers obtain certificates.
-    pub fn certificates(&self) -> Result<Vec<(String, CertificateRecord)>> {
-        let parse = |kv: &KeyValue| {
-            let host = String::from_utf8_lossy(&kv.key[CERTIFICATES.len()..]).into_owned();
-            Some((host, serde_json::from_slice(&kv.value).ok()?))
-        };
-        Ok(self.page(&prefix_range(CERTIFICATES.as_bytes()))?.iter().filter_map(parse).collect())
+    pub fn certificates(&self) -> Result<Listing<CertificateRecord>> {
+        self.list(&Table::new(CERTIFICATES), "")
     }
 
-    /// Stores a ledger, unless its receiver has been removed.
+    /// Stores a ledger, unless its receiver has been removed. An unreadable one stays as it is.
     pub async fn save_ledger(&self, stored: &StoredReceiver, ledger: &Ledger) -> Result<bool> {
+        let is_unreadable = self.stored_ledger(&stored.name)?.known().is_err();
+        if is_unreadable {
+            return self.commit(stored.still_exists(), Vec::new()).await;
+        }
+
         let json = serde_json::json!(ledger).to_string();
         self.commit(stored.still_exists(), vec![put(ledger_key(&stored.name), json, 0)]).await
     }

@@ -198,7 +198,7 @@ pub fn decode(pairs: &[KeyValue]) -> Result<Vec<Session>> {
         let corrupt = || Error::corrupt(&stored.key);
         sessions.push(Session {
             id: split_key(stored).ok_or_else(corrupt)?.0.to_owned(),
-            record: serde_json::from_slice(&stored.value).map_err(|_| corrupt())?,
+            record: synod_facts::decode(&stored.key, &stored.value).map_err(|_| corrupt())?,
             index: stored.create_revision as u64,
             ttl_lease: part(pairs, TTL).map_or(0, |pair| pair.lease),
             is_alive: is_alive(pairs),

@@ -36,7 +36,7 @@ fn key(prefix: &str, id: &str) -> KeyRange {
 }
 
 fn decode<T: DeserializeOwned>(kv: &KeyValue) -> Option<T> {
-    serde_json::from_slice(&kv.value).ok()
+    synod_facts::if_readable(&kv.value)
 }
 
 /// A request for resources.
@@ -162,9 +162,8 @@ async fn wait_for_grant(
             session::lookup(cell, session).await?;
             return Err(Error::Unavailable("the request was released while it was pending".into()));
         }
-        if let Some(kv) = found
-            && let Some(held) = decode(&kv)
-        {
+        if let Some(kv) = found {
+            let held = synod_facts::decode(&kv.key, &kv.value)?;
             return Ok((held, kv.create_revision, cell.current_meta()));
         }
         let next = meta.revision + 1;

@@ -25,7 +25,15 @@ fn not_found(name: &str) -> String {
 /// Returns the stored dashboards, followed by the built-in ones.
 pub async fn list(client: &Client) -> Result<Vec<DashboardSummary>, Error> {
     let stored = client.list(INDEX).await?;
-    let stored = stored.iter().filter_map(|(_, value)| serde_json::from_slice(value).ok());
+
+    // One whose summary cannot be read is listed too, so that it can be removed.
+    let stored = stored.iter().map(|(key, value)| {
+        synod_facts::if_readable::<DashboardSummary>(value).unwrap_or_else(|| DashboardSummary {
+            name: String::from_utf8_lossy(&key[INDEX.len()..]).into_owned(),
+            title: "(cannot be read)".into(),
+            ..DashboardSummary::default()
+        })
+    });
     Ok(stored.chain(builtin_summaries()).collect())
 }
 

@@ -2,11 +2,13 @@
 
 mod hosts;
 mod options;
+mod stored;
 
 pub use hosts::{HOST_GRANTS, HostGrants, covering_grants, host_of, wildcard_of};
 pub use options::{PAGE_BYTES_MAX, RouteOptions, check_changes, check_restrictions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+pub use stored::{ROUTE_SCHEMA, StoredRoutes, read_route};
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;
 
@@ -78,13 +80,12 @@ pub struct RouteChanges {
 impl RouteChanges {
     /// Fails if a route's stored value has other options than were seen.
     pub fn check_unchanged(&self, route: &str, stored: Option<&[u8]>) -> Result<(), String> {
-        let stored = stored.and_then(|value| serde_json::from_slice::<RouteTarget>(value).ok());
-        match self.seen.get(route) {
-            Some(seen) if *seen != stored.unwrap_or_default().options => {
-                Err(format!("the route for {route} was changed concurrently; try again"))
-            }
-            _ => Ok(()),
+        let Some(seen) = self.seen.get(route) else { return Ok(()) };
+
+        if *seen != read_route(route, stored).known()?.unwrap_or_default().options {
+            return Err(format!("the route for {route} was changed concurrently; try again"));
         }
+        Ok(())
     }
 }
 

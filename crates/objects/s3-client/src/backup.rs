@@ -75,12 +75,11 @@ pub fn may_refer_to_blobs(key: &[u8]) -> bool {
 /// Returns the blobs that a key-value pair refers to. The key must pass [`may_refer_to_blobs`].
 pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String> {
     let text = String::from_utf8_lossy(key);
-    let invalid = |e: serde_json::Error| format!("the record {text:?} cannot be read: {e}");
     let rest = text.strip_prefix(ROOT).unwrap_or_default();
     let (kind, rest) = rest.split_once('/').unwrap_or_default();
     let (parent, name) = rest.split_once('/').unwrap_or_default();
     if kind == "part" {
-        let part: StoredPart = serde_json::from_slice(value).map_err(invalid)?;
+        let part: StoredPart = synod_facts::decode(key, value).map_err(|e| e.to_string())?;
         let upload = name.parse::<u32>().ok().map(|number| (parent.to_owned(), number));
         let (bucket, key, size) = (String::new(), String::new(), part.size);
         // The encryption key is in the upload's record. Recovery rejects a blob whose label has no
@@ -90,7 +89,7 @@ pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String
         let found = part.blob.map(|blob| BlobRef { blob, size, bucket, key, upload, encryption });
         return Ok(Vec::from_iter(found));
     }
-    let meta: StoredObject = serde_json::from_slice(value).map_err(invalid)?;
+    let meta: StoredObject = synod_facts::decode(key, value).map_err(|e| e.to_string())?;
     let name = name.split('\0').next().unwrap_or_default();
     let pieces = meta.pieces.iter().zip(1_u32..).map(|(&(blob, size), number)| BlobRef {
         blob,
@@ -181,8 +180,8 @@ impl ObjectRecord {
     pub fn parse(name: &[u8], value: &[u8]) -> Result<ObjectRecord, String> {
         let key = String::from_utf8_lossy(name).into_owned();
         let StoredObject { size, mut headers, tags, pieces, encryption, .. } =
-            serde_json::from_slice(value)
-                .map_err(|e| format!("the metadata of the object {key:?} cannot be read: {e}"))?;
+            synod_facts::if_readable(value)
+                .ok_or_else(|| format!("the metadata of the object {key:?} cannot be read"))?;
         if !tags.is_empty() {
             let tags = tags.iter().map(|(name, value)| (name.as_str(), value.as_str()));
             headers.insert("x-amz-tagging".into(), encode_pairs(tags));

@@ -149,8 +149,9 @@ pub fn node_prefixes() -> [Vec<u8>; 2] {
 
 /// Removes the address from a node's record. The node stores it again when it registers.
 pub fn without_url(record: &[u8]) -> Option<Vec<u8>> {
-    let record: NodeRecord = serde_json::from_slice(record).ok()?;
-    serde_json::to_vec(&NodeRecord { url: String::new(), ..record }).ok()
+    synod_facts::edit(record, &|fields| {
+        fields.insert("url".into(), "".into());
+    })
 }
 
 /// Places the blobs of a backup on the members of a new cluster, and writes one member's files.

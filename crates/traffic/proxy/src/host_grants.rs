@@ -16,7 +16,8 @@ pub(crate) async fn follow(client: &Client, grants: &watch::Sender<HostGrants>) 
     loop {
         let read: Result<HostGrants, String> = match mirror.changed().await {
             Ok(()) => match mirror.entries().get(HOST_GRANTS.as_bytes()) {
-                Some(entry) => serde_json::from_slice(&entry.value).map_err(|e| e.to_string()),
+                Some(entry) => synod_facts::decode(HOST_GRANTS.as_bytes(), &entry.value)
+                    .map_err(|e| e.to_string()),
                 None => Ok(HostGrants::default()),
             },
             Err(error @ Error::Refused(_)) => Err(error.to_string()),

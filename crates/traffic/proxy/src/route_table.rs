@@ -65,7 +65,7 @@ impl RouteTable {
         for (key, value, revision) in entries {
             let key = String::from_utf8_lossy(key);
             let Some(pattern) = key.strip_prefix(ROUTES) else { continue };
-            let parsed = serde_json::from_slice::<RouteTarget>(value).ok();
+            let parsed = synod_facts::if_readable::<RouteTarget>(value);
             let parsed = parsed.filter(|target| target.validate(pattern).is_ok());
             if value == synod_api_records::console::ROUTE_VALUE {
                 // A later copy of the value must not take the console from its host.

@@ -5,9 +5,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Client, Condition, Entry};
+use synod_facts::{Listing, Table};
 use synod_kv_coordination::ROUTES;
 use synod_public_dns::{
-    Addresses, ChallengeAnswer, Presence, Zone, ZoneStatus, host_of_route, keys,
+    Addresses, ChallengeAnswer, Presence, Zone, ZoneStatus, host_of_route, keys, zone_of,
 };
 
 /// Maximum challenges that are published at once. Each balancer has at most one.
@@ -46,17 +47,20 @@ fn under<'a>(entries: &'a Entries, prefix: &str) -> BTreeMap<String, &'a Entry> 
     named.collect()
 }
 
+fn list<T: DeserializeOwned>(entries: &Entries, prefix: &'static str) -> Listing<T> {
+    Table::new(prefix).list(&mut entries.iter().map(|(key, entry)| (&key[..], &entry.value[..])))
+}
+
+/// Decodes records on which all zones depend.
 fn decode<T: DeserializeOwned>(
     entries: &Entries,
-    prefix: &str,
+    prefix: &'static str,
 ) -> Result<BTreeMap<String, T>, String> {
-    let mut decoded = BTreeMap::new();
-    for (name, entry) in under(entries, prefix) {
-        let value: T = serde_json::from_slice(&entry.value)
-            .map_err(|e| format!("cannot read {prefix}{name}: {e}"))?;
-        decoded.insert(name, value);
+    let mut listing = list::<T>(entries, prefix);
+    match listing.unreadable.pop() {
+        Some((_, record)) => Err(record.into()),
+        None => Ok(listing.present.into_iter().collect()),
     }
-    Ok(decoded)
 }
 
 impl Inputs {
@@ -67,21 +71,35 @@ impl Inputs {
         let (answers, mut challenges) = (under(&balancers, keys::ANSWERS), Vec::new());
         for (value, entry) in under(&balancers, keys::CHALLENGES).into_iter().take(CHALLENGES_MAX) {
             challenges.push(Challenge {
-                host: serde_json::from_slice(&entry.value).unwrap_or_default(),
+                host: synod_facts::if_readable(&entry.value).unwrap_or_default(),
                 is_answered: answers.contains_key(&value),
                 value,
                 session: entry.session,
                 created: entry.created,
             });
         }
+
+        // An unreadable zone is left alone, and its hosts do not fall to the zone above it.
+        let zones = BTreeMap::from_iter(list::<Zone>(&own, keys::ZONES).present);
+        let all_zones = under(&own, keys::ZONES);
+        let is_known = |host: &str| {
+            zone_of(host, all_zones.keys()).is_none_or(|zone| zones.contains_key(zone))
+        };
+        challenges.retain(|challenge| is_known(&challenge.host));
+        let hosts = under(&routes, ROUTES)
+            .keys()
+            .filter_map(|route| host_of_route(route).map(String::from))
+            .filter(|host| is_known(host))
+            .collect();
+
         let requests = own.iter().filter(|(key, _)| !key.starts_with(keys::STATUSES.as_bytes()));
         Ok(Inputs {
             revision,
             requested: requests.map(|(_, entry)| entry.modified).max().unwrap_or(0),
             owner: decode::<String>(&own, keys::OWNER)?.remove(""),
-            zones: decode(&own, keys::ZONES)?,
+            zones,
             // Without an earlier status, the removal of unrouted hosts only comes later.
-            statuses: decode(&own, keys::STATUSES).unwrap_or_default(),
+            statuses: list(&own, keys::STATUSES).present.into_iter().collect(),
             addresses: decode(&own, keys::ADDRESSES)?,
             takeovers: under(&own, keys::TAKEOVERS)
                 .into_iter()
@@ -89,10 +107,7 @@ impl Inputs {
                 .collect(),
             withdrawals: under(&own, keys::WITHDRAWALS).into_keys().collect(),
             present: decode::<Presence>(&balancers, keys::PRESENCES)?.into_values().collect(),
-            hosts: under(&routes, ROUTES)
-                .keys()
-                .filter_map(|route| host_of_route(route).map(String::from))
-                .collect(),
+            hosts,
             challenges,
         })
     }

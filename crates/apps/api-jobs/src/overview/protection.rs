@@ -17,7 +17,7 @@ struct Backups {
 
 fn read<T: DeserializeOwned + Default>(replica: &Replica, key: &str) -> Option<T> {
     match replica.get(key.as_bytes()).ok()? {
-        Some(entry) => serde_json::from_slice(&entry.value).ok(),
+        Some(entry) => synod_facts::if_readable(&entry.value),
         None => Some(T::default()),
     }
 }

@@ -70,7 +70,7 @@ impl Reader<'_> {
         {
             return Err(JobError::Denied("none of your roles may read the routes".into()));
         }
-        let mut routes = stored_routes(self.replica, "")?;
+        let mut routes = stored_routes(self.replica, "")?.readable;
         routes.retain(|_, to| self.view.jobs_of(self.name).any(|one| one.job.name == to.service));
         let cluster = Cluster { jobs: self.view, read: self.replica.reader(), now_ms: now_ms() };
         let (balancers, mut addresses) = (cluster.port_reports()?, Vec::new());

@@ -16,6 +16,7 @@ use synod_api_records::routes::{
     host_of, wildcard_of,
 };
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_facts::ErrorKind;
 use synod_http::Caller;
 use synod_jobs::model::releases::Deployment;
 use synod_jobs::model::state::records::{decode, encode};
@@ -82,7 +83,10 @@ fn route_owners(replica: &Replica, users: &AuthStore, host: &str) -> Result<Vec<
         owners.push("the console".to_owned());
     }
     for prefix in [host.to_owned(), format!("tls:{host}")] {
-        for (route, target) in stored_routes(replica, &prefix)? {
+        let routes = stored_routes(replica, &prefix)?;
+        routes.check_host(host)?;
+
+        for (route, target) in routes.readable {
             if host_of(&route) == host {
                 owners.push(owner_of(replica, permissions, &target.service)?.unwrap_or_default());
             }
@@ -114,7 +118,11 @@ fn withdrawals(replica: &Replica, users: &AuthStore) -> Result<Vec<(String, Comm
             continue;
         };
         let Some(team) = &record.team else { continue };
-        let owners = route_owners(replica, users, &host)?;
+        let owners = match route_owners(replica, users, &host) {
+            // The route may be the team's, so only the loss of its grant withdraws the certificate.
+            Err(error) if error.kind() == ErrorKind::Unreadable => vec![team.clone()],
+            owners => owners?,
+        };
         if holds(users, team, &host, &owners) {
             continue;
         }

@@ -10,7 +10,7 @@ mod own_certificate;
 pub(crate) use leader::Releaser;
 
 use crate::access::Permissions;
-use crate::replica::{Replica, unavailable};
+use crate::replica::Replica;
 use crate::service::{JobApi, job_error};
 use crate::writes::transaction;
 use authority::Submitter;
@@ -222,8 +222,7 @@ impl JobApi {
                     continue;
                 };
                 let text = keyspace.sealer().open(key.as_bytes(), &stored).map_err(job_error)?;
-                status.source = serde_json::from_slice(&text)
-                    .map_err(|e| unavailable(format!("{key}: {e}")))?;
+                status.source = synod_facts::decode(key.as_bytes(), &text)?;
             }
             Ok(statuses)
         });

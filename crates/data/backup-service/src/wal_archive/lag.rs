@@ -29,7 +29,8 @@ pub(super) fn read(handle: &MemberHandle, key: String) -> Result<Option<KeyValue
 
 /// Returns the record of a service that archives its WAL.
 pub(super) fn database(handle: &MemberHandle, service: &str) -> Result<Option<JobRecord>, String> {
-    let record = read(handle, keys::job(service))?.map(|pair| serde_json::from_slice(&pair.value));
+    let record =
+        read(handle, keys::job(service))?.map(|pair| synod_facts::decode(&pair.key, &pair.value));
     let record: Option<JobRecord> = record.transpose().map_err(|_| "unreadable service")?;
     Ok(record.filter(|record| record.job.archives_wal()))
 }

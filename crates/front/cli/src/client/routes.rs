@@ -8,11 +8,11 @@ use super::ConnectArgs;
 use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use synod_api_records::console;
 use synod_api_records::routes::{
     NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes,
-    host_of, route_key,
+    host_of, read_route, route_key,
 };
 pub(crate) use synod_changes::routes::is_denied;
 use synod_changes::routes::{check_balancers, list, store, visible_routes};
@@ -155,10 +155,7 @@ impl RouteCommand {
 /// Points a route to `service`. Fails if it points to another service.
 pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
     let stored = get(client, &route_key(route)?).await?;
-    // Storing the route fails with a better message.
-    let stored = stored.filter(|value| *value != console::ROUTE_VALUE);
-    let stored = stored.map(|stored| serde_json::from_slice::<RouteTarget>(&stored)).transpose();
-    match stored.map_err(|e| format!("{route} has a route that cannot be read: {e}"))? {
+    match read_route(route, stored.as_deref()).known()? {
         Some(stored) if stored.service == service => Ok(()),
         // No command is advised, because a copy of an application would take the original's visitors.
         Some(RouteTarget { service: other, .. }) => Err(format!(
@@ -200,23 +197,11 @@ async fn set(
     Ok(store(client, &changes).await?)
 }
 
-/// Returns a route's target, if it is valid and the user may see it.
+/// Returns a route's target, if the user may see it.
 async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
     let key = route_key(route)?;
     match client.get(&key).await {
-        // Its options may be a later release's, and may protect it.
-        Ok(Some(value))
-            if serde_json::from_slice::<Value>(&value)
-                .is_ok_and(|json| json["options"].is_object()) =>
-        {
-            let unknown = |e: serde_json::Error| {
-                format!(
-                    "cannot keep the options of route {route} ({e}): upgrade this program, or remove the route"
-                )
-            };
-            serde_json::from_slice(&value).map_err(unknown)
-        }
-        Ok(value) => Ok(value.and_then(|value| serde_json::from_slice(&value).ok())),
+        Ok(value) => Ok(read_route(&key[ROUTES.len()..], value.as_deref()).known()?),
         Err(error) if is_denied(&error) => {
             Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]))
         }
@@ -238,7 +223,7 @@ async fn get(client: &Client, key: &str) -> CliResult<Option<Bytes>> {
 fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     let parse_route = |(key, value): &(Bytes, Bytes)| {
         let host_path = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        (host_path, serde_json::from_slice::<RouteTarget>(value).ok())
+        (host_path, synod_facts::if_readable::<RouteTarget>(value))
     };
     let json = |(route, goal): (String, Option<RouteTarget>)| {
         let mut json = json!({"route": route, "service": null, "strip": false});
@@ -254,7 +239,7 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     let row = |(route, goal): (String, Option<RouteTarget>)| {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
-            None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
+            None => (String::new(), "cannot be read: upgrade, or remove it".to_owned()),
             Some(RouteTarget { service, strip, probe, options }) => {
                 let strip =
                     (strip && !path.is_empty()).then(|| format!("the prefix {path} is stripped"));

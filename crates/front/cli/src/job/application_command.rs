@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
-use synod_jobs::api::ApplicationStatus;
+use synod_jobs::api::{ApplicationStatus, DiscardRequest};
 use synod_jobs::model::releases::Intent;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
@@ -63,7 +63,7 @@ enum ApplicationCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Delete a record of an application, a job or a volume that `synod explain` reports as unreadable
+    /// Delete a record, such as that of a job, a volume or a route, that `synod explain` reports as unreadable
     Discard {
         /// The record's key, such as synod/job/job/shop-web
         key: String,
@@ -272,9 +272,23 @@ async fn remove(
 
 async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResult {
     let write = with_timeout(connect, jobs.view()).await?.discard_unreadable(key);
-    let write = write
-        .ok_or_else(|| format!("the record {key:?} does not exist, or this release can read it"))?;
-    delete(connect, jobs, key, write).await
+    if let Some(write) = write {
+        return delete(connect, jobs, key, write).await;
+    }
+
+    let request = json!(DiscardRequest { key: key.to_owned() });
+    match with_timeout(connect, jobs.call_once::<bool>("discard-record", &request)).await? {
+        Some(true) => {
+            connect.print(json!({ "deleted": key }), format!("deleted {key}"));
+            Ok(())
+        }
+        Some(false) => {
+            Err(format!("the record {key:?} does not exist, or this release can read it"))
+        }
+        None => Err(format!(
+            "{key:?} is no unreadable record of a job, and the node is too old to discard others"
+        )),
+    }
 }
 
 async fn delete(connect: &ConnectArgs, jobs: &JobClient, name: &str, write: JobWrite) -> CliResult {

@@ -61,7 +61,7 @@ pub(crate) async fn confirm_rotation(client: &Client) -> CliResult<KeyPair> {
     // A node catches up when it sees an unknown access key, and then rejects the old pair. An
     // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
-        if let Ok(node) = serde_json::from_slice::<NodeRecord>(&node) {
+        if let Some(node) = synod_facts::if_readable::<NodeRecord>(&node) {
             let confirm = call_node(
                 synod_cli_base::access::access(),
                 &new_pair,

@@ -7,6 +7,7 @@ mod session;
 mod store;
 
 pub use name::public_url;
+pub use store::SESSION_SCHEMA;
 
 use crate::{error_response, json, query_param};
 use bytes::Bytes;

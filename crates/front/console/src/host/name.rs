@@ -55,9 +55,10 @@ fn check_free(keyspace: &Keyspace, host: &str, old: Option<&str>) -> Result<(), 
     for name in wildcard_of(host).into_iter().chain([host.to_owned()]) {
         let key = single_key(format!("{CERTIFICATES}{name}"));
         let Some(pair) = read(keyspace, &key)?.pop() else { continue };
-        let record = serde_json::from_slice::<CertificateRecord>(&pair.value).map_err(|_| {
-            taken(format!("the record of the certificate for {name} is unreadable"))
-        })?;
+        let record =
+            synod_facts::decode::<CertificateRecord>(&pair.key, &pair.value).map_err(|_| {
+                taken(format!("the record of the certificate for {name} is unreadable"))
+            })?;
         if let Some(team) = record.team {
             return Err(taken(format!("application {team} has its own certificate for {name}")));
         }

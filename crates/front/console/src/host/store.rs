@@ -8,10 +8,13 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
 use std::sync::Arc;
 use synod_api_records::console::{Link, SessionInfo, Status, Visitor, url};
+use synod_facts::Schema;
 use synod_http::Caller;
 use synod_kv_coordination::txn::{delete, key_exists, put, single_key, unwritten_since};
 use synod_kv_coordination::{CONSOLE_SESSIONS, Principal, UserId, prefix_range};
 use synod_kv_state::{AuthStore, KeyRange};
+
+pub const SESSION_SCHEMA: Schema = Schema::of::<Session>(CONSOLE_SESSIONS);
 
 const TOKEN_BYTES: usize = 20;
 
@@ -61,7 +64,7 @@ impl Service {
     /// Returns the readable records of a range. Any other admits nobody, and is not deleted.
     fn records(&self, range: &KeyRange) -> Result<Vec<Session>, Refusal> {
         let pairs = read(&self.keyspace, range)?;
-        Ok(pairs.iter().filter_map(|pair| serde_json::from_slice(&pair.value).ok()).collect())
+        Ok(pairs.iter().filter_map(|pair| synod_facts::if_readable(&pair.value)).collect())
     }
 
     /// Returns the record and the user of a valid link or cookie.

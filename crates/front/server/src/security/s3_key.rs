@@ -56,7 +56,7 @@ async fn member_urls(keyspace: &Keyspace) -> Result<String, String> {
     let range = prefix_range(NODES.as_bytes());
     let found = keyspace.handle().published().page(&range, usize::MAX, usize::MAX);
     let found = found.map_err(|e| e.to_string())?;
-    let nodes = found.iter().filter_map(|node| serde_json::from_slice(&node.value).ok());
+    let nodes = found.iter().filter_map(|node| synod_facts::if_readable(&node.value));
     let members = nodes.filter(|node: &NodeRecord| node.worker.is_none());
     Ok(serde_json::json!(Vec::from_iter(members.map(|node| node.url))).to_string())
 }

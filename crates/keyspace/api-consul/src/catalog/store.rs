@@ -60,7 +60,7 @@ fn indexes(pair: &KeyValue) -> Indexes {
 }
 
 fn decode<T: DeserializeOwned>(pair: &KeyValue) -> Result<T> {
-    serde_json::from_slice(&pair.value).map_err(|_| Error::corrupt(&pair.key))
+    synod_facts::if_readable(&pair.value).ok_or_else(|| Error::corrupt(&pair.key))
 }
 
 /// Decodes a node's records. Those that are unchanged are shared with `old`.

@@ -72,7 +72,7 @@ impl HealthReport {
 
     /// Decodes a report, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<HealthReport> {
-        serde_json::from_slice(value).ok()
+        synod_facts::if_readable(value)
     }
 }
 
@@ -167,7 +167,7 @@ impl InstanceRecord {
 
     /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<InstanceRecord> {
-        serde_json::from_slice(value).ok()
+        synod_facts::if_readable(value)
     }
 }
 

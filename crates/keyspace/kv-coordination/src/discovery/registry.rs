@@ -123,16 +123,21 @@ pub fn register(
     let registered =
         existing.iter().find(|kv| kv.key == key).and_then(|kv| Some((kv, decode_record(kv)?)));
     let success = vec![put(key.clone(), record.encode(), session)];
-    match &registered {
-        // An update that keeps the mode does not depend on other instances.
-        Some((kv, before)) if kv.lease == session && before.mode == record.mode => {
-            return Ok(change_if(vec![compare_eq(key, CompareTarget::Lease(session))], success));
-        }
-        Some((kv, _)) if kv.lease != session => {
-            return Err(RegisterError::Taken(kv.lease));
-        }
-        _ => {}
+
+    // An update that keeps the mode does not depend on other instances.
+    if let Some((kv, before)) = &registered
+        && kv.lease == session
+        && before.mode == record.mode
+    {
+        return Ok(change_if(vec![compare_eq(key, CompareTarget::Lease(session))], success));
     }
+
+    // The session holds the name, even if this version cannot read its record.
+    if let Some(kv) = existing.iter().find(|kv| kv.key == key && ![0, session].contains(&kv.lease))
+    {
+        return Err(RegisterError::Taken(kv.lease));
+    }
+
     let name =
         |kv: &KeyValue| String::from_utf8_lossy(&kv.key[service_prefix.len()..]).into_owned();
     let other_records = || existing.iter().filter(|kv| kv.key != key);

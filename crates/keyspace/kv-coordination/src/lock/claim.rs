@@ -88,8 +88,7 @@ impl LockClaim {
     /// Decodes a value. Anything other than a claim, such as another client's value or a
     /// candidate's proclamation, counts as an anonymous exclusive claim.
     pub fn decode(value: &[u8]) -> LockClaim {
-        let claim =
-            value.starts_with(b"{").then(|| serde_json::from_slice::<LockClaim>(value).ok());
+        let claim = value.starts_with(b"{").then(|| synod_facts::if_readable::<LockClaim>(value));
         claim
             .flatten()
             .filter(|c| c.version == VERSION)
@@ -147,6 +146,6 @@ impl SessionRecord {
 
     /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<SessionRecord> {
-        serde_json::from_slice(value).ok()
+        synod_facts::if_readable(value)
     }
 }

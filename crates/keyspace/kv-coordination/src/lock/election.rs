@@ -57,7 +57,7 @@ impl CandidateRecord {
 
     /// Decodes a record, or returns `None` if the value is invalid.
     pub fn decode(value: &[u8]) -> Option<CandidateRecord> {
-        serde_json::from_slice(value).ok()
+        synod_facts::if_readable(value)
     }
 }
 

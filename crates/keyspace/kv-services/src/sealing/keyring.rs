@@ -127,7 +127,7 @@ pub(super) struct Keyring {
 
 impl Keyring {
     pub fn decode(value: &[u8], masters: &MasterKeys) -> Result<Keyring> {
-        let record: Record = serde_json::from_slice(value)
+        let record: Record = synod_facts::decode(synod_kv_coordination::KEYRING.as_bytes(), value)
             .map_err(|e| Error::Corrupt(format!("the keyring is damaged: {e}")))?;
         let keys = (record.keys.iter())
             .map(|wraps| masters.0.iter().find_map(|master| unwrap_any(master, wraps)))

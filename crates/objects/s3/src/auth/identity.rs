@@ -72,7 +72,7 @@ pub fn user_of_key(access_key: &str) -> Option<String> {
 /// Derives a user's key pair from the stored cluster secret. Returns `None` if the stored value is
 /// corrupt.
 pub fn user_key_pair(secret: &[u8], user: &str, number: u64) -> Option<KeyPair> {
-    Some(derive_key_pair(&serde_json::from_slice(secret).ok()?, user, number))
+    Some(derive_key_pair(&synod_facts::if_readable(secret)?, user, number))
 }
 
 /// Derives a user's key pair. The name is percent-encoded, since some clients cannot send all

@@ -184,9 +184,7 @@ impl dyn Keyspace {
 
 /// Decodes a JSON record.
 pub fn decode<T: DeserializeOwned>(pair: &KvPair) -> Result<T, KeyspaceError> {
-    let key = || String::from_utf8_lossy(&pair.key).into_owned();
-    serde_json::from_slice(&pair.value)
-        .map_err(|e| KeyspaceError::Corrupt(format!("{:?}: {e}", key())))
+    synod_facts::decode(&pair.key, &pair.value).map_err(|e| KeyspaceError::Corrupt(e.to_string()))
 }
 
 /// The key of the [`ClusterSecret`] record.

@@ -32,7 +32,7 @@ pub(super) async fn publish(
         sleep(CHECK_INTERVAL).await;
         if let Ok(Some(json)) = client.get(&answer).await {
             let answer: ChallengeAnswer =
-                serde_json::from_slice(&json).map_err(|e| e.to_string())?;
+                synod_facts::decode(answer.as_bytes(), &json).map_err(|e| e.to_string())?;
             sleep(Duration::from_secs(u64::from(answer?))).await;
             return Ok(());
         }

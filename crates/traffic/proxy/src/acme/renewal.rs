@@ -107,7 +107,7 @@ pub(super) fn entries_under<'a>(entries: &'a Entries, prefix: &str) -> Vec<(&'a 
 }
 
 pub(super) fn try_decode(entry: &Entry) -> Option<CertificateRecord> {
-    serde_json::from_slice(&entry.value).ok()
+    synod_facts::if_readable(&entry.value)
 }
 
 pub(super) fn decode(entry: &Entry) -> CertificateRecord {

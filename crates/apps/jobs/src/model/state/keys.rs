@@ -1,5 +1,6 @@
 //! The key layout for job state.
 
+use synod_facts::Schema;
 /// The scheduler's leader lock.
 pub use synod_kv_coordination::JOB_LEADER_LOCK as LEADER_LOCK;
 /// The prefix of all job keys. Client locks cannot use it.
@@ -79,6 +80,19 @@ pub(crate) enum Key {
     /// A standby of volumes, by ID.
     Standby(u64),
 }
+
+/// The tables whose unreadable records freeze no job, and so are not in [`crate::JobSnapshot::unreadable`].
+pub const SCHEMAS: &[Schema] = &[
+    Schema::of::<crate::NodeRecord>(NODES),
+    Schema::of::<crate::Drain>(DRAINS),
+    Schema::of::<crate::LicencePool>(LICENCES),
+    Schema::of::<synod_jobs_placement::QueueShare>(QUEUES),
+    Schema::of::<synod_jobs_placement::ReservationRequest>(RESOURCE_REQUESTS),
+    Schema::of::<synod_jobs_placement::GrantedReservation>(RESOURCE_GRANTS),
+    Schema::of::<synod_jobs_network::NetworkRecord>(synod_jobs_network::RECORD_KEY),
+    Schema::of::<synod_jobs_network::NameRecord>(synod_jobs_network::NAMES_PREFIX),
+    Schema::of::<crate::VolumeCopies>(crate::VOLUME_COPIES_KEY),
+];
 
 pub fn offer(node: &str) -> String {
     format!("{OFFERS}{node}")

@@ -8,7 +8,6 @@ use crate::model::state::change::RESTART_PREEMPTOR;
 use crate::model::state::runs::run_name;
 use crate::model::volumes::load::VOLUME_PREEMPTOR;
 use crate::{Job, ReplacementDelay, RestartBackoff, Rollout, ScheduleState};
-use serde::de::DeserializeOwned;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -114,7 +113,8 @@ pub struct JobRecord {
 impl Serialize for JobRecord {
     /// Stores a job with volumes, a user, isolation, host resources or a restart limit under another
     /// field name, so that older releases skip the record. They would otherwise drop those settings
-    /// when they rewrite it, and the job would run without them.
+    /// when they rewrite it, and the job would run without them. These names are complete: a later
+    /// setting uses [`synod_facts::with_level`].
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout, schedule } = self;
         let field = if self.specs().any(Job::has_failover) {
@@ -528,9 +528,7 @@ pub fn encode<T: Serialize>(record: &T) -> bytes::Bytes {
     serde_json::to_vec(record).unwrap_or_default().into()
 }
 
-pub fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
-    serde_json::from_slice(value).ok()
-}
+pub use synod_facts::if_readable as decode;
 
 #[cfg(test)]
 mod tests {

@@ -209,7 +209,8 @@ impl Selection<'_> {
             let is_wanted = match keys::parse(&key) {
                 // Orphans have no owner, and their names may be those of any application.
                 Some(Key::Offer(_)) if !matches!(self.visibility, Visibility::All) => {
-                    let mut offer: NodeOffer = decode(&entry.value).unwrap_or_default();
+                    // What cannot be read cannot be filtered.
+                    let Some(mut offer) = decode::<NodeOffer>(&entry.value) else { continue };
                     let has_usage = !std::mem::take(&mut offer.volume_bytes).is_empty()
                         || !offer.standbys.is_empty()
                         || !offer.volume_sizes.is_empty();
@@ -225,7 +226,8 @@ impl Selection<'_> {
                 }
                 // It lists the containers of all applications.
                 Some(Key::Node(_)) => {
-                    if let Some(node @ NodeRecord { network: Some(_), .. }) = decode(&entry.value) {
+                    let Some(node) = decode::<NodeRecord>(&entry.value) else { continue };
+                    if node.network.is_some() {
                         entry.value = encode(&NodeRecord { network: None, ..node });
                     }
                     true
@@ -239,9 +241,14 @@ impl Selection<'_> {
                 Some(Key::PendingLoad(name, _)) => decode::<PendingLoad>(&entry.value)
                     .map_or(sees_all, |load| wants_volume(&name, &load.application)),
                 Some(Key::VolumeHold(name, _)) => sees_all || mounted.contains(&*name),
-                Some(Key::Standby(_)) => decode::<StandbyRecord>(&entry.value).is_some_and(|one| {
-                    one.volumes.iter().any(|id| wants_volume(&id.name, &one.application))
-                }),
+                Some(Key::Standby(_)) => {
+                    decode::<StandbyRecord>(&entry.value).map_or(sees_all, |standby| {
+                        standby
+                            .volumes
+                            .iter()
+                            .any(|id| wants_volume(&id.name, &standby.application))
+                    })
+                }
                 Some(Key::Load(_)) => {
                     let mut load: BalancerLoad = decode(&entry.value).unwrap_or_default();
                     load.in_flight.retain(|service, _| is_selected(service));

@@ -149,7 +149,11 @@ impl JobSnapshot {
             Key::Application(name) => set(&mut self.applications, name, decode_stored(entry)),
             Key::Target(name) => set(&mut self.targets, name, decode_stored(entry)),
             Key::Queue(name) => set(&mut self.queues, name, decode_value(entry)),
-            Key::Drain(node) => set(&mut self.drains, node, decode_value(entry)),
+            Key::Drain(node) => {
+                // An unreadable drain still keeps tasks off its node, but stops none by force.
+                let drain = entry.map(|entry| decode::<Drain>(&entry.value).unwrap_or_default());
+                set(&mut self.drains, node, drain)
+            }
             Key::Load(name) => set(&mut self.loads, name, decode_stored(entry)),
             Key::QueryResults => self.query_results = decode_value(entry).unwrap_or_default(),
             Key::ReservationRequest(id) => {

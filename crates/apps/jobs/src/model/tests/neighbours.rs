@@ -181,6 +181,18 @@ fn unreadable_job_keeps_its_tasks_and_stops_no_other() {
 }
 
 #[test]
+fn unreadable_drain_keeps_tasks_off_its_node() {
+    let mut keys = cluster();
+    apply(&mut keys, submit(job("shop-web", 1))).unwrap();
+    for node in keys.snapshot().offers.into_keys() {
+        keys.put(keys::drain(&node), "{".into(), 0);
+    }
+
+    settle(&mut keys);
+    assert!(placed_jobs(&keys).is_empty());
+}
+
+#[test]
 fn unreadable_record_frees_no_quota() {
     for key in [keys::application("shop"), keys::job("shop-old")] {
         let mut keys = cluster();

@@ -218,10 +218,10 @@ impl Operation {
     /// Reads the record at a key below `prefix`. If that fails, returns a stand-in that says why.
     pub fn decode(prefix: &str, key: &[u8], value: &[u8]) -> Operation {
         let id = String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
-        let reason = match serde_json::from_slice::<Operation>(value) {
+        let reason = match synod_facts::decode::<Operation>(key, value) {
             Ok(one) if one.request.id == id => return one,
             Ok(_) => "it has another ID".to_owned(),
-            Err(e) => e.to_string(),
+            Err(_) => "its record cannot be read".to_owned(),
         };
         let mut error = format!("operation {id} is damaged, or needs a newer release: {reason}");
         if prefix == ACTIVE {

@@ -219,7 +219,7 @@ fn noted_backups(jobs: &Jobs<'_>) -> OpResult<VolumeCopies> {
     let client = jobs.client.client();
     let (_, entries) = jobs.call(client.read_all(VOLUME_COPIES_KEY))?;
     match entries.get(VOLUME_COPIES_KEY.as_bytes()) {
-        Some(entry) => serde_json::from_slice(&entry.value).map_err(|e| e.to_string()),
+        Some(entry) => Ok(synod_facts::decode(VOLUME_COPIES_KEY.as_bytes(), &entry.value)?),
         None => Ok(VolumeCopies::new()),
     }
 }

@@ -48,10 +48,9 @@ async fn obstacles(client: &Client, host: &str) -> CliResult<Vec<String>> {
     }
     for (key, entry) in &entries {
         let Some(session) = key.strip_prefix(keys::PRESENCES.as_bytes()) else { continue };
-        let presence: Presence = serde_json::from_slice(&entry.value).map_err(|e| e.to_string())?;
+        let presence: Presence = synod_facts::decode(key, &entry.value)?;
         let report = entries.get(&[REPORTS.as_bytes(), session].concat()[..]);
-        let report =
-            report.and_then(|one| serde_json::from_slice::<BalancerReport>(&one.value).ok());
+        let report = report.and_then(|one| synod_facts::if_readable::<BalancerReport>(&one.value));
         let problem = match report.filter(|one| one.host == host) {
             Some(report) => report.problem,
             None => Some("it has not reported yet".into()),
@@ -62,8 +61,9 @@ async fn obstacles(client: &Client, host: &str) -> CliResult<Vec<String>> {
 }
 
 async fn has_own_certificate(client: &Client, host: &str) -> CliResult<bool> {
-    let stored = client.get(&certificate_key(host)?).await.map_err(|e| e.to_string())?;
-    let record = stored.and_then(|value| serde_json::from_slice::<CertificateRecord>(&value).ok());
+    let key = certificate_key(host)?;
+    let stored = client.get(&key).await.map_err(|e| e.to_string())?;
+    let record = synod_facts::Record::<CertificateRecord>::read(&key, stored.as_deref()).known()?;
     Ok(record.is_some_and(|record| record.is_own()))
 }
 

@@ -68,7 +68,9 @@ async fn retry_wildcards(client: &Client) -> CliResult {
     for (key, value) in
         client.list(&format!("{CERTIFICATES}*.")).await.map_err(|e| e.to_string())?
     {
-        if serde_json::from_slice::<CertificateRecord>(&value).is_ok_and(|one| one.failures > 0) {
+        if synod_facts::if_readable::<CertificateRecord>(&value)
+            .is_some_and(|record| record.failures > 0)
+        {
             certificates::request(client, &String::from_utf8_lossy(&key[CERTIFICATES.len()..]))
                 .await?;
         }

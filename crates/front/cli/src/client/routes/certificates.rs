@@ -10,6 +10,7 @@ use synod_api_records::routes::{CertificateRequest, certificate_file, certificat
 use synod_cli_base::printable;
 use synod_client::{Change, Client, Condition, Error, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
+use synod_facts::Unreadable;
 use synod_jobs::JobClient;
 
 /// Maximum size of a file with a chain or a key.
@@ -75,7 +76,8 @@ pub(crate) async fn request(client: &Client, route: &str) -> CliResult {
     let request_error = |e: Error| format!("cannot request a certificate ({key}): {e}");
     let (_, entries) = client.read_all(&key).await.map_err(request_error)?;
     let stored = entries.get(key.as_bytes());
-    let old = stored.map(|entry| serde_json::from_slice::<CertificateRecord>(&entry.value));
+    let old =
+        stored.map(|entry| synod_facts::decode::<CertificateRecord>(key.as_bytes(), &entry.value));
     let old = old.transpose().map_err(|_| {
         format!(
             "no certificate was requested, because the record {key:?} is damaged, or needs a newer release: upgrade this program, or first delete the certificate with --certificate none"
@@ -102,7 +104,10 @@ pub(crate) async fn obstacle(client: &Client, route: &str) -> Option<String> {
         return Some("this user cannot see whether it has one".into());
     };
     let record: CertificateRecord =
-        serde_json::from_slice(&entries.get(key.as_bytes())?.value).ok()?;
+        match synod_facts::decode(key.as_bytes(), &entries.get(key.as_bytes())?.value) {
+            Ok(record) => record,
+            Err(unreadable) => return Some(unreadable.into()),
+        };
     let pending = || "it is being ordered: `synod route certificates` shows the result".to_owned();
     // The error of an order that is being repeated may have been repaired.
     let problem = record
@@ -137,15 +142,28 @@ pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
     let stored = client.list(CERTIFICATES).await.map_err(|e| e.to_string())?;
     let records = stored.iter().map(|(key, value)| {
         let host = String::from_utf8_lossy(&key[CERTIFICATES.len()..]).into_owned();
-        (host, serde_json::from_slice(value).unwrap_or_default())
+        (host, synod_facts::decode::<CertificateRecord>(key, value))
     });
-    let json = |(host, record): (String, CertificateRecord)| {
+    let json = |(host, record): (String, Result<CertificateRecord, Unreadable>)| {
+        let record = match record {
+            Ok(record) => record,
+            Err(unreadable) => {
+                let problem = unreadable.to_string();
+                return json!({ "host": host, "not_after": null, "next_order": null, "problem": problem, "own": null });
+            }
+        };
+
         let not_after = (record.generation != 0).then_some(record.not_after);
         let (is_own, problem) = (record.is_own(), record.problem(now_secs()));
         let next = (!is_own).then(|| record.due_at());
         json!({ "host": host, "not_after": not_after, "next_order": next, "problem": problem, "own": is_own })
     };
-    let row = |(host, record): (String, CertificateRecord)| {
+    let row = |(host, record): (String, Result<CertificateRecord, Unreadable>)| {
+        let record = match record {
+            Ok(record) => record,
+            Err(unreadable) => return [host, "unknown".to_owned(), unreadable.to_string()],
+        };
+
         let origin = if record.is_own() { " (your own)" } else { "" };
         [host, record.validity(now_secs()) + origin, record.problem(now_secs()).unwrap_or_default()]
     };
