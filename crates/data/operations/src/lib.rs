@@ -25,6 +25,7 @@ mod postgres_wal;
 pub mod recover;
 mod replicas;
 pub mod saved;
+mod sequence;
 pub mod summary;
 pub mod transfer;
 pub mod trial;

@@ -1,31 +1,29 @@
 //! Loads dumps into the instances of a running cluster. `synod_jobs` decides each step.
 
 use crate::cluster::call;
+use crate::sequence::{Runner, Turn, new_id};
 use crate::volumes::RemoteCommand;
 use crate::{Context, OpResult};
-use std::hash::{BuildHasher, RandomState};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use synod_backup::{Repository, VolumeCopy};
 use synod_base::printable;
+use synod_jobs::model::volumes::sequence::{Aftermath, Effect, Health, Outcome, Sequence};
 use synod_jobs::{
-    ATTEMPTS_MAX, Database, Job, JobClient, JobSnapshot, LoadRequest, LoadStep, PendingLoad,
-    RESTORE_VARIABLE, Script, now_ms, volume_label,
+    Database, Job, JobClient, JobSnapshot, LoadRequest, PendingLoad, RESTORE_VARIABLE, Script,
+    volume_label,
 };
 use tokio::runtime::Runtime;
 
-/// How long to wait until the next instance is ready for its dump.
-const READY_TIMEOUT: Duration = Duration::from_secs(600);
-/// Delay before reporting which instances are not ready.
-const REPORT_DELAY: Duration = Duration::from_secs(15);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The load of one dump into one instance.
 pub(super) struct Load<'a> {
     pub request: LoadRequest,
     pub copy: VolumeCopy<'a>,
-    is_verified: bool,
-    /// Whether the volumes have this load's mark.
-    pub has_begun: bool,
+    /// It is there while the load waits for its instance.
+    runner: Option<Runner>,
+    /// Whether the load has failed, and left its mark on the volumes.
+    pub is_unloaded: bool,
     /// Whether the dump was loaded or the data was kept, once that is known.
     pub result: Option<OpResult<bool>>,
 }
@@ -35,13 +33,13 @@ impl<'a> Load<'a> {
     pub fn new(job: &Job, instance: u32, copy: VolumeCopy<'a>) -> Load<'a> {
         let load = PendingLoad {
             backup: copy.backup.id.clone(),
-            attempt: RandomState::new().hash_one(&job.name),
+            attempt: new_id(),
             application: job.application_name().to_owned(),
             ..PendingLoad::default()
         };
         let request =
             LoadRequest { job: job.clone(), instance, load, replace: false, abandon: Vec::new() };
-        Load { request, copy, is_verified: false, has_begun: false, result: None }
+        Load { request, copy, runner: None, is_unloaded: false, result: None }
     }
 
     /// Names the volumes in messages.
@@ -103,56 +101,73 @@ impl<'a> Loader<'a> {
     /// Takes all steps that need no waiting. Returns whether the dump was loaded or the data was
     /// kept, or `None` if the instance is not ready.
     fn try_advance(&self, load: &mut Load<'_>) -> OpResult<Option<bool>> {
-        for _ in 0..ATTEMPTS_MAX {
-            let view = self.view()?;
-            match view.next_load_step(&load.request, load.has_begun, now_ms()) {
-                LoadStep::Begin(_) if !load.is_verified => {
-                    load.restore_command()?;
-                    load.copy.dump.verify(self.repository).map_err(|e| e.to_string())?;
-                    load.is_verified = true;
-                    self.context.note(&format!(
-                        "{} gets no clients until its dump is loaded: if you interrupt this command, run it again",
-                        load.request.job.name
-                    ));
-                }
-                LoadStep::Begin(write) => load.has_begun |= self.call(self.jobs.commit(*write))?,
-                LoadStep::Wait => break,
-                LoadStep::Load => return self.load(&view, load).map(|()| Some(true)),
-                LoadStep::Keep => return Ok(Some(false)),
-                LoadStep::Refuse(reason) => {
-                    load.has_begun &= view.finish_load(&load.request).is_some();
-                    return Err(reason);
-                }
+        let mut runner = match load.runner.take() {
+            Some(runner) => runner,
+            None => {
+                let sequence =
+                    Sequence::load(&self.view()?, load.request.clone(), Health::Deferred);
+                Runner::new(self.context, &self.jobs, sequence)
             }
+        };
+
+        loop {
+            let turn = self.runtime.block_on(runner.turn());
+            let result = match turn {
+                Ok(Turn::Run(Effect::Stage)) => self.load(&runner.view, load),
+                Ok(Turn::Run(_)) => self.verify(load),
+                Ok(Turn::Waiting) => {
+                    load.runner = Some(runner);
+                    return Ok(None);
+                }
+                Ok(Turn::Ended) => return Ok(Some(runner.is_done())),
+                Err(failure) => {
+                    load.is_unloaded = failure.aftermath == Aftermath::Unloaded;
+                    return Err(runner.describe(failure));
+                }
+            };
+            runner.answer(result.map(|()| Outcome::Succeeded));
         }
-        Ok(None)
     }
 
-    fn load(&self, view: &JobSnapshot, load: &mut Load<'_>) -> OpResult {
+    fn verify(&self, load: &Load<'_>) -> OpResult {
+        load.restore_command()?;
+        load.copy.dump.verify(self.repository).map_err(|e| e.to_string())?;
+
+        self.context.note(&format!(
+            "{} gets no clients until its dump is loaded: if you interrupt this command, run it again",
+            load.request.job.name
+        ));
+        Ok(())
+    }
+
+    fn load(&self, view: &JobSnapshot, load: &Load<'_>) -> OpResult {
         let LoadRequest { job, instance, .. } = &load.request;
         self.context.note(&format!("loading the dump of {}", load.label()));
+
         let command = load.restore_command()?;
         RemoteCommand::start(self.context, view, (&job.name, *instance), &command)
             .and_then(|running| {
                 running.load(self.repository, load.copy.dump, &self.context.progress())
             })
-            .map_err(|reason| format!("the restore command failed: {}", printable(&reason)))?;
-        for _ in 0..ATTEMPTS_MAX {
-            let Some(write) = self.view()?.finish_load(&load.request) else { break };
-            if self.call(self.jobs.commit(write))? {
-                return Ok(());
-            }
-        }
-        load.has_begun = false;
-        Err("another command has changed the volume meanwhile".into())
+            .map_err(|reason| format!("the restore command failed: {}", printable(&reason)))
     }
 
     /// Advances each load that has no result yet, and returns whether one got its result.
     pub fn advance(&self, loads: &mut [Load<'_>]) -> bool {
         let mut has_progressed = false;
-        for load in loads.iter_mut().filter(|load| load.result.is_none()) {
-            load.result = self.try_advance(load).transpose();
-            has_progressed |= load.result.is_some();
+        for index in 0..loads.len() {
+            if loads[index].result.is_some() {
+                continue;
+            }
+
+            loads[index].result = self.try_advance(&mut loads[index]).transpose();
+            has_progressed |= loads[index].result.is_some();
+
+            // A dump can take hours, and the other instances may have been waiting for it.
+            if loads[index].result == Some(Ok(true)) {
+                let waiting = loads.iter_mut().filter_map(|load| load.runner.as_mut());
+                waiting.for_each(|runner| runner.sequence.extend_wait());
+            }
         }
         has_progressed
     }
@@ -160,27 +175,10 @@ impl<'a> Loader<'a> {
     /// Loads each dump as soon as its instance is ready. Instances may wait for each other, and one
     /// that fails stops no other.
     pub fn finish(&self, loads: &mut [Load<'_>]) {
-        let (mut since, mut has_reported) = (Instant::now(), false);
         while loads.iter().any(|load| load.result.is_none()) {
-            if self.advance(loads) {
-                (since, has_reported) = (Instant::now(), false);
-                continue;
+            if !self.advance(loads) {
+                std::thread::sleep(POLL_INTERVAL);
             }
-            let should_report = !has_reported && since.elapsed() > REPORT_DELAY;
-            has_reported |= should_report;
-            for load in loads.iter_mut().filter(|load| load.result.is_none()) {
-                let LoadRequest { job: Job { name, .. }, instance, .. } = &load.request;
-                let reason = format!(
-                    "{name}/{instance} is not ready: see {}",
-                    synod_advice::job_status(name)
-                );
-                if since.elapsed() > READY_TIMEOUT {
-                    load.result = Some(Err(reason));
-                } else if should_report {
-                    self.context.note(&format!("waiting, because {reason}"));
-                }
-            }
-            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use crate::cluster::Jobs;
 use crate::dump::parent_of;
+use crate::sequence::{Runner, new_id};
 use crate::volume_move::{select as select_volume, wait_for_services};
 use crate::volume_transfer::Reseeder;
 use crate::volumes::RemoteCommand;
-use crate::{Context, OpResult, volume_transfer};
+use crate::{Context, OpResult};
 use serde_json::json;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -13,6 +14,7 @@ use std::path::{Path, PathBuf};
 use synod_backup::ProgressFn;
 use synod_base::printable;
 use synod_jobs::exec::{FRAME_BYTES_MAX, VolumeOperation};
+use synod_jobs::model::volumes::sequence::{Effect, Health, Sequence, Source};
 use synod_jobs::{
     DEFAULT_APPLICATION, JobSnapshot, SeedSource, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,
     now_ms, volume_label,
@@ -212,21 +214,33 @@ impl Import {
         let database = view.database_with(&key.0).map(reseeder);
         let (label, switch) =
             (volume_label(&key), self.plan(&jobs.runtime, &view, &key, database)?);
-        let (request, node) = ((VolumeOperation::Receive, switch.copies()), &switch.node);
-        let progress = context.progress();
-        let remote = RemoteCommand::start_transfer(context, &view, node, request)?;
-        let mut out = BufWriter::with_capacity(FRAME_BYTES_MAX, Metered::new(remote, &progress));
-        let written = self.write_stream(&label, &mut out);
-        let sent = out.into_parts().0.finish(written, &self.source);
-        let bytes = sent.map_err(|reason| format!("nothing was imported: {reason}"))?;
-        jobs.runtime.block_on(async {
-            match database {
-                Some(database) => database.run(&switch).await,
-                None => {
-                    volume_transfer::switch(context, &jobs.client, &switch, async { Ok(()) }).await
-                }
-            }
-        })?;
+        let node = &switch.node;
+
+        let mut bytes = 0;
+        let mut stage = |view: &JobSnapshot| -> OpResult {
+            let request = (VolumeOperation::Receive, switch.copies());
+            let progress = context.progress();
+            let remote = RemoteCommand::start_transfer(context, view, node, request)?;
+            let mut out =
+                BufWriter::with_capacity(FRAME_BYTES_MAX, Metered::new(remote, &progress));
+            let written = self.write_stream(&label, &mut out);
+            let sent = out.into_parts().0.finish(written, &self.source);
+            bytes = sent.map_err(|reason| format!("nothing was imported: {reason}"))?;
+            Ok(())
+        };
+        if let Some(database) = database {
+            let mut runner = database.runner(database.begin(&view, &switch, Source::Files));
+            database.run(&jobs.runtime, &mut runner, &mut stage)?;
+        } else {
+            let sequence =
+                Sequence::switch(new_id(), &view, switch.clone(), Source::Files, Health::Deferred);
+            let mut runner = Runner::new(context, &jobs.client, sequence);
+            runner.run(&jobs.runtime, &mut |effect, view| match effect {
+                Effect::Stage => stage(view),
+                _ => Ok(()),
+            })?;
+        }
+
         let old = view.volumes.get(&key).map(|stored| &stored.record);
         let orphan = old.map(|old| json!({ "node": old.node, "created_ms": old.created_ms }));
         let json = json!({

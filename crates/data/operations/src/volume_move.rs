@@ -3,11 +3,15 @@
 
 mod standby;
 
+use crate::sequence::{Runner, new_id, read_view, stored_states};
 use crate::{Context, OpResult, volume_transfer, with_timeout};
 use serde_json::json;
 use std::time::{Duration, Instant};
 use synod_jobs::exec::{FrameKind, VolumeOperation};
 use synod_jobs::model::volumes::operations::{OldData, VolumeMove};
+use synod_jobs::model::volumes::sequence::{
+    Effect, Health, Outcome, Sequence, SequenceState, Source,
+};
 use synod_jobs::{JobClient, JobSnapshot, VolumeId, VolumeKey, VolumeSwitch, now_ms, volume_label};
 use synod_jobs_placement::format_bytes;
 use tokio::sync::mpsc;
@@ -18,7 +22,6 @@ const QUEUE_MAX: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a drain or a restore waits for services to be healthy again.
 pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An operation that runs on a node. It hangs up when `input` is dropped.
@@ -124,62 +127,26 @@ pub async fn wait_for_services(
     jobs: &JobClient,
     keys: &[VolumeKey],
 ) -> OpResult {
-    let healthy = wait_until_healthy(context, jobs, keys, false, HEALTH_TIMEOUT).await;
-    healthy.map(drop).map_err(|reason| {
+    let healthy = wait_until_healthy(context, jobs, keys).await;
+    healthy.map_err(|reason| {
         format!("the data is in place, but {reason}: see `synod ps` and `synod logs`")
     })
 }
 
-/// Waits until each instance that mounts one of the volumes is healthy, and with `must_stay` has
-/// stayed so as a new version must. Returns when they were first all healthy.
+/// Waits until each instance that mounts one of the volumes is healthy.
 pub async fn wait_until_healthy(
     context: &Context,
     jobs: &JobClient,
     keys: &[VolumeKey],
-    must_stay: bool,
-    timeout: Duration,
-) -> OpResult<Instant> {
-    let mut report_at = Some(Instant::now() + PROGRESS_INTERVAL);
-    let (deadline, mut healthy) = (Instant::now() + timeout, None);
-    loop {
-        let mut waiting = "the cluster does not answer".to_owned();
-        if let Ok(view) = with_timeout(context, jobs.view()).await {
-            let services = view
-                .jobs_with(keys)
-                .into_iter()
-                .filter(|job| job.is_service && !view.is_finished(job));
-            let instances = services.flat_map(|job| (0..job.count).map(move |task| (job, task)));
-            let moved = instances
-                .filter(|(job, task)| job.mounted_keys(*task).any(|key| keys.contains(&key)));
-            let since = |(job, task): (&synod_jobs::Job, u32)| {
-                let since_ms = view.task(&job.name, task).and_then(|task| task.healthy_ms);
-                since_ms
-                    .map(|ms| (ms, if must_stay { job.min_healthy_millis() } else { 0 }))
-                    .ok_or_else(|| format!("{} is not healthy", job.name))
-            };
-            match moved.map(since).collect::<Result<Vec<_>, _>>() {
-                Ok(times) => {
-                    healthy.take_if(|(earlier, _)| *earlier != times);
-                    let (times, since) = healthy.get_or_insert((times, Instant::now()));
-                    if times
-                        .iter()
-                        .all(|(_, min_ms)| since.elapsed() >= Duration::from_millis(*min_ms))
-                    {
-                        return Ok(*since);
-                    }
-                    waiting = "the services have not stayed healthy".into();
-                }
-                Err(reason) => (healthy, waiting) = (None, reason),
-            }
-        }
-        if Instant::now() > deadline {
-            return Err(waiting);
-        }
-        if healthy.is_none() && report_at.take_if(|at| Instant::now() > *at).is_some() {
-            context.note(&format!("waiting for up to {} s, because {waiting}", timeout.as_secs()));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+) -> OpResult {
+    if keys.is_empty() {
+        return Ok(());
     }
+
+    let view = read_view(context, jobs, HEALTH_TIMEOUT).await?;
+    let health = Health::Services { timeout_ms: HEALTH_TIMEOUT.as_millis() as u64 };
+    let sequence = Sequence::switched(new_id(), &view, keys.to_vec(), Source::Files, health);
+    Runner::new(context, jobs, sequence).complete().await.map_err(|failure| failure.reason)
 }
 
 /// Deletes a node's orphans, provided that their volumes still have the directories created at `by_ms`.
@@ -198,9 +165,17 @@ pub async fn delete_replaced(
 /// their services healthy.
 pub async fn run(context: &Context, jobs: &JobClient, request: &VolumeMove) -> OpResult {
     let jobs = &jobs.scoped(synod_jobs::Scope::Volumes);
+    if let Some(state) = stored_states(context).pop()
+        && resume(context, jobs, state).await?
+    {
+        return Ok(());
+    }
+
     // The resources of all jobs decide whether the node has room.
     let view = with_timeout(context, jobs.scoped(synod_jobs::Scope::All).view()).await?;
     let key = select(&view, &request.volume)?;
+
+    // An attempt on an older node stores no sequence.
     if context.journal.is_repeated() && view.volumes[&key].record.node == request.node {
         let record = &view.volumes[&key].record;
         let failed_ms = record.last_failover.as_ref().map(|past| past.orphan_ms);
@@ -216,6 +191,26 @@ pub async fn run(context: &Context, jobs: &JobClient, request: &VolumeMove) -> O
         wait_for_services(context, jobs, &Vec::from_iter(view.volume_group(&key))).await?;
     }
     copy_and_switch(context, jobs, &view, &key, request).await
+}
+
+/// Finishes an earlier attempt's move. Returns false if that had switched nothing.
+async fn resume(context: &Context, jobs: &JobClient, state: SequenceState) -> OpResult<bool> {
+    let mut runner = Runner::new(context, jobs, Sequence::resume(state.clone()));
+    let completed = runner.complete().await;
+    completed.map_err(|failure| runner.describe(failure))?;
+
+    if let Some((old, new)) = state.old.first().zip(state.new.first()).filter(|_| runner.is_done())
+    {
+        let labels = Vec::from_iter(state.volumes.iter().map(volume_label));
+        let text = format!(
+            "moved {} to {}: an earlier attempt has copied the data",
+            labels.join(", "),
+            new.node
+        );
+        let json = json!({ "volumes": labels, "from": old.node, "node": new.node, "bytes": 0, "downtime_ms": 0 });
+        context.report(json, vec![text]);
+    }
+    Ok(runner.is_done())
 }
 
 /// Runs a part of a copy, and gives up as soon as one of its nodes is down. A connection takes much longer to
@@ -278,7 +273,6 @@ async fn copy_and_switch(
     key: &VolumeKey,
     VolumeMove { node, health_timeout_s, old_data, .. }: &VolumeMove,
 ) -> OpResult {
-    let health_timeout = Duration::from_secs(*health_timeout_s);
     let (group, from) = (view.volume_group(key), &view.volumes[key].record.node);
     let labels: Vec<String> = group.iter().map(volume_label).collect();
     let names = labels.join(", ");
@@ -297,61 +291,62 @@ async fn copy_and_switch(
     let into_standby = view.plan_move_to_standby(key, Some(node.as_str()), now_ms());
     let sources: Vec<VolumeId> =
         group.iter().map(|key| VolumeId::new(key, &view.volumes[key].record)).collect();
-    context.note(&format!("copying {names} from {from} to {node}"));
     let nodes = [from.as_str(), node.as_str()];
-    let live = copy_live(context, view, (nodes[0], &sources[..]), (&whole, into_standby.as_ref()));
-    let (mut relay, switch) = while_up(context, jobs, nodes, Box::pin(live)).await?;
+    let users =
+        Vec::from_iter(view.jobs_with(&group).iter().map(|job| job.name.as_str())).join(", ");
 
-    let users: Vec<&str> = view.jobs_with(&group).iter().map(|job| job.name.as_str()).collect();
-    if !users.is_empty() {
-        context.note(&format!("stopping {} to copy the last changes", users.join(", ")));
-    }
-    let stopped = Instant::now();
-    let last_pass = async {
-        context.note("copying the last changes");
-        let _ = relay.source.input.send(FrameKind::Stdin.encode(&[])).await;
-        while_up(context, jobs, nodes, relay.run(true)).await
-    };
-    let is_own = volume_transfer::switch_and_confirm(context, jobs, switch, last_pass).await?;
+    let planned = into_standby.as_ref().unwrap_or(&whole).clone();
+    let source = Source::Move { deletes_old: *old_data == OldData::Delete };
+    let health = Health::Services { timeout_ms: health_timeout_s.saturating_mul(1_000) };
+    let mut runner =
+        Runner::new(context, jobs, Sequence::switch(new_id(), view, planned, source, health));
+    let mut relay: Option<Relay> = None;
+    let mut stopped_ms = 0;
 
-    let kept = |reason: String| {
-        let adopt = |id: &VolumeId| {
-            format!(
-                "\n  {}",
-                synod_advice::volume_adopt_replacing(from, volume_label(&id.key()), id.created_ms)
-            )
+    loop {
+        let next = runner.next_effect().await;
+        let Some(effect) = next.map_err(|failure| runner.describe(failure))? else { break };
+
+        let result = match (effect, &mut relay) {
+            (Effect::Stage, slot) => {
+                context.note(&format!("copying {names} from {from} to {node}"));
+                let live = copy_live(
+                    context,
+                    view,
+                    (nodes[0], &sources[..]),
+                    (&whole, into_standby.as_ref()),
+                );
+                while_up(context, jobs, nodes, Box::pin(live)).await.map(|(started, switch)| {
+                    *slot = Some(started);
+                    Outcome::Planned(Box::new(switch.clone()))
+                })
+            }
+            // The target has checked the stream as it arrived.
+            (Effect::Verify, _) => {
+                if !users.is_empty() {
+                    context.note(&format!("stopping {users} to copy the last changes"));
+                }
+                stopped_ms = runner.now_ms();
+                Ok(Outcome::Succeeded)
+            }
+            (Effect::Seal, Some(relay)) => {
+                context.note("copying the last changes");
+                let _ = relay.source.input.send(FrameKind::Stdin.encode(&[])).await;
+                while_up(context, jobs, nodes, relay.run(true)).await.map(|()| Outcome::Succeeded)
+            }
+            (effect, _) => Err(format!("nothing was moved: there is no copy for {effect:?}")),
         };
-        format!(
-            "{names} moved to {node}, but {reason}. The old data is kept on {from} as an orphan. These \
-             commands go back to it, without what was written since the move:{}",
-            sources.iter().map(adopt).collect::<String>()
-        )
-    };
-    if !is_own && *switch != whole {
-        return Err(kept("a recovery may have done that, without the last changes".into()));
+        runner.answer(result);
     }
-    if !users.is_empty() {
-        context.note(&format!("starting {} on {node}", users.join(", ")));
-    }
-    let healthy =
-        wait_until_healthy(context, jobs, &Vec::from_iter(group.clone()), true, health_timeout)
-            .await;
-    let healthy = healthy.map_err(kept)?;
-    if *old_data == OldData::Delete {
-        let deleted = delete_replaced(context, view, from, sources.clone(), switch.created_ms);
-        deleted.await.map_err(|reason| {
-            format!("{names} moved to {node}, but the old data on {from} was not deleted: {reason}")
-        })?;
-    }
-    let size = format_bytes(relay.bytes);
-    let downtime = if users.is_empty() { Duration::ZERO } else { healthy - stopped };
-    report(
-        format!(
-            "moved {names} to {node}: {size} copied, {:.1} s of downtime",
-            downtime.as_secs_f64()
-        ),
-        relay.bytes,
-        downtime,
+
+    let bytes = relay.map_or(0, |relay| relay.bytes);
+    let healthy_ms = runner.sequence.healthy_since_ms().filter(|_| !users.is_empty());
+    let downtime = Duration::from_millis(healthy_ms.map_or(0, |ms| ms.saturating_sub(stopped_ms)));
+    let text = format!(
+        "moved {names} to {node}: {} copied, {:.1} s of downtime",
+        format_bytes(bytes),
+        downtime.as_secs_f64()
     );
+    report(text, bytes, downtime);
     Ok(())
 }

@@ -101,6 +101,9 @@ pub(super) struct RecoverNodeArgs {
     /// Accept that these volumes start empty: replicas, and volumes that are in no backup
     #[arg(long, value_name = "NAME/NUMBER", value_delimiter = ',')]
     start_empty: Vec<String>,
+    /// Recover these volumes, and leave the node's others as they are [default: all]
+    #[arg(long, value_name = "NAME/NUMBER", value_delimiter = ',')]
+    only: Vec<String>,
     /// Take the backups' copies even of volumes that have a standby, as --backup does too
     #[arg(long)]
     no_standby: bool,
@@ -192,6 +195,7 @@ impl RecoverNodeArgs {
             selection: self.selection.into_request(),
             accept_loss_since: self.accept_loss_since,
             start_empty: self.start_empty,
+            only: self.only,
             no_standby: self.no_standby,
             dry_run: self.dry_run,
         };

@@ -117,35 +117,59 @@ pub(crate) fn reason_for(jobs: &JobSignals, job: &str) -> &'static str {
     }
 }
 
-/// Returns the remedy for the loss of a node.
-fn remedy(jobs: &JobSignals, node: &str) -> String {
+/// Returns the remedy for the loss of a node: for one job, or else for all.
+fn remedy(jobs: &JobSignals, node: &str, job: Option<&str>) -> String {
     if jobs.awaits_restore_of(node) {
         return FINISH_RESTORE.into();
     }
     format!(
         "start {node}, which loses nothing. If its certificates have expired or its address has changed, run `synod machine add USER@HOST`. If it will not return, {}",
-        recovery(jobs, node)
+        recovery(jobs, node, job)
     )
 }
 
-/// Returns the command that recovers a lost node's services, and its price.
-fn recovery(jobs: &JobSignals, node: &str) -> String {
-    let volumes = || jobs.lost_volumes.iter().filter(|volume| volume.node == node);
+/// Returns a job's volumes, and those that other services tie to them.
+fn tied_to<'a>(job: &'a str, mut others: Vec<&'a WaitingVolume>) -> Vec<&'a WaitingVolume> {
+    let mut services = BTreeSet::from([job]);
+    let mut tied = Vec::new();
+    while let Some(position) = others
+        .iter()
+        .position(|volume| volume.services.iter().any(|name| services.contains(name.as_str())))
+    {
+        let volume = others.remove(position);
+        services.extend(volume.services.iter().map(String::as_str));
+        tied.push(volume);
+    }
+
+    // The services of one group get the same command.
+    tied.sort_by(|a, b| a.volume.cmp(&b.volume));
+    tied
+}
+
+/// Returns the command that recovers a job or all services of a lost node, and its price.
+fn recovery(jobs: &JobSignals, node: &str, job: Option<&str>) -> String {
+    let all = Vec::from_iter(jobs.lost_volumes.iter().filter(|volume| volume.node == node));
+    let part = job.map(|job| tied_to(job, all.clone())).filter(|tied| tied.len() < all.len());
+    let volumes = || part.as_ref().unwrap_or(&all).iter().copied();
+    let labels = Vec::from_iter(volumes().map(|volume| volume.volume.as_str()));
+
     let oldest = volumes().filter_map(WaitingVolume::restored_from).min();
     let empty = volumes().filter(|volume| volume.has_data && volume.restored_from().is_none());
     let empty: Vec<&str> = empty.map(|volume| volume.volume.as_str()).collect();
     let command = synod_advice::volume_recover(node)
+        .option("--only", part.is_some().then(|| labels.join(",")))
         .option("--accept-loss-since", oldest)
         .option("--start-empty", (!empty.is_empty()).then(|| empty.join(",")));
     let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
-    format!("{command} moves its services to other nodes: {}", losses.join("; "))
+    let services = if part.is_some() { "the services of these volumes" } else { "its services" };
+    format!("{command} moves {services} to other nodes: {}", losses.join("; "))
 }
 
 /// Returns the remedy for a job that waits for a volume.
 pub(crate) fn remedy_for(jobs: &JobSignals, job: &str) -> Option<String> {
     let volume =
         jobs.lost_volumes.iter().find(|volume| volume.services.iter().any(|s| s == job))?;
-    Some(remedy(jobs, &volume.node))
+    Some(remedy(jobs, &volume.node, Some(job)))
 }
 
 /// Names the services that have a volume on a node that is down.
@@ -162,8 +186,10 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
         *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
         if !jobs.awaits_restore_of(node) {
             // A service whose incident is already open sends no message with this command.
-            *remedy +=
-                &format!(". Before you replace it, recover its volumes. {}", recovery(jobs, node));
+            *remedy += &format!(
+                ". Before you replace it, recover its volumes. {}",
+                recovery(jobs, node, None)
+            );
         }
     }
     incident
@@ -199,7 +225,7 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
             ),
             false => format!("The data of {services} is on {node}, which is down"),
         };
-        Warning { summary, remedy: remedy(jobs, node) }
+        Warning { summary, remedy: remedy(jobs, node, None) }
     });
     let full =
         jobs.full_volumes.iter().map(|FullVolume { volume, services, used, limit }| Warning {
@@ -265,6 +291,15 @@ mod tests {
         assert!(remedy.contains("--accept-loss-since T2 --start-empty pg/0,cache/0`"), "{remedy}");
         assert!(remedy.contains("db/0 loses what was written since its last copy, 2 h ago"));
         assert!(remedy.contains("cache/0 is in no backup"), "{remedy}");
+
+        let own = remedy_for(&jobs, "files").unwrap();
+        assert!(own.contains("recover n2 --only files/0 --accept-loss-since T3`"), "{own}");
+        assert!(!own.contains("pg/0"), "{own}");
+
+        jobs.lost_volumes[1].services.push("db".into());
+        let tied = remedy_for(&jobs, "files").unwrap();
+        assert!(tied.contains("--only db/0,files/0 --accept-loss-since T2`"), "{tied}");
+
         jobs.lost_volumes.truncate(1);
         assert!(
             remedy_for(&jobs, "pg")

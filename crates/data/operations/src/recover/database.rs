@@ -11,6 +11,7 @@ use crate::volumes::RemoteCommand;
 use crate::{OpResult, replicas};
 use synod_backup::{BackupError, Manifest, Selection, VolumeCopy};
 use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::volumes::sequence::Source;
 use synod_jobs::{
     ApplicationKeys, Job, SeedSource, VolumeCondition, VolumeId, VolumeKey, VolumeSwitch,
     volume_label,
@@ -234,35 +235,27 @@ impl<'a> DatabaseRestore<'a> {
         let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
         let (switch, replay) = match &self.work {
             Work::Confirm(directories) => {
-                return recovery.runtime.block_on(reseeder.finish(directories));
+                let volumes = directories.iter().map(VolumeId::key).collect();
+                let mut runner = reseeder.runner(reseeder.take_over(&plan.view, volumes));
+                return reseeder.run(&recovery.runtime, &mut runner, &mut |_| Ok(()));
             }
             Work::Switch(switch, replay) => (switch, replay),
         };
-        if let Some(replay) = replay {
-            replay.send(recovery.context, loader, switch)?;
-        } else {
-            recovery
-                .context
-                .note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
+
+        let lost = job.replica_keys().filter(|_| !recovery.replace).collect();
+        let sequence = reseeder.begin(&plan.view, switch, Source::Files).only_while_lost(lost);
+        let context = recovery.context;
+
+        reseeder.run(&recovery.runtime, &mut reseeder.runner(sequence), &mut |view| {
+            if let Some(replay) = replay {
+                return replay.send(context, loader, switch);
+            }
+
+            context.note(&format!("restoring the files of {}/{seed} to {}", job.name, switch.node));
             let request = (VolumeOperation::Receive, switch.copies());
-            RemoteCommand::start_transfer(
-                recovery.context,
-                &loader.view()?,
-                &switch.node,
-                request,
-            )?
-            .load(
-                recovery.repository,
-                self.copy.dump,
-                &recovery.context.progress(),
-            )?;
-        }
-        let view = loader.view()?;
-        let has_data = |key| view.volume_condition(&job.name, &key).has_data();
-        if !recovery.replace && job.replica_keys().any(has_data) {
-            return Err("a replica has got data meanwhile, so nothing was switched".into());
-        }
-        recovery.runtime.block_on(reseeder.run(switch))
+            let receiver = RemoteCommand::start_transfer(context, view, &switch.node, request)?;
+            receiver.load(recovery.repository, self.copy.dump, &context.progress())
+        })
     }
 
     /// Counts the result. In a dry run, counts what the restore would do.

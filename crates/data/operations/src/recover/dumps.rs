@@ -6,6 +6,7 @@ use super::{Counts, Recovery};
 use crate::OpResult;
 use crate::load::{Load, Loader, POLL_INTERVAL, volumes_label};
 use crate::saved::Saved;
+use crate::sequence::Earlier;
 use crate::summary::describe_copy;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::{Duration, Instant};
@@ -83,6 +84,8 @@ pub(super) struct Plan<'a> {
     /// Whether a volume is lost whose service has no dump command.
     has_lost_volume: bool,
     pub(super) counts: Counts,
+    /// The volumes to which an earlier attempt may have given their data.
+    settled: Vec<VolumeKey>,
 }
 
 impl<'a> Plan<'a> {
@@ -93,6 +96,14 @@ impl<'a> Plan<'a> {
         services: &[&Job],
         saved: &JobSnapshot,
     ) -> OpResult<Plan<'a>> {
+        // Whoever selects volumes has dealt with the earlier attempts, in order to select them.
+        let earlier = match recovery.only {
+            Some(_) => Earlier::default(),
+            None => {
+                recovery.runtime.block_on(Earlier::finish(recovery.context, &loader.jobs, services))
+            }
+        };
+
         let mut plan = Plan {
             recovery,
             view: settled_view(loader, services)?,
@@ -103,12 +114,19 @@ impl<'a> Plan<'a> {
             lines: Vec::new(),
             is_destructive: false,
             has_lost_volume: false,
-            counts: Counts::default(),
+            counts: Counts {
+                recovered: earlier.done.len() as u64,
+                details: earlier.details(),
+                failures: earlier.failures,
+                ..Counts::default()
+            },
+            settled: earlier.settled,
         };
         let (databases, services): (Vec<&Job>, Vec<&Job>) =
             services.iter().partition(|job| job.is_replicated_database());
         for job in databases {
             if job.replica_keys().any(|key| recovery.includes(&key))
+                && !job.replica_keys().any(|key| plan.settled.contains(&key))
                 && let Err(reason) = database::plan(&mut plan, loader, job)
             {
                 plan.fail(&format!("database {}", job.name), &reason);
@@ -121,8 +139,9 @@ impl<'a> Plan<'a> {
                 let orphans = plan.view.describe_namesake_orphans(job);
                 plan.lines.extend(orphans.iter().map(|orphan| format!("warning: {orphan}")));
             }
-            let is_included = |n: &u32| job.volume_keys(*n).any(|key| recovery.includes(&key));
-            for instance in (0..job.count).filter(is_included) {
+            let is_included = |n: &u32| job.volume_keys(*n).any(|key| plan.includes(&key));
+            let instances = Vec::from_iter((0..job.count).filter(is_included));
+            for instance in instances {
                 if let Err(reason) = plan.add(job, instance) {
                     plan.fail(&volumes_label(job, instance), &reason);
                 }
@@ -136,6 +155,10 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(plan)
+    }
+
+    pub(super) fn includes(&self, key: &VolumeKey) -> bool {
+        self.recovery.includes(key) && !self.settled.contains(key)
     }
 
     pub(super) fn warn_of_shrinkage(&mut self, copy: &VolumeCopy<'_>) {
@@ -174,7 +197,7 @@ impl<'a> Plan<'a> {
                 .then_some(copy)
         };
         job.volume_keys(instance)
-            .filter(|key| self.recovery.includes(key))
+            .filter(|key| self.includes(key))
             .filter_map(copy_of)
             .max_by_key(|copy| &copy.backup.id)
     }
@@ -213,11 +236,16 @@ impl<'a> Plan<'a> {
         let conditions: Vec<_> = job.volume_keys(instance).map(condition).collect();
         let Some(copy) = copy else {
             let mut rest = conditions;
-            rest.retain(|(_, key)| {
-                self.recovery.includes(key) && files::last_copy(self, key).is_none()
-            });
+            rest.retain(|(_, key)| self.includes(key) && files::last_copy(self, key).is_none());
             return if rest.is_empty() { Ok(()) } else { self.add_without_copy(job, &rest) };
         };
+        if let Some((_, key)) = conditions.iter().find(|(_, key)| self.settled.contains(key)) {
+            let label = volume_label(key);
+            return Err(format!(
+                "its dump would replace {label} again, which an earlier attempt has restored"
+            ));
+        }
+
         self.check_copy(job, &copy)?;
         let (mut load, mut effects) = (Load::new(job, instance, copy), Vec::new());
         load.request.replace = self.recovery.replace;
@@ -356,7 +384,7 @@ impl<'a> Plan<'a> {
                     "it was created empty after the backup, so it lacks the data of the dump. \
                      Recovering with `{options} --replace` replaces what it has now"
                 )),
-                Err(reason) if load.has_begun => Err(format!(
+                Err(reason) if load.is_unloaded => Err(format!(
                     "{reason}\n    {name} gets no clients until a load succeeds: recover it again, with `{options}`"
                 )),
                 result => result,

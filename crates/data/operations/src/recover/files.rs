@@ -2,13 +2,15 @@
 //! they replace remains as an orphan.
 
 use super::dumps::Plan;
+use crate::OpResult;
 use crate::load::Loader;
+use crate::sequence::{Runner, new_id};
 use crate::summary::describe_copy;
 use crate::volumes::RemoteCommand;
-use crate::{OpResult, volume_transfer};
 use std::collections::BTreeMap;
 use synod_backup::{Manifest, VolumeCopy};
 use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::volumes::sequence::{Effect, Health, Sequence, Source};
 use synod_jobs::{
     DEFAULT_APPLICATION, Job, JobSnapshot, VolumeCondition, VolumeKey, VolumeRecord, VolumeSwitch,
     now_ms, volume_label,
@@ -36,7 +38,7 @@ pub(super) fn plan(plan: &mut Plan<'_>, jobs: &[&Job]) {
     for job in jobs {
         users.extend((0..job.count).flat_map(|task| job.mounted_keys(task)).map(|key| (key, *job)));
     }
-    users.retain(|key, _| plan.recovery.includes(key));
+    users.retain(|key, _| plan.includes(key));
     for (key, job) in users {
         let condition = plan.view.volume_condition(&job.name, &key);
         let has_owner = jobs.iter().any(|job| job.volume_keys(key.1).any(|own| own == key));
@@ -183,18 +185,31 @@ impl<'a> Restore<'a> {
             }
         }
         let switch = self.plan_switch(&view)?;
-        recovery.context.note(&format!(
-            "restoring the files of {} to {}",
-            self.label(),
-            switch.node
-        ));
-        let request = (VolumeOperation::Receive, switch.copies());
-        let receiver =
-            RemoteCommand::start_transfer(recovery.context, &view, &switch.node, request)?;
-        receiver.load(recovery.repository, self.copy.dump, &recovery.context.progress())?;
-        let switched =
-            volume_transfer::switch(recovery.context, &loader.jobs, &switch, async { Ok(()) });
-        recovery.runtime.block_on(switched)
+
+        // A node that returns during the transfer has newer data than the backup.
+        let is_lost = |key: &&VolumeKey| {
+            let record = view.volumes.get(*key).map(|stored| &stored.record);
+            !recovery.replace
+                && record.is_some_and(|record| record.initialized)
+                && view.is_out_of_reach(key)
+        };
+        let lost = self.records.keys().filter(is_lost).cloned().collect();
+        let sequence =
+            Sequence::switch(new_id(), &view, switch.clone(), Source::Files, Health::Deferred);
+
+        let context = recovery.context;
+        let mut runner = Runner::new(context, &loader.jobs, sequence.only_while_lost(lost));
+        runner.run(&recovery.runtime, &mut |effect, view| {
+            // Each piece is authenticated on its way, so nothing is left to verify.
+            if effect != Effect::Stage {
+                return Ok(());
+            }
+
+            context.note(&format!("restoring the files of {} to {}", self.label(), switch.node));
+            let request = (VolumeOperation::Receive, switch.copies());
+            let receiver = RemoteCommand::start_transfer(context, view, &switch.node, request)?;
+            receiver.load(recovery.repository, self.copy.dump, &context.progress())
+        })
     }
 
     /// Counts the result. In a dry run, counts what the restore would do.

@@ -1,19 +1,17 @@
 //! `synod volume restore --time`: returns a database to a moment, beside the original or in its place.
 
-mod fallback;
-
 use super::Recovery;
 use super::replay::{self, Replay};
 use crate::OpResult;
-use crate::load::{Loader, POLL_INTERVAL};
+use crate::load::Loader;
 use crate::saved::application_keys;
-use crate::volume_transfer::{self, Reseeder};
+use crate::sequence::{Runner, new_id, stored_states};
+use crate::volume_transfer::Reseeder;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use synod_backup::wal_archive::Window;
-use synod_jobs::{
-    ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeId, VolumeRecord, now_ms,
-};
+use synod_jobs::model::volumes::sequence::{Effect, Health, Sequence, Source};
+use synod_jobs::{ApplicationKeys, DEFAULT_APPLICATION, Job, SeedSource, VolumeRecord, now_ms};
 use synod_s3_client::time::iso;
 
 /// How long after a moment its WAL is waited for, and the delay between two looks.
@@ -83,57 +81,50 @@ impl Restore<'_> {
             SeedSource::Copies(job.volume_keys(0).map(|key| (key, record.clone())).collect());
         let saved = saved_keys(recovery, job)?;
         let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed: 0 };
-        let mut switch = recovery.runtime.block_on(reseeder.plan(&view, source, saved))?;
+        let switch = recovery.runtime.block_on(reseeder.plan(&view, source, saved.clone()))?;
         if recovery.dry_run {
             return Ok(());
         }
-        replay.send(recovery.context, loader, &switch)?;
-        // The primary may have changed during the transfer.
-        loader.view()?.set_fallback(job, &mut switch);
-        let done = recovery.runtime.block_on(reseeder.run(&switch));
-        done.map_err(|reason| fallback::handle_failure(recovery, loader, reseeder, reason))
+
+        let mut runner = reseeder.runner(reseeder.begin(&view, &switch, Source::Moment));
+        runner.saved_keys = saved;
+        reseeder.run(&recovery.runtime, &mut runner, &mut |_| {
+            replay.send(recovery.context, loader, &switch)
+        })
     }
 
     fn start_beside(&self, copy: &Job) -> OpResult {
         let Restore { recovery, loader, replay, record } = self;
         let view = loader.view()?;
-        if !view.has_begun_copy(copy, record)? {
-            let records = copy.volume_keys(0).map(|key| (key, record.clone())).collect();
-            let switch = view.plan_replacement(&records, &[copy], now_ms())?;
-            if !recovery.dry_run {
-                replay.send(recovery.context, loader, &switch)?;
-                // The transfer may have taken long.
-                loader.view()?.has_begun_copy(copy, record)?;
-                let switched =
-                    volume_transfer::switch(recovery.context, &loader.jobs, &switch, async {
-                        Ok(())
-                    });
-                recovery.runtime.block_on(switched)?;
-            }
-        }
+        let records = copy.volume_keys(0).map(|key| (key, record.clone())).collect();
+        let switch = match view.has_begun_copy(copy, record)? {
+            true => None,
+            false => Some(view.plan_replacement(&records, &[copy], now_ms())?),
+        };
         if recovery.dry_run {
             return Ok(());
         }
-        let last_exit =
-            |view: &synod_jobs::JobSnapshot| Some(view.task(&copy.name, 0)?.attempts.last()?.at_ms);
-        loader.call(loader.jobs.deploy(&copy.name, false, |current| match current {
-            Some(other) if other.volumes != copy.volumes => Err(format!("{} exists", copy.name)),
-            _ => Ok(copy.clone()),
-        }))?;
-        recovery.context.note(&format!("waiting for {} to replay the WAL", copy.name));
-        let deadline = Instant::now() + Duration::from_millis(copy.catch_up_millis());
-        loop {
-            let now = loader.view()?;
-            if now.task(&copy.name, 0).is_some_and(|task| task.healthy_ms.is_some()) {
-                return Ok(());
-            }
-            let is_stopped = now.jobs.get(&copy.name).is_none_or(|stored| stored.record.stopped);
-            if is_stopped || last_exit(&now) > last_exit(&view) || Instant::now() > deadline {
-                let logs = synod_advice::job_logs(&copy.name);
-                return Err(format!("{} has not become healthy: see {logs}", copy.name));
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+
+        let health =
+            Health::NewService { job: copy.name.clone(), timeout_ms: copy.catch_up_millis() };
+        let sequence = match switch.clone() {
+            Some(switch) => Sequence::switch(new_id(), &view, switch, Source::Files, health),
+            None => Sequence::switched(
+                new_id(),
+                &view,
+                copy.volume_keys(0).collect(),
+                Source::Files,
+                health,
+            ),
+        };
+
+        let mut runner = Runner::new(recovery.context, &loader.jobs, sequence);
+        runner.service = Some(copy.clone());
+        runner.run(&recovery.runtime, &mut |effect, view| match (effect, &switch) {
+            (Effect::Stage, Some(switch)) => replay.send(recovery.context, loader, switch),
+            // Something else may have taken the copy's names during the transfer.
+            _ => view.has_begun_copy(copy, record).map(drop),
+        })
     }
 }
 
@@ -144,14 +135,24 @@ pub(super) fn resume(recovery: &Recovery<'_>, job: &Job, time_ms: u64) -> OpResu
     let (view, name) = (loader.view()?, &job.name);
     let records = Vec::from_iter(view.volumes.iter().filter(|(key, _)| job.owns(&key.0)));
     let unconfirmed = records.iter().filter(|(_, stored)| stored.record.is_unconfirmed);
-    let directories =
-        Vec::from_iter(unconfirmed.map(|(key, stored)| VolumeId::new(key, &stored.record)));
-    if let Some(seed) = directories.first().map(|id| id.instance).filter(|_| !recovery.dry_run) {
+    let volumes = Vec::from_iter(unconfirmed.map(|(key, _)| (*key).clone()));
+    let seed = volumes.first().map_or(0, |key| key.1);
+    let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
+
+    let sequence = match stored_states(recovery.context).pop() {
+        Some(state) => Some(Sequence::resume(state)),
+        None => (!volumes.is_empty()).then(|| reseeder.take_over(&view, volumes)),
+    };
+    if let Some(sequence) = sequence.filter(|_| !recovery.dry_run) {
         recovery.context.note(&format!("database {name}: finish the interrupted restore"));
-        let reseeder = Reseeder { context: recovery.context, jobs: &loader.jobs, job, seed };
-        let done = recovery.runtime.block_on(reseeder.finish(&directories));
-        done.map_err(|reason| fallback::handle_failure(recovery, &loader, reseeder, reason))?;
+        let mut runner = reseeder.runner(sequence);
+        runner.saved_keys = saved_keys(recovery, job).unwrap_or_else(|reason| {
+            recovery.context.warn(&format!("going on without the backup's keys: {reason}"));
+            ApplicationKeys::new()
+        });
+        reseeder.run(&recovery.runtime, &mut runner, &mut |_| Ok(()))?;
     }
+
     if !records.iter().any(|(_, stored)| stored.record.loaded_from == iso(time_ms)) {
         return Err(format!(
             "database {name} has returned to its earlier data, or was moved or restored meanwhile: check its data before you restore it again"

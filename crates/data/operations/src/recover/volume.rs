@@ -10,13 +10,14 @@ use crate::cluster::Jobs;
 use crate::load::Loader;
 use crate::location::selected;
 use crate::saved::Saved;
+use crate::sequence::Earlier;
 use crate::transfer::{orphan_advice, parse_key};
 use crate::volume_move::wait_for_services;
 use crate::{Backups, Context, OpResult, new_runtime, of_kind, read_history};
 use serde_json::json;
 use std::collections::BTreeSet;
-use synod_backup::{History, Repository};
-use synod_jobs::model::volumes::operations::{VolumeRecover, VolumeRestore};
+use synod_backup::{History, Repository, Selection};
+use synod_jobs::model::volumes::operations::{Step, VolumeRecover, VolumeRestore};
 use synod_jobs::{Job, JobSnapshot, LostVolume, VolumeCondition, VolumeKey, volume_label};
 
 /// The restore of one volume, or of a replicated database.
@@ -31,7 +32,7 @@ pub struct Restore<'a> {
     first_revision: i64,
 }
 
-/// The recovery of all volumes of a node that is down.
+/// The recovery of the volumes of a node that is down.
 pub struct NodeRecovery<'a> {
     pub request: VolumeRecover,
     pub backups: &'a dyn Backups,
@@ -112,7 +113,8 @@ fn report(context: &Context, counts: Counts, emptied: &[String], dry_run: bool) 
                 None => labels.join(", "),
             };
             let time = copy["reached"].as_str().or(copy["created"].as_str());
-            lines.push(format!("restored {subject} as of {}", time.unwrap_or_default()));
+            let time = time.map(|time| format!(" as of {time}")).unwrap_or_default();
+            lines.push(format!("restored {subject}{time}"));
         }
         for label in emptied {
             lines.push(format!("{label} starts empty"));
@@ -133,7 +135,16 @@ impl<'a> Restore<'a> {
 
     fn open(&self, context: &Context) -> OpResult<(Repository, History)> {
         let repository = self.backups.open()?.for_volumes();
-        let history = read_history(context, &repository, selected(&self.request.selection))?;
+
+        // A backup that was made between two attempts has the very data that the user wants to replace.
+        let pinned = context.journal.steps().backup.filter(|_| context.journal.is_repeated());
+        let selection =
+            pinned.as_deref().map_or(selected(&self.request.selection), Selection::Backup);
+        let history = read_history(context, &repository, selection)?;
+        if let Some(backup) = history.backups().last().filter(|_| !self.request.dry_run) {
+            context.journal.store(Step::Backup(backup.id.clone()))?;
+        }
+
         // An archive needs no backup of its own time, and checks the revision itself.
         let history =
             if self.request.time.is_some() { history } else { history.since(self.first_revision) };
@@ -258,6 +269,39 @@ fn switched_volumes(view: &JobSnapshot) -> Vec<VolumeKey> {
 }
 
 impl NodeRecovery<'_> {
+    fn selects(&self, key: &VolumeKey) -> bool {
+        self.request.only.is_empty() || self.request.only.contains(&volume_label(key))
+    }
+
+    /// Returns the selected volumes that services wait for.
+    fn lost(&self, view: &JobSnapshot) -> Vec<LostVolume> {
+        let mut lost = view.lost_volumes();
+        lost.retain(|volume| volume.node == self.request.node && self.selects(&volume.key));
+        lost
+    }
+
+    /// Fails if the selection names an unknown volume, or only a part of a group.
+    fn check_selection(&self, view: &JobSnapshot) -> OpResult {
+        for label in &self.request.only {
+            let Some(key) = view.volumes.keys().find(|key| volume_label(key) == *label) else {
+                return Err(format!(
+                    "--only {label}: no volume has this NAME/NUMBER; see `synod volume list`"
+                ));
+            };
+
+            let mut group = view.volume_group(key).into_iter();
+            if let Some(tied) =
+                group.find(|key| !self.selects(key) && !view.volume_users(key).is_empty())
+            {
+                return Err(format!(
+                    "nothing was changed: {label} must be on one node with {}, so add that to --only",
+                    volume_label(&tied)
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Divides the node's volumes that take no standby into those that start empty, and those that need a copy.
     fn divide(
         &self,
@@ -266,8 +310,9 @@ impl NodeRecovery<'_> {
         history: Option<&History>,
         promoted: &[VolumeKey],
     ) -> OpResult<[BTreeSet<VolumeKey>; 2]> {
-        let (node, mut lost) = (&self.request.node, view.lost_volumes());
-        lost.retain(|volume| volume.node == *node && !promoted.contains(&volume.key));
+        let node = &self.request.node;
+        let mut lost = self.lost(view);
+        lost.retain(|volume| !promoted.contains(&volume.key));
         if view.offers.contains_key(node) && promoted.is_empty() {
             return Err(format!(
                 "node {node} is up: {} loses nothing",
@@ -275,7 +320,8 @@ impl NodeRecovery<'_> {
             ));
         }
         if lost.is_empty() && promoted.is_empty() {
-            let nothing = format!("no service waits for a volume on {node:?}");
+            let which = if self.request.only.is_empty() { "a volume" } else { "these volumes" };
+            let nothing = format!("no service waits for {which} on {node:?}");
             // An interrupted recovery may have left a dump unloaded.
             if !view.nodes.contains_key(node) || !view.pending_loads.is_empty() {
                 return Err(format!("{nothing}; see `synod volume list`"));
@@ -284,7 +330,10 @@ impl NodeRecovery<'_> {
             return Ok(Default::default());
         }
         let labels: Vec<String> = lost.iter().map(|volume| volume_label(&volume.key)).collect();
-        if let Some(other) = self.request.start_empty.iter().find(|label| !labels.contains(label)) {
+        // An earlier attempt may have abandoned it.
+        if let Some(other) = self.request.start_empty.iter().find(|label| !labels.contains(label))
+            && !context.journal.is_repeated()
+        {
             return Err(format!(
                 "--start-empty {other}: the volumes on {node} are {}",
                 labels.join(", ")
@@ -371,16 +420,29 @@ impl NodeRecovery<'_> {
 
     /// Returns the volumes that only a backup can bring back.
     fn needing_backups(&self, view: &JobSnapshot, promoted: &[VolumeKey]) -> Vec<String> {
-        let mut lost = view.lost_volumes();
-        lost.retain(|one| one.node == self.request.node && one.has_data && !one.is_replica);
-        let keys = lost.iter().map(|one| &one.key).filter(|key| !promoted.contains(key));
+        let mut lost = self.lost(view);
+        lost.retain(|volume| volume.has_data && !volume.is_replica);
+        let keys = lost.iter().map(|volume| &volume.key).filter(|key| !promoted.contains(key));
         keys.map(volume_label).filter(|label| !self.request.start_empty.contains(label)).collect()
     }
 
+    /// A later attempt finishes the stored sequences, and plans anew for the volumes that are still on the
+    /// node. It takes no other volume, unless that still waits for its dump, and so replaces nothing twice.
     pub fn run(&self, context: &Context) -> OpResult {
         let jobs = Jobs::connect(context)?;
+        if !context.journal.is_repeated() {
+            self.check_selection(&jobs.view()?)?;
+        }
+        if !self.request.dry_run {
+            context.journal.store(Step::Resumable)?;
+        }
+
+        let earlier = jobs.runtime.block_on(Earlier::finish(context, &jobs.client, &[]));
+        let has_begun = !earlier.settled.is_empty() || !earlier.unloaded.is_empty();
+
         let mut standbys = standby::Promotions::plan(self, &jobs)?;
-        let waiting = self.needing_backups(&jobs.view()?, &standbys.keys());
+        let mut waiting = self.needing_backups(&jobs.view()?, &standbys.keys());
+        waiting.extend(earlier.unloaded.iter().map(volume_label));
         let needs_backups =
             self.backups.is_named_by_user() || !waiting.is_empty() || standbys.may_be_stale();
         let backups = match needs_backups.then(|| self.open_backups(context)).transpose() {
@@ -397,13 +459,21 @@ impl NodeRecovery<'_> {
         standbys.review()?;
         let promoted = standbys.keys();
         let (view, is_partial) = (jobs.view()?, history.is_none() && !waiting.is_empty());
-        let [empty, restored] = match is_partial {
+        let [empty, mut restored] = match is_partial {
             true => [standbys.added.clone(), BTreeSet::new()],
+            false if has_begun && self.lost(&view).is_empty() => Default::default(),
             false => self.divide(context, &view, history.as_ref(), &promoted)?,
         };
-        let is_repeated = promoted.is_empty() && empty.is_empty() && restored.is_empty();
-        let awaited = if is_repeated { switched_volumes(&view) } else { promoted };
+        let displaces = !restored.is_empty();
+        restored.extend(earlier.unloaded.iter().cloned());
+
+        let has_no_work = !has_begun && promoted.is_empty() && empty.is_empty() && !displaces;
+        let mut awaited = if has_no_work { switched_volumes(&view) } else { promoted };
+        awaited.extend(earlier.done.concat());
+        awaited.retain(|key| self.selects(key));
         let wait_for_switched = |counts: &mut Counts| {
+            counts.details.extend(earlier.details());
+            counts.failures.extend(earlier.failures.iter().cloned());
             if !self.request.dry_run && !awaited.is_empty() && counts.failures.is_empty() {
                 let healthy = wait_for_services(context, &jobs.client, &awaited);
                 counts.failures.extend(jobs.runtime.block_on(healthy).err());
@@ -424,7 +494,7 @@ impl NodeRecovery<'_> {
             Recovery::of_volumes(source, context, restored.clone(), (false, self.request.dry_run))?;
         let loader = Loader::connect(source.0, &recovery.runtime, context)?;
         let mut plan = recovery.plan(&loader, &view.jobs_with(&restored))?;
-        if plan.view.offers.contains_key(&self.request.node) {
+        if displaces && plan.view.offers.contains_key(&self.request.node) {
             return Err(format!("nothing was changed: node {} has returned", self.request.node));
         }
         if recovery.review(&plan.lines, false)? {

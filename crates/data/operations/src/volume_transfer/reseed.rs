@@ -1,17 +1,14 @@
 //! The client's side of giving a replicated database other data. `synod_jobs` plans the switch.
 
+use crate::sequence::{Runner, new_id};
 use crate::{Context, OpResult, with_timeout};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use synod_jobs::model::volumes::sequence::{Effect, Health, Outcome, Sequence, Source};
 use synod_jobs::{
-    ApplicationKeys, Job, JobClient, JobSnapshot, Reseed, ReseedProgress, SeedSource, VolumeId,
+    ApplicationKeys, Job, JobClient, JobSnapshot, Reseed, ReseedProgress, SeedSource, VolumeKey,
     VolumeSwitch, etcd_prefix, now_ms, volume_label,
 };
-
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const REPORT_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of times that the seed may exit before the wait for it ends.
-const EXITS_MAX: usize = 3;
+use tokio::runtime::Runtime;
 
 /// A replicated database, and the replica that gets its data.
 #[derive(Clone, Copy)]
@@ -42,14 +39,75 @@ impl Reseeder<'_> {
         view.plan_reseed(&Reseed { job, seed, source, live_keys, saved_keys }, now_ms())
     }
 
-    /// Switches all replicas, and waits until the database runs with the seed's data.
-    pub async fn run(&self, switch: &VolumeSwitch) -> OpResult {
-        // No later view says which replica was the primary, and the command may be interrupted.
-        self.note_orphans(&with_timeout(self.context, self.jobs.view()).await?);
-        super::switch(self.context, self.jobs, switch, async { Ok(()) }).await?;
-        self.finish(&switch.copies()).await
+    /// Begins a switch that was planned in `view`.
+    pub(crate) fn begin(
+        &self,
+        view: &JobSnapshot,
+        switch: &VolumeSwitch,
+        source: Source,
+    ) -> Sequence {
+        Sequence::switch(new_id(), view, switch.clone(), source, Health::of_database(self.job))
     }
 
+    /// Continues after a command that has switched the seed's volumes, and left no stored sequence.
+    pub(crate) fn take_over(&self, view: &JobSnapshot, volumes: Vec<VolumeKey>) -> Sequence {
+        Sequence::switched(new_id(), view, volumes, Source::Files, Health::of_database(self.job))
+    }
+
+    pub(crate) fn runner(&self, sequence: Sequence) -> Runner {
+        let mut runner = Runner::new(self.context, self.jobs, sequence);
+        runner.service = Some(self.job.clone());
+        runner
+    }
+
+    /// Runs a sequence until the database runs with the seed's data. `stage` fills its directories.
+    pub(crate) fn run(
+        &self,
+        runtime: &Runtime,
+        runner: &mut Runner,
+        stage: &mut dyn FnMut(&JobSnapshot) -> OpResult,
+    ) -> OpResult {
+        runner.run(runtime, &mut |effect, view| {
+            if effect == Effect::Stage {
+                return stage(view);
+            }
+            self.note_orphans(view);
+            Ok(())
+        })?;
+
+        self.warn_of_missing(&runner.view);
+        Ok(())
+    }
+
+    /// Returns the database to the data of the seed's orphans on a node.
+    pub async fn adopt(&self, view: &JobSnapshot, node: &str, created_ms: u64) -> OpResult {
+        let source = SeedSource::Orphans(node.into(), created_ms);
+        let switch = self.plan(view, source, ApplicationKeys::new()).await?;
+        let mut runner = self.runner(self.begin(view, &switch, Source::Files));
+
+        // An orphan needs no staging.
+        loop {
+            let next = runner.next_effect().await;
+            let Some(effect) = next.map_err(|failure| runner.describe(failure))? else { break };
+            if effect == Effect::Verify {
+                self.note_orphans(&runner.view);
+            }
+            runner.answer(Ok(Outcome::Succeeded));
+        }
+
+        self.warn_of_missing(&runner.view);
+        Ok(())
+    }
+
+    fn warn_of_missing(&self, view: &JobSnapshot) {
+        if let ReseedProgress::Done(missing) = view.reseed_progress(self.job, self.seed) {
+            for number in missing {
+                self.context.warn(&format!("{}/{number} waits for a machine", self.job.name));
+            }
+        }
+    }
+
+    /// Call it before the stop: no later view says which replica was the primary.
     fn note_orphans(&self, view: &JobSnapshot) {
         let (primary, mut times) = (view.sole_primary(self.job), BTreeMap::<_, Vec<_>>::new());
         for key in self.job.replica_keys() {
@@ -75,78 +133,6 @@ impl Reseeder<'_> {
             self.context.note(&format!(
                 "the replicas' old data is kept as orphans, until {remove} deletes it"
             ));
-        }
-    }
-
-    /// Starts the database if it is stopped, and waits until the seed is the primary with these
-    /// directories, and the standbys have copied it.
-    pub async fn finish(&self, directories: &[VolumeId]) -> OpResult {
-        let Reseeder { context, jobs, job, .. } = *self;
-        let view = with_timeout(context, jobs.view()).await?;
-        if view.jobs.get(&job.name).is_none_or(|stored| stored.record.stopped) {
-            context.note(&format!("starting {}", job.name));
-            with_timeout(context, jobs.deploy(&job.name, false, |_| Ok(job.clone()))).await?;
-        }
-        let view = self.wait(&view, directories).await.map_err(|reason| {
-            let logs = synod_advice::job_logs(&job.name);
-            format!("the replicas were switched, but {reason}: see {logs}")
-        })?;
-        with_timeout(context, jobs.commit(view.confirm_reseed(job))).await.map(drop)
-    }
-
-    async fn wait(&self, before: &JobSnapshot, directories: &[VolumeId]) -> OpResult<JobSnapshot> {
-        let (Reseeder { context, jobs, job, seed }, name) = (*self, &self.job.name);
-        let last_exit = |view: &JobSnapshot| Some(view.task(name, seed)?.attempts.last()?.at_ms);
-        let (started, mut reported) = (Instant::now(), Instant::now());
-        let (limit, mut exits) =
-            (Duration::from_millis(job.catch_up_millis()), vec![last_exit(before)]);
-        loop {
-            let mut reason = "the cluster does not answer".to_owned();
-            if let Ok(view) = with_timeout(context, jobs.view()).await {
-                let is_used = |id: &VolumeId| {
-                    view.volumes.get(&id.key()).is_some_and(|v| id.is(&id.key(), &v.record))
-                };
-                if !directories.iter().all(is_used) {
-                    return Err("another command has changed them meanwhile".into());
-                }
-                if view.jobs.get(name).is_none_or(|stored| stored.record.stopped) {
-                    return Err(format!("{name} was stopped meanwhile"));
-                }
-                exits.push(last_exit(&view));
-                exits.dedup();
-                reason = match view.reseed_progress(job, seed) {
-                    ReseedProgress::Done(missing) => {
-                        for number in missing {
-                            context.warn(&format!("{name}/{number} waits for a machine"));
-                        }
-                        return Ok(view);
-                    }
-                    ReseedProgress::OtherPrimary(other) => {
-                        return Err(format!(
-                            "{name}/{other} is the primary instead of {name}/{seed}, which got the data"
-                        ));
-                    }
-                    _ if exits.len() > 1 && view.due_fallback(job, seed).is_some() => {
-                        return Err(format!("{name}/{seed} cannot replay the WAL"));
-                    }
-                    _ if exits.len() > EXITS_MAX => {
-                        return Err(format!("{name}/{seed} keeps exiting"));
-                    }
-                    ReseedProgress::Electing => format!("{name}/{seed} is not the primary yet"),
-                    ReseedProgress::Copying(numbers) => {
-                        let names = Vec::from_iter(numbers.iter().map(|n| format!("{name}/{n}")));
-                        format!("these replicas have not caught up yet: {}", names.join(", "))
-                    }
-                };
-            }
-            if started.elapsed() > limit {
-                return Err(reason);
-            }
-            if reported.elapsed() > REPORT_INTERVAL {
-                reported = Instant::now();
-                context.note(&format!("waiting for up to {} s, because {reason}", limit.as_secs()));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

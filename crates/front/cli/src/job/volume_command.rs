@@ -11,8 +11,8 @@ use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note, printable};
 use synod_jobs::JobChange;
 use synod_jobs::{
-    Job, JobClient, JobSnapshot, SeedSource, Stored, VolumeCondition, VolumeId, VolumeKey,
-    VolumeRecord, volume_label as label,
+    Job, JobClient, JobSnapshot, Stored, VolumeCondition, VolumeId, VolumeKey, VolumeRecord,
+    volume_label as label,
 };
 use synod_jobs_placement::format_bytes;
 use synod_operations::volume_move::delete_replaced;
@@ -321,8 +321,7 @@ async fn adopt_as_primary(
     })?;
     let context = &crate::host::context(connect);
     let reseeder = Reseeder { context, jobs, job, seed: orphan.instance };
-    let source = SeedSource::Orphans(node.into(), orphan.created_ms);
-    reseeder.run(&reseeder.plan(&view, source, Default::default()).await?).await?;
+    reseeder.adopt(&view, node, orphan.created_ms).await?;
     print_adopted(connect, node, orphan);
     Ok(())
 }

@@ -64,12 +64,6 @@ impl VolumeSwitch {
         }
     }
 
-    /// Returns whether a session other than this one holds one of the volumes.
-    pub fn is_contended(&self, view: &JobSnapshot, session: i64) -> bool {
-        let mut holds = self.replaced.keys().filter_map(|key| view.volume_holds.get(key));
-        holds.any(|hold| hold.session != session)
-    }
-
     /// Returns one of the volumes that another session holds.
     pub(super) fn contended_volume(&self, view: &JobSnapshot, session: i64) -> Option<&VolumeKey> {
         let mut volumes = self.replaced.keys();

@@ -2,15 +2,18 @@
 
 use super::{Counts, NodeRecovery};
 use crate::cluster::Jobs;
+use crate::sequence::{Runner, new_id};
 use crate::{Context, OpResult, volume_transfer};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use synod_backup::History;
 use synod_base::format_timestamp;
 use synod_jobs::exec::VolumeOperation;
+use synod_jobs::model::volumes::sequence::{Effect, Health, Sequence, Source};
 use synod_jobs::model::volumes::standby::StandbyCopy;
-use synod_jobs::{JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, now_ms, volume_label};
+use synod_jobs::{
+    JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeId, VolumeKey, now_ms, volume_label,
+};
 use tokio::sync::mpsc;
 
 fn names(group: &BTreeSet<VolumeKey>) -> String {
@@ -40,7 +43,7 @@ impl Promotions {
                 backups: VolumeCopies::new(),
             });
         }
-        let additions = view.uncopied_additions().into_iter();
+        let additions = view.uncopied_additions().into_iter().filter(|key| recovery.selects(key));
         for key in additions.filter(|key| view.volumes[key].record.node == recovery.request.node) {
             let label = volume_label(&key);
             if recovery.request.start_empty.contains(&label)
@@ -57,6 +60,7 @@ impl Promotions {
         for (key, status) in view.standby_statuses(now_ms()) {
             let group = view.volume_group(&key);
             if view.volumes[&key].record.node != recovery.request.node
+                || !recovery.selects(&key)
                 || !view.is_out_of_reach(&key)
                 || view.volume_users(&key).is_empty()
             {
@@ -188,31 +192,41 @@ impl Promotions {
         // An earlier group may have taken the node's room. The switch itself refuses volumes that have
         // changed since the plan.
         jobs.view()?.without_volumes(&self.added).plan_promotion(group, copy, now_ms())?;
-        let (switch, mut copied_ms) =
-            (self.view.plan_promotion(group, copy, now_ms())?, copy.copied_ms);
-        let seal = async {
-            let view =
-                tokio::time::timeout(Duration::from_secs(context.timeout), jobs.client.view())
-                    .await;
-            let view = view.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-            if !group.iter().any(|key| view.is_out_of_reach(key)) {
-                return Err("their own data has returned, and stays in use".to_owned());
+        let switch = self.view.plan_promotion(group, copy, now_ms())?;
+        let directories = switch.copies();
+        let sequence =
+            Sequence::switch(new_id(), &self.view, switch, Source::Standby, Health::Deferred);
+
+        let mut copied_ms = copy.copied_ms;
+        Runner::new(context, &jobs.client, sequence).run(&jobs.runtime, &mut |effect, view| {
+            // The standby's node has staged the copy, and checks it when it seals it.
+            if effect == Effect::Seal {
+                copied_ms =
+                    jobs.runtime.block_on(seal(context, view, copy, directories.clone()))?;
             }
-            let ((_input, frames), (sender, mut output)) = (mpsc::channel(1), mpsc::channel(1));
-            let request = (VolumeOperation::PromoteStandby { id: copy.id }, switch.copies());
-            let stream =
-                volume_transfer::start(context, &view, &copy.node, request, frames).await?;
-            volume_transfer::receive(stream, sender, false).await?;
-            let answer = output.recv().await.unwrap_or_default();
-            let sealed_ms = String::from_utf8_lossy(&answer).parse::<u64>().ok();
-            copied_ms = sealed_ms
-                .filter(|ms| *ms >= copy.copied_ms)
-                .ok_or("the copy is older than its node has reported")?;
-            Ok::<(), String>(())
-        };
-        jobs.runtime.block_on(volume_transfer::switch(context, &jobs.client, &switch, seal))?;
+            Ok(())
+        })?;
         Ok(copied_ms)
     }
+}
+
+/// Turns a standby into these directories, and returns the time of its copy.
+async fn seal(
+    context: &Context,
+    view: &JobSnapshot,
+    copy: &StandbyCopy,
+    directories: Vec<VolumeId>,
+) -> OpResult<u64> {
+    let (_input, frames) = mpsc::channel(1);
+    let (sender, mut output) = mpsc::channel(1);
+    let request = (VolumeOperation::PromoteStandby { id: copy.id }, directories);
+    let stream = volume_transfer::start(context, view, &copy.node, request, frames).await?;
+    volume_transfer::receive(stream, sender, false).await?;
+
+    let answer = output.recv().await.unwrap_or_default();
+    let sealed_ms = String::from_utf8_lossy(&answer).parse::<u64>().ok();
+    let sealed_ms = sealed_ms.filter(|ms| *ms >= copy.copied_ms);
+    sealed_ms.ok_or_else(|| "the copy is older than its node has reported".to_owned())
 }
 
 fn noted_backups(jobs: &Jobs<'_>) -> OpResult<VolumeCopies> {

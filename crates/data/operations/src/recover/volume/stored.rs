@@ -3,6 +3,7 @@
 use super::Restore;
 use crate::cluster::Jobs;
 use crate::ownership::{check_own_history, check_owner, first_revision};
+use crate::sequence::Earlier;
 use crate::transfer::parse_key;
 use crate::volume_move::wait_for_services;
 use crate::{Context, OpResult};
@@ -70,7 +71,30 @@ impl Restore<'_> {
         let view = jobs.view()?;
         check_owner(&view, &self.request.volume, team)?;
         let key = parse_key(&view, &self.request.volume)?;
-        // Clients may have written since an earlier attempt switched, so nothing is replaced twice.
+
+        // A moment's sequence may have to go back, for which it needs keys from the backup.
+        if self.request.time.is_none() {
+            let startable = Vec::from_iter(view.database_with(&key.0).filter(|_| team.is_none()));
+            let mut earlier =
+                jobs.runtime.block_on(Earlier::finish(context, &jobs.client, &startable));
+            if let Some(failure) = earlier.failures.pop() {
+                return Err(failure);
+            }
+            if !earlier.done.is_empty() {
+                let view = jobs.view()?;
+                let records = view.replica_records(&key);
+                let loaded = records.iter().find(|record| !record.loaded_from.is_empty());
+                return confirm(
+                    &jobs,
+                    context,
+                    &key,
+                    &loaded.ok_or_else(|| changed(&key))?.loaded_from,
+                );
+            }
+        }
+
+        // Clients may have written since an earlier attempt switched, so nothing is replaced twice. An
+        // attempt on an older node stores no sequence.
         let is_beside = self.request.time.is_some() && !self.request.replace;
         if !is_beside && view.newest_replica_ms(&key) != self.request.seen_ms {
             if !context.journal.is_repeated() {

@@ -148,6 +148,9 @@ pub struct VolumeRecover {
     /// In Unix ms.
     pub accept_loss_since: Option<u64>,
     pub start_empty: Vec<String>,
+    /// The volumes to recover, as `NAME/NUMBER`. If there are none, it recovers all.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub only: Vec<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_standby: bool,
     pub dry_run: bool,
