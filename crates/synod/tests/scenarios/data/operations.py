@@ -260,6 +260,24 @@ def interruptions() -> None:
     print(Path("command.log").read_text(), synod("backup", "operations"))
 
 
+def resumed_recovery() -> None:
+    """The files are restored before the dump, so clients can write to them while it is loaded."""
+    shell("web", "echo saved >/data/text")
+    synod("backup", "create")
+    shell("web", "echo wrong >/data/text")
+    shell("db", "rm -f /rows/loading; echo wrong >/rows/all")
+
+    command = start("command", SYNOD, "backup", "recover", "--application=shop", "--replace", "--yes")
+    wait_for("the switch", lambda: shell("web", "grep saved /data/text && echo newer >/data/text"), 60)
+    wait_for("the load", lambda: shell("db", "ls /rows/loading"), 60)
+    runner().crash()
+
+    assert command.wait(150 * SCALE) == 0, Path("command.log").read_text()
+    assert latest()["status"]["attempts"] == 2
+    assert shell("web", "cat /data/text") == "newer"
+    assert shell("db", "cat /rows/all") == "rows"
+
+
 def test() -> None:
     synod("backup", "key", "backup.key")
     Path("backups").mkdir()
@@ -276,7 +294,7 @@ def test() -> None:
     for team, application in (("ann", "shop"), ("bob", "blog")):
         add_team(team)
         synod("role", "grant-application", team, application)
-    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, interruptions, hang)
+    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, interruptions, resumed_recovery, hang)
 
 
 main(test)
