@@ -2,8 +2,10 @@
 //! carries out as root, so this is where a submitter's rights are checked.
 
 mod revocation;
+mod signals;
 
 pub(crate) use revocation::Revoker;
+pub(crate) use signals::read_signals;
 
 use crate::access::{Permissions, granted_applications};
 use crate::replica::Replica;

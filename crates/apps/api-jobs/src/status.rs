@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
-use synod_diagnose::{FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume};
+use synod_diagnose::{
+    FailingInstance, FullVolume, JobSignals, OperationSignal, VolumeDisk, WaitingVolume,
+};
 use synod_http::{InProcess, Request, query_param};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
@@ -140,6 +142,7 @@ struct Scan {
     original_nodes: Vec<String>,
     full_disks: Vec<VolumeDisk>,
     unloaded: Vec<(String, String)>,
+    operations: Vec<OperationSignal>,
     failed_schedules: Vec<String>,
     retried: Vec<String>,
     unreadable: Vec<String>,
@@ -279,6 +282,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
         Scan {
             network: network_status(handle, &view),
             unloaded: unloaded(&view, &totals),
+            operations: crate::operations::read_signals(handle, &view, &lost_volumes)?,
             full_disks: full_disks(&view),
             original_nodes: OriginalNodes::read(handle)
                 .map(|original| original.remaining(&view))
@@ -382,6 +386,7 @@ impl JobScanner {
             lost_volumes,
             full_disks,
             unloaded,
+            operations,
             failed_schedules,
             retried,
             unreadable,
@@ -422,6 +427,7 @@ impl JobScanner {
             full_disks,
             full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
             unloaded,
+            operations,
             failed_schedules,
             retried,
             absent_nodes: absent.take(SIGNALLED_MAX).map(|status| status.node.clone()).collect(),

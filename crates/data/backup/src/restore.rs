@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use synod_kv_coordination::{
     ACME_PAUSED, CONSOLE_SESSIONS, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
-    JOBS_CONFINED, SERVICES, keys_of_service, prefix_range,
+    JOBS_CONFINED, KEYRING, SERVICES, keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_public_dns::keys as dns;
@@ -113,7 +113,27 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
+    forget_open_incidents(editor)?;
     record_original_nodes(editor)
+}
+
+/// Forgets what was wrong at the time of the backup, which the original has probably resolved long ago. A
+/// problem that this cluster has too becomes a new incident.
+fn forget_open_incidents(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
+    editor.delete_prefix(format!("{KEYRING}/incident/open/").as_bytes())?;
+
+    let ledgers = editor.pairs(prefix_range(format!("{KEYRING}/notify/ledger/").as_bytes()))?;
+    let settled = ledgers.into_iter().filter_map(|ledger| {
+        let value = synod_facts::edit(&ledger.value, &|fields| {
+            fields.remove("unsent");
+            // An event gets no resolution, and its entry keeps it from being announced again.
+            if let Some(Value::Object(reported)) = fields.get_mut("reported") {
+                reported.retain(|_, entry| entry["is_event"] == true);
+            }
+        })?;
+        Some((ledger.key.into(), value))
+    });
+    editor.put_all(settled.collect())
 }
 
 /// Lets the diagnosis tell the original's machines from those of this cluster that have failed.

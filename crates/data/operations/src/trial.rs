@@ -18,12 +18,15 @@ use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KE
 use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_base::printable;
-use synod_client::{Change, Condition, Session, SessionOptions};
+use synod_client::claim::{Claim, Terms};
+use synod_client::{Change, SessionOptions};
+use synod_jobs::model::volumes::operations::Wait;
 use synod_jobs::{JobSnapshot, now_ms};
 
 /// How long to wait for the trials of another command.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CLAIM_LOST: &str = "the connection to the cluster was lost for too long";
 /// The limits on the notes of a trial. The results of all volumes share one key.
 const NOTES_MAX: usize = 4;
 const NOTE_CHARS_MAX: usize = 500;
@@ -39,15 +42,26 @@ pub struct Request<'a> {
     pub only_problems: bool,
 }
 
-fn take_lock(loader: &Loader<'_>) -> OpResult<Session> {
-    let (client, started, mut has_noted) = (loader.jobs.client(), Instant::now(), false);
-    let session = loader.call(client.open_session(SessionOptions::named("synod backup trial")))?;
+fn take_claim(loader: &Loader<'_>) -> OpResult<Claim> {
+    let client = loader.jobs.client();
+    let started = Instant::now();
+    let mut has_noted = false;
+
     while started.elapsed() < LOCK_TIMEOUT {
-        let free = Condition::Created(TRIAL_LOCK_KEY.into(), 0);
-        let claim = Change::Put(TRIAL_LOCK_KEY.into(), Default::default(), session.id());
-        if loader.call(client.write_if(vec![free], vec![claim], None))?.is_some() {
-            return Ok(session);
+        let terms = Terms {
+            keys: vec![TRIAL_LOCK_KEY.into()],
+            session: SessionOptions::named("synod backup trial"),
+            ..Terms::default()
+        };
+        // Each attempt opens a session, which a read does not.
+        if loader.call(client.get(TRIAL_LOCK_KEY))?.is_none()
+            && let Some(claim) = loader.call(Claim::take(client, terms))?
+        {
+            loader.context.journal.wait(None);
+            return Ok(claim);
         }
+
+        loader.context.journal.wait(Some(Wait::Trials));
         if !std::mem::replace(&mut has_noted, true) {
             loader.context.note("waiting for the trials of another command");
         }
@@ -110,9 +124,12 @@ impl Request<'_> {
         Ok(Some(trials))
     }
 
-    fn store(&self, loader: &Loader<'_>, trials: &Trials) -> OpResult {
+    fn store(&self, loader: &Loader<'_>, claim: &Claim, trials: &Trials) -> OpResult {
         let put = Change::Put(TRIALS_KEY.into(), serde_json::json!(trials).to_string().into(), 0);
-        loader.call(loader.jobs.client().write_if(Vec::new(), vec![put], None))?;
+        if !loader.call(claim.write_if(Vec::new(), vec![put]))? {
+            return Err(CLAIM_LOST.into());
+        }
+
         if let Err(e) = self.repository.store_trials(&self.backup.cluster, trials) {
             loader.context.warn(&format!("`synod backup list` will not show this result: {e}"));
         }
@@ -178,7 +195,8 @@ impl Request<'_> {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|e| e.to_string())?;
         let loader = &Loader::connect(self.repository, &runtime, context)?;
-        let (session, began_ms) = (take_lock(loader)?, now_ms());
+        let claim = take_claim(loader)?;
+        let began_ms = now_ms();
         let recorded = self.recorded(loader, &saved)?;
         if self.only_problems {
             let known = recorded.as_ref().ok_or("--problems needs recorded results")?;
@@ -188,7 +206,8 @@ impl Request<'_> {
             });
         }
         let (records, mut trials) = (recorded.is_some(), recorded.unwrap_or_default());
-        let store = |trials: &Trials| if records { self.store(loader, trials) } else { Ok(()) };
+        let store =
+            |trials: &Trials| if records { self.store(loader, &claim, trials) } else { Ok(()) };
         stage::clear(loader)?;
         // If trials keep breaking off, each copy still gets its turn.
         plans.sort_by_key(|plan| {
@@ -205,8 +224,8 @@ impl Request<'_> {
                 continue;
             }
             self.try_copy(loader, plan, &mut trials)?;
-            if *session.state().borrow() == synod_client::SessionState::Expired {
-                return Err("the connection to the cluster was lost for too long".into());
+            if *claim.session().state().borrow() == synod_client::SessionState::Expired {
+                return Err(CLAIM_LOST.into());
             }
             store(&trials)?;
             stage::clear(loader)?;
@@ -215,7 +234,7 @@ impl Request<'_> {
             trials.finished_ms = now_ms();
             store(&trials)?;
         }
-        call(&runtime, context, session.close())?;
+        call(&runtime, context, claim.release())?;
         trials.volumes.retain(|one| one.last.began_ms >= began_ms);
         Ok(trials)
     }

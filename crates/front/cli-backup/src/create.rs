@@ -4,7 +4,6 @@ use crate::CliResult;
 use crate::location::KeyFileArg;
 use crate::submit::{reachable_first, submit};
 use clap::Args;
-use std::path::Path;
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_jobs::model::volumes::operations::Command;
@@ -39,16 +38,7 @@ impl CreateArgs {
         }
 
         let location = self.key.locate(self.to.as_deref(), "--to")?;
-        if let (Some(Ok(key)), Ok(dir)) =
-            (key_file.map(Path::canonicalize), Path::new(&location.name).canonicalize())
-            && key.starts_with(dir)
-        {
-            return Err(
-            "the key file is inside the backup target, so anyone with the backups could decrypt \
-                 them: move it elsewhere"
-                .into(),
-        );
-        }
+        self.key.check_outside(&location)?;
         synod_operations::create::run(&host::context(connect), location, application)
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::CliResult;
 use clap::Args;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use synod_backup::{BackupKey, Target};
 use synod_cli_base::{note, printable};
 use synod_operations::{Backups, Location};
@@ -23,7 +23,7 @@ pub(super) struct LocationArgs {
     #[arg(long, value_name = "TARGET")]
     pub from: Option<String>,
     #[command(flatten)]
-    key: KeyFileArg,
+    pub key: KeyFileArg,
     /// The ID of the cluster's own backups, if a node has named its target.
     #[arg(skip)]
     pub own_cluster: Option<String>,
@@ -34,6 +34,16 @@ fn user_variable(name: &str) -> Option<String> {
 }
 
 impl KeyFileArg {
+    pub fn check_outside(&self, location: &Location) -> CliResult {
+        if let Some(Ok(key)) = self.key_file.as_deref().map(Path::canonicalize)
+            && let Ok(dir) = Path::new(&location.name).canonicalize()
+            && key.starts_with(dir)
+        {
+            return Err("the key file is inside the backup target, so anyone with the backups could decrypt them: move it elsewhere".into());
+        }
+        Ok(())
+    }
+
     /// Completes the user's options with the cluster's settings. `flag` is the option for the target.
     pub fn locate(&self, target: Option<&str>, flag: &str) -> CliResult<Location> {
         let given_key = self.key_file.as_deref().map(BackupKey::read).transpose();

@@ -66,7 +66,9 @@ impl RunArgs {
         match operation.request.command.clone() {
             Command::BackupCreate => {
                 team.map_or(Ok(()), |team| create::check_rate(backups, &self.cluster, team))?;
-                create::run(context, backups.locate()?, application)
+                let location = backups.locate()?;
+                backups.key.check_outside(&location)?;
+                create::run(context, location, application)
             }
             Command::BackupRecover(request) => {
                 let user = operation.user.as_deref().unwrap_or_default();

@@ -195,6 +195,7 @@ impl Audience {
         let mut incidents = suffering::merge(incidents, &findings);
         incidents.extend(sites::route_incidents(&leader, &incidents));
         suffering::add_inquiries(&mut incidents, &findings);
+        crate::operations::explain(&mut incidents, &leader);
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
         warnings.extend(suffering::warning(&findings));
@@ -247,7 +248,10 @@ impl Audience {
         all.recovering.retain(|(job, _)| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
         all.unfinished_releases.retain(|release| self.own_jobs.contains(&release.job));
+        all.operations
+            .retain(|operation| operation.services.iter().any(|job| self.own_jobs.contains(job)));
         let jobs = JobSignals {
+            operations: all.operations,
             unfinished_releases: all.unfinished_releases,
             nodes: all.nodes,
             has_scheduler: all.has_scheduler,

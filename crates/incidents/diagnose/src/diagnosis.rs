@@ -222,6 +222,7 @@ pub fn analyze_with(
     let mut incidents = suffering::merge(incidents, findings);
     incidents.extend(sites::route_incidents(&nodes, &incidents));
     suffering::add_inquiries(&mut incidents, findings);
+    crate::operations::explain(&mut incidents, &nodes);
     let workers = crate::workers::incidents(&nodes, &incidents);
     incidents.extend(workers);
     let disks = jobs::leader_jobs(&nodes).into_iter().flat_map(|jobs| &jobs.full_disks);

@@ -232,8 +232,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         ),
         remedy: "`synod job list` shows the affected jobs".into(),
     });
-    let unexplained =
-        jobs.unschedulable.iter().filter(|(job, _)| volumes::remedy_for(jobs, job).is_none());
+    let unexplained = jobs.unschedulable.iter().filter(|(job, _)| {
+        volumes::remedy_for(jobs, job).is_none() && jobs.operation_holding(job).is_none()
+    });
     let unschedulable = unexplained.map(|(job, shortfall)| Warning {
         summary: format!("No node is able to run job {job}: {shortfall}"),
         remedy: match jobs.without_volume.contains(job) {

@@ -25,6 +25,7 @@ mod links;
 mod load;
 mod lost_state;
 mod machine;
+mod operations;
 mod probe_answer;
 mod progress;
 mod proxies;
@@ -59,6 +60,7 @@ pub use diagnosis::{
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
+pub use operations::{OperationSignal, VolumeWork};
 pub use probe_answer::ProbeAnswer;
 pub use proxies::EXPOSED_PROXIES;
 pub use quotes::{ERROR_SIGNAL, IGNORED_ERRORS, QuotedError};

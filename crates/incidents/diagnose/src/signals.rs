@@ -305,6 +305,9 @@ pub struct JobSignals {
     /// The services that have no healthy instance, each with a volume that waits for its dump.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unloaded: Vec<(String, String)>,
+    /// The unfinished moves and restores, the stored ones first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub operations: Vec<crate::OperationSignal>,
     /// The volumes that are near or over their limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_volumes: Vec<crate::FullVolume>,

@@ -2,6 +2,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::operations::OperationSignal;
 use crate::signals::JobSignals;
 use crate::workers::format_since;
 use serde::{Deserialize, Serialize};
@@ -117,8 +118,19 @@ pub(crate) fn reason_for(jobs: &JobSignals, job: &str) -> &'static str {
     }
 }
 
+/// Returns the operation that is already recovering all services of a lost node.
+fn running_recovery<'a>(jobs: &'a JobSignals, node: &str) -> Option<&'a OperationSignal> {
+    jobs.operations.iter().find(|operation| {
+        let mut lost = jobs.lost_volumes.iter().filter(|volume| volume.node == node);
+        lost.all(|volume| volume.services.iter().any(|service| operation.holds(service)))
+    })
+}
+
 /// Returns the remedy for the loss of a node.
 fn remedy(jobs: &JobSignals, node: &str) -> String {
+    if let Some(operation) = running_recovery(jobs, node) {
+        return operation.advice();
+    }
     if jobs.awaits_restore_of(node) {
         return FINISH_RESTORE.into();
     }
@@ -160,7 +172,9 @@ pub(crate) fn add_to_outage(mut incident: Incident, jobs: Option<&JobSignals>) -
     let Incident { node, impact, remedy, .. } = &mut incident;
     if let Some(jobs) = jobs.filter(|jobs| jobs.lost_volumes.iter().any(|v| v.node == *node)) {
         *impact = format!("its volumes are out of reach for {}; {impact}", services_on(jobs, node));
-        if !jobs.awaits_restore_of(node) {
+        if let Some(operation) = running_recovery(jobs, node) {
+            *remedy += &format!(". Before you replace it, {}", operation.advice());
+        } else if !jobs.awaits_restore_of(node) {
             // A service whose incident is already open sends no message with this command.
             *remedy +=
                 &format!(". Before you replace it, recover its volumes. {}", recovery(jobs, node));

@@ -189,7 +189,8 @@ impl Observation {
         // An instance that keeps crashing is missing too.
         let missing = self.running_jobs().filter_map(|record| {
             let link = format!("job/{}", record.job.name);
-            Some(Symptom { link, ..symptom(self.missing_instances(record)?, MISSING_DELAY_MS) })
+            let finding = self.with_operation(self.missing_instances(record)?);
+            Some(Symptom { link, ..symptom(finding, MISSING_DELAY_MS) })
         });
         let missing = missing.collect();
         [self.masked(symptoms), self.live_symptoms(), self.masked(missing)].concat()
@@ -285,6 +286,16 @@ impl Observation {
         }
     }
 
+    /// Names the move or restore that may explain a finding about a service.
+    fn with_operation(&self, mut finding: Finding) -> Finding {
+        if let Some(diagnosis) = &self.diagnosis
+            && let Some(operation) = diagnosis.operation_around(&finding.service)
+        {
+            finding.remedy = operation.put_before(&finding.remedy);
+        }
+        finding
+    }
+
     /// Reports a crash loop, or else a recent kill for lack of memory.
     fn crashes(&self, record: &JobRecord) -> Option<Finding> {
         let is_loop = |exit: &Exit<'_>| exit.crashes() >= CRASHES_MIN;
@@ -298,7 +309,7 @@ impl Observation {
                 ..about(&record.job, CRASH_LOOP, "keeps crashing")
             };
             self.suggest_rollback(&mut finding, record);
-            return Some(finding);
+            return Some(self.with_operation(finding));
         }
         let since_ms = self.now_ms.saturating_sub(OOM_WINDOW_MS);
         let recent = || self.exits(record).filter(|exit| exit.run.at_ms >= since_ms);

@@ -120,6 +120,11 @@ impl UserId {
         })
     }
 
+    /// Returns the serial number of the certificate with which the caller authenticated.
+    pub fn serial(&self) -> Option<&str> {
+        self.revocation.as_deref()?.strip_prefix(REVOKED_PREFIX)
+    }
+
     /// Returns whether the caller authenticated with a certificate that is now revoked.
     pub fn is_revoked(&self, users: &AuthStore) -> bool {
         self.revocation.as_deref().is_some_and(|record| users.roles.contains_key(record))
