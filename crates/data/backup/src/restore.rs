@@ -1,5 +1,7 @@
 //! Builds a member's data directory from a backup.
 
+mod moment_copies;
+
 use crate::check::verify;
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
@@ -113,7 +115,11 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
+<<<<<<< HEAD
     forget_open_incidents(editor)?;
+=======
+    moment_copies::retire(editor)?;
+>>>>>>> ops
     record_original_nodes(editor)
 }
 
