@@ -2,8 +2,10 @@
 //! carries out as root, so this is where a submitter's rights are checked.
 
 mod revocation;
+mod signals;
 
 pub(crate) use revocation::Revoker;
+pub(crate) use signals::read_signals;
 
 use crate::access::{Permissions, granted_applications};
 use crate::replica::Replica;
@@ -188,6 +190,13 @@ impl JobApi {
                 one.identity = Some(String::from_utf8_lossy(&id.encode()).into_owned());
             }
             permissions.check_operation(&one)?;
+
+            let active = read_all(replica, ACTIVE)?.into_iter().map(|(operation, _)| operation);
+            let active = Vec::from_iter(active);
+            if permissions.allows(AuthAction::Call(RequiredAccess::Root)) {
+                one.inherit_author(&active);
+            }
+
             match find(replica, &one.request.id)? {
                 Some((known, _)) if known.request == one.request && known.user == one.user => {
                     Ok(None)
@@ -198,8 +207,7 @@ impl JobApi {
                         .into(),
                 )),
                 None => {
-                    let active = read_all(replica, ACTIVE)?.into_iter().map(|(one, _)| one);
-                    one.check_room(&Vec::from_iter(active)).map_err(JobError::Invalid)?;
+                    one.check_room(&active).map_err(JobError::Invalid)?;
                     Ok(Some(one))
                 }
             }
