@@ -83,8 +83,13 @@ mod tests {
 
     fn journal() -> Journal {
         let command = Command::BackupRecover(Default::default());
-        let request =
-            OperationRequest { id: "0".repeat(8), application: None, command, json: false };
+        let request = OperationRequest {
+            id: "0".repeat(8),
+            application: None,
+            command,
+            json: false,
+            evacuation: None,
+        };
         Journal::new(&Operation::new(request, None, false, 0), Arc::new(|_: &Report| Ok(())))
     }
 
