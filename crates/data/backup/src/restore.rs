@@ -115,11 +115,8 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
-<<<<<<< HEAD
     forget_open_incidents(editor)?;
-=======
     moment_copies::retire(editor)?;
->>>>>>> ops
     record_original_nodes(editor)
 }
 
