@@ -253,7 +253,8 @@ async function ask(action, spec, initial, signal) {
   };
   form.onsubmit = (event) => {
     event.preventDefault();
-    const response = spec.send?.(params(), initial.name) ?? send(action, { ...params(), request });
+    const sent = { ...params(), request };
+    const response = spec.send?.(sent, initial.name) ?? send(action, sent);
     carry_out(response, spec, params(), signal).catch(complain(signal));
   };
   put("outcome", "Loading…");

@@ -11,6 +11,7 @@
 mod backups;
 mod call;
 mod cluster;
+mod once;
 mod releases;
 mod rights;
 mod services;
@@ -21,6 +22,7 @@ use crate::Viewers;
 use bytes::Bytes;
 use call::{Call, Outcome, Refusal};
 use http::{Method, StatusCode};
+use once::Once;
 use serde::Deserialize;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -31,7 +33,7 @@ use synod_client::{Access, Client};
 use synod_http::{BodyError, Caller, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobClient;
 use synod_kv_coordination::RequiredAccess;
-use synod_kv_runtime::MemberHandle;
+use synod_kv_services::Keyspace;
 use synod_kv_services::audit::log_rejected;
 use table::{ACTIONS, Action};
 
@@ -51,6 +53,7 @@ type MemberResponse = Pin<Box<dyn Future<Output = Result<http::Response<Bytes>, 
 /// A node's handler for console actions.
 #[derive(Clone)]
 pub struct ConsoleActions {
+    keyspace: Keyspace,
     viewers: Viewers,
     members: MemberClient,
     /// In-process connection to the APIs, set once the listeners are open.
@@ -105,11 +108,15 @@ impl ConsoleActions {
     /// Registers the action routes, and `/synod/rights`.
     pub fn route(
         router: &mut Router,
-        handle: &MemberHandle,
+        keyspace: &Keyspace,
         members: MemberClient,
     ) -> ConsoleActions {
-        let actions =
-            ConsoleActions { viewers: Viewers::new(handle), members, in_process: Arc::default() };
+        let actions = ConsoleActions {
+            keyspace: keyspace.clone(),
+            viewers: Viewers::new(keyspace.handle()),
+            members,
+            in_process: Arc::default(),
+        };
         let shared = actions.clone();
         let handler = move |request: Request, caller: Caller| {
             let actions = shared.clone();
@@ -168,7 +175,13 @@ impl ConsoleActions {
         let node = self.clone();
         let work = async move {
             let jobs = node.client_for(caller.clone()).await?;
-            perform(action, Call { node, jobs, name, query, value }, caller).await
+            let call = Call { node, jobs, name, query, value };
+            let once = Once::of(action.name, &call, &caller.identity)?;
+
+            match once {
+                Some(once) => once.run(perform(action, call, caller)).await,
+                None => perform(action, call, caller).await,
+            }
         };
         // Run in a separate task: a batch job would stay stopped if its restart were cancelled with
         // the request.

@@ -318,7 +318,7 @@ async fn start_apis(
         &settings.listen_s3_urls,
     );
     crate::log_tail::route(&mut router);
-    let actions = ConsoleActions::route(&mut router, handle, monitor::member_client(settings));
+    let actions = ConsoleActions::route(&mut router, keyspace, monitor::member_client(settings));
     let failing = FailingReceivers::default();
     let diagnosis_config =
         collector_config(context, load.clone(), zookeeper.clone(), all_listeners.clone(), &failing);

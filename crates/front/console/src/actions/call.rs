@@ -2,7 +2,7 @@
 
 use super::ConsoleActions;
 use http::StatusCode;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -27,7 +27,8 @@ pub(super) struct Call {
 }
 
 /// The response to an action that the cluster has accepted.
-#[derive(Serialize, Default)]
+#[derive(Serialize, Deserialize, Clone, Default)]
+#[serde(default)]
 pub(super) struct Receipt {
     /// The query for `/synod/applications/progress`, unless the action is complete.
     #[serde(skip_serializing_if = "Option::is_none")]

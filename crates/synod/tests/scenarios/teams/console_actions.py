@@ -245,6 +245,20 @@ def lifecycle() -> None:
     assert part("web")["healthy"] == 2
 
 
+def repetitions() -> None:
+    request = os.urandom(6).hex()
+    for action in ("run-schedule", "restart"):
+        first = submit(action, request=request)
+        follow(first)
+        before = part("web")["version"], len(part("report")["runs"])
+
+        assert submit(action, request=request) == first
+        assert (part("web")["version"], len(part("report")["runs"])) == before
+
+    act("restart", request=os.urandom(6).hex())
+    assert part("web")["version"] > before[0]
+
+
 def backups() -> None:
     shell("db", "echo first >/data/text")
     act("backup")
@@ -306,7 +320,7 @@ def test() -> None:
         synod("role", "grant-application", user, *grant)
     start("balancer", SYNOD, "proxy", "--public-listen=127.0.0.1:80")
     deploy()
-    run_cases(refusals, secrets, maintenance, releases, backups, errors, lifecycle, cancellation)
+    run_cases(refusals, secrets, maintenance, releases, backups, errors, lifecycle, repetitions, cancellation)
     assert MARKER not in Path("n1.log").read_text()
 
 
