@@ -210,3 +210,9 @@ fn two_commands_serve_an_application_with_only_ipv6() {
 fn credentials_serve_people_ci_and_the_console_until_they_are_revoked() {
     run("teams.login", &[], &[]);
 }
+
+#[test]
+fn work_on_machines_depends_on_no_single_laptop() {
+    require_program("openssl", "apt-get install openssl");
+    run("machines.laptops", &[], &[]);
+}
