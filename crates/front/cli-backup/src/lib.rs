@@ -199,7 +199,7 @@ pub fn run(args: BackupArgs) -> CliResult {
         #[cfg(feature = "server")]
         BackupCommand::Verify(args) => verify::run(&args),
         #[cfg(feature = "server")]
-        BackupCommand::Trial(args) => trial::run(&args),
+        BackupCommand::Trial(args) => trial::run(&args, synod_jobs::Journal::default()),
         #[cfg(feature = "server")]
         BackupCommand::Survey(args) => survey::run(args),
         BackupCommand::Dump(args) => dump::run(&args),

@@ -109,13 +109,16 @@ impl RunArgs {
                 connect: self.connect,
             }),
             #[cfg(feature = "server")]
-            Command::BackupTrial(request) => crate::trial::run(&crate::trial::TrialArgs {
-                volumes: Vec::new(),
-                problems: request.problems,
-                location: self.location,
-                selection: crate::SelectionArgs { backup: None, cluster: Some(self.cluster) },
-                connect: self.connect,
-            }),
+            Command::BackupTrial(request) => {
+                let args = crate::trial::TrialArgs {
+                    volumes: Vec::new(),
+                    problems: request.problems,
+                    location: self.location,
+                    selection: crate::SelectionArgs { backup: None, cluster: Some(self.cluster) },
+                    connect: self.connect,
+                };
+                crate::trial::run(&args, context.journal.clone())
+            }
             #[cfg(not(feature = "server"))]
             Command::BackupVerify | Command::BackupTrial(_) => {
                 Err("only a node verifies and tries backups".into())

@@ -6,9 +6,10 @@ use clap::Args;
 use synod_cli::client::ConnectArgs;
 use synod_cli::host;
 use synod_cli_base::note;
-use synod_operations::Backups;
+use synod_jobs::Journal;
 use synod_operations::summary::{describe, report_left_out};
 use synod_operations::trial::{Request, conclude};
+use synod_operations::{Backups, Context};
 
 #[derive(Args)]
 pub(super) struct TrialArgs {
@@ -28,11 +29,12 @@ pub(super) struct TrialArgs {
 
 pub(super) fn run(
     TrialArgs { volumes, problems, location, selection, connect }: &TrialArgs,
+    journal: Journal,
 ) -> CliResult {
     let repository = &location.open()?;
     let backup = &repository.select(selection.get()).map_err(|e| e.to_string())?;
     note(&format!("trying {}", describe(backup)));
-    let context = &host::context(&reachable_first(connect)?);
+    let context = &Context { journal, ..host::context(&reachable_first(connect)?) };
     report_left_out(context, backup);
     let is_latest = selection.backup.is_none();
     let trials = Request { repository, backup, is_latest, volumes, only_problems: *problems }

@@ -272,6 +272,11 @@ fn stored_operations_confine_teams_and_outlive_commands_and_nodes() {
 }
 
 #[test]
+fn operations_say_why_they_wait_and_end_with_their_claim_or_user() {
+    run("data.records", &[], &[]);
+}
+
+#[test]
 fn standby_takes_over_from_a_lost_machine() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
     let cases = ["loss", "cut", "drain", "emptied", "removal"];
