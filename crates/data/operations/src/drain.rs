@@ -40,8 +40,7 @@ pub async fn next_move(
             .replica_keys()
             .filter(|other| other.1 != key.1 && view.volumes.contains_key(other));
         let others = Vec::from_iter(others);
-        wait_until_healthy(context, &jobs.scoped(Scope::Volumes), &others, false, HEALTH_TIMEOUT)
-            .await?;
+        wait_until_healthy(context, &jobs.scoped(Scope::Volumes), &others).await?;
     }
 
     let owner = view.volumes[&key].record.application_name();

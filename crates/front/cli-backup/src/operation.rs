@@ -66,7 +66,9 @@ impl RunArgs {
         match operation.request.command.clone() {
             Command::BackupCreate => {
                 team.map_or(Ok(()), |team| create::check_rate(backups, &self.cluster, team))?;
-                create::run(context, backups.locate()?, application)
+                let location = backups.locate()?;
+                backups.key.check_outside(&location)?;
+                create::run(context, location, application)
             }
             Command::BackupRecover(request) => {
                 let user = operation.user.as_deref().unwrap_or_default();
@@ -107,13 +109,16 @@ impl RunArgs {
                 connect: self.connect,
             }),
             #[cfg(feature = "server")]
-            Command::BackupTrial(request) => crate::trial::run(&crate::trial::TrialArgs {
-                volumes: Vec::new(),
-                problems: request.problems,
-                location: self.location,
-                selection: crate::SelectionArgs { backup: None, cluster: Some(self.cluster) },
-                connect: self.connect,
-            }),
+            Command::BackupTrial(request) => {
+                let args = crate::trial::TrialArgs {
+                    volumes: Vec::new(),
+                    problems: request.problems,
+                    location: self.location,
+                    selection: crate::SelectionArgs { backup: None, cluster: Some(self.cluster) },
+                    connect: self.connect,
+                };
+                crate::trial::run(&args, context.journal.clone())
+            }
             #[cfg(not(feature = "server"))]
             Command::BackupVerify | Command::BackupTrial(_) => {
                 Err("only a node verifies and tries backups".into())
