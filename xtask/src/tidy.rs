@@ -2,6 +2,7 @@
 //! `ARCHITECTURE.md`, log statements and links.
 
 mod advice;
+mod facts;
 
 use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -223,6 +224,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         check_banned(&name, &text, &mut findings);
         check_jobs_imports(&name, &text, &jobs_lib, &mut findings);
         advice::check(&name, &text, &mut findings);
+        facts::check(&name, &text, &mut findings);
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
     log_lint::check_unused(&fields, &used, &mut findings);

@@ -13,7 +13,7 @@ use synod_backup::{
     ReadError, Repository,
 };
 use synod_base::printable;
-use synod_facts::{Record, if_readable};
+use synod_facts::Record;
 use synod_jobs::{VOLUME_COPIES_KEY, VolumeCopies, now_ms};
 use synod_jobs_placement::format_bytes;
 use synod_s3_client::backup::BlobRange;
@@ -206,9 +206,13 @@ fn record_copies(runtime: &Runtime, context: &Context, manifest: &Manifest) -> O
     cluster::with_retries(|| {
         let client = cluster::call(runtime, context, context.client())?;
         let stored = cluster::call(runtime, context, client.get(VOLUME_COPIES_KEY))?;
-        // The times are only hints, and each backup renews them, so they replace an unreadable record.
-        let mut copies: VolumeCopies =
-            stored.and_then(|json| if_readable(&json)).unwrap_or_default();
+        let mut copies = match Record::<VolumeCopies>::read(VOLUME_COPIES_KEY, stored.as_deref()) {
+            Record::Present(copies) => copies,
+            // The other applications' volumes would seem to have no backup.
+            Record::Unreadable(_) if manifest.application().is_some() => return Ok(()),
+            Record::Unreadable(_) | Record::Absent => VolumeCopies::new(),
+        };
+
         copies.retain(|label, _| manifest.application().is_some() || listed.contains(label));
         copies.extend(saved.clone().map(|label| (label, manifest.created_ms())));
         let json = serde_json::to_vec(&copies).map_err(|e| e.to_string())?;

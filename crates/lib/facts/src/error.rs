@@ -1,10 +1,9 @@
 //! Errors with a kind, a message and advice.
 
-use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
 use synod_advice::Command;
 
-/// The gRPC trailer, or HTTP header, that has the [name](ErrorKind::name) of an error's kind.
+/// The gRPC trailer that has the [name](ErrorKind::name) of an error's kind.
 pub const KIND_HEADER: &str = "synod-error-kind";
 
 macro_rules! kinds {
@@ -14,8 +13,6 @@ macro_rules! kinds {
         #[non_exhaustive]
         pub enum ErrorKind {
             $($(#[$doc])* $kind,)*
-            /// A command has exited with this code. The message is its stderr.
-            Exited(u8),
             /// No caller tells it from other errors, or only a newer version knows its kind.
             #[default]
             Other,
@@ -26,7 +23,7 @@ macro_rules! kinds {
             pub fn name(self) -> &'static str {
                 match self {
                     $(ErrorKind::$kind => $name,)*
-                    ErrorKind::Exited(_) | ErrorKind::Other => "other",
+                    ErrorKind::Other => "other",
                 }
             }
 
@@ -58,10 +55,6 @@ kinds! {
     UnknownMethod = "unknown_method",
     /// Some members must be upgraded first.
     OldMembers = "old_members",
-    /// The work would overwrite data, and nobody has agreed to that.
-    Unapproved = "unapproved",
-    /// A command has exited with 0 before the end of its input.
-    InputUnread = "input_unread",
     /// The session has ended.
     SessionOver = "session_over",
     /// The sequencer's holder has lost the lock.
@@ -85,8 +78,7 @@ kinds! {
 }
 
 /// An error. `?` converts it to and from a `String`, which has no kind.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "WireError", into = "WireError")]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Error {
     pub kind: ErrorKind,
     pub message: String,
@@ -108,9 +100,6 @@ impl Error {
 
 impl Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let ErrorKind::Exited(code) = self.kind {
-            write!(f, "exit code {code}: ")?;
-        }
         f.write_str(&self.message)?;
 
         match &self.advice {
@@ -140,46 +129,15 @@ impl From<Error> for String {
     }
 }
 
-/// An error as JSON. The advice is a part of the message, which is all that an older reader shows.
-#[derive(Serialize, Deserialize)]
-struct WireError {
-    #[serde(default)]
-    kind: String,
-    message: String,
-}
-
-impl From<Error> for WireError {
-    fn from(error: Error) -> WireError {
-        WireError { kind: error.kind.name().to_owned(), message: error.to_string() }
-    }
-}
-
-impl From<WireError> for Error {
-    fn from(error: WireError) -> Error {
-        Error::new(ErrorKind::from_name(&error.kind), error.message)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn kind_and_advice_survive_the_wire() {
-        let sent = Error::new(ErrorKind::Conflict, "it is taken")
+    fn advice_follows_the_message() {
+        let error = Error::new(ErrorKind::Conflict, "it is taken")
             .advise(synod_advice::del("a b"), "frees it");
 
-        let received: Error = serde_json::from_value(serde_json::json!(sent)).unwrap();
-
-        assert_eq!(received.kind, ErrorKind::Conflict);
-        assert_eq!(received.to_string(), "it is taken; `synod del 'a b'` frees it");
-    }
-
-    #[test]
-    fn kind_of_a_newer_version_keeps_its_message() {
-        let json = r#"{"kind": "later", "message": "permission denied"}"#;
-        let received: Error = serde_json::from_str(json).unwrap();
-
-        assert_eq!(received, Error::new(ErrorKind::Other, "permission denied"));
+        assert_eq!(String::from(error), "it is taken; `synod del 'a b'` frees it");
     }
 }

@@ -11,10 +11,10 @@ pub fn count_sole_copies<'a>(
     blobs: impl Iterator<Item = (&'a str, &'a [u8])>,
     is_live: impl Fn(&str) -> bool,
     is_queued: impl Fn(&str, &str) -> bool,
-) -> Result<BTreeMap<String, u64>, serde_json::Error> {
+) -> Result<BTreeMap<String, u64>, synod_facts::Unreadable> {
     let mut counts = BTreeMap::new();
     for (id, record) in blobs {
-        let BlobRecord { mut nodes, data_shards, .. } = serde_json::from_slice(record)?;
+        let BlobRecord { mut nodes, data_shards, .. } = synod_facts::decode(id.as_bytes(), record)?;
         nodes.retain(|node| is_live(node) && !is_queued(node, id));
         if nodes.len() == data_shards {
             nodes.into_iter().for_each(|node| *counts.entry(node).or_default() += 1);

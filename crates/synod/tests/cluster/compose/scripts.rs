@@ -563,6 +563,11 @@ fn empty_ambiguous_and_huge_inputs_are_refused() {
 }
 
 #[test]
+fn unreadable_records_keep_their_place_until_root_discards_them() {
+    run("teams.unreadable", &[], &[]);
+}
+
+#[test]
 fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
     require_program("openssl", "apt-get install openssl");
     require_program("curl", "apt-get install curl");
