@@ -60,7 +60,7 @@ pub struct DoctorArgs {
     /// the last hour, but no keys, values, addresses or service names
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
-    /// Repeat the checks of `synod init` instead, through `ssh`: the paths between the context's
+    /// Repeat the checks of `synod init` instead, through `ssh`: the paths between the cluster's
     /// machines, their firewalls and their clocks. This needs no quorum
     #[arg(long, conflicts_with = "bundle")]
     ssh: bool,
