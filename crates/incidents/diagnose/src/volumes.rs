@@ -128,7 +128,8 @@ fn running_recovery<'a>(jobs: &'a JobSignals, node: &str) -> Option<&'a Operatio
 
 /// Returns the remedy for the loss of a node: for one job, or else for all.
 fn remedy(jobs: &JobSignals, node: &str, job: Option<&str>) -> String {
-    if let Some(operation) = running_recovery(jobs, node) {
+    let own = job.and_then(|job| jobs.operations.iter().find(|operation| operation.holds(job)));
+    if let Some(operation) = own.or_else(|| running_recovery(jobs, node)) {
         return operation.advice();
     }
     if jobs.awaits_restore_of(node) {

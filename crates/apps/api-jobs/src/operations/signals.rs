@@ -24,7 +24,10 @@ fn volumes_of(operation: &Operation, view: &JobSnapshot) -> BTreeSet<VolumeKey> 
         Command::VolumeRestore(request) => {
             is_named(key, &request.volume) && (request.replace || request.time.is_none())
         }
-        Command::VolumeRecover(request) => node_of(key) == Some(&request.node),
+        Command::VolumeRecover(request) => {
+            node_of(key) == Some(&request.node)
+                && (request.only.is_empty() || request.only.contains(&volume_label(key)))
+        }
         Command::BackupRecover(request) if request.volumes => {
             view.pending_loads.contains_key(*key)
                 || node_of(key).is_some_and(|node| !view.offers.contains_key(node))

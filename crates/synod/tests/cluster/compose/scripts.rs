@@ -459,7 +459,7 @@ fn moments(cases: &str) {
 
 #[test]
 fn database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover() {
-    moments("alert,replay,failover");
+    moments("alert,shutdown,replay,failover");
 }
 
 #[test]

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from scenarios.data.volumes import BACKUP, deploy, refused, shell, volumes
+from scenarios.data.volumes import BACKUP, deploy, explained, refused, shell, volumes
 from scenarios.harness.base import SCALE, SYNOD, Machine, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, check, push_box
 from scenarios.harness.cases import run_cases
@@ -278,6 +278,31 @@ def resumed_recovery() -> None:
     assert shell("db", "cat /rows/all") == "rows"
 
 
+def lost_node() -> None:
+    """`volume recover` loses its member during a load, and leaves the volume that it was not asked for."""
+    home = volumes()["shop_rows/0"]["node"]
+    for name in ("shop_data", "blog_data"):
+        synod("volume", "move", name, home)
+    shell("web", "echo saved >/data/text")
+    synod("backup", "create")
+
+    os.environ["SYNOD_ENDPOINTS"] = ",".join(f"{machine.address}:2379" for machine in MACHINES if machine.name != home)
+    next(machine for machine in MACHINES if machine.name == home).lose()
+    explained("--only shop_data/0 ")
+
+    recover = ["volume", "recover", home, "--accept-loss-since=2020-01-01T00:00:00Z"]
+    refused("no volume has this", *recover, "--only=shop_dat/0")
+    command = start("command", SYNOD, *recover, "--only=shop_data/0,shop_rows/0")
+    wait_for("the switch", lambda: shell("web", "grep saved /data/text && echo newer >/data/text"), 90)
+    wait_for("the load", lambda: shell("db", "ls /rows/loading"), 60)
+    runner().crash()
+
+    assert command.wait(150 * SCALE) == 0, Path("command.log").read_text()
+    assert latest()["status"]["attempts"] == 2
+    assert shell("web", "cat /data/text") == "newer" and shell("db", "cat /rows/all") == "rows"
+    assert volumes()["blog_data/0"]["node"] == home
+
+
 def test() -> None:
     synod("backup", "key", "backup.key")
     Path("backups").mkdir()
@@ -294,7 +319,7 @@ def test() -> None:
     for team, application in (("ann", "shop"), ("bob", "blog")):
         add_team(team)
         synod("role", "grant-application", team, application)
-    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, interruptions, resumed_recovery, hang)
+    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, interruptions, resumed_recovery, hang, lost_node)
 
 
 main(test)

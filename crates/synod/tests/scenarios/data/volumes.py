@@ -96,7 +96,9 @@ def loss() -> None:
         began = time.monotonic()
         synod(*command, check=False)
         print(f"{command[:2]} took {time.monotonic() - began:.1f} s")
-    [advice] = set(re.findall(r"`synod (volume recover .*?)`", " ".join(explained("volume recover").split())))
+    advised = set(re.findall(r"`synod (volume recover .*?)`", " ".join(explained("volume recover").split())))
+    [advice] = (command for command in advised if "--only" not in command)
+    assert not any("shop_data" in command and replica in command for command in advised - {advice}), advised
     command = shlex.split(advice)
     refused("--from TARGET --key-file FILE", *command)
     command[3:3] = ["--from", *BACKUP]

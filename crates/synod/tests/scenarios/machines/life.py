@@ -284,7 +284,7 @@ def losses(archives: list[str], laptop: Booted, a: Booted, b: Booted, c: Booted,
         laptop.run(f"synod machine add root@{machine.host_name} --yes")
         shop.cluster.append(machine)
     wait_for_advice(laptop, "synod explain", "volume recover d")
-    laptop.run(next(part for part in laptop.run("synod explain").split("`") if part.startswith("synod volume recover d")))
+    laptop.run(next(part for part in laptop.run("synod explain").split("`") if part.startswith("synod volume recover d") and "--only" not in part))
     check_members(laptop, *shop.cluster)
     shop.audit()
     assert json.loads(laptop.run("cat .config/synod/contexts/a.json"))["hosts"].keys() == {one.host_name for one in shop.cluster}

@@ -145,7 +145,7 @@ def lose_database(laptop: Booted, cluster: list[Booted], messages: list[bytes]) 
     laptop.refuses("synod backup create", "synod login")
     laptop.run(f"synod login root@{node} && echo StrictHostKeyChecking accept-new >>.ssh/config")
     lost.power_off()
-    advice = rb"`(synod volume recover .*?)`"
+    advice = rb"`(synod volume recover \S+ (?!--only).*?)`"
     [recover, *_] = wait_for("the advice", lambda: re.findall(advice, b"".join(messages)), 120)
     print(laptop.run(f"{recover.decode()} 2>&1"))
     assert laptop.run("synod exec -T db psql -U postgres -Atc 'select n from kept'").strip() == "7"

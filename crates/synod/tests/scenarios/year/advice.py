@@ -23,7 +23,8 @@ def current(world: World) -> list[str]:
 
 
 def wait_for_command(world: World, prefix: str) -> str:
-    return wait_for(f"the advice `{prefix}`", lambda: next((one for one in current(world) if one.startswith(prefix)), None), 120)
+    """Skips the commands for a part of a machine's volumes."""
+    return wait_for(f"the advice `{prefix}`", lambda: next((command for command in current(world) if command.startswith(prefix) and " --only " not in command), None), 120)
 
 
 def follow(world: World, command: str) -> None:

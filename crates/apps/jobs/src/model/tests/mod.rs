@@ -11,6 +11,7 @@ mod primary;
 mod releases;
 mod restarts;
 pub(crate) mod rollout;
+mod sequence;
 mod sharing;
 mod standby;
 mod volume;
