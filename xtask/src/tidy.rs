@@ -2,6 +2,7 @@
 //! `ARCHITECTURE.md`, log statements and links.
 
 mod advice;
+mod facts;
 
 use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,7 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-advice", 0, &[]),
+    ("synod-facts", 0, &["synod-advice", "synod-base"]),
     ("synod-task", 0, &[]),
     ("synod-consensus", 1, &[]),
     ("synod-kv-state", 1, &[]),
@@ -113,17 +115,23 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-s3", 4, &["synod-client", "synod-s3-client"]),
     ("synod-backup", 4, &["synod-s3", "synod-s3-client"]),
     ("synod-backup-service", 4, &["synod-backup", "synod-client", "synod-jobs", "synod-s3-client"]),
+    (
+        "synod-operations",
+        4,
+        &["synod-api-records", "synod-backup", "synod-client", "synod-jobs", "synod-s3-client"],
+    ),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3-client"]),
     ("synod-cli-base", 4, &["synod-client"]),
     ("synod-supervisor", 4, &["synod-cli-base", "synod-client"]),
     ("synod-server", 5, &[]),
-    ("synod-cli", 5, &[]),
+    ("synod-cli-operations", 5, &[]),
+    ("synod-cli", 5, &["synod-cli-operations"]),
     ("synod-cli-tools", 5, &["synod-server", "synod-cli"]),
     ("synod-cli-backup", 5, &["synod-server", "synod-cli", "synod-cli-tools", "synod-setup"]),
     ("synod-mcp", 5, &[]),
     ("synod-bench", 5, &[]),
-    ("synod-setup", 5, &["synod-cli"]),
+    ("synod-setup", 5, &["synod-cli-operations"]),
     (
         "synod",
         5,
@@ -144,6 +152,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "advice",
+    "facts",
     "consensus",
     "kv-state",
     "kv-coordination",
@@ -215,6 +224,7 @@ pub fn run(root: &Path) -> Result<(), String> {
         check_banned(&name, &text, &mut findings);
         check_jobs_imports(&name, &text, &jobs_lib, &mut findings);
         advice::check(&name, &text, &mut findings);
+        facts::check(&name, &text, &mut findings);
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
     log_lint::check_unused(&fields, &used, &mut findings);

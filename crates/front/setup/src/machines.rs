@@ -11,27 +11,16 @@ use crate::removal::{self, Removal};
 use crate::report::{Advice, Outcome, Plan, describe_members};
 use crate::restore::{Part, RecoveryFile, Restore, Stage};
 use crate::ssh::{self, Host, parse_destination};
-use crate::{context, system};
+use crate::{context, machine_list};
 use clap::{Args, Subcommand};
 use std::collections::BTreeMap;
-use synod_cli::client::ConnectArgs;
-use synod_cli::job::NodesArgs;
+use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note};
 use synod_join::messages::{NewToken, VOTERS};
 
-/// Arguments of `synod machine`.
-#[derive(Args)]
-pub struct MachineArgs {
-    #[command(subcommand)]
-    command: MachineCommand,
-    #[command(flatten)]
-    connect: ConnectArgs,
-}
-
+/// The subcommands of `synod machine` that change machines.
 #[derive(Subcommand)]
-enum MachineCommand {
-    /// List the machines, with their state and free resources
-    List(NodesArgs),
+pub enum MachineCommand {
     /// Set up an empty machine through `ssh`, or bring back one that has expired certificates or a new
     /// address. It gets a vote if the cluster has fewer than three
     Add {
@@ -164,12 +153,15 @@ impl RemoteInit<'_> {
         let machines = || hosts.iter().zip(&outcomes);
         let known =
             machines().map(|(host, outcome)| (outcome.name.clone(), host.destination.clone()));
+        let known = BTreeMap::from_iter(known);
+        machine_list::send(first, &known);
+
         if is_rehearsal {
-            return self.finish_rehearsal(first, known.collect());
+            return self.finish_rehearsal(first, known);
         }
-        let login = self.logs_in.then(|| {
-            context::log_in_after_init(first, self.context, known.collect(), is_restoring)
-        });
+        let login = self
+            .logs_in
+            .then(|| context::log_in_after_init(first, self.context, known, is_restoring));
         let login = login.transpose().map_err(|e| e.during("log in"))?;
         restore(Part::Load).map_err(|e| {
             Error::Cluster(format!("{e}\nThe cluster runs, but lacks volumes and makes no backups. Run this command again to continue"))
@@ -233,14 +225,10 @@ impl RemoteInit<'_> {
     }
 }
 
-impl MachineArgs {
-    /// Lists machines, or adds, removes, replaces or reboots them.
-    pub fn run(self) -> std::result::Result<(), Error> {
-        let connect = &self.connect;
-        match self.command {
-            MachineCommand::List(args) => {
-                system::block_on(args.run(connect))?.map_err(Error::Cluster)
-            }
+impl MachineCommand {
+    /// Adds, removes, replaces, recovers or reboots machines.
+    pub fn run(self, connect: &ConnectArgs) -> std::result::Result<(), Error> {
+        match self {
             MachineCommand::Add { host, firewall, binaries, consent } => {
                 let mode = consent.mode(connect.is_json());
                 ssh::with_copies(&[host], &binaries, |hosts| {

@@ -70,6 +70,8 @@ pub(crate) struct Observation {
     pub secrets: Arc<KnownSecrets>,
     /// The balancers' certificates, by host.
     pub certificates: Arc<Vec<(String, CertificateRecord)>>,
+    /// The hosts whose records of certificates cannot be read.
+    pub unreadable_certificates: Vec<String>,
     /// The names of all receivers. Only the leader reads them.
     pub receivers: Vec<String>,
     pub failing_receivers: Vec<String>,
@@ -189,7 +191,8 @@ impl Observation {
         // An instance that keeps crashing is missing too.
         let missing = self.running_jobs().filter_map(|record| {
             let link = format!("job/{}", record.job.name);
-            Some(Symptom { link, ..symptom(self.missing_instances(record)?, MISSING_DELAY_MS) })
+            let finding = self.with_operation(self.missing_instances(record)?);
+            Some(Symptom { link, ..symptom(finding, MISSING_DELAY_MS) })
         });
         let missing = missing.collect();
         [self.masked(symptoms), self.live_symptoms(), self.masked(missing)].concat()
@@ -218,6 +221,9 @@ impl Observation {
                 self.jobs.is_frozen(job)
             }
             Some(("standby" | "unprotected", job)) => self.is_standby_unknown(job),
+            Some(("certificate", host)) => {
+                self.unreadable_certificates.iter().any(|other| other == host)
+            }
             Some(("volume", _)) => !self.jobs.unreadable.is_empty(),
             Some((kind, _)) if self.lacks_alerts => {
                 kind == "alert" || kind == Cause::DiskNearlyFull.as_str()
@@ -274,7 +280,10 @@ impl Observation {
             && step.version == rollout.newest_version()
             && !rollout.origin.as_ref()?.is_revert;
         let successes = releases.earlier.iter().filter(|one| one.state == RunState::Succeeded);
-        successes.map(|one| one.number).max().filter(|_| is_own)
+        successes
+            .map(|one| one.number)
+            .max()
+            .filter(|number| is_own && run.returns_to != Some(*number))
     }
 
     /// Returns the command that undoes a service's last change. Like the console, it undoes a whole release.
@@ -283,6 +292,16 @@ impl Observation {
             Some(number) => synod_advice::rollback_to(record.job.application_name(), number),
             None => synod_advice::rollback(target(&record.job)),
         }
+    }
+
+    /// Names the move or restore that may explain a finding about a service.
+    fn with_operation(&self, mut finding: Finding) -> Finding {
+        if let Some(diagnosis) = &self.diagnosis
+            && let Some(operation) = diagnosis.operation_around(&finding.service)
+        {
+            finding.remedy = operation.put_before(&finding.remedy);
+        }
+        finding
     }
 
     /// Reports a crash loop, or else a recent kill for lack of memory.
@@ -298,7 +317,7 @@ impl Observation {
                 ..about(&record.job, CRASH_LOOP, "keeps crashing")
             };
             self.suggest_rollback(&mut finding, record);
-            return Some(finding);
+            return Some(self.with_operation(finding));
         }
         let since_ms = self.now_ms.saturating_sub(OOM_WINDOW_MS);
         let recent = || self.exits(record).filter(|exit| exit.run.at_ms >= since_ms);

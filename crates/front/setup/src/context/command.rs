@@ -1,24 +1,30 @@
 //! `synod login`, `synod logout` and `synod context`.
 
+use super::Inventory;
 use super::reach::{Gateways, reach};
 use super::select::active_name;
 use super::store::{self, Context, LOCAL, Store, check_name};
 use crate::command::{Format, read_line};
 use crate::error::{Error, Result};
 use crate::ssh::{Host, tunnel};
-use crate::{inspect, system};
+use crate::{inspect, machine_list, system};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use synod_cli::client::{ask_hidden, table};
-use synod_cli_base::{line, note};
-use synod_jobs::now_ms;
+use std::time::Duration;
+use synod_cli_base::password::ask_hidden;
+use synod_cli_base::{line, note, table};
+use synod_client::{Access, Client};
+use synod_jobs::model::volumes::operations::{Operation, OperationQuery};
+use synod_jobs::{JobClient, now_ms};
 use synod_join::credential::{self, Credential, Standing};
+use synod_kv_coordination::UserId;
 use synod_supervisor::shell::shell_quote;
 
 /// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
 const REHEARSAL: &str = "rehearsal";
+const OPERATIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `synod login`.
 #[derive(Args)]
@@ -85,8 +91,44 @@ fn revoke(context: &Context) -> Result {
         Standing::Valid(endpoints) => endpoints,
     };
     let access = store::open(credential)?.0;
+
+    if let Some(Operation { request, .. }) =
+        system::block_on(unfinished_operation(&access, &endpoints, &credential.id))?
+    {
+        let follow = synod_advice::backup_operation(&request.id);
+        return Err(Error::Cluster(format!(
+            "that would cancel its unfinished {}. {follow} waits for it, and {} revokes the credential anyway",
+            request.kind().command(),
+            synod_advice::credential_revoke(&credential.id)
+        )));
+    }
+
     system::block_on(credential::revoke(&access, &endpoints, &credential.id))?
         .map_err(Error::Cluster)
+}
+
+/// Finds a move or a restore that ends if this credential is revoked. A user who cannot read the operations
+/// must still be able to log out.
+async fn unfinished_operation(
+    access: &Access,
+    endpoints: &[String],
+    credential: &str,
+) -> Option<Operation> {
+    let read = async {
+        let jobs = JobClient::new(Client::connect_as(endpoints.to_vec(), access).await.ok()?);
+        let query = OperationQuery::default();
+        jobs.call::<Vec<Operation>>("operations", &query, None).await.ok()?
+    };
+    let operations = tokio::time::timeout(OPERATIONS_TIMEOUT, read).await.ok()??;
+
+    operations.into_iter().find(|operation| {
+        let submitter =
+            operation.identity.as_ref().and_then(|text| UserId::decode(text.as_bytes()));
+        let serial = submitter.as_ref().and_then(UserId::serial);
+        !operation.has_ended()
+            && operation.request.kind().changes_data()
+            && serial.is_some_and(|serial| serial.ends_with(credential))
+    })
 }
 
 fn create_over_ssh(host: &Host) -> Result<Credential> {
@@ -139,10 +181,10 @@ fn save(store: &Store, credential: Credential, name: Option<&str>, host: &str) -
         }
     };
     let old = earlier.map(|(_, context)| context);
-    let hosts = old.as_ref().map(|old| old.hosts.clone()).unwrap_or_default();
+    let inventory = old.as_ref().map(|old| old.inventory.clone()).unwrap_or_default();
     let old = old.filter(|old| old.credential.id != credential.id);
     let gateway = tunnel::gateway();
-    store.save(&name, &Context { credential, hosts, login_host: None, gateway })?;
+    store.save(&name, &Context { credential, inventory, login_host: None, gateway })?;
     store.set_current(&name)?;
     if let Some((Err(e), old)) = old.map(|old| (revoke(&old), old.credential)) {
         note(&format!("cannot revoke this context's earlier credential, {}: {e}", old.id));
@@ -172,12 +214,17 @@ pub fn log_in_after_init(
         let credential = Credential { endpoints: new.endpoints.clone(), ..old.credential };
         store.save(
             &name,
-            &Context { credential, hosts: hosts.clone(), login_host: None, gateway: None },
+            &Context {
+                credential,
+                inventory: Inventory::new(hosts.clone()),
+                login_host: None,
+                gateway: None,
+            },
         )?;
     }
     let name = save(&store, new, name, &first.destination)?;
     let mut context = store.load(&name)?;
-    context.hosts.extend(hosts);
+    context.inventory.hosts.extend(hosts);
     store.save(&name, &context)?;
     if let Standing::Unknown(reason) = check(&context.credential, context.gateways())? {
         warn_unreachable(&reason);
@@ -197,7 +244,8 @@ pub fn log_in_to_rehearsal(first: &Host, hosts: BTreeMap<String, String>) -> Res
             synod_advice::logout(REHEARSAL)
         )));
     }
-    store.save(REHEARSAL, &Context { credential, hosts, login_host: None, gateway: None })?;
+    let inventory = Inventory::new(hosts);
+    store.save(REHEARSAL, &Context { credential, inventory, login_host: None, gateway: None })?;
     note(&format!("commands reach the rehearsal with SYNOD_CONTEXT={REHEARSAL}"));
     Ok(())
 }
@@ -227,17 +275,27 @@ impl LoginArgs {
         };
         let refuse = |state| Err(Error::Cluster(format!("the credential {state}")));
         let gateways = if self.source == "-" { Gateways::default() } else { Gateways::only(&host) };
-        match check(&credential, gateways)? {
+        let standing = check(&credential, gateways)?;
+        match &standing {
             _ if credential.expires_ms <= now_ms() => return refuse("has expired"),
             Standing::Revoked => return refuse("is revoked"),
-            Standing::Unknown(reason) => warn_unreachable(&reason),
+            Standing::Unknown(reason) => warn_unreachable(reason),
             Standing::Valid(_) => {}
         }
         let (user, id) = (credential.user.clone(), credential.id.clone());
         let name = save(&store, credential, name, &host)?;
-        if self.source != "-" {
-            store.save(&name, &Context { login_host: Some(host), ..store.load(&name)? })?;
+
+        let mut context = store.load(&name)?;
+        context.login_host = (self.source != "-").then_some(host);
+        // The cluster may be sick by the time that the list is needed. A team's request would be refused.
+        if let Standing::Valid(endpoints) = &standing
+            && user == "root"
+        {
+            let (access, _) = store::open(&context.credential)?;
+            machine_list::refresh(&access, endpoints, &mut context.inventory, false);
         }
+        store.save(&name, &context)?;
+
         match self.output {
             Format::Json => println!("{}", json!({ "context": name, "user": user, "id": id })),
             Format::Text => line!("logged in as {user}; the current context is {name}"),

@@ -272,6 +272,11 @@ fn stored_operations_confine_teams_and_outlive_commands_and_nodes() {
 }
 
 #[test]
+fn operations_say_why_they_wait_and_end_with_their_claim_or_user() {
+    run("data.records", &[], &[]);
+}
+
+#[test]
 fn standby_takes_over_from_a_lost_machine() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
     let cases = ["loss", "cut", "drain", "emptied", "removal"];
@@ -454,7 +459,7 @@ fn moments(cases: &str) {
 
 #[test]
 fn database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover() {
-    moments("alert,replay,failover");
+    moments("alert,shutdown,replay,failover");
 }
 
 #[test]
@@ -555,6 +560,11 @@ fn advice_for_a_copy_does_not_change_production() {
 #[test]
 fn empty_ambiguous_and_huge_inputs_are_refused() {
     run("teams.inputs", &[], &[]);
+}
+
+#[test]
+fn unreadable_records_keep_their_place_until_root_discards_them() {
+    run("teams.unreadable", &[], &[]);
 }
 
 #[test]
