@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
-use synod_diagnose::{FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume};
+use synod_diagnose::{
+    DamagedStandby, FailingInstance, FullVolume, JobSignals, VolumeDisk, WaitingVolume,
+};
 use synod_http::{InProcess, Request, query_param};
 use synod_jobs::model::releases::UnfinishedRelease;
 use synod_jobs::model::scheduling::stall::StallDetector;
@@ -124,6 +126,14 @@ pub const METRICS: &[Family] = &[
         "synod_volume_standby_interval_seconds",
         "On a leader: interval of each volume's standby, which grows with its pauses.",
     ),
+    gauge(
+        "synod_volume_standby_damaged",
+        "On a leader: 1 if a volume's standby is damaged and not repaired yet, and 0 if not.",
+    ),
+    gauge(
+        "synod_volume_standby_verified_timestamp_seconds",
+        "On a leader: when each volume's standby was last read in full and found intact.",
+    ),
 ];
 
 /// The result of the last scan.
@@ -136,6 +146,7 @@ struct Scan {
     noisy_applications: Vec<(String, String)>,
     volumes: Vec<VolumeUsage>,
     standbys: BTreeMap<VolumeKey, StandbyStatus>,
+    damaged_standbys: Vec<DamagedStandby>,
     lost_volumes: Vec<WaitingVolume>,
     original_nodes: Vec<String>,
     full_disks: Vec<VolumeDisk>,
@@ -247,6 +258,20 @@ fn full_volume(usage: VolumeUsage) -> Option<FullVolume> {
     Some(FullVolume { volume: usage.volume, services: usage.services, used, limit })
 }
 
+fn damaged_standbys(
+    view: &JobSnapshot,
+    standbys: &BTreeMap<VolumeKey, StandbyStatus>,
+) -> Vec<DamagedStandby> {
+    let damaged = standbys.iter().filter(|(_, status)| status.is_damaged);
+    let signals = damaged.map(|(key, status)| DamagedStandby {
+        volume: volume_label(key),
+        node: status.node.clone().unwrap_or_default(),
+        services: view.volume_users(key).into_iter().map(str::to_owned).collect(),
+    });
+
+    signals.take(SIGNALLED_MAX).collect()
+}
+
 fn full_disks(view: &JobSnapshot) -> Vec<VolumeDisk> {
     let disks = view.offers.iter().filter_map(|(node, offer)| {
         let [free, size] = <[u64; 2]>::from(offer.record.full_disk?).map(format_bytes);
@@ -275,6 +300,7 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
     let (totals, nodes) = (view.totals(now_ms), view.node_statuses(now_ms));
     let noisy_applications = view.noisy_applications(now_ms);
     let (volumes, lost_volumes) = (view.volume_usages(), lost_volumes(handle, &view));
+    let standbys = view.standby_statuses(now_ms);
     Some((
         Scan {
             network: network_status(handle, &view),
@@ -283,7 +309,8 @@ fn scan(handle: &MemberHandle, stall: &mut StallDetector) -> Option<(Scan, NodeU
             original_nodes: OriginalNodes::read(handle)
                 .map(|original| original.remaining(&view))
                 .unwrap_or_default(),
-            standbys: view.standby_statuses(now_ms),
+            damaged_standbys: damaged_standbys(&view, &standbys),
+            standbys,
             unreadable: view.unreadable.keys().take(SIGNALLED_MAX).cloned().collect(),
             unfinished_releases: view.unfinished_releases(now_ms).take(SIGNALLED_MAX).collect(),
             failed_schedules: failed_schedules(&view, &totals),
@@ -381,6 +408,7 @@ impl JobScanner {
             volumes,
             lost_volumes,
             full_disks,
+            damaged_standbys,
             unloaded,
             failed_schedules,
             retried,
@@ -420,6 +448,7 @@ impl JobScanner {
             without_volume: totals.without_volume,
             lost_volumes,
             full_disks,
+            damaged_standbys,
             full_volumes: volumes.into_iter().filter_map(full_volume).take(SIGNALLED_MAX).collect(),
             unloaded,
             failed_schedules,
@@ -537,6 +566,13 @@ fn write_standby_metrics(page: &mut MetricsPage, standbys: &BTreeMap<VolumeKey, 
     page.samples("synod_volume_standby_age_seconds", ages);
     let intervals = standbys.iter().map(|(key, one)| (label(key), one.interval_ms / 1_000));
     page.samples("synod_volume_standby_interval_seconds", intervals);
+
+    let damaged = standbys.iter().map(|(key, status)| (label(key), u8::from(status.is_damaged)));
+    page.samples("synod_volume_standby_damaged", damaged);
+
+    let verified =
+        standbys.iter().filter_map(|(key, status)| Some((label(key), status.verified_ms? / 1_000)));
+    page.samples("synod_volume_standby_verified_timestamp_seconds", verified);
 }
 
 fn pending_s(totals: &JobTotals) -> u64 {

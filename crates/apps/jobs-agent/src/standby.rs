@@ -3,8 +3,10 @@
 //! **Invariants**
 //! - A copy is deleted only if its record says so. One without a record becomes orphans.
 //! - A copy is reported only once it is durable.
+//! - A damaged copy is reported without a time, so that no scheduler or client of any version chooses it.
 
 mod follower;
+mod scrubber;
 mod source;
 mod takeover;
 
@@ -21,8 +23,9 @@ use synod_jobs::model::state::keys;
 use synod_jobs::model::volumes::standby::{StandbyRecord, StandbyReport};
 use synod_jobs::{Entries, JobSnapshot, VolumeId};
 use synod_volume_archive::StandbyDir;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Mutex, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// It is among the volumes, which may have a disk of their own, because a recovery renames directories.
 const STANDBYS_DIR: &str = "standbys";
@@ -40,6 +43,8 @@ struct Site {
     /// First copies take long, and must not hold up the updates.
     first_copies: Semaphore,
     updates: Semaphore,
+    /// When the next step of any copy's verification may begin. A step holds the lock.
+    next_scrub: Mutex<Instant>,
 }
 
 impl Site {
@@ -77,11 +82,13 @@ async fn on_thread<T: Send + 'static>(
 /// Turns a standby into directories of volumes, which are orphans until a record names them. Returns the
 /// copy's time, or `None` if there is no copy.
 pub(crate) fn seal(jobs_dir: &Path, id: u64) -> io::Result<Option<u64>> {
-    StandbyDir::open(&dir_of(jobs_dir, id))?.seal(&|label| {
-        let volume = VolumeId::from_dir_name(&format!("{}.{id}", label.replace('/', ".")));
-        let volume = volume.ok_or_else(|| io::Error::other(format!("{label:?} is no volume")))?;
-        Ok(jobs_dir.join(VOLUMES_DIR).join(volume.dir_name()).join(DATA_DIR))
-    })
+    StandbyDir::open(&dir_of(jobs_dir, id))?.seal(&|label| volume_dir(jobs_dir, id, label))
+}
+
+fn volume_dir(jobs_dir: &Path, id: u64, label: &str) -> io::Result<PathBuf> {
+    let volume = VolumeId::from_dir_name(&format!("{}.{id}", label.replace('/', ".")));
+    let volume = volume.ok_or_else(|| io::Error::other(format!("{label:?} is no volume")))?;
+    Ok(jobs_dir.join(VOLUMES_DIR).join(volume.dir_name()).join(DATA_DIR))
 }
 
 /// Returns this node's standbys, with `None` for the directories that no record assigns to it.
@@ -105,7 +112,8 @@ fn assignments(agent: &AgentContext, entries: &Entries) -> BTreeMap<u64, Option<
 pub(crate) async fn maintain(agent: Arc<AgentContext>, reports: watch::Sender<Reports>) {
     let mut mirror = agent.client.mirror(keys::STANDBYS);
     let (first_copies, updates) = (Semaphore::new(PASSES_MAX), Semaphore::new(PASSES_MAX));
-    let site = Arc::new(Site { agent, reports, first_copies, updates });
+    let next_scrub = Mutex::new(Instant::now());
+    let site = Arc::new(Site { agent, reports, first_copies, updates, next_scrub });
     let mut running: BTreeMap<u64, (Option<StandbyRecord>, JoinSet<()>)> = BTreeMap::new();
     let mut images = takeover::ReadyImages::default();
     loop {
@@ -143,7 +151,9 @@ async fn keep(site: Arc<Site>, id: u64, record: Option<StandbyRecord>) {
     let file = dir_of(&jobs_dir, id).display().to_string();
     let end = move || {
         if !is_retired {
-            seal(&jobs_dir, id)?;
+            // Even a damaged copy may be the last of its data.
+            let standby = StandbyDir::open(&dir_of(&jobs_dir, id))?;
+            standby.salvage(&|label| volume_dir(&jobs_dir, id, label))?;
         }
         StandbyDir::delete(&dir_of(&jobs_dir, id))
     };

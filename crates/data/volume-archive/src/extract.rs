@@ -1,6 +1,7 @@
 //! Applies a stream to new directories, which nothing else may use meanwhile.
 
 mod delta;
+pub(crate) mod scrub;
 pub(crate) mod standby;
 mod verify;
 

@@ -15,6 +15,8 @@ const MAGIC: &[u8] = b"synod index 1\n";
 pub(crate) const ENTRIES_MAX: usize = 5_000_000;
 /// The device of the files whose numbers mean nothing on this machine.
 const NO_DEVICE: u64 = u64::MAX;
+/// The device of the entries that only the receiver has.
+const STRAY_DEVICE: u64 = u64::MAX - 1;
 
 /// A path relative to its volume.
 pub(crate) type EntryPath = Arc<[u8]>;
@@ -39,6 +41,11 @@ pub(crate) struct Inode {
 impl Inode {
     pub fn kind(&self) -> FileType {
         file_type(self.attributes.mode)
+    }
+
+    /// Gives it a type that no file has, so that a pass removes the entry, and sends all of its own.
+    pub fn condemn(&mut self) {
+        self.attributes.mode = 0;
     }
 }
 
@@ -83,6 +90,11 @@ impl Tree {
         inode.paths.reserve_exact(1);
         inode.paths.push(path);
         inode
+    }
+
+    /// Adds a path that the receiver should not have, so that a pass removes it.
+    pub fn attach_stray(&mut self, path: &[u8]) {
+        self.attach(path, (self.inodes.len() as u64, STRAY_DEVICE), 0).condemn();
     }
 
     /// Removes a path, and returns its file if that has no other.

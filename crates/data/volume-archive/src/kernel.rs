@@ -63,4 +63,6 @@ mod elsewhere {
     }
 
     pub fn start_writeback(_file: &File) {}
+
+    pub fn drop_cached_pages(_file: &File) {}
 }

@@ -34,6 +34,7 @@ mod xattrs;
 
 pub use export::{Effort, Exporter, Pass, Watch};
 pub use extract::extract;
+pub use extract::scrub::{Scrub, is_damage};
 pub use extract::standby::StandbyDir;
 pub use index::Index;
 pub use packs::{Catalog, PackStore};

@@ -240,6 +240,7 @@ impl Audience {
         let are_own = |jobs: &[String]| jobs.iter().all(|job| self.own_jobs.contains(job));
         all.lost_volumes.retain(|volume| are_own(&volume.services));
         all.full_volumes.retain(|volume| are_own(&volume.services));
+        all.damaged_standbys.retain(|copy| !copy.services.is_empty() && are_own(&copy.services));
         all.failed_schedules.retain(|job| self.own_jobs.contains(job));
         all.retried.retain(|job| self.own_jobs.contains(job));
         all.incomplete.retain(|job| self.own_jobs.contains(job));
@@ -256,6 +257,7 @@ impl Audience {
             lost_volumes: all.lost_volumes,
             unloaded: all.unloaded,
             full_volumes: all.full_volumes,
+            damaged_standbys: all.damaged_standbys,
             failed_schedules: all.failed_schedules,
             retried: all.retried,
             absent_nodes: all.absent_nodes,

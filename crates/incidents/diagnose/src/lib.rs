@@ -80,5 +80,5 @@ pub use sites::{
 pub use suffering::{MonitorFindings, ServiceVerdict, Suspect, is_outside};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline, service_state};
 pub use traffic::{Facet, TRAFFIC_WINDOW_MS, Tally, TrafficDigest, TrafficSample};
-pub use volumes::{FullVolume, VolumeDisk, WaitingVolume};
+pub use volumes::{DamagedStandby, FullVolume, VolumeDisk, WaitingVolume};
 pub use workers::FaultyWorkers;

@@ -308,6 +308,9 @@ pub struct JobSignals {
     /// The volumes that are near or over their limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_volumes: Vec<crate::FullVolume>,
+    /// The standbys that wait for a repair.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub damaged_standbys: Vec<crate::DamagedStandby>,
     /// The separate disks of volumes that are nearly full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub full_disks: Vec<crate::VolumeDisk>,

@@ -43,6 +43,15 @@ pub struct FullVolume {
     pub limit: String,
 }
 
+/// A volume whose standby on `node` differs from what was sent to it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DamagedStandby {
+    pub volume: String,
+    pub node: String,
+    pub services: Vec<String>,
+}
+
 /// A disk that holds volumes, but not its node's data. The sizes have units.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -209,7 +218,15 @@ pub(crate) fn warnings(jobs: &JobSignals) -> Vec<Warning> {
                 services.join(", ")
             ),
         });
-    lost.chain(full).collect()
+    let damaged = jobs.damaged_standbys.iter().map(|DamagedStandby { volume, node, .. }| Warning {
+        summary: format!("The standby of {volume} on {node} is damaged, and cannot take over"),
+        remedy: format!(
+            "check the disk of {node}. Synod repairs the copy while the volume is within reach, and \
+             `synod volume list` shows what holds that up"
+        ),
+    });
+
+    lost.chain(full).chain(damaged).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Brings one standby up to date, again and again.
+//! Brings one standby up to date, again and again. Verifies it in between, and repairs it.
 
+use super::scrubber::Scrubber;
 use super::{RETRY_DELAY, Site, dir_of, on_thread, source};
 use crate::volume_transfer::WithinReserve;
 use std::collections::BTreeSet;
@@ -7,12 +8,14 @@ use std::io::{self, BufReader, Read};
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use synod_disk::WriteClass;
 use synod_jobs::exec::StandbyPause;
 use synod_jobs::model::volumes::standby::{PAUSE_FACTOR, StandbyRecord, StandbyReport};
 use synod_jobs::volume_label;
-use synod_volume_archive::{Index, StandbyDir};
+use synod_volume_archive::{Index, StandbyDir, is_damage};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until};
 
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Maximum length of an error in the node's offer. The log has all of it.
@@ -21,6 +24,8 @@ const ERROR_CHARACTERS_MAX: usize = 500;
 const PAUSE_BYTES_MAX: u64 = 1 << 10;
 /// How often both nodes check every file, even if the source has watched the volumes meanwhile.
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(3_600);
+/// A repair reads the whole copy. If it fails, the next waits for this many times as long.
+const REPAIR_REST_FACTOR: u32 = 4;
 /// Takes the place of a token before an index.
 const NO_TOKEN: [u8; 8] = [0; 8];
 
@@ -35,17 +40,28 @@ pub(super) struct Follower {
     token: Option<NonZeroU64>,
     /// When the copy's files were last compared with its index.
     checked_at: Instant,
+    scrubber: Scrubber,
+    /// How long the current pass has read the copy, to repair it.
+    reading: Duration,
 }
 
 impl Follower {
     pub fn new(site: Arc<Site>, id: u64, record: StandbyRecord) -> Follower {
+        let dir = dir_of(&site.agent.settings.dir, id);
+
+        // The previous follower may have been unable to flag the damage on disk.
+        let is_damaged = site.reports.borrow().get(&id).is_some_and(|last| last.is_damaged);
         let report = StandbyReport {
             id,
             application: record.application.clone(),
+            is_damaged,
             ..StandbyReport::default()
         };
+
         Follower {
-            dir: dir_of(&site.agent.settings.dir, id),
+            scrubber: Scrubber::new(dir.clone(), Duration::from_millis(record.interval_ms)),
+            reading: Duration::ZERO,
+            dir,
             site,
             record,
             report,
@@ -63,10 +79,14 @@ impl Follower {
         self.site.publish(&self.report);
         loop {
             let started = Instant::now();
-            let delay = match self.update().await {
+            let updated = self.update().await;
+            let rest = self.rest();
+            let reading = std::mem::take(&mut self.reading);
+
+            let delay = match updated {
                 Ok(()) => {
                     (self.report.error, retry_delay) = (None, RETRY_DELAY);
-                    self.rest().max(interval.saturating_sub(started.elapsed()))
+                    interval.saturating_sub(started.elapsed())
                 }
                 Err(e) => {
                     let error: String = e.to_string().chars().take(ERROR_CHARACTERS_MAX).collect();
@@ -77,12 +97,52 @@ impl Follower {
                     // This frees the space of what was staged, and finds out which copy is left.
                     let _ = self.open().await;
                     retry_delay = (2 * retry_delay).min(interval).min(RETRY_DELAY_MAX);
-                    retry_delay.max(self.rest())
+                    retry_delay.max(reading * REPAIR_REST_FACTOR)
                 }
             };
             self.site.publish(&self.report);
-            tokio::time::sleep(delay).await;
+
+            let ended = Instant::now();
+            self.scrub_until(ended + delay.max(rest)).await;
+            // Even a repair must leave the programs their rest.
+            sleep_until(ended + rest).await;
         }
+    }
+
+    /// Verifies the copy while the next update is not due. Returns early if it finds damage.
+    async fn scrub_until(&mut self, deadline: Instant) {
+        if self.report.copied_ms.is_none() || self.report.is_sealed {
+            return sleep_until(deadline).await;
+        }
+
+        loop {
+            match self.scrubber.step_before(&self.site, deadline).await {
+                Ok(()) => self.report.verified_ms = self.scrubber.verified_ms(),
+                Err(e) => self.note_damage(&e.to_string()),
+            }
+
+            self.site.publish(&self.report);
+            if self.report.is_damaged || Instant::now() >= deadline {
+                return;
+            }
+        }
+    }
+
+    /// Withdraws the copy until a pass has repaired it.
+    fn note_damage(&mut self, error: &str) {
+        if !self.report.is_damaged {
+            tracing::warn!(file = %self.dir.display(), error, "a standby is damaged, and is not used until it is repaired");
+        }
+
+        self.report.is_damaged = true;
+        self.report.copied_ms = None;
+        self.report.verified_ms = None;
+        self.token = None;
+        self.scrubber.reset();
+    }
+
+    fn labels(&self) -> BTreeSet<String> {
+        self.record.volumes.iter().map(|id| volume_label(&id.key())).collect()
     }
 
     /// Returns the time for which the programs must run after this pass's pause.
@@ -101,15 +161,76 @@ impl Follower {
             let (copied_ms, index) = standby.state()?.unzip();
             let mut index = index.unwrap_or_else(Index::empty);
             (report.bytes, report.empty) = (index.data_bytes(), index.empty_volumes());
-            let is_damaged = standby.mark_damage(&mut index)?;
-            (report.copied_ms, report.is_sealed) =
-                (copied_ms.filter(|_| !is_damaged), standby.is_sealed()?);
+            report.copied_ms = copied_ms;
+            report.is_sealed = standby.is_sealed()?;
+
+            // A move repairs the copy before it seals it.
+            report.is_damaged &= !report.is_sealed;
+            if report.is_damaged || standby.mark_damage(&mut index)? {
+                standby.flag_damage()?;
+            }
+
+            let is_flagged = standby.is_flagged()?;
             index.write(&mut encoded)?;
-            Ok((standby, encoded, copied_ms.is_some(), report))
+            Ok(((standby, encoded, copied_ms.is_some()), report, is_flagged))
         });
-        let (standby, encoded, has_copy, report) = opened.await?;
-        self.report = report;
-        Ok((standby, encoded, has_copy))
+
+        match opened.await {
+            Ok((copy, report, is_flagged)) => {
+                self.report = report;
+                if is_flagged {
+                    self.note_damage("its files differ from its index");
+                }
+                Ok(copy)
+            }
+            Err(e) => {
+                if is_damage(&e) {
+                    self.note_damage(&e.to_string());
+                }
+                Err(e)
+            }
+        }
+    }
+
+    /// Like [`Follower::open`], for a damaged copy. The index describes the files as they are now, so the
+    /// source sends whatever is wrong with them.
+    async fn open_for_repair(&mut self) -> io::Result<(StandbyDir, Vec<u8>, bool)> {
+        let started = Instant::now();
+        let dir = self.dir.clone();
+        let labels = self.labels();
+
+        // The reading ends if this future is dropped.
+        let (wanted, _waiting) = oneshot::channel::<()>();
+        let mut check = move || match wanted.is_closed() {
+            true => Err(io::Error::other("the repair was cancelled")),
+            false => Ok(()),
+        };
+
+        let opened = on_thread(move || {
+            let standby = StandbyDir::open_for_repair(&dir, &labels)?;
+            if standby.is_sealed()? {
+                return Err(io::Error::other("a recovery has taken this copy"));
+            }
+
+            let (copied_ms, index) = standby.state()?.unzip();
+            let mut index = index.unwrap_or_else(Index::empty);
+            let mut empty = index.empty_volumes();
+            standby.verify(&mut index, &mut check)?;
+            // If the index was lost, only the files can tell that a volume was not empty.
+            if copied_ms == Some(0) {
+                empty = index.empty_volumes();
+            }
+
+            let mut encoded = NO_TOKEN.to_vec();
+            index.write(&mut encoded)?;
+            Ok(((standby, encoded, copied_ms.is_some()), empty))
+        });
+        let opened = opened.await;
+        self.reading = started.elapsed();
+
+        let (copy, empty) = opened?;
+        self.report.empty = empty;
+        Ok(copy)
     }
 
     /// Like [`Follower::open`], for a copy that the source knows by a token.
@@ -117,7 +238,7 @@ impl Follower {
         let (dir, copied_ms) = (self.dir.clone(), self.report.copied_ms);
         on_thread(move || {
             let standby = StandbyDir::open(&dir)?;
-            if standby.is_sealed()? || standby.time()? != copied_ms {
+            if standby.is_sealed()? || standby.is_flagged()? || standby.time()? != copied_ms {
                 return Err(io::Error::other("the copy has changed since the last pass"));
             }
             Ok((standby, token.get().to_le_bytes().to_vec(), true))
@@ -140,7 +261,10 @@ impl Follower {
             if self.report.copied_ms.is_some() { &site.updates } else { &site.first_copies };
         let _turn = turns.acquire().await.map_err(io::Error::other)?;
         let offer = source::find(&site.agent, &self.record).await?;
+
+        let is_repair = self.report.is_damaged;
         let (standby, base, has_copy) = match token {
+            _ if is_repair => self.open_for_repair().await?,
             Some(token) => self.reopen(token).await?,
             None => self.open().await?,
         };
@@ -148,8 +272,11 @@ impl Follower {
         if self.report.is_sealed {
             return Err(io::Error::other("a recovery has taken this copy"));
         }
-        let labels =
-            BTreeSet::from_iter(self.record.volumes.iter().map(|id| volume_label(&id.key())));
+        if self.report.is_damaged && !is_repair {
+            return Err(io::Error::other("the repair begins with the next attempt"));
+        }
+
+        let labels = self.labels();
         let ((sender, received), dir) = (source::pipe(), self.dir.clone());
         let staging = on_thread(move || {
             let mut input = BufReader::new(WithinReserve::new(received, &dir));
@@ -180,12 +307,23 @@ impl Follower {
         }
         let StandbyPause { at_ms, took_ms } = pause;
         let committed = on_thread(move || {
-            let Some(index) = index else { return standby.confirm(at_ms) };
-            // The copy is unusable until a committed stream has been applied, so that must fit.
-            let _room = synod_disk::claim(&dir, WriteClass::Bulk, staged_bytes)?;
-            standby.commit(at_ms, &index, &mut || Ok(()))
+            if let Some(index) = index {
+                // The copy is unusable until a committed stream has been applied, so that must fit.
+                let _room = synod_disk::claim(&dir, WriteClass::Bulk, staged_bytes)?;
+                standby.commit(at_ms, &index, &mut || Ok(()))?;
+            } else {
+                standby.confirm(at_ms)?;
+            }
+
+            if is_repair { standby.clear_flag() } else { Ok(()) }
         });
         committed.await?;
+
+        if is_repair {
+            tracing::info!(file = %self.dir.display(), "repaired a damaged standby");
+            self.report.is_damaged = false;
+        }
+
         self.token = token;
         (self.report.copied_ms, self.report.paused_ms) = (Some(at_ms), took_ms);
         (self.report.bytes, self.report.empty) = (bytes, empty);

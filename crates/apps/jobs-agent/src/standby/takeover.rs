@@ -62,8 +62,15 @@ pub(super) async fn promote(site: &Site, id: u64, record: StandbyRecord) {
     let mut report = StandbyReport { id, application: record.application, ..last };
     let (jobs_dir, volumes) = (site.agent.settings.dir.clone(), record.volumes);
     let work = move || make_directories(&jobs_dir, id, &volumes);
+
+    // The report of the damage has crossed the scheduler's decision, and its flag may not be on disk.
+    if report.is_damaged {
+        return;
+    }
+
     loop {
         let made = on_thread(work.clone()).await;
+        report.is_damaged = made.as_ref().is_err_and(synod_volume_archive::is_damage);
         (report.copied_ms, report.is_promoted) = (made.as_ref().ok().copied(), made.is_ok());
         report.is_sealed |= made.is_ok();
         report.error = made.is_err().then(|| "it cannot be promoted; see its node's log".into());

@@ -80,6 +80,8 @@ impl Transfer {
         };
         if standby.verify(&mut base, &mut check_client)? {
             tracing::warn!(file = %dir.display(), "a standby is damaged; the move sends those parts again");
+            // If the move fails, a recovery must not take the copy.
+            standby.flag_damage()?;
         }
         base.write(output)?;
         drop(base);
@@ -92,6 +94,8 @@ impl Transfer {
         input.read_exact(&mut time)?;
         let _room = synod_disk::claim(&dir, WriteClass::Bulk, bytes)?;
         standby.commit(u64::from_le_bytes(time), &index, &mut || Ok(()))?;
+        standby.clear_flag()?;
+
         let missing = || io::Error::other("the standby has no copy of these volumes");
         let sealed = standby.seal(&|label| targets.get(label).cloned().ok_or_else(missing))?;
         sealed.map(drop).ok_or_else(missing)

@@ -5,8 +5,10 @@
 //!   the copy finishes applying it, so all volumes are always found as of the same stream's end.
 //! - The index changes together with the files, so a stream that began with it fits them.
 //! - A *sealed* copy takes no more streams.
+//! - A copy that is flagged as damaged can be salvaged, but not sealed, until a stream has repaired it.
 
 use super::delta::{self, Trees};
+use super::scrub::{Scrub, Step, is_damage};
 use super::{Place, Tree};
 use crate::format::{at_path, damaged};
 use crate::index::Inode;
@@ -25,6 +27,12 @@ const STATE: &str = "state";
 /// The state after the staged stream. Its existence commits that stream.
 const NEXT_STATE: &str = "next";
 const SEALED: &str = "sealed";
+/// It is empty, so that it needs no block on a full disk.
+const DAMAGED: &str = "damaged";
+/// The progress of the verification.
+const SCRUB: &str = "scrub";
+/// The draft of a state that replaces an unreadable one.
+const BLANK_STATE: &str = "blank";
 /// Has the staged stream, its pins, and its state until that is committed.
 const STAGE: &str = "stage";
 const STREAM: &str = "stream";
@@ -47,6 +55,13 @@ fn create_dir(dir: &Path) -> io::Result<File> {
     File::open(dir)
 }
 
+fn write_state(path: &Path, time: u64, index: &Index) -> io::Result<()> {
+    let mut out = BufWriter::new(File::create(path)?);
+    out.write_all(&time.to_le_bytes())?;
+    index.write(&mut out)?;
+    out.flush()
+}
+
 impl StandbyDir {
     fn acquire(dir: &Path) -> io::Result<StandbyDir> {
         let lock = create_dir(dir)?;
@@ -57,6 +72,32 @@ impl StandbyDir {
     /// Opens or creates the directory. Waits for its current user, and finishes what the last one has left.
     pub fn open(dir: &Path) -> io::Result<StandbyDir> {
         let standby = StandbyDir::acquire(dir)?;
+        standby.settle()?;
+        Ok(standby)
+    }
+
+    /// Like [`StandbyDir::open`], for a damaged copy of these volumes. If its index or its committed stream
+    /// is unreadable, it gets an index without files, and the time 0. The files stay until a whole stream
+    /// replaces them.
+    pub fn open_for_repair(dir: &Path, volumes: &BTreeSet<String>) -> io::Result<StandbyDir> {
+        let standby = StandbyDir::acquire(dir)?;
+        match standby.settle().and_then(|()| standby.state()) {
+            Ok(_) => return Ok(standby),
+            Err(e) if !is_damage(&e) || standby.is_sealed()? => return Err(e),
+            Err(_) => standby.flag_damage()?,
+        }
+
+        let mut blank = Index::empty();
+        for name in volumes {
+            let tree = blank.trees.entry(name.as_bytes().to_vec()).or_default();
+            tree.attach(b"", (0, 0), 0).attributes.mode = os::mode_of(FileType::Directory, 0o700);
+        }
+
+        let draft = dir.join(BLANK_STATE);
+        write_state(&draft, 0, &blank)?;
+        if_found(fs::remove_file(dir.join(NEXT_STATE)))?;
+        standby.publish(&draft, STATE)?;
+
         standby.settle()?;
         Ok(standby)
     }
@@ -95,19 +136,20 @@ impl StandbyDir {
     /// Marks the entries of the copy's index that are missing or have another type or length, so that a
     /// stream that begins with it replaces them. Returns whether there are any.
     pub fn mark_damage(&self, index: &mut Index) -> io::Result<bool> {
-        const DAMAGE: [ErrorKind; 3] =
-            [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::InvalidData];
         if self.is_sealed()? {
             return Ok(false);
         }
         let mut is_damaged = false;
         for (number, expected) in index.trees.values_mut().enumerate() {
+            // A stream can replace anything but the volume's own directory.
+            create_dir(&self.tree_dir(number))?;
+
             let tree = self.tree(number)?;
             for inode in expected.inodes.values_mut() {
                 match tree.compare(inode) {
-                    // No file has this type, so a pass removes the entry, and sends all of its own.
-                    Err(e) if DAMAGE.contains(&e.kind()) => {
-                        (inode.attributes.mode, is_damaged) = (0, true)
+                    Err(e) if is_damage(&e) => {
+                        inode.condemn();
+                        is_damaged = true;
                     }
                     compared => compared?,
                 }
@@ -127,6 +169,91 @@ impl StandbyDir {
             is_damaged |= self.tree(number)?.verify(expected, index.seed, &mut *check)? > 0;
         }
         Ok(is_damaged)
+    }
+
+    /// Returns the stored progress of the verification. A copy without any, or whose progress a crash has
+    /// torn, has not been verified.
+    pub fn last_scrub(&self) -> io::Result<Scrub> {
+        match File::open(self.dir.join(SCRUB)).and_then(Scrub::read) {
+            Err(e) if is_damage(&e) => Ok(Scrub::default()),
+            read => read,
+        }
+    }
+
+    /// Continues a round of the verification, or begins the next. `may_go_on` learns the size of each read.
+    /// Damage is an error for which [`is_damage`] holds, and is flagged.
+    pub fn scrub(
+        &self,
+        scrub: &mut Scrub,
+        now_ms: u64,
+        may_go_on: &mut dyn FnMut(u64) -> bool,
+    ) -> io::Result<()> {
+        if self.is_sealed()? {
+            return Ok(());
+        }
+
+        if scrub.ended_ms.is_some() {
+            *scrub = Scrub { verified_ms: scrub.verified_ms, ..Scrub::default() };
+        }
+
+        if self.flag_if_damaged(self.scrub_step(scrub, may_go_on))? {
+            scrub.ended_ms = Some(now_ms);
+            if !scrub.has_gaps {
+                scrub.verified_ms = Some(now_ms);
+            }
+        }
+
+        // The verification goes on with a full disk. Lost progress only repeats work after a restart.
+        let _ = File::create(self.dir.join(SCRUB)).and_then(|mut file| scrub.write(&mut file));
+        Ok(())
+    }
+
+    /// Returns whether the round is complete.
+    fn scrub_step(
+        &self,
+        scrub: &mut Scrub,
+        may_go_on: &mut dyn FnMut(u64) -> bool,
+    ) -> io::Result<bool> {
+        let (_, index) = self.state()?.ok_or_else(|| damaged("its index is missing"))?;
+        let mut step = Step { scrub, seed: index.seed, may_go_on };
+
+        while let Some(expected) = index.trees.values().nth(step.scrub.volume) {
+            let tree = self.tree(step.scrub.volume)?;
+            if !step.check_tree(&tree, expected)? {
+                return Ok(false);
+            }
+        }
+
+        Ok(true)
+    }
+
+    pub fn is_flagged(&self) -> io::Result<bool> {
+        self.dir.join(DAMAGED).try_exists()
+    }
+
+    /// Records durably that the copy is damaged.
+    pub fn flag_damage(&self) -> io::Result<()> {
+        // If the flag cannot be written, this still makes the next process verify the copy at once.
+        if_found(fs::remove_file(self.dir.join(SCRUB)))?;
+
+        File::create(self.dir.join(DAMAGED))?;
+        self.lock.sync_all()
+    }
+
+    fn flag_if_damaged<T>(&self, result: io::Result<T>) -> io::Result<T> {
+        if result.as_ref().is_err_and(is_damage) {
+            // The caller must learn of the damage, even if the disk takes no more writes.
+            let _ = self.flag_damage();
+        }
+
+        result
+    }
+
+    /// Removes the flag. A stream that began with a [verified](StandbyDir::verify) index must have been
+    /// committed or confirmed.
+    pub fn clear_flag(&self) -> io::Result<()> {
+        if_found(fs::remove_file(self.dir.join(DAMAGED)))?;
+        self.lock.sync_all()
     }
 
     /// Checks the files on which a stream builds. A patch would give a truncated one its length back, and
@@ -222,10 +349,7 @@ impl StandbyDir {
         check: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         let draft = self.dir.join(STAGE).join(STATE);
-        let mut out = BufWriter::new(File::create(&draft)?);
-        out.write_all(&time.to_le_bytes())?;
-        index.write(&mut out)?;
-        out.flush()?;
+        write_state(&draft, time, index)?;
         let name = if self.dir.join(STATE).try_exists()? { NEXT_STATE } else { STATE };
         self.publish(&draft, name)?;
         if name == NEXT_STATE {
@@ -270,20 +394,47 @@ impl StandbyDir {
     /// Seals the copy, and moves each volume to the new directory that `target` gives for its name. It can
     /// be repeated. Returns the copy's time, or `None` if there is no copy.
     pub fn seal(&self, target: &dyn Fn(&str) -> io::Result<PathBuf>) -> io::Result<Option<u64>> {
+        if self.is_flagged()? {
+            return Err(damaged("it has not been repaired yet"));
+        }
+
         let Some((time, index)) = self.state()? else { return Ok(None) };
         if !self.is_sealed()? {
             for (number, expected) in index.trees.values().enumerate() {
                 let tree = self.tree(number)?;
-                expected.inodes.values().try_for_each(|inode| tree.compare(inode))?;
+                self.flag_if_damaged(
+                    expected.inodes.values().try_for_each(|inode| tree.compare(inode)),
+                )?;
             }
-            File::create(self.dir.join(SEALED))?;
         }
+
+        self.move_out(&index, target).map(|()| Some(time))
+    }
+
+    /// Like [`StandbyDir::seal`], but takes a damaged copy as it is. Only a person may choose to use that.
+    pub fn salvage(&self, target: &dyn Fn(&str) -> io::Result<PathBuf>) -> io::Result<()> {
+        self.state()?.map_or(Ok(()), |(_, index)| self.move_out(&index, target))
+    }
+
+    fn move_out(
+        &self,
+        index: &Index,
+        target: &dyn Fn(&str) -> io::Result<PathBuf>,
+    ) -> io::Result<()> {
+        File::create(self.dir.join(SEALED))?;
         self.lock.sync_all()?;
+
         for (number, (name, expected)) in index.trees.iter().enumerate() {
             let Some(mut tree) = if_found(self.tree(number))? else { continue };
+
             // Until now, the directories had to stay writable.
             for dir in expected.inodes.values().filter(|inode| inode.kind() == FileType::Directory)
             {
+                // A salvaged copy may lack some.
+                if tree.compare(dir).is_err_and(|e| is_damage(&e)) {
+                    continue;
+                }
+
                 tree.dirs
                     .extend(dir.paths.iter().map(|path| (path.to_vec(), dir.attributes.clone())));
             }
@@ -294,13 +445,13 @@ impl StandbyDir {
             fs::rename(self.tree_dir(number), target)?;
         }
         os::sync_file_system(&self.lock)?;
-        Ok(Some(time))
+        Ok(())
     }
 }
 
 impl Tree {
     /// Checks that a file of an index exists at each of its paths, with its type and length.
-    fn compare(&self, inode: &Inode) -> io::Result<()> {
+    pub(super) fn compare(&self, inode: &Inode) -> io::Result<()> {
         for path in inode.paths.iter().filter(|path| !path.is_empty()) {
             let Place { dir, name } = self.place(path).map_err(|e| at_path(path, e))?;
             let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)

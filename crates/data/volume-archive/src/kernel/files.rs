@@ -41,3 +41,8 @@ pub fn start_writeback(file: &File) {
     // SAFETY: the descriptor is open, and the call takes no pointer.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
+
+/// Evicts a file's clean pages, so that the next read reaches the disk.
+pub fn drop_cached_pages(file: &File) {
+    let _ = fs::fadvise(file, 0, None, fs::Advice::DontNeed);
+}

@@ -2,11 +2,11 @@
 
 use super::{change, listing};
 use crate::format::BLOCK_BYTES;
-use crate::{Exporter, Index, Pass, StandbyDir};
+use crate::{Exporter, Index, Pass, Scrub, StandbyDir, is_damage};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use synod_base::Rng;
@@ -57,7 +57,115 @@ fn receive(site: &Path, mut stream: &[u8], time: u64, mut steps: u64) -> io::Res
 }
 
 fn seal(site: &Path) -> io::Result<Option<u64>> {
-    open(site).seal(&|name| Ok(site.join("sealed").join(name)))
+    StandbyDir::open(&site.join("standby"))?.seal(&|name| Ok(site.join("sealed").join(name)))
+}
+
+/// Takes the smallest step of the verification, as a new process would. Returns whether a round has ended.
+fn scrub_step(site: &Path) -> io::Result<bool> {
+    let standby = StandbyDir::open(&site.join("standby"))?;
+    let mut scrub = standby.last_scrub()?;
+    standby.scrub(&mut scrub, 7, &mut |_| false)?;
+    Ok(scrub.ended_ms.is_some())
+}
+
+/// Finishes a round, and returns the number of its steps.
+fn scrub_round(site: &Path) -> io::Result<usize> {
+    for steps in 1..1_000 {
+        if scrub_step(site)? {
+            return Ok(steps);
+        }
+    }
+
+    panic!("the round does not end")
+}
+
+fn repair(site: &Path) {
+    let standby = StandbyDir::open_for_repair(&site.join("standby"), &names()).unwrap();
+    let (_, mut base) = standby.state().unwrap().unwrap();
+    assert!(standby.verify(&mut base, &mut || Ok(())).unwrap());
+    drop(standby);
+
+    let mut exporter =
+        Exporter::since(base, VOLUMES.map(|name| (name.to_owned(), site.join(name))));
+    let mut stream = Vec::<u8>::new();
+    exporter.pass(&mut stream, &Pass { is_last: true, ..Pass::default() }).unwrap();
+    exporter.finish(&mut stream).unwrap().write(&mut stream).unwrap();
+    receive(site, &stream, 2, u64::MAX).unwrap();
+
+    assert!(seal(site).is_err(), "the flag outlasts a stream");
+    open(site).clear_flag().unwrap();
+}
+
+fn overwrite(path: &Path, offset: usize) -> io::Result<()> {
+    File::options().write(true).open(path)?.write_all_at(b"rot", offset as u64)
+}
+
+/// Returns a site with a copy. Its `table` has a hole, three whole blocks and a short one.
+fn copied_site() -> TempDir {
+    let dir = site();
+    let rows = dir.path().join("rows");
+    let table = File::create(rows.join("table")).unwrap();
+    table.write_all_at(&vec![1; 3 * BLOCK_BYTES + 9], BLOCK_BYTES as u64).unwrap();
+    fs::hard_link(rows.join("table"), rows.join("twin")).unwrap();
+    symlink("table", rows.join("latest")).unwrap();
+    fs::create_dir(rows.join("log")).unwrap();
+
+    receive(dir.path(), &delta(dir.path(), || {}), 1, u64::MAX).unwrap();
+    dir
+}
+
+#[test]
+fn damage_is_found_and_blocks_the_seal_until_it_is_repaired() {
+    type Harm = fn(&Path) -> io::Result<()>;
+    let cases: [(&str, Harm); 10] = [
+        ("a block", |copy| overwrite(&copy.join("table"), 2 * BLOCK_BYTES)),
+        ("the short block", |copy| overwrite(&copy.join("table"), 4 * BLOCK_BYTES)),
+        ("data in a hole", |copy| overwrite(&copy.join("table"), 0)),
+        ("holes for data", |copy| {
+            File::create(copy.join("table"))?.set_len(4 * BLOCK_BYTES as u64 + 9)
+        }),
+        ("a stray", |copy| fs::write(copy.join("log/stray"), "")),
+        ("a lost volume", |copy| fs::remove_dir_all(copy)),
+        ("the index", |copy| overwrite(&copy.join("../../state"), 24)),
+        ("a lost index", |copy| fs::remove_file(copy.join("../../state"))),
+        ("a symbolic link", |copy| {
+            fs::remove_file(copy.join("latest"))?;
+            symlink("other", copy.join("latest"))
+        }),
+        ("a hard link", |copy| {
+            fs::remove_file(copy.join("twin"))?;
+            fs::copy(copy.join("table"), copy.join("twin")).map(drop)
+        }),
+    ];
+
+    for (name, harm) in cases {
+        let dir = copied_site();
+        let site = dir.path();
+        assert_eq!(open(site).last_scrub().unwrap().verified_ms, None);
+        assert!(scrub_round(site).unwrap() > 8, "a step ends at each block and each entry");
+        assert_eq!(open(site).last_scrub().unwrap().verified_ms, Some(7));
+
+        harm(&site.join("standby/trees/1")).unwrap();
+        assert!(is_damage(&scrub_round(site).expect_err(name)), "{name}");
+        assert!(seal(site).is_err() && !site.join("sealed").exists(), "{name}");
+
+        repair(site);
+        scrub_round(site).expect(name);
+        assert_eq!(seal(site).expect(name), Some(2));
+        assert_eq!(listing(&site.join("sealed/rows")), listing(&site.join("rows")), "{name}");
+    }
+}
+
+#[test]
+fn damaged_copy_can_be_salvaged() {
+    let dir = copied_site();
+    let site = dir.path();
+    fs::remove_dir(site.join("standby/trees/1/log")).unwrap();
+    assert!(seal(site).is_err());
+
+    open(site).salvage(&|name| Ok(site.join("sealed").join(name))).unwrap();
+    assert!(site.join("sealed/rows/table").exists());
+    assert!(seal(site).is_err());
 }
 
 #[test]
@@ -82,6 +190,14 @@ fn standby_has_the_last_whole_stream_wherever_it_is_cut() {
                 crashes += 1;
             }
             expected = Some((time, VOLUMES.map(|name| listing(&site.join(name)))));
+
+            // Neither a round that spans streams nor one after a crash raises an alarm.
+            for _ in 0..3 {
+                scrub_step(site).unwrap();
+            }
+            if time % 3 == 2 {
+                open(site).scrub(&mut Scrub::default(), 7, &mut |_| true).unwrap();
+            }
         }
         for _ in 0..2 {
             let copies =
@@ -171,7 +287,8 @@ fn verified_stream_repairs_blocks_and_holes_of_unchanged_files() {
     assert_eq!([update().unwrap(), update().unwrap()], [(true, 2), (false, 0)]);
     assert!(fs::read(copy.join("link")).unwrap() == fs::read(rows.join("link")).unwrap());
     fs::write(copy.join("stray"), "").unwrap();
-    assert!(update().is_err());
+    assert_eq!(update().unwrap(), (true, 0));
+    assert!(!copy.join("stray").exists());
 }
 
 #[test]

@@ -14,6 +14,7 @@ fn format_ms(ms: u64) -> String {
 pub(super) fn cell(status: &StandbyStatus) -> String {
     match (&status.node, status.age_ms) {
         (Some(node), Some(age_ms)) => format!("{node}, {} old", format_ms(age_ms)),
+        (Some(node), None) if status.is_damaged => format!("{node}, damaged"),
         (Some(node), None) => format!("{node}, no copy"),
         (None, _) => "no copy".into(),
     }
@@ -33,9 +34,8 @@ pub(super) fn note_delays(statuses: &BTreeMap<VolumeKey, StandbyStatus>) {
             note(&format!("warning: {label} cannot fail over: {problem}"));
         }
         if let Some(problem) = overdue_because(status) {
-            note(&printable(&format!(
-                "warning: the standby of {label} gets no new copy: {problem}"
-            )));
+            let state = if status.is_damaged { "cannot be used" } else { "gets no new copy" };
+            note(&printable(&format!("warning: the standby of {label} {state}: {problem}")));
         } else if status.interval_ms > status.configured_interval_ms {
             let [actual, configured] =
                 [status.interval_ms, status.configured_interval_ms].map(format_ms);
@@ -62,6 +62,8 @@ mod tests {
                 is_current: age_ms.is_some(),
                 problem: Some("the next copy waits".into()),
                 failover: None,
+                is_damaged: false,
+                verified_ms: None,
             };
             assert_eq!(overdue_because(&status).is_some(), warns, "{age_ms:?}");
         }

@@ -279,6 +279,12 @@ fn standby_takes_over_from_a_lost_machine() {
 }
 
 #[test]
+fn damaged_standby_is_repaired_and_never_chosen() {
+    synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
+    run("data.standby", &["deb/busybox-static"], &["damage".to_owned()]);
+}
+
+#[test]
 fn planned_switch_to_a_standby_loses_no_write() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
     let cases = ["advice", "move", "evacuation", "broken_move", "mixed"];

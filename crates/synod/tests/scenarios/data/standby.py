@@ -161,6 +161,45 @@ def cut() -> None:
     recover(during_copy=True)
 
 
+def damage() -> None:
+    """A block rots while the volume lives, and another once its machine is lost."""
+    shell("db", "yes | head -c 600000 >/data/cold")
+    holder = fresh_copy()["node"]
+    home = volumes()[DATA]["node"]
+    [cold] = [path for copy in copies(holder) for path in copy.glob("trees/0/cold")]
+    intact = cold.read_bytes()
+
+    def rot() -> None:
+        with cold.open("r+b") as file:
+            file.seek(300_000)
+            file.write(b"rot")
+
+    def is_verified() -> bool:
+        return cold.read_bytes() == intact and bool(volumes()[DATA]["standby"]["verified_ms"])
+
+    wait_for("the verification", is_verified, 60)
+    assert "a standby is damaged" not in Path(f"{holder}.log").read_text()
+    rot()
+    wait_for("the repair", is_verified, 90)
+    fresh_copy()
+
+    lose(home)
+    try:
+        rot()
+        wait_for("the damage", lambda: f"{holder}, damaged" in synod("volume", "list"), 90)
+        wait_for("the doctor", lambda: f"{DATA} on {holder} is damaged" in " ".join(synod("doctor", check=False).split()))
+        sample = f'synod_volume_standby_damaged{{volume="{DATA}"}} 1'
+        wait_for("the metric", lambda: any(sample in get(address, "/metrics") for address in os.environ["SYNOD_ENDPOINTS"].split(",")))
+
+        wait_for("the loss", lambda: not synod("get", f"synod/job/offer/{home}").strip(), 60)
+        is_done, said = attempt("volume", "recover", home, "--accept-loss-since=2020-01-01T00:00:00Z")
+        assert not is_done and "is damaged" in said and volumes()[DATA]["node"] == home, said
+    finally:
+        bring_back(home)
+
+    wait_for("the second repair", is_verified, 90)
+
+
 def drain() -> None:
     holder = fresh_copy()["node"]
     assert copies(holder), list(Path().iterdir())
@@ -312,7 +351,7 @@ def test() -> None:
     os.environ.pop("SSL_CERT_FILE", None)
     release({"interval": "2s"})
     # The later cases add services, with which the earlier ones do not reckon.
-    run_cases(loss, cut, drain, emptied, removal, advice, move, evacuation, broken_move, mixed)
+    run_cases(damage, loss, cut, drain, emptied, removal, advice, move, evacuation, broken_move, mixed)
 
 
 main(test)

@@ -337,3 +337,22 @@ fn only_the_assigned_node_may_read_and_only_the_assigned_volumes() {
         &[VolumeId { name: "other".into(), ..volumes[0].clone() }]
     ));
 }
+
+#[test]
+fn damaged_copy_is_kept_and_shown_but_not_offered() {
+    let (mut world, node) = protected();
+    edit_offer(&mut world, &node, |offer| {
+        offer.standbys[0].is_damaged = true;
+        offer.standbys[0].copied_ms = None;
+    });
+    assert_eq!(retired(&mut world), [false]);
+
+    let view = world.keys.snapshot();
+    let status = view.standby_statuses(world.now)[&data()].clone();
+    assert_eq!(view.standby_copy(&data()), None);
+    assert!(status.is_damaged && !status.is_current);
+    assert_eq!(
+        status.problem,
+        Some(format!("the copy on {node} is damaged, and is being repaired"))
+    );
+}

@@ -66,6 +66,10 @@ pub struct StandbyReport {
     /// Whether the copy has become directories of volumes, as a failover has asked.
     pub is_promoted: bool,
     pub is_deleted: bool,
+    /// Whether the copy differs from what was sent. It has no `copied_ms` until it is repaired.
+    pub is_damaged: bool,
+    /// When the node last finished reading the whole copy and found it intact, by its own clock.
+    pub verified_ms: Option<u64>,
 }
 
 /// A volume's standby, as users see it.
@@ -79,6 +83,8 @@ pub struct StandbyStatus {
     pub configured_interval_ms: u64,
     /// Whether there is a copy, and it is not old.
     pub is_current: bool,
+    pub is_damaged: bool,
+    pub verified_ms: Option<u64>,
     /// What keeps the next copy from being made.
     pub problem: Option<String>,
     pub failover: Option<failover::FailoverStatus>,
@@ -193,6 +199,12 @@ impl JobSnapshot {
         let age_ms = report.copied_ms.map(|ms| now_ms.saturating_sub(ms));
         let old_ms = interval_ms.saturating_mul(OLD_INTERVALS).saturating_add(OLD_MARGIN_MS);
         let problem = match &node {
+            Some(node) if report.is_damaged => Some(match &report.error {
+                Some(error) => {
+                    format!("the copy on {node} is damaged, and not repaired yet: {error}")
+                }
+                None => format!("the copy on {node} is damaged, and is being repaired"),
+            }),
             Some(node) if self.offers.contains_key(node) => report.error,
             Some(node) => Some(format!("{node} is down")),
             None => self.choose_standby_node(group, now_ms).err(),
@@ -205,6 +217,8 @@ impl JobSnapshot {
             interval_ms,
             configured_interval_ms,
             is_current,
+            is_damaged: report.is_damaged,
+            verified_ms: report.verified_ms,
             problem,
             failover: self.failover_status(group, now_ms),
         }
