@@ -20,7 +20,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-monitor-rules", 1, &["synod-promql"]),
     ("synod-wal", 2, &[]),
     ("synod-tsdb", 2, &["synod-wal"]),
-    ("synod-kv-store", 2, &[]),
+    ("synod-kv-store", 2, &["synod-disk"]),
     ("synod-api-proto", 2, &[]),
     ("synod-kv-replica", 3, &[]),
     ("synod-kv-runtime", 3, &["synod-kv-replica"]),

@@ -9,6 +9,7 @@ mod consul;
 mod deployed_targets;
 mod etcd_command;
 mod etcd_log_format;
+mod full_disk;
 mod job_agent;
 pub mod listeners;
 mod log_filter;

@@ -46,7 +46,10 @@ impl Write for TeeStderr {
         // Lock stderr first, so that both outputs have the same order.
         let mut stderr = io::stderr().lock();
         lock_tail().push(entry);
-        stderr.write_all(entry).map(|()| entry.len())
+
+        // The logger would report a failure on stderr, and panic when that fails too, as on a full disk.
+        let _ = stderr.write_all(entry);
+        Ok(entry.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

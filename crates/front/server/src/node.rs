@@ -4,8 +4,8 @@ use crate::config::{env_vars, origins, preflight};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    CliResult, cell_listeners, consul, job_agent, listeners, monitor, object_store, sd_notify,
-    security::certificates, timeline, zookeeper,
+    CliResult, cell_listeners, consul, full_disk, job_agent, listeners, monitor, object_store,
+    sd_notify, security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use synod_kv_services::cells::NodeDiskSpace;
 use synod_kv_services::{AutoCompaction, Keyspace};
 use synod_monitor::Monitor;
 use synod_notify_service::FailingReceivers;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// File with the token that this node's monitor presents to other members.
 pub const MEMBER_TOKEN: &str = "member-token";
@@ -117,7 +117,7 @@ pub fn run_node(settings: &Settings) -> CliResult {
     builder.on_thread_start(contain_panics);
     let runtime =
         builder.enable_all().build().map_err(|e| format!("cannot start a runtime: {e}"))?;
-    let result = runtime.block_on(serve(settings));
+    let result = runtime.block_on(serve_or_restart(settings));
     // Do not let a running query delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result
@@ -132,13 +132,63 @@ async fn prepare_member(settings: &Settings) -> CliResult<synod_kv_runtime::Memb
     Ok(config)
 }
 
-async fn serve(settings: &Settings) -> CliResult {
-    certificates::prepare(settings)?;
-    let listening = settings.listen()?;
-    let config = prepare_member(settings).await?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
-    let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;
+/// The signals that a node handles.
+struct Signals {
+    terminate: Signal,
+    interrupt: Signal,
+    hangup: Signal,
+}
+
+/// Serves, and replaces the process if a full disk ends that.
+async fn serve_or_restart(settings: &Settings) -> CliResult {
+    // Resolve the path now: an upgrade may replace the file later.
+    let program = std::env::current_exe();
+    let mut signals = Signals {
+        terminate: signal(SignalKind::terminate()).map_err(|e| e.to_string())?,
+        interrupt: signal(SignalKind::interrupt()).map_err(|e| e.to_string())?,
+        hangup: signal(SignalKind::hangup()).map_err(|e| e.to_string())?,
+    };
+
+    // Dropping the agent would stop the tasks, which the next agent is to adopt.
+    let mut jobs = None;
+    let error = match serve(settings, &mut signals, &mut jobs).await {
+        Err(error) if full_disk::explains(settings, &error) => error,
+        ended => return ended,
+    };
+
+    // The next program would not see a signal that has arrived meanwhile.
+    tokio::select! {
+        biased;
+        _ = signals.terminate.recv() => return Err(error),
+        _ = signals.interrupt.recv() => return Err(error),
+        () = tokio::time::sleep(POLL_INTERVAL) => {}
+    }
+
+    tracing::error!(error = %error, "restarting the node because its disk is full");
+    let failure = match program {
+        Ok(program) => full_disk::restart(&program),
+        Err(e) => e,
+    };
+    Err(format!("{error}; the node cannot restart itself: {failure}"))
+}
+
+async fn serve(
+    settings: &Settings,
+    Signals { terminate, interrupt, hangup }: &mut Signals,
+    jobs: &mut Option<job_agent::AgentHandle>,
+) -> CliResult {
+    let preparing = async {
+        full_disk::await_space(settings).await;
+        certificates::prepare(settings)?;
+        let listening = settings.listen()?;
+        prepare_member(settings).await.map(|config| (listening, config))
+    };
+    let (listening, config) = tokio::select! {
+        prepared = preparing => prepared?,
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    };
+
     let handle = tokio::select! {
         started = synod_kv_runtime::start(config) => started.map_err(|e| e.to_string())?,
         _ = terminate.recv() => return Ok(()),
@@ -170,7 +220,7 @@ async fn serve(settings: &Settings) -> CliResult {
     let (serving, recording) = start_apis(context, &etcd, &listening).await?;
     handle.client_ports_opened();
     let objects = object_store::start(settings, &keyspace, &clients, &object_slot).await?;
-    let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
+    *jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let scheduler = job_agent::start_scheduler(settings, &keyspace, serving.in_process());
     crate::public_dns::start(settings, &keyspace, serving.in_process());
     crate::backup::start_schedule(settings, &keyspace, &listening, serving.in_process())?;
@@ -191,15 +241,18 @@ async fn serve(settings: &Settings) -> CliResult {
         }
     };
     let reason = match &member_exit {
-        None => synod_diagnose::GRACEFUL_STOP,
-        Some(Ok(())) => "the node stopped unexpectedly",
-        Some(Err(reason)) => reason,
+        None => synod_diagnose::GRACEFUL_STOP.to_owned(),
+        Some(Ok(())) => "the node stopped unexpectedly".to_owned(),
+        Some(Err(reason)) if full_disk::explains(settings, reason) => {
+            format!("{reason}; the node starts again by itself when its disk has free space")
+        }
+        Some(Err(reason)) => reason.clone(),
     };
-    recording.record_shutdown(reason).await;
+    recording.record_shutdown(&reason).await;
     if member_exit.is_none() {
         tracing::info!("stopping");
         sd_notify::stopping();
-        if let Some(jobs) = jobs {
+        if let Some(jobs) = jobs.take() {
             jobs.stop(stop).await;
         }
         scheduler.await;
@@ -512,6 +565,7 @@ fn disk_space_check(settings: &Settings, recording: &Recording) -> DiskSpaceProb
 /// Keeps the monitor's member token file current while authentication is enabled.
 async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
     let mut written: Option<(Option<bytes::Bytes>, Instant)> = None;
+    let mut is_failing = false;
     loop {
         let users = keyspace.users();
         let secret = keyspace.sealer().signing_secret(&users).ok().filter(|_| users.enabled);
@@ -520,8 +574,13 @@ async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
             .is_some_and(|(used, time)| *used == secret && time.elapsed() < TOKEN_RENEWAL_INTERVAL);
         if !is_current {
             let token = secret.as_deref().map(synod_kv_services::login::member_token);
-            written = Some((secret, Instant::now()));
-            if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
+            let result = write_secret(&path, &token.unwrap_or_default());
+            written = result.is_ok().then(|| (secret, Instant::now()));
+
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            if let Err(e) = result
+                && !was_failing
+            {
                 tracing::warn!(file = %path.display(), error = %e, "cannot write the token file that this node needs to query the other nodes");
             }
         }

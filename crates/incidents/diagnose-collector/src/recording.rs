@@ -481,7 +481,18 @@ fn write_loop(
     records: &Receiver<WriterMessage>,
     on_previous_exit: impl FnOnce(String),
 ) {
-    let mut recorder = match Recorder::open(dir, bytes) {
+    let is_full = |e: &std::io::Error| e.kind() == std::io::ErrorKind::StorageFull;
+    let mut opened = Recorder::open(dir, bytes);
+    if opened.as_ref().is_err_and(is_full) {
+        tracing::warn!(file = %dir.display(), "the disk is full: the flight recorder waits for free space");
+    }
+
+    // The records, which are lost meanwhile, pace the attempts.
+    while opened.as_ref().is_err_and(is_full) && records.recv().is_ok() {
+        opened = Recorder::open(dir, bytes);
+    }
+
+    let mut recorder = match opened {
         Ok(recorder) => recorder,
         Err(e) => {
             tracing::warn!(file = %dir.display(), error = %e, "cannot start the flight recorder");

@@ -15,7 +15,7 @@ use crate::peer::quiescence::Quiescence;
 use crate::peer::state_check::{self, VerifiedIncarnations};
 use crate::peer::transport::{PeerLinks, query_peer};
 use crate::revision_feed::RevisionFeed;
-use crate::storage::disk::FileDisk;
+use crate::storage::disk::{FileDisk, journal_failure};
 use crate::storage::identity::{
     MemberIdentity, has_journal, initial_members, member_id, read_identity,
 };
@@ -481,7 +481,7 @@ pub(crate) fn open(
         let span = if record.cell == MAIN_CELL { live.push(segment, record.bytes) } else { None };
         segments.register(segment, span);
     });
-    let (journal, recovery) = opened.map_err(|e| StartError(e.to_string()))?;
+    let (journal, recovery) = opened.map_err(|e| StartError(journal_failure(&e)))?;
     segments.release_before(live.first_segment());
     if let Some((file, offset)) = &recovery.truncated_at {
         tracing::warn!(file, offset, "truncated a torn write in the journal");

@@ -23,7 +23,7 @@ use synod_kv_replica::{
     BackgroundApplyResult, CellEvent, CellInput, CellOutput, CellReply, PeerMessage, Replica,
     RequestFailure, SnapshotChunks, SnapshotJob,
 };
-use synod_kv_state::{FIRST_CELL, KeyCountResult, StateMachine, Store};
+use synod_kv_state::{FIRST_CELL, KeyCountResult, StateMachine};
 use synod_kv_store::DiskStore;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
@@ -519,7 +519,9 @@ impl CoreLoop {
 
     /// Syncs the store in the background.
     fn sync_state(&mut self, index: u64) {
-        let Some(syncer) = self.cell.state().map(|state| state.store().syncer()) else { return };
+        let Some(syncer) = self.cell.state().map(|state| state.store().waiting_syncer()) else {
+            return;
+        };
         self.spawn_worker("state-sync", SYNC_NICE, move || {
             CoreMessage::Synced(syncer().map(|()| index).map_err(|e| e.to_string()))
         });

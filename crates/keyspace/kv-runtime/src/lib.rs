@@ -9,7 +9,7 @@
 //!
 //! **Invariants**
 //! - Data directories are locked; two processes never share one.
-//! - A journal or store failure stops the node. Failed disk operations are never retried.
+//! - A journal or store failure stops the member. A failed sync is never retried.
 //! - Frames between peers carry checksums, and a mismatch closes the connection.
 //!
 //! **Must not know**: protobuf, HTTP, the client APIs.

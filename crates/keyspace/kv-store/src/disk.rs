@@ -66,6 +66,19 @@ impl DiskStore {
             _lock: lock,
         })
     }
+
+    /// Like [`Store::syncer`], but waits while the disk has no room for the flush. It is for a caller whose
+    /// journal keeps the writes meanwhile.
+    pub fn waiting_syncer(&self) -> Syncer {
+        let sync = self.syncer();
+        let generation = Arc::clone(&self.generation);
+        let waker = self.workers.waker();
+
+        Box::new(move || {
+            generation.await_room_to_flush(&|| waker.strong_count() > 0);
+            sync()
+        })
+    }
 }
 
 #[cfg(test)]

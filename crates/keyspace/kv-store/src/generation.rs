@@ -1,12 +1,14 @@
 //! A generation: one LSM tree in one directory, with its flush and compaction threads.
 //!
 //! **Invariants**
-//! - Only the writer inserts and seals. Any thread may flush or compact.
+//! - Only the writer inserts and seals. Any thread may flush, and one compacts.
 //! - A memtable leaves the list only after its tables are in the tree. A reader that takes the list
 //!   first and a sequence number afterwards misses nothing.
 //! - Only flushing and compaction wait for the tree's lock: see [`TableSet`].
 //! - No data visible at a pinned sequence number is dropped.
 //! - Dropping [`Workers`] stops and joins the threads.
+
+mod full_disk;
 
 use crate::memtable::Memtable;
 use crate::options::{DiskOptions, TABLE_BYTES};
@@ -71,6 +73,15 @@ pub(crate) struct Memtables {
     pub(crate) active: Arc<Memtable>,
     /// Oldest first.
     pub(crate) sealed: Vec<Arc<Memtable>>,
+}
+
+/// The outcome of one step of compaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Merge {
+    Done,
+    NotNeeded,
+    /// The disk is full, and the tree is as it was.
+    NoSpace,
 }
 
 /// One LSM tree and its memtables.
@@ -225,6 +236,11 @@ impl Generation {
         // Memtables shadow tables, and the disk must hold all earlier batches before this one.
         self.seal();
         self.flush()?;
+
+        // Until they are registered, these tables look like the output of a failed merge.
+        let _guard = self.tree.get_flush_lock();
+        self.check()?;
+
         let written = self.write_run(ops, self.seqno.next());
         written.map_err(|e| self.fail(tree_error("writing a large batch", &self.path, e)))?;
         self.refresh_tables();
@@ -251,19 +267,43 @@ impl Generation {
 
     /// Compacts until there is nothing to do.
     fn compact(&self, stop: &AtomicBool) -> Result<(), StoreError> {
+        while !stop.load(Ordering::Relaxed) {
+            match self.merge_once()? {
+                Merge::Done => {}
+                Merge::NotNeeded => break,
+                Merge::NoSpace => self.await_room_to_merge(stop),
+            }
+        }
+
+        Ok(())
+    }
+
+    fn merge_once(&self) -> Result<Merge, StoreError> {
+        // After a failure, the disk may name a version that memory lacks. A merge would overwrite it.
+        self.check()?;
+
         let strategy =
             Leveled::default().with_l0_threshold(L0_RUNS).with_table_target_size(TABLE_BYTES);
-        let strategy = Arc::new(strategy);
-        while !stop.load(Ordering::Relaxed) {
-            let before = self.tree.current_version().id();
-            let result = self.tree.compact(strategy.clone(), self.watermark());
-            result.map_err(|e| self.fail(tree_error("compacting", &self.path, e)))?;
-            if self.tree.current_version().id() == before {
-                break;
+        let version = self.tree.current_version().id();
+        let before = self.inventory();
+
+        match self.tree.compact(Arc::new(strategy), self.watermark()) {
+            Ok(()) if self.tree.current_version().id() == version => Ok(Merge::NotNeeded),
+            Ok(()) => {
+                self.refresh_tables();
+                Ok(Merge::Done)
             }
-            self.refresh_tables();
+            Err(lsm_tree::Error::Io(e)) if synod_disk::is_out_of_space(&e) => {
+                let _guard = self.tree.get_flush_lock();
+                self.check()?;
+
+                match before.and_then(|before| self.discard_merge(&before)) {
+                    Ok(true) => Ok(Merge::NoSpace),
+                    Ok(false) | Err(_) => Err(self.fail(io_error("compacting", &self.path, &e))),
+                }
+            }
+            Err(e) => Err(self.fail(tree_error("compacting", &self.path, e))),
         }
-        Ok(())
     }
 
     fn fail(&self, error: StoreError) -> StoreError {
@@ -350,8 +390,14 @@ pub(crate) fn describe_corruption(error: &lsm_tree::Error) -> String {
 }
 
 /// Creates an I/O error that names the operation and the path.
-pub(crate) fn io_error(operation: &str, path: &Path, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::io(format!("{operation} in {} failed: {error}", path.display()))
+pub(crate) fn io_error(operation: &str, path: &Path, error: &std::io::Error) -> StoreError {
+    synod_disk::note_fatal(error);
+
+    let message = format!("{operation} in {} failed: {error}", path.display());
+    match synod_disk::is_out_of_space(error) {
+        true => StoreError { message, remedy: "free some space: nothing acknowledged was lost" },
+        false => StoreError::io(message),
+    }
 }
 
 /// The threads of a generation: one flushes, one compacts, so that a long

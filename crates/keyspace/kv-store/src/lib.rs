@@ -17,6 +17,7 @@
 //! - The writer creates views between batches. Data that a view can read is never removed from disk
 //!   (`PinnedSeqnos`).
 //! - No commit blocks on compaction. Commits are throttled while it is behind (`throttle.rs`).
+//! - A merge that meets a full disk is discarded and repeated later. Any other failed write is final.
 //! - Each staged state is a generation with its own directory. The file `CURRENT` names the active
 //!   generation and is replaced atomically.
 //!

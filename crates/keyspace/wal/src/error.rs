@@ -47,10 +47,7 @@ impl fmt::Display for JournalError {
             JournalError::Io { operation, file, source } => {
                 write!(f, "journal: {operation} {file}: {source}")?;
                 if source.kind() == io::ErrorKind::StorageFull {
-                    write!(
-                        f,
-                        "; free some space and start the node again: nothing acknowledged was lost"
-                    )?;
+                    write!(f, "; free some space: nothing acknowledged was lost")?;
                 }
                 Ok(())
             }

@@ -1,6 +1,6 @@
 //! One budget for everything that a node writes to its disk.
 //!
-//! A node stops when it cannot write its journal, so all other writers leave a [`reserve`] free. They
+//! A node cannot serve unless it can write its journal, so all other writers leave a [`reserve`] free. They
 //! call [`claim`] before they write. When space is short, the entries of all registered [`EvictableCache`]s are
 //! evicted, oldest first; if that is not enough, the write is refused.
 //!
@@ -11,9 +11,11 @@
 //!
 //! **Must not know**: what the files hold.
 
+mod exhaustion;
 mod growth;
 mod keyspace;
 
+pub use exhaustion::{has_room, has_run_out, is_out_of_space, note_fatal};
 pub use growth::GrowthLedger;
 pub use keyspace::{KeyspaceGauge, KeyspacePressure};
 

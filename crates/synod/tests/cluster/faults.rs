@@ -222,7 +222,7 @@ fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
 }
 
 #[test]
-fn full_disk_stops_node_without_data_loss() {
+fn node_outlives_a_full_disk_without_data_loss() {
     let mut cluster = Cluster::with_settings(3, &["--segment-bytes", "8388608"]);
     let load = Load::start(&cluster, Duration::from_millis(3));
     load.wait_writes(40);
@@ -251,11 +251,12 @@ fn full_disk_stops_node_without_data_loss() {
             let _ = kv.put(put).await;
         }
     });
-    assert!(cluster.wait_end(victim, Duration::from_secs(20)), "it kept running with a full disk");
+    wait_until("the failed write", || {
+        cluster.log(victim).contains("this node waits for free space")
+    });
     assert!(cluster.log(victim).contains("No space left"), "{}", cluster.log(victim));
     load.wait_writes(40);
     std::fs::remove_file(&filler).expect("free the disk");
-    cluster.spawn(victim);
     cluster.wait_node(victim);
     load.wait_writes(40);
     let history = load.finish();

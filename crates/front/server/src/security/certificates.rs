@@ -20,6 +20,8 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// Validity period and renewal interval of a node's certificates.
 const CERT_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3_600);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// A renewal that fails, as on a full disk, may leave the files unusable.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Self-signed certificate and key files, for clients and for peers.
 const CLIENT_FILES: (&str, &str) = ("clients.pem", "clients.key");
 const PEER_FILES: (&str, &str) = ("peers.pem", "peers.key");
@@ -245,8 +247,9 @@ pub fn prepare(settings: &Settings) -> CliResult {
     synod_task::spawn(async move {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;
-            if let Err(error) = issue_certificates(&settings) {
+            while let Err(error) = issue_certificates(&settings) {
                 tracing::warn!(error, "cannot renew this node's certificate");
+                tokio::time::sleep(RENEWAL_RETRY_DELAY).await;
             }
         }
     });

@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use synod_wal::Disk;
+use synod_wal::{Disk, JournalError};
 
 /// The write size for zero-filling a new segment. Linux caches a file in units as large as the
 /// writes that created it, and processes a whole unit whenever part of it is written and synced.
@@ -51,6 +51,27 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
+/// Describes an error that ends a member's journal, and notes whether a full disk has caused it.
+pub(crate) fn journal_failure(error: &JournalError) -> String {
+    if let JournalError::Io { source, .. } = error {
+        synod_disk::note_fatal(source);
+    }
+
+    error.to_string()
+}
+
+fn fill_with_zeros(mut file: File, len: u64) -> io::Result<()> {
+    let zeros = vec![0u8; ZERO_FILL_BYTES];
+    let mut left = len;
+    while left > 0 {
+        let n = left.min(zeros.len() as u64) as usize;
+        file.write_all(&zeros[..n])?;
+        left -= n as u64;
+    }
+
+    file.sync_all()
+}
+
 impl Disk for FileDisk {
     fn list(&mut self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
@@ -75,15 +96,14 @@ impl Disk for FileDisk {
     }
 
     fn create(&mut self, name: &str, len: u64) -> io::Result<()> {
-        let mut file = File::create(self.dir.join(name))?;
-        let zeros = vec![0u8; ZERO_FILL_BYTES];
-        let mut left = len;
-        while left > 0 {
-            let n = left.min(zeros.len() as u64) as usize;
-            file.write_all(&zeros[..n])?;
-            left -= n as u64;
+        let path = self.dir.join(name);
+        let filled = fill_with_zeros(File::create(&path)?, len);
+        if filled.is_err() {
+            // The fragment would hold the last free space of a full disk.
+            let _ = std::fs::remove_file(path);
         }
-        file.sync_all()
+
+        filled
     }
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -4,7 +4,7 @@
 use crate::core_loop::CoreMessage;
 use crate::mailbox::Mailbox;
 use crate::metrics::MemberMetrics;
-use crate::storage::disk::FileDisk;
+use crate::storage::disk::{FileDisk, journal_failure};
 use crate::storage::journal_backlog::JournalBacklog;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -38,7 +38,7 @@ pub(crate) fn start(
     let (tx, rx) = channel();
     let thread = std::thread::Builder::new().name("journal".into()).spawn(move || {
         if let Err(error) = run(journal, spares, backlog, last, &rx, &mailbox, &metrics) {
-            mailbox.push(CoreMessage::Fatal(error.to_string()));
+            mailbox.push(CoreMessage::Fatal(journal_failure(&error)));
         }
     })?;
     Ok((tx, thread))
@@ -125,11 +125,12 @@ pub(crate) struct SegmentPreallocator {
     dir: PathBuf,
     segment_bytes: u64,
     in_progress: Option<Receiver<Option<String>>>,
+    failed_at: Option<Instant>,
 }
 
 impl SegmentPreallocator {
     pub fn new(dir: PathBuf, segment_bytes: u64) -> SegmentPreallocator {
-        SegmentPreallocator { dir, segment_bytes, in_progress: None }
+        SegmentPreallocator { dir, segment_bytes, in_progress: None, failed_at: None }
     }
 
     fn ensure_spare(&mut self, journal: &mut Journal<FileDisk>) {
@@ -137,11 +138,16 @@ impl SegmentPreallocator {
             match receiver.try_recv() {
                 Ok(Some(name)) => journal.add_spare(name),
                 // For example, the disk is full. The journal will hit and report the error itself.
-                Ok(None) | Err(TryRecvError::Disconnected) => {}
+                Ok(None) | Err(TryRecvError::Disconnected) => self.failed_at = Some(Instant::now()),
                 Err(TryRecvError::Empty) => return,
             }
             self.in_progress = None;
         }
+
+        if self.failed_at.is_some_and(|time| time.elapsed() < SPARE_RETRY_DELAY) {
+            return;
+        }
+
         let Some(name) = journal.spare_to_create() else { return };
         let (tx, rx) = channel();
         let (dir, bytes) = (self.dir.clone(), self.segment_bytes);
@@ -160,6 +166,9 @@ impl SegmentPreallocator {
 
 /// How often an idle journal checks the segments retained for peers against the free space.
 const TRIM_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Each attempt at a spare segment fills a nearly full disk for a moment.
+const SPARE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 const BATCH_BYTES_MAX: usize = 4 << 20;
 

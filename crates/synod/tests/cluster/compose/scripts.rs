@@ -308,6 +308,11 @@ fn restored_volume_fails_over_during_a_rollout() {
 }
 
 #[test]
+fn lone_node_outlives_a_full_disk() {
+    run("machines.full_disk", &[], &[]);
+}
+
+#[test]
 fn health_checks_outlast_a_full_disk() {
     require_program("nft", "apt-get install nftables");
     run("containers.full_disk", &["deb/runc", "deb/busybox-static"], &[]);
