@@ -284,6 +284,12 @@ fn standby_takes_over_from_a_lost_machine() {
 }
 
 #[test]
+fn damaged_standby_is_repaired_and_never_chosen() {
+    synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
+    run("data.standby", &["deb/busybox-static"], &["damage".to_owned()]);
+}
+
+#[test]
 fn planned_switch_to_a_standby_loses_no_write() {
     synod_testkit::require_program("sqlite3", "apt-get install sqlite3");
     let cases = ["advice", "move", "evacuation", "broken_move", "mixed"];
@@ -304,6 +310,11 @@ fn volume_fails_over_and_never_has_two_writers() {
 fn restored_volume_fails_over_during_a_rollout() {
     require_program("sqlite3", "apt-get install sqlite3");
     run("data.takeover", &["deb/busybox-static"], &["rollout".to_owned()]);
+}
+
+#[test]
+fn lone_node_outlives_a_full_disk() {
+    run("machines.full_disk", &[], &[]);
 }
 
 #[test]
