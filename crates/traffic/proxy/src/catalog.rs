@@ -490,7 +490,7 @@ impl Catalog {
             return "by --service".into();
         }
         if let Some(Matched { pattern, .. }) =
-            self.rules().find(without_port(host), path, Audience::Public)
+            self.rules().find_raw(without_port(host), path, Audience::Public)
         {
             return format!("by the route {pattern}");
         }

@@ -13,7 +13,9 @@ use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
 use crate::message::{Request, Response};
+use crate::normal_path::{NormalPath, is_clean};
 use crate::request_series::RequestRecord;
+use crate::route::without_port;
 use crate::settings::HashBy;
 use crate::trace::RequestTrace;
 use crate::tunnel::{TunnelGuards, UpgradedConnection};
@@ -175,10 +177,51 @@ async fn resolve_service(
     headers::apply_max_forwards(request)?;
     console::remove_cookie(&mut request.fields);
     let (host, path) = (request.fields.text(Name::Host), request.path());
+    if !is_clean(path) && catalog.settings.service.is_none() {
+        // Boxed so that clean paths do not pay for this future.
+        return Box::pin(resolve_spelling(catalog, audience, request)).await;
+    }
+    find_for(catalog, audience, host, path).await
+}
+
+async fn find_for(
+    catalog: &Catalog,
+    audience: Audience,
+    host: Option<&str>,
+    path: &str,
+) -> Result<Resolved, ProxyError> {
     match audience {
         Audience::Internal => find_service(catalog, host, path).await,
         Audience::Public => catalog.find_routed(host, path),
     }
+}
+
+/// Routes a request by its normal path, and rewrites its target to fit that route.
+async fn resolve_spelling(
+    catalog: &Catalog,
+    audience: Audience,
+    request: &mut Request,
+) -> Result<Resolved, ProxyError> {
+    let host = request.fields.text(Name::Host);
+    let raw = request.path();
+    if !catalog.rules().divides(without_port(host.unwrap_or_default())) {
+        return find_for(catalog, audience, host, raw).await;
+    }
+
+    let path = NormalPath::new(raw).map_err(ProxyError::malformed)?;
+    let mut resolved = find_for(catalog, audience, host, &path.text()).await?;
+    let depth = match resolved.route.split_once('/') {
+        Some((_, routed)) => NormalPath::new(routed).map_err(ProxyError::malformed)?.depth(),
+        // Without a route, the first segment may name the service.
+        None => usize::from(resolved.prefix > 0),
+    };
+
+    let (prefix, rest) = path.forwarded(depth);
+    if resolved.prefix > 0 {
+        resolved.prefix = prefix.len();
+    }
+    request.target = format!("{prefix}{rest}{}", &request.target[raw.len()..]);
+    Ok(resolved)
 }
 
 /// A request's target service and originating client.

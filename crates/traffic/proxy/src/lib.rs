@@ -36,6 +36,7 @@ mod listing;
 pub mod log_shipping;
 mod message;
 mod metrics;
+mod normal_path;
 mod passthrough;
 mod path_series;
 mod presence;

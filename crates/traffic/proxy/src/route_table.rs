@@ -4,6 +4,7 @@
 
 use crate::gate::Gate;
 use crate::listen::Audience;
+use crate::normal_path::{NormalPath, is_clean};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 pub use synod_api_records::routes::{
@@ -48,6 +49,10 @@ pub(crate) struct RouteTable {
     rules: BTreeMap<String, Rule>,
     /// The hosts that HTTP routes name.
     hosts: BTreeSet<String>,
+    /// Those of them that have a route with a path.
+    divided_hosts: BTreeSet<String>,
+    /// The names that are not in their normal form, by that form.
+    spellings: BTreeMap<String, String>,
     has_wildcards: bool,
     pub grants: HostGrants,
     pub console_host: Option<String>,
@@ -85,12 +90,40 @@ impl RouteTable {
                 RouteKind::Tls(_) => table.has_tls_routes = true,
                 RouteKind::Tcp(port) => table.ports.extend(parsed.is_some().then_some(port)),
             }
+            table.add_path(pattern);
             // An invalid route leads to no service, so that a broader one does not get its visitors.
             let target = parsed.unwrap_or_default();
             let gate = Gate::new(&target.options).map(Arc::new);
             table.rules.insert(pattern.to_owned(), Rule { target, revision, gate });
         }
         (table, bad)
+    }
+
+    fn add_path(&mut self, route: &str) {
+        let Some(slash) = route.find('/') else { return };
+        let (host, path) = route.split_at(slash);
+        self.divided_hosts.insert(host.to_owned());
+
+        if !is_clean(path)
+            && let Ok(normal) = NormalPath::new(path)
+            && !normal.has_dots
+        {
+            self.spellings.insert(format!("{host}{}", normal.text()), route.to_owned());
+        }
+    }
+
+    /// Returns whether the path can decide which route a request for this host gets.
+    pub fn divides(&self, host: &str) -> bool {
+        let bare = host.trim_end_matches('.').to_ascii_lowercase();
+        let mut names = wildcard_of(&bare).into_iter().chain([host.to_ascii_lowercase()]);
+        self.divided_hosts.contains(ANY_HOST)
+            || names.any(|name| self.divided_hosts.contains(&name))
+    }
+
+    /// Like [`RouteTable::find`], for a path as a client has spelled it.
+    pub fn find_raw(&self, host: &str, path: &str, audience: Audience) -> Option<Matched<'_>> {
+        let normal = (!is_clean(path)).then(|| NormalPath::new(path)).and_then(Result::ok);
+        self.find(host, normal.map(|path| path.text()).as_deref().unwrap_or(path), audience)
     }
 
     /// Takes over the rates and verified passwords of the routes whose options are unchanged.
@@ -172,7 +205,7 @@ impl RouteTable {
         self.rules.get(&format!("tcp:{port}"))
     }
 
-    /// Returns a request's route. An exact host beats `*.DOMAIN`, which beats `*`; then the longest path wins.
+    /// Returns the route of a normal path. An exact host beats `*.DOMAIN`, which beats `*`; then the longest path wins.
     pub fn find(&self, host: &str, path: &str, audience: Audience) -> Option<Matched<'_>> {
         if self.rules.is_empty() {
             return None;
@@ -215,6 +248,12 @@ impl RouteTable {
             {
                 let prefix = if rule.target.strip { end } else { 0 };
                 return Some(Matched { pattern, rule, prefix });
+            }
+            if let Some(name) = self.spellings.get(&pattern)
+                && let Some(rule) = self.rules.get(name)
+            {
+                let prefix = if rule.target.strip { end } else { 0 };
+                return Some(Matched { pattern: name.clone(), rule, prefix });
             }
             // Drop the last path segment.
             end = path[..end].rfind('/')?;

@@ -112,7 +112,7 @@ impl AccessEntry {
     ) -> Option<AccessEntry> {
         let rules = catalog.settings.service.is_none().then(|| catalog.rules())?;
         let rule =
-            rules.find(without_port(host_of(request)), request.path(), client.audience)?.rule;
+            rules.find_raw(without_port(host_of(request)), request.path(), client.audience)?.rule;
         AccessEntry::begin(catalog, client, request, &rule.target.service, rule.logged_revision()?)
     }
 

@@ -269,7 +269,7 @@ impl Prober {
     fn is_own(&self, route: &str, host: &str, page: &Page) -> bool {
         let rules = self.catalog.rules();
         let probed = rules.iter().find(|(name, _)| *name == route);
-        let both = probed.zip(rules.find(host, page.path(), Audience::Public));
+        let both = probed.zip(rules.find_raw(host, page.path(), Audience::Public));
         both.is_some_and(|((_, rule), found)| rule.target.service == found.rule.target.service)
     }
 
