@@ -3,7 +3,7 @@
 
 import { cached } from "./api.js";
 import { addresses_of, link_to_tab } from "./application_page.js";
-import { UNITS, series, svg } from "./graph.js";
+import { UNITS, instant, series, svg } from "./graph.js";
 import { tiles } from "./parts.js";
 import { MAINTENANCE, STATES, is_service } from "./service_health.js";
 import { ERRORS_HIGH } from "./service_map.js";
@@ -77,6 +77,26 @@ export function request_tiles(route, jobs, is_recovering) {
   ];
 }
 
+/** @type {Record<string, string>} */
+const REFUSERS = { rate_limit: "the rate limit", basic_auth: "the password", allow: "the allow list", maintenance: "maintenance" };
+
+/**
+ * A tile for the requests that the routes' settings refuse, while there are any.
+ * @param {Scope["route"]} route
+ * @param {string[]} jobs
+ * @returns {Tile[]}
+ */
+function refusal_tiles(route, jobs) {
+  const counter = `synod_service_requests_refused_total{service=~${pattern_of(jobs)}}`;
+  const query = `sum by (setting) (rate(${counter}[30s])) > 0`;
+  const found = cached(query, GRAPH_EVERY_MS, () => instant(query, null)).value ?? [];
+  if (!found.length) return [];
+
+  const total = found.reduce((sum, { value }) => sum + value, 0);
+  const names = found.map(({ metric }) => REFUSERS[metric["setting"] ?? ""] ?? "a setting").sort();
+  return [{ title: "Refused", value: `${UNITS.count(+total.toFixed(2))}/s`, note: `by ${names.join(" and ")}`, graph: trend(route, `sum(rate(${counter}[$w]))`) }];
+}
+
 /**
  * @param {Scope} scope
  * @param {import("./service_health.js").Health} health
@@ -85,10 +105,12 @@ export function overview_tiles(scope, health) {
   const is_closed = health.word === "Healthy" && addresses_of(scope).some(({ is_in_maintenance }) => is_in_maintenance);
   const { word, detail } = is_closed ? MAINTENANCE : health;
   const href = (/** @type {string} */ tab) => link_to_tab(scope, tab).getAttribute("href") ?? "";
-  const requests = request_tiles(scope.route, scope.part ? [scope.part.job] : entry_jobs(scope.application), word === "Recovering");
+  const jobs = scope.part ? [scope.part.job] : entry_jobs(scope.application);
+  const requests = request_tiles(scope.route, jobs, word === "Recovering");
   return tiles([
     { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
     ...requests.map((tile) => ({ ...tile, href: href(tile.title === "Errors" ? "errors" : "metrics") })),
+    ...refusal_tiles(scope.route, jobs),
     { title: "Release", ...release_summary(scope), href: href("releases") },
     { title: "Data", ...data_summary(scope), href: href("data") },
   ]);

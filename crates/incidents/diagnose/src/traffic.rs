@@ -119,6 +119,11 @@ impl Visit {
     fn parse(line: &str) -> Option<Visit> {
         let (fields, agent) = line.split_once(" agent=")?;
         let fields = BTreeMap::from_iter(fields.split(' ').filter_map(|one| one.split_once('=')));
+        // What a route's setting has refused is neither demand on the service nor its failure.
+        if fields.contains_key("refused_by") {
+            return None;
+        }
+
         let number = |name: &str| fields.get(name)?.parse::<f64>().ok();
         let (status, ms, bytes) = (number("status")? as u16, number("ms")?, number("bytes")?);
         let ms = if status == 101 || status == 200 && ms > STREAM_MS { 0.0 } else { ms };

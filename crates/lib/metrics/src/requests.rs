@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The name of the request counter.
 pub const REQUESTS: &str = "synod_service_requests_total";
+/// The name of the counter of requests that a route's setting kept from the service.
+pub const REFUSED: &str = "synod_service_requests_refused_total";
 /// The name of the latency histogram.
 pub const LATENCY: &str = "synod_service_request_seconds";
 /// The descriptions of both families.

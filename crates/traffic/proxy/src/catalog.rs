@@ -6,7 +6,7 @@ use crate::console::Console;
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
 use crate::fields::Name;
-use crate::gate::Gate;
+use crate::gate::{Gate, render_refusals};
 use crate::listen::Audience;
 use crate::message::Request;
 use crate::metrics::FrontendCounters;
@@ -449,7 +449,11 @@ impl Catalog {
     /// Returns the requests and latency of each instance, in the Prometheus text format. Call it
     /// every few seconds: it also drops the series of removed instances.
     pub fn request_series(&self) -> String {
-        self.requests.render(Instant::now())
+        let mut page = self.requests.render(Instant::now());
+        if self.settings.record && self.settings.service.is_none() {
+            page += &render_refusals(&self.rules());
+        }
+        page
     }
 
     /// Subscribes to the table's version, which also increases across restarts.

@@ -2,6 +2,7 @@
 //! machine-readable `Proxy-Status` (RFC 9209).
 
 use crate::fields::Name;
+use crate::gate::Setting;
 use crate::headers::GRPC_UNAVAILABLE;
 use crate::http1::ParseError;
 use crate::message::Response;
@@ -24,6 +25,8 @@ pub(crate) struct ProxyError {
     header: Option<(Name, String)>,
     /// The requested service's name, if the request failed because the service is not registered.
     pub unregistered: Option<Box<str>>,
+    /// The route's setting that has refused the request.
+    pub refused_by: Option<Setting>,
     /// The HTML that replaces the message.
     page: Option<Box<str>>,
 }
@@ -54,6 +57,7 @@ impl ProxyError {
             close: false,
             header: None,
             unregistered: None,
+            refused_by: None,
             page: None,
         }
     }

@@ -53,7 +53,7 @@ pub(crate) async fn exchange(
     // The series describe what visitors experience.
     let is_probe = trace.id == catalog.probe_id;
     let resolved = resolve_service(catalog, client.audience, &mut request).await;
-    let (service, entry, result) = match resolved {
+    let (service, mut entry, result) = match resolved {
         Ok(Resolved { service, prefix, route, gate, logged }) => {
             let mut entry = logged.and_then(|revision| {
                 AccessEntry::begin(catalog, client, &request, &service.name, revision)
@@ -83,6 +83,9 @@ pub(crate) async fn exchange(
             {
                 entry.answer(response.status, &trace.attempts, body);
             }
+            if result.as_ref().is_err_and(|error| error.refused_by.is_some()) {
+                record.disable();
+            }
             record.finish(match &result {
                 Ok((response, _)) => response.status,
                 Err(error) => error.status,
@@ -101,6 +104,9 @@ pub(crate) async fn exchange(
         }
     };
     let (mut response, mut body) = result.unwrap_or_else(|error| {
+        if let Some(entry) = &mut entry {
+            entry.refused_by = error.refused_by;
+        }
         error.message().clone_into(&mut trace.rejection);
         let error = match client.audience {
             Audience::Internal => error,

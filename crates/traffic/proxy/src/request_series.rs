@@ -116,7 +116,7 @@ pub(crate) struct RequestRecord<'a> {
 }
 
 impl RequestRecord<'_> {
-    /// Leaves the request out of the series. Call it first.
+    /// Leaves the request out of the series. Call it before any attempt.
     pub fn disable(&mut self) {
         self.is_enabled = false;
     }

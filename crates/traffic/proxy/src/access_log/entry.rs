@@ -5,6 +5,7 @@ use crate::body::ResponseBody;
 use crate::catalog::Catalog;
 use crate::downstream::ClientConnection;
 use crate::fields::Name;
+use crate::gate::Setting;
 use crate::message::Request;
 use crate::route::without_port;
 use crate::trace::{Attempt, CLIENT_CLOSED_REQUEST};
@@ -30,6 +31,7 @@ pub(crate) struct AccessEntry {
     is_head: bool,
     /// The bytes of the response's body so far.
     pub bytes: u64,
+    pub refused_by: Option<Setting>,
 }
 
 fn push_number(text: &mut Vec<u8>, label: &str, number: u64) {
@@ -101,7 +103,7 @@ impl AccessEntry {
         text.push(b'\n');
         let (ends, is_head) = ([service.len(), start, text.len()], request.method == Method::HEAD);
         let (catalog, started) = (catalog.clone(), Instant::now());
-        Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0 })
+        Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0, refused_by: None })
     }
 
     /// Begins the line of a request that the balancer answers before it has found a service.
@@ -119,6 +121,9 @@ impl AccessEntry {
     fn set_outcome(&mut self, status: u16, instance: &str) {
         push_number(&mut self.text, " status=", status.into());
         push_word(&mut self.text, " instance=", instance);
+        if let Some(setting) = self.refused_by {
+            push_word(&mut self.text, " refused_by=", setting.name());
+        }
     }
 
     /// Records the response. A streamed body keeps the entry, and counts its bytes.

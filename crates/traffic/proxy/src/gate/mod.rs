@@ -4,9 +4,11 @@ mod compression;
 mod encoder;
 mod passwords;
 mod rate;
+mod refusals;
 
 pub(crate) use encoder::Compressed;
 pub(crate) use rate::RateLimiter;
+pub(crate) use refusals::{Setting, render_refusals};
 
 use crate::body::ResponseBody;
 use crate::error::ProxyError;
@@ -21,6 +23,7 @@ use passwords::Passwords;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use synod_metrics::Counter;
 
 const MAINTENANCE_PAGE: &str = "<!doctype html>\n<title>Maintenance</title>\n\
     <h1>This site is down for maintenance</h1>\n<p>Please try again later.</p>\n";
@@ -38,6 +41,8 @@ pub(crate) struct Gate {
     /// The response to every request, during maintenance.
     maintenance: Option<ProxyError>,
     error_page: Option<String>,
+    /// Indexed by [`Setting`].
+    refusals: [Counter; 4],
 }
 
 impl Gate {
@@ -60,11 +65,14 @@ impl Gate {
                 ProxyError::maintenance(seconds).with_page(Some(page))
             }),
             error_page: options.error_page.clone(),
+            refusals: Default::default(),
         })
     }
 
     pub fn check_maintenance(&self) -> Result<(), ProxyError> {
-        self.maintenance.clone().map_or(Ok(()), Err)
+        self.maintenance
+            .clone()
+            .map_or(Ok(()), |error| Err(self.refuse(Setting::Maintenance, error)))
     }
 
     /// Undoes what compression did to the tags in a request. [`Gate::finish`] takes the result.
@@ -104,7 +112,7 @@ impl Gate {
     /// Checks the client's address, its rate and its password, the cheapest first.
     pub async fn admit(&self, request: &Request, client: IpAddr) -> Result<(), ProxyError> {
         if !self.allows(client) {
-            return Err(ProxyError::forbidden(client));
+            return Err(self.refuse(Setting::Allow, ProxyError::forbidden(client)));
         }
         if let Some(limiter) = &self.limiter {
             let admitted = limiter
@@ -112,12 +120,16 @@ impl Gate {
                 .unwrap_or_else(PoisonError::into_inner)
                 .admit(client, Instant::now());
             admitted.map_err(|wait| {
-                ProxyError::too_many("the client exceeds the route's rate limit", wait)
+                let error = ProxyError::too_many("the client exceeds the route's rate limit", wait);
+                self.refuse(Setting::RateLimit, error)
             })?;
         }
         let header = request.fields.get_by_name(&AUTHORIZATION);
         match &self.passwords {
-            Some(passwords) => passwords.check(header.unwrap_or_default(), client).await,
+            Some(passwords) => passwords
+                .check(header.unwrap_or_default(), client)
+                .await
+                .map_err(|error| self.refuse(Setting::BasicAuth, error)),
             None => Ok(()),
         }
     }

@@ -29,9 +29,14 @@ async fn balancers_own_answers_are_logged_unless_the_log_is_off() {
         get(proxy.address(), host, "/").await;
     }
     assert_eq!(catalog.access_log.services(false), ["gone", "web"]);
-    for (service, outcome) in
-        [("web", " status=403 instance=- "), ("gone", " status=503 instance=- ")]
-    {
+    let series = catalog.request_series();
+    let counted = Vec::from_iter(series.lines().filter(|line| line.contains(r#"route="a""#)));
+    assert!(counted.len() == 1 && counted[0].ends_with(r#"setting="allow"} 1"#), "{series}");
+
+    for (service, outcome) in [
+        ("web", " status=403 instance=- refused_by=allow "),
+        ("gone", " status=503 instance=- bytes="),
+    ] {
         let log = String::from_utf8(catalog.access_log.records(service)).unwrap();
         assert!(log.lines().count() == 1 && log.contains(outcome), "{log}");
     }
