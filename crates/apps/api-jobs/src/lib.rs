@@ -8,6 +8,7 @@
 mod access;
 mod access_log;
 mod applications;
+mod balancers;
 mod command_history;
 mod digests;
 mod exec;

@@ -171,6 +171,7 @@ impl JobApi {
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
             "balancer-ports" => self.balancer_ports(caller).await?,
+            "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 use synod_api_records::console;
 use synod_api_records::routes::{
     CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, check_changes, host_of,
@@ -12,10 +13,14 @@ use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 
+/// Longer than the report of a dead balancer lasts.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
+
 /// The routes whose maintenance has started or ended.
 pub struct Maintenance {
     pub routes: Vec<String>,
-    /// Why other routes were left as they are.
+    /// What the change does not cover.
     pub notices: Vec<String>,
 }
 
@@ -34,22 +39,50 @@ pub async fn set_maintenance(
             Err(e) if is_named => return Err(format!("cannot read the route {route}: {e}")),
             _ => continue,
         };
-        if target.options.passthrough {
-            notices.push(format!("{route} stays open, because it passes connections through"));
-            continue;
+        if target.options.passthrough && retry_after_s.is_some() {
+            notices.push(format!("{route} refuses new connections; those that are open continue"));
         }
         changes.seen.insert(route.clone(), target.options.clone());
         target.options.maintenance_s = retry_after_s;
         changes.targets.insert(route, Some(target));
     }
     if changes.targets.is_empty() {
-        return Err(format!("{subject} has no HTTP route; see `synod route list`"));
+        return Err(format!("{subject} has no route; see `synod route list`"));
     }
     if retry_after_s.is_some() {
         check_balancers(client).await?;
     }
     store(client, &changes).await?;
-    Ok(Maintenance { routes: changes.targets.into_keys().collect(), notices })
+
+    let routes = Vec::from_iter(changes.targets.into_keys());
+    if !wait_for_balancers(client, &routes).await? {
+        notices.push("the balancers' reports cannot be read, so they may not obey yet".into());
+    }
+    Ok(Maintenance { routes, notices })
+}
+
+/// Waits until the public balancers use the stored routes. Returns false if the node is too old to
+/// tell, or the user may not ask.
+async fn wait_for_balancers(client: &Client, routes: &[String]) -> Result<bool, String> {
+    let jobs = JobClient::new(client.clone());
+    let request = json!({ "routes": routes });
+    let started = Instant::now();
+
+    loop {
+        let problem = match jobs.call::<Vec<String>>("lagging-balancers", &request, None).await {
+            Ok(Some(names)) if names.is_empty() => return Ok(true),
+            Ok(None) | Err(JobError::Denied(_)) => return Ok(false),
+            Ok(Some(names)) => {
+                format!("these balancers have not confirmed it: {}", names.join(", "))
+            }
+            Err(error) => format!("the balancers' reports cannot be read: {error}"),
+        };
+        if started.elapsed() >= CONFIRMATION_TIMEOUT {
+            return Err(format!("the change is stored, but {problem}"));
+        }
+
+        tokio::time::sleep(CONFIRMATION_INTERVAL).await;
+    }
 }
 
 /// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or

@@ -121,7 +121,7 @@ export const run_button = ({ name }, { job, kind }) => (["schedule", "job"].incl
  * @param {string} [job]
  */
 export function maintenance_button({ name, addresses }, job) {
-  const own = (addresses ?? []).filter(({ service, is_http, may_change }) => is_http && may_change && (!job || service === job));
+  const own = (addresses ?? []).filter(({ service, may_change }) => may_change && (!job || service === job));
   const closed = own.filter(({ is_in_maintenance }) => is_in_maintenance);
   const changed = closed.length ? closed : own;
   const [services, routes] = [[...new Set(changed.map(({ service }) => service))].join(","), changed.map(({ route }) => route).join(", ")];

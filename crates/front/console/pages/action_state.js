@@ -4,7 +4,7 @@
 import { cached, fetch_json } from "./api.js";
 
 /**
- * `url` is null for a wildcard or a TCP port. Only a route with `is_http` can be in maintenance.
+ * `url` is null for a wildcard or a TCP port.
  * @typedef {{route: string, service: string, url: string | null, is_http: boolean, is_in_maintenance: boolean, may_change: boolean}} Address
  */
 

@@ -76,7 +76,7 @@ impl Passthrough {
             Passthrough::Tcp(port) => (rules.find_tcp(port), port),
         };
         if let Some(gate) = rule.and_then(|rule| rule.gate.as_ref()) {
-            if !gate.allows(stream.client.address) {
+            if !gate.allows(stream.client.address) || gate.check_maintenance().is_err() {
                 return;
             }
             stream.client.allow_pauses(gate.timeout);

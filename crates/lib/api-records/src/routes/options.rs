@@ -174,7 +174,6 @@ impl RouteOptions {
             || self.rate_limit.is_some()
             || !self.basic_auth.is_empty()
             || self.compress
-            || self.maintenance_s.is_some()
             || self.pages().next().is_some();
         let problem: String = if self.passthrough && needs_http {
             "it passes connections through, so only a timeout and allowed addresses apply".into()

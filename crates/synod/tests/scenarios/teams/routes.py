@@ -177,7 +177,7 @@ def pages() -> None:
         assert "No fault is known, but the visitors of blog-web get a maintenance page" in said, said
         return True
 
-    refuses("no HTTP route", "route", "maintenance", "on", "blog-web", SHOP)
+    refuses("has no route", "route", "maintenance", "on", "blog-web", SHOP)
     synod("route", "maintenance", "on", "blog/web", "--retry-after=2m", BLOG)
     synod(*deployment("blog", hosts=["blog.shop.test"], compress=True))
     gets(DIARY, ["503 Service", "retry-after: 120", "back soon"])
