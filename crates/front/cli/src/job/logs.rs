@@ -2,11 +2,13 @@
 
 use super::log_search::SearchArgs;
 use super::output::OutputClient;
+use super::terminal_filter::TerminalFilter;
 use super::{find_job, show, with_timeout};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_cli_base::note;
 use synod_client::{Error, address_of};
@@ -288,7 +290,19 @@ impl LogReader {
     }
 }
 
+/// Prints a program's output. A pipe or a file gets the exact bytes.
 pub(super) fn write_stream(stream: OutputStream, bytes: &[u8]) {
+    static STDOUT: Mutex<TerminalFilter> = Mutex::new(TerminalFilter::new());
+    static STDERR: Mutex<TerminalFilter> = Mutex::new(TerminalFilter::new());
+
+    let filter = match stream {
+        OutputStream::Stdout => std::io::stdout().is_terminal().then_some(&STDOUT),
+        OutputStream::Stderr => std::io::stderr().is_terminal().then_some(&STDERR),
+    };
+    let shown =
+        filter.map(|filter| filter.lock().unwrap_or_else(PoisonError::into_inner).filter(bytes));
+    let bytes = shown.as_ref().map_or(bytes, String::as_bytes);
+
     let written = match stream {
         OutputStream::Stdout => {
             std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush())

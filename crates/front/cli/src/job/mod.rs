@@ -27,6 +27,7 @@ mod schedule;
 mod shells;
 mod show;
 mod spec_args;
+mod terminal_filter;
 mod upload;
 mod variables;
 mod volume_command;
