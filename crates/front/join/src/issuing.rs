@@ -9,7 +9,7 @@ use synod_jobs::now_ms;
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
 use synod_kv_coordination::{REVOKED_PREFIX, UserDeletion, prefix_range};
 use synod_kv_services::users;
-use synod_kv_state::AuthChange;
+use synod_kv_state::{AuthChange, AuthStore};
 use synod_tls::MEMBER_COMMON_NAME;
 
 const TTL_MAX_DAYS: u64 = 1_825;
@@ -37,7 +37,16 @@ fn listed(key: &[u8], value: &[u8], now_ms: u64) -> CredentialInfo {
         created_by: "?".into(),
         expires_ms: now_ms + TTL_MAX_DAYS * 86_400_000,
         serial: String::new(),
+        issued_ms: None,
+        is_user_deleted: false,
     })
+}
+
+/// Returns whether a credential has certainly ended with its user. A namesake does not revive it.
+fn is_user_deleted(info: &CredentialInfo, users: &AuthStore) -> bool {
+    let Some(deletion) = UserDeletion::last(users, &info.user) else { return false };
+
+    !users.users.contains_key(&info.user) || info.issued_ms.is_some_and(|ms| ms <= deletion.at_ms)
 }
 
 impl JoinService {
@@ -46,6 +55,12 @@ impl JoinService {
         self.keyspace.barrier().await?;
         let pairs = self.page(&prefix_range(credential_key("").as_bytes()))?;
         let mut all = Vec::from_iter(pairs.iter().map(|kv| listed(&kv.key, &kv.value, now_ms())));
+
+        let users = self.keyspace.users();
+        for info in &mut all {
+            info.is_user_deleted = is_user_deleted(info, &users);
+        }
+
         all.sort_by_key(|info| info.expires_ms);
         Ok(all)
     }
@@ -80,7 +95,8 @@ impl JoinService {
         }
         // The node that deleted an earlier user of this name may have a clock that is ahead.
         let deleted_ms = UserDeletion::last(&users, &user).map_or(0, |deletion| deletion.at_ms);
-        let issued = UNIX_EPOCH + Duration::from_millis(now_ms.max(deleted_ms + 1));
+        let issued_ms = now_ms.max(deleted_ms + 1);
+        let issued = UNIX_EPOCH + Duration::from_millis(issued_ms);
         let (lifetime, key) = (Duration::from_secs(ttl_s), parse_key(&public_key)?);
         let certificate = authority.certify(&user, Vec::new(), lifetime, issued, &key);
         let certificate = certificate.map_err(Refusal::Invalid)?;
@@ -88,7 +104,16 @@ impl JoinService {
             .ok_or_else(|| Refusal::Unavailable("cannot read the new certificate".into()))?;
         let id = serial[serial.len().saturating_sub(ID_DIGITS)..].to_owned();
         let (key, expires_ms) = (credential_key(&id), now_ms + ttl_s * 1_000);
-        let info = CredentialInfo { id, name, user, created_by: caller.into(), expires_ms, serial };
+        let info = CredentialInfo {
+            id,
+            name,
+            user,
+            created_by: caller.into(),
+            expires_ms,
+            serial,
+            issued_ms: Some(issued_ms),
+            is_user_deleted: false,
+        };
         let deletions = expired.iter().take(DELETIONS_MAX);
         let deletions = deletions.map(|one| delete(single_key(credential_key(&one.id))));
         let changes = deletions.chain([put(key.clone(), json!(info).to_string(), 0)]).collect();

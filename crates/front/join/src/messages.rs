@@ -267,6 +267,12 @@ pub struct CredentialInfo {
     pub expires_ms: u64,
     /// The serial number of its certificate.
     pub serial: String,
+    /// When its certificate was issued, in Unix ms. Release 0.4 does not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issued_ms: Option<u64>,
+    /// Whether the deletion of its user has ended it. Only a list sets this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_user_deleted: bool,
 }
 
 /// The response to a [`CredentialRequest`].

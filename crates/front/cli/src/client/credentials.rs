@@ -70,9 +70,15 @@ fn print_list(connect: &ConnectArgs, all: Vec<CredentialInfo>) {
     if all.is_empty() && !connect.is_json() {
         note("there are no credentials: `synod credential create NAME` creates one");
     }
-    let row = |CredentialInfo { id, name, user, expires_ms, created_by, .. }| {
-        [id, name, user, format_timestamp(expires_ms), created_by]
-    };
+    let row =
+        |CredentialInfo { id, name, user, expires_ms, created_by, is_user_deleted, .. }| {
+            let expiry = if is_user_deleted {
+                "ended: user deleted".to_owned()
+            } else {
+                format_timestamp(expires_ms)
+            };
+            [id, name, user, expiry, created_by]
+        };
     connect.print_list(all, |info| json!(info), ["ID", "NAME", "USER", "EXPIRES", "CREATOR"], row);
 }
 
