@@ -86,7 +86,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
         4,
         &["synod-api-records", "synod-diagnose-collector", "synod-jobs", "synod-monitor"],
     ),
-    ("synod-diagnose-collector", 4, &["synod-jobs"]),
+    ("synod-diagnose-collector", 4, &["synod-client", "synod-jobs"]),
     (
         "synod-console",
         4,
@@ -99,7 +99,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
         ],
     ),
     ("synod-notify", 1, &[]),
-    ("synod-notify-service", 4, &["synod-jobs"]),
+    ("synod-notify-service", 4, &["synod-diagnose-collector", "synod-jobs"]),
     ("synod-proxy-balance", 1, &[]),
     ("synod-public-dns", 1, &[]),
     ("synod-public-dns-service", 4, &["synod-client", "synod-s3-client"]),

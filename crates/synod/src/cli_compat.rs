@@ -103,7 +103,7 @@ const TIPS: &[(&[&str], &str)] = &[
     ),
     (&["build", "push"], "`synod deploy` builds and uploads the images of the Compose file"),
     (&["pull"], "`synod deploy --pull always` pulls the images again, and updates the services"),
-    (&["images", "history"], "`synod releases` lists the versions of services, with their images"),
+    (&["images"], "`synod releases` lists the versions of services, with their images"),
     (&["stats"], "`synod top SERVICE` shows the CPU and memory of a service's instances"),
     (
         &["inspect", "describe", "events"],

@@ -47,6 +47,7 @@ const GROUPS: &[Group] = &[
             "rollback",
             "release",
             "releases",
+            "history",
             "env",
             "stop",
             "start",

@@ -4,7 +4,7 @@
 //! directly, so the job API checks nothing more for it. A role that is limited to an application has
 //! no such permission. It has placeholder keys instead, and the node writes on its behalf.
 
-use synod_api_records::routes::covering_grants;
+use synod_api_records::routes::{ROUTES, covering_grants};
 use synod_http::{Caller, Rejection};
 use synod_jobs::permission_keys::{
     APPLICATIONS, host_key, image_prefix, jobs_key, network_key, unconfined_key,
@@ -307,6 +307,18 @@ impl Permissions<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the caller has applications, and reaches routes only through this API.
+    pub fn is_confined(&self) -> bool {
+        let has_any = |prefix: &str, permission| {
+            self.allows(AuthAction::AnyKey(&prefix_range(prefix.as_bytes()), permission))
+        };
+
+        has_any(APPLICATIONS, KeyPermission::Read)
+            && !has_any(synod_diagnose::BALANCER_REPORTS, KeyPermission::Read)
+            && !has_any(ROUTES, KeyPermission::Read)
+            && !has_any(ROUTES, KeyPermission::Write)
     }
 
     /// Returns whether the caller may read the registry's bucket, and so every image.

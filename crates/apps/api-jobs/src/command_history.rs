@@ -34,7 +34,7 @@ fn wraps(program: &str, next: &str) -> bool {
 }
 
 /// Returns `None` for Synod's own commands that change nothing.
-fn program_name(command: &[String]) -> Option<String> {
+pub(crate) fn program_name(command: &[String]) -> Option<String> {
     match Builtin::parse(command) {
         Some(Builtin::AsUser { command, .. }) => program_name(&command),
         Some(Builtin::Unpack { .. }) => Some("synod cp".into()),
@@ -48,7 +48,7 @@ fn program_name(command: &[String]) -> Option<String> {
     }
 }
 
-pub(crate) fn record_start(id: &str, shell: &Shell) {
+pub(crate) fn record_start(id: &str, shell: &Shell, is_own: bool) {
     // The copy of a volume runs in no job.
     let Some(program) = program_name(&shell.command).filter(|_| !shell.job.is_empty()) else {
         return;
@@ -63,7 +63,8 @@ pub(crate) fn record_start(id: &str, shell: &Shell) {
     let run = CommandRun {
         job: shell.job.clone(),
         program,
-        user: shell.user.clone(),
+        user: shell.user.clone().filter(|_| !is_own),
+        is_own,
         began_ms: shell.since_ms,
         ended_ms: None,
     };

@@ -4,6 +4,8 @@
 //! audits it. The request and response bodies here then carry frames to and from the task's shim.
 
 use crate::access::{Permissions, check_job_access, log_denied};
+use crate::command_history::program_name;
+use crate::history;
 use crate::replica::Replica;
 use crate::shells::{Authority, Shells};
 use crate::tickets::{
@@ -16,7 +18,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_http::{Body, Caller, Rejection, Request, Router, read_body, respond};
 use synod_jobs::api::{EXEC_PATH, ISSUE_EXEC_PATH};
-use synod_jobs::exec::{ExecRequest, Shell, ShellsRequest, VolumeOperation, VolumeRequest};
+use synod_jobs::exec::{
+    Builtin, ExecRequest, Shell, ShellsRequest, VolumeOperation, VolumeRequest,
+};
 use synod_jobs::logs::parse_run;
 use synod_jobs::{Scope, Visibility, exec, now_ms};
 use synod_jobs_placement::validate_name;
@@ -150,6 +154,18 @@ async fn is_granted(keyspace: &Keyspace, job: &str, run: &str) -> bool {
     has_grant() || keyspace.barrier().await.is_ok() && has_grant()
 }
 
+/// Returns whether a command is a part of a backup, a restore or a trial. Only root may say so itself,
+/// or anybody in a cluster without users. The ticket must have been verified.
+pub(crate) fn is_own_command(json: &str, ticket: &str) -> bool {
+    let request = serde_json::from_str::<serde_json::Value>(json);
+    let says_so = request.is_ok_and(|request| request["is_for_backup"].as_bool() == Some(true));
+
+    match Claims::unverified(ticket).and_then(|claims| claims.user) {
+        Some(user) => history::is_own_process(&user) || says_so && &**user.name() == "root",
+        None => says_so && ticket.is_empty(),
+    }
+}
+
 /// Audits a command and returns its ticket, which is empty in a cluster without users.
 async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Body> {
     // A role change after this point makes the verifier check the right again.
@@ -184,6 +200,14 @@ async fn issue(keyspace: &Keyspace, caller: &Caller, json: &str) -> Response<Bod
         command,
         "authorized a user to run a command inside a task"
     );
+
+    // A forwarded port starts a command for each connection.
+    let is_connection = matches!(Builtin::parse(&request.command), Some(Builtin::Connect { .. }));
+    if let Some(program) = program_name(&request.command).filter(|_| !is_connection) {
+        let is_own = is_own_command(json, &ticket);
+        history::record_command(keyspace, caller, (job.as_str(), task), program, is_own);
+    }
+
     respond(StatusCode::OK, "text/plain", ticket)
 }
 

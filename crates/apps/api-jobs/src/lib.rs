@@ -11,6 +11,7 @@ mod applications;
 mod command_history;
 mod digests;
 mod exec;
+mod history;
 mod host_grants;
 pub mod list;
 mod log_archive;
@@ -74,6 +75,7 @@ pub struct Config {
 
 /// Registers the endpoints that every member has.
 pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi {
+    keyspace.set_historian(history::HISTORIAN);
     let api = JobApi::route(router, keyspace, &config);
     keyspace.file_quotas().set_lookup(|keyspace, name| {
         Some(find_quota(keyspace.handle(), name, synod_jobs::QuotaKind::Files)?.1)

@@ -151,7 +151,10 @@ impl JobApi {
             "ping" => {
                 let permissions =
                     Permissions { users: &self.keyspace.users(), principal: &caller.identity };
-                json!(PingResponse { reads_all_images: Some(permissions.reads_all_images()) })
+                json!(PingResponse {
+                    reads_all_images: Some(permissions.reads_all_images()),
+                    is_confined: permissions.is_confined(),
+                })
             }
             "read" => json!(self.read(parse(request)?, caller).await?),
             "get" => self.get(parse(request)?, caller).await?,
@@ -170,6 +173,7 @@ impl JobApi {
             "operate" => json!(self.operate(parse(request)?, caller).await?),
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
+            "history" => self.history(parse(request)?, caller).await?,
             "balancer-ports" => self.balancer_ports(caller).await?,
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,

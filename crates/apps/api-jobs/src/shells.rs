@@ -98,7 +98,7 @@ impl Shells {
     ) -> Response<Body> {
         let id = format!("{:012x}", RandomState::new().hash_one(&grant) >> 16);
         let end = Arc::new(Notify::new());
-        command_history::record_start(&id, &shell);
+        command_history::record_start(&id, &shell, crate::exec::is_own_command(&grant.0, &grant.1));
         self.running().insert(id.clone(), (Shell { id: id.clone(), ..shell }, end.clone()));
         let (output, mut frames) = mpsc::channel(1);
         synod_task::spawn(async move {

@@ -216,8 +216,11 @@ impl JobApi {
         let permit =
             |users: &AuthStore| check(Permissions { users, principal }).map_err(|_| Error::Denied);
         let command = Command::Txn(txn);
-        let (outcome, _) =
-            self.keyspace.commit_if_permitted(&command, permit).await.map_err(job_error)?;
+
+        // The history takes its author from the task.
+        let context = CallerContext::new(principal.clone(), Some(caller.address.ip()));
+        let commit = self.keyspace.commit_if_permitted(&command, permit);
+        let (outcome, _) = run_as_caller(context, commit).await.map_err(job_error)?;
         let succeeded = matches!(outcome, Outcome::Txn(result) if result.succeeded);
         if succeeded {
             let (user, (method, key)) = (principal.user().map(|user| &**user), audited);

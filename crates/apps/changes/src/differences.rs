@@ -3,38 +3,10 @@
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::Job;
-use synod_jobs::model::releases::{Content, ReleaseKind, RouteNote, compare_options};
+use synod_jobs::model::history::flatten;
+use synod_jobs::model::releases::{Content, RouteNote, compare_options};
 
-/// Replaces the value of a variable, which may be a password.
-pub const HIDDEN: &str = "(hidden)";
-
-pub fn describe_kind(kind: &ReleaseKind) -> String {
-    match kind {
-        ReleaseKind::Deployment => "deployment".into(),
-        ReleaseKind::Rollback(Some(number)) => format!("rollback to {number}"),
-        ReleaseKind::Rollback(None) => "rollback".into(),
-        ReleaseKind::Variables(job) => format!("variables of {job}"),
-        ReleaseKind::Observed => "found running".into(),
-    }
-}
-
-/// Adds the leaves of a JSON value, by their paths. A list of words counts as one leaf.
-fn flatten(path: String, value: Value, leaves: &mut BTreeMap<String, Value>) {
-    let child =
-        |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-    match value {
-        Value::Object(fields) => {
-            fields.into_iter().for_each(|(name, value)| flatten(child(&name), value, leaves));
-        }
-        Value::Array(items) if items.iter().any(Value::is_object) => {
-            for (index, item) in items.into_iter().enumerate() {
-                let name = item["path"].as_str().or(item["name"].as_str());
-                flatten(child(&name.map_or(index.to_string(), str::to_owned)), item, leaves);
-            }
-        }
-        leaf => drop(leaves.insert(path, leaf)),
-    }
-}
+pub use synod_jobs::model::history::HIDDEN;
 
 /// Returns each setting that differs, with its old and new value.
 pub fn differences(old: &Job, new: &Job, show_values: bool) -> Vec<(String, [Value; 2])> {
@@ -98,6 +70,17 @@ pub fn route_notes(old: &Content<Job>, new: &Content<Job>) -> Vec<RouteNote> {
     notes
 }
 
+/// Leaves only the names of a route's users, because a password can be guessed from its hash.
+fn without_hashes(mut route: Value) -> Value {
+    let logins = route.pointer_mut("/options/basic_auth").and_then(Value::as_array_mut);
+    for login in logins.into_iter().flatten() {
+        let user =
+            login.as_str().and_then(|text| text.split_once(':')).map_or("", |(user, _)| user);
+        *login = format!("{user}:{HIDDEN}").into();
+    }
+    route
+}
+
 /// Returns each setting that differs between two releases, with its old and new value.
 pub fn compare(
     old: &Content<Job>,
@@ -107,7 +90,9 @@ pub fn compare(
     let mut found = compare_services(old, new, show_values);
     for route in BTreeSet::from_iter(old.routes.keys().chain(new.routes.keys())) {
         let sides = [old, new].map(|content| json!(content.routes.get(route)));
-        found.extend((sides[0] != sides[1]).then(|| (format!("route {route}"), sides)));
+        found.extend(
+            (sides[0] != sides[1]).then(|| (format!("route {route}"), sides.map(without_hashes))),
+        );
     }
     found
 }

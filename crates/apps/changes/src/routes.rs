@@ -56,6 +56,10 @@ pub async fn set_maintenance(
 /// has options. Returns false if the user may not see the balancers. The job API then checks them for
 /// a route with options.
 pub async fn check_balancers(client: &Client) -> Result<bool, String> {
+    if is_confined(client).await {
+        return Ok(false);
+    }
+
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
         Err(error) if is_denied(&error) => return Ok(false),
@@ -73,6 +77,10 @@ pub async fn check_balancers(client: &Client) -> Result<bool, String> {
 
 /// Stores the changes. For a team, the job API does that.
 pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String> {
+    if is_confined(client).await && store_through_api(client, changes).await? {
+        return Ok(());
+    }
+
     for _ in 0..CHANGE_ATTEMPTS_MAX {
         if try_store(client, changes).await? {
             return Ok(());
@@ -131,6 +139,11 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Stri
         Err(error) if is_denied(&error) => error,
         Err(error) => return Err(error.to_string()),
     };
+    store_through_api(client, changes).await?.then_some(true).ok_or_else(|| denial.to_string())
+}
+
+/// Returns false if the node is too old.
+async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bool, String> {
     let jobs = JobClient::new(client.clone());
     let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
     // Release 0.3 changes only one route at a time.
@@ -138,7 +151,12 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Stri
         let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
         result = jobs.call_once("route", &json!(request)).await;
     }
-    result.map_err(|e| e.to_string())?.map(|_| true).ok_or_else(|| denial.to_string())
+    Ok(result.map_err(|e| e.to_string())?.is_some())
+}
+
+/// See [`JobClient::is_confined`].
+pub async fn is_confined(client: &Client) -> bool {
+    JobClient::new(client.clone()).is_confined().await
 }
 
 /// Returns whether the user's roles deny a request.
@@ -153,15 +171,20 @@ pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, String> {
 
 /// Like [`list`], with a denial as the inner error.
 async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>, String> {
-    let error = match client.list(ROUTES).await {
-        Err(error) if is_denied(&error) => error,
-        all => return all.map(Ok).map_err(|e| e.to_string()),
+    let denial = if is_confined(client).await {
+        "permission denied".to_owned()
+    } else {
+        match client.list(ROUTES).await {
+            Err(error) if is_denied(&error) => error.to_string(),
+            all => return all.map(Ok).map_err(|e| e.to_string()),
+        }
     };
+
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
     let visible_routes = match visible_routes {
         Ok(Some(routes)) => routes,
-        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.to_string())),
+        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(denial)),
         Err(other) => return Err(other.to_string()),
     };
     let pair = |(route, target): (&String, &Value)| {

@@ -168,6 +168,9 @@ pub struct RouteRequest<T> {
 #[derive(Serialize, Deserialize)]
 pub struct PingResponse {
     pub reads_all_images: Option<bool>,
+    /// Whether the keys of routes and balancers are closed to the caller.
+    #[serde(default)]
+    pub is_confined: bool,
 }
 
 #[derive(Serialize, Deserialize, Default)]

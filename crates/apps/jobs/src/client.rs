@@ -9,6 +9,7 @@ use crate::api::{
     ReadResponse, ReleaseStatus, ReleasesRequest, UNKNOWN_METHOD,
 };
 use crate::images::pin_image;
+use crate::model::history;
 use crate::model::releases::{Intent, Plan, ReleaseRequest};
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -331,6 +332,12 @@ impl JobClient {
         Ok(self.ping().await?.is_none_or(|response| response.reads_all_images != Some(false)))
     }
 
+    /// Returns whether a node says that the user reaches routes only through the job API. An attempt
+    /// on their keys would leave a denial in the audit log.
+    pub async fn is_confined(&self) -> bool {
+        matches!(self.ping().await, Ok(Some(response)) if response.is_confined)
+    }
+
     /// Fails unless a node with a quorum answers.
     pub async fn check_ready(&self) -> Result<(), JobError> {
         self.ping().await.map(drop)
@@ -385,6 +392,11 @@ impl JobClient {
             JobError::Invalid("this node is too old to keep releases: run `synod upgrade`".into())
         };
         self.call("releases", request, None).await?.ok_or_else(too_old)
+    }
+
+    /// Reads the history of applications. Returns `None` if the node is too old.
+    pub async fn history(&self, query: &history::Query) -> Result<Option<history::Page>, JobError> {
+        self.call("history", query, None).await
     }
 
     /// Looks up an image through a node. Returns `None` if the node is too old.

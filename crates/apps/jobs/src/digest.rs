@@ -42,6 +42,9 @@ pub struct CommandRun {
     pub job: String,
     pub program: String,
     pub user: Option<String>,
+    /// Whether it is a part of a backup, a restore or a trial.
+    #[serde(default)]
+    pub is_own: bool,
     pub began_ms: u64,
     pub ended_ms: Option<u64>,
 }

@@ -45,6 +45,7 @@ impl Launcher {
         command.arg("--endpoints").arg(&self.endpoint);
         if !self.cluster_file.as_os_str().is_empty() && self.endpoint.starts_with("https://") {
             command.arg("--cluster-file").arg(&self.cluster_file);
+            command.env(synod_tls::OWN_PROCESS_VARIABLE, "1");
         }
     }
 

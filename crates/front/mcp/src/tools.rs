@@ -123,6 +123,20 @@ pub(crate) const TOOLS: &[Tool] = &[
         ..DEFAULTS
     },
     Tool {
+        name: "history",
+        description: "Lists who has changed an application, and when: deployments, variables, \
+                      scaling, stops, routes, secrets and commands, with old and new values.",
+        command: "history",
+        parameters: &[
+            SINCE,
+            ("until", Form::Flag, TIME),
+            ("tail", Form::Lines, "The number of changes"),
+            SERVICE,
+        ],
+        is_newest_last: true,
+        ..DEFAULTS
+    },
+    Tool {
         name: "changes",
         description: "Lists what has changed: deployments, restarts, settings and members.",
         command: "explain --changes",

@@ -8,6 +8,7 @@
 
 mod changes;
 mod collector;
+pub mod history;
 mod image_grants;
 mod mtu_probe;
 mod recording;

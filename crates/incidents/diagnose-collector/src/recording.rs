@@ -263,6 +263,7 @@ impl Recording {
         objects
             .into_iter()
             .for_each(|(kind, of_kind)| timeline.observe_objects(at_ms, kind, of_kind));
+        timeline.sign(at_ms, |change| crate::history::author_of(&self.0.members.handle, change));
         timeline.observe_verdicts(at_ms, &findings.verdicts);
         if timeline.take_unsaved() {
             self.enqueue(|| WriterMessage::Timeline(timeline.clone()));
@@ -400,7 +401,8 @@ impl Recording {
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
     pub async fn diagnose_now(&self, audience: &Audience) -> Diagnosis {
         let nodes = self.0.members.nodes().await;
-        self.add_history(audience.diagnose(nodes, self.0.registry.services(), (self.0.findings)()))
+        let diagnosis = audience.diagnose(nodes, self.0.registry.services(), (self.0.findings)());
+        self.add_history(diagnosis, audience)
     }
 
     /// Like [`Recording::diagnose_now`], from the signals of the last round. Returns `None` if those
@@ -409,16 +411,18 @@ impl Recording {
         let (record, _) = self.latest().clone().filter(|(_, at)| at.elapsed() < ROUND_AGE_MAX)?;
         let services = record.services.iter().filter(|one| audience.sees_service(&one.name));
         let (nodes, findings) = (record.nodes.clone(), record.findings.clone());
-        Some(self.add_history(audience.diagnose(nodes, services.cloned().collect(), findings)))
+        let diagnosis = audience.diagnose(nodes, services.cloned().collect(), findings);
+        Some(self.add_history(diagnosis, audience))
     }
 
-    fn add_history(&self, mut diagnosis: Diagnosis) -> Diagnosis {
+    fn add_history(&self, mut diagnosis: Diagnosis, audience: &Audience) -> Diagnosis {
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
         for incident in &mut diagnosis.incidents {
             incident.since_ms = incident.since_ms.or(history.since(incident));
         }
         drop(history);
         self.timeline().attach_suspects(&mut diagnosis, now_ms);
+        audience.hide_inherited_changes(&mut diagnosis);
         diagnosis
     }
 
@@ -440,8 +444,9 @@ impl Recording {
             serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
         let (at_ms, events) =
             (record.at_ms, if audience.sees_cluster { record.events } else { Vec::new() });
-        let mut found = audience.diagnose(record.nodes, record.services, record.findings);
+        let mut found = audience.at(at_ms).diagnose(record.nodes, record.services, record.findings);
         self.timeline().attach_suspects(&mut found, at_ms);
+        audience.hide_inherited_changes(&mut found);
         let mut body = serde_json::to_value(&found).map_err(|e| e.to_string())?;
         body["at_ms"] = at_ms.into();
         body["events"] = serde_json::json!(events);
@@ -460,7 +465,7 @@ fn limit_incident(past: Value, audience: &Audience) -> Option<Value> {
         return audience.sees_cluster.then_some(past);
     }
     let (from_ms, until_ms) = (past["from_ms"].as_u64()?, past["until_ms"].as_u64());
-    let incident = audience.limit_past_incident(incident)?;
+    let incident = audience.at(from_ms).limit_past_incident(incident)?;
     Some(serde_json::json!(IncidentRecord { incident, from_ms, until_ms }))
 }
 

@@ -3,6 +3,7 @@
 //! **Invariant**: a service, and all that is recorded under its name, belongs to the application of
 //! the job with that name. Without such a job it belongs to no application.
 
+use crate::history::owned_since_ms;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -63,6 +64,23 @@ impl Owners {
         }
     }
 
+    /// Returns the jobs of some applications, each with the time from which its past is theirs.
+    fn tenures(
+        &self,
+        handle: &MemberHandle,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> BTreeMap<String, u64> {
+        let mut known = BTreeMap::new();
+        let mut tenures = BTreeMap::new();
+        for (job, (_, application)) in &self.by_job {
+            let look_up = || is_wanted(application).then(|| owned_since_ms(handle, application));
+            if let Some(since_ms) = *known.entry(application).or_insert_with(look_up) {
+                tenures.insert(job.clone(), since_ms);
+            }
+        }
+        tenures
+    }
+
     fn jobs_of(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeSet<String> {
         let jobs = self.by_job.iter().filter(|(_, (_, application))| is_wanted(application));
         jobs.map(|(job, _)| job.clone()).collect()
@@ -99,7 +117,7 @@ impl Viewers {
         let (sees_cluster, reads_all_jobs) =
             (has(RequiredAccess::READ_NODE), has(RequiredAccess::READ_JOBS));
         let applications = prefix_range(APPLICATIONS.as_bytes());
-        let mut own_jobs = BTreeSet::new();
+        let mut own_since_ms = BTreeMap::<String, u64>::new();
         if !(reads_all_series && sees_cluster && reads_all_jobs)
             && allows(state.users(), caller, AuthAction::AnyKey(&applications, KeyPermission::Read))
         {
@@ -109,9 +127,14 @@ impl Viewers {
                 application != DEFAULT_APPLICATION
                     && allows(state.users(), &caller, AuthAction::Keys(&key, KeyPermission::Read))
             };
-            own_jobs = self.with_owners(|owners| owners.jobs_of(is_own)).await.unwrap_or_default();
+            let handle = self.handle.clone();
+            let find = move |owners: &Owners| owners.tenures(&handle, is_own);
+            own_since_ms = self.with_owners(find).await.unwrap_or_default();
         }
-        Viewer { audience: Audience { sees_cluster, reads_all_jobs, own_jobs }, reads_all_series }
+
+        let own_jobs = own_since_ms.keys().cloned().collect();
+        let audience = Audience { sees_cluster, reads_all_jobs, own_jobs, own_since_ms };
+        Viewer { audience, reads_all_series }
     }
 
     /// Returns the application of a job.

@@ -502,7 +502,8 @@ mod tests {
     fn command_in_a_dependency_makes_it_a_second_candidate() {
         let after = |job: &str, began_ms| {
             let (job, program, ended_ms) = (job.into(), "mysql".into(), Some(began_ms));
-            let commands = vec![CommandRun { job, program, user: None, began_ms, ended_ms }];
+            let commands =
+                vec![CommandRun { job, program, user: None, is_own: false, began_ms, ended_ms }];
             verdict(Interior { commands, ..Interior::default() })
         };
         let found = after("db", 880_000);

@@ -127,14 +127,22 @@ impl Interior {
                 && run.began_ms <= at_ms
                 && run.ended_ms.is_none_or(|ms| ms >= at_ms.saturating_sub(window_ms))
         };
-        let run = self.commands.iter().filter(is_near).max_by_key(|run| run.began_ms)?;
-        let user = run.user.as_ref().map_or(String::new(), |user| format!(" by {user}"));
+        let run =
+            self.commands.iter().filter(is_near).max_by_key(|run| (!run.is_own, run.began_ms))?;
+        let user = match &run.user {
+            _ if run.is_own => " by Synod, for a backup or a restore,".to_owned(),
+            Some(user) => format!(" by {user}"),
+            None => String::new(),
+        };
         let state = if run.ended_ms.is_none() { ", and is still running" } else { "" };
         let age = format_age(at_ms - run.began_ms);
         let rest = format!("was started{user} {age} before {event}{state}");
-        // A forgotten shell precedes everything.
-        let weight =
-            if at_ms - run.began_ms <= window_ms { Weight::Change } else { Weight::Context };
+        // A forgotten shell precedes everything, and so does a regular backup.
+        let weight = if at_ms - run.began_ms <= window_ms && !run.is_own {
+            Weight::Change
+        } else {
+            Weight::Context
+        };
         let evidence = Evidence::quoting(weight, COMMAND_SIGNAL, service, &run.program, &rest);
         Some((run.began_ms, evidence))
     }
@@ -148,12 +156,33 @@ mod tests {
     fn command_that_healthy_traffic_has_followed_does_not_lead() {
         let weight = |ended_ms, rate| {
             let (job, program) = ("web".into(), "sh".into());
-            let commands = vec![CommandRun { job, program, user: None, began_ms: 0, ended_ms }];
+            let commands =
+                vec![CommandRun { job, program, user: None, is_own: false, began_ms: 0, ended_ms }];
             let interior = Interior { commands, ..Interior::default() };
             interior.command_before_harm("web", 120_000, rate).unwrap().weight
         };
         assert_eq!(weight(Some(1_000), 1.0), Weight::Context);
         assert_eq!([weight(Some(1_000), 0.0), weight(None, 1.0)], [Weight::Change; 2]);
+    }
+
+    #[test]
+    fn backup_is_only_context_and_hides_nobodys_command() {
+        let run = |is_own, began_ms| CommandRun {
+            job: "db".into(),
+            program: "sh".into(),
+            user: None,
+            is_own,
+            began_ms,
+            ended_ms: None,
+        };
+        let found = |commands| {
+            let interior = Interior { commands, ..Interior::default() };
+            let (began_ms, evidence) = interior.command("db", ("the error", 9), 100).unwrap();
+            (began_ms, evidence.weight)
+        };
+
+        assert_eq!(found(vec![run(true, 2)]), (2, Weight::Context));
+        assert_eq!(found(vec![run(false, 1), run(true, 2)]), (1, Weight::Change));
     }
 
     #[test]

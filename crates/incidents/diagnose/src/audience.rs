@@ -12,7 +12,7 @@ use crate::signals::{JobSignals, Node, ServiceSummary, Signals};
 use crate::suffering::{self, MonitorFindings, ServiceVerdict, Suspect};
 use crate::timeline::{ChangeEvent, ChangeKind};
 use crate::{jobs, services, sites};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of the signal whose descriptions quote a log line: `NAME of SERVICE (TEMPLATE) is …`.
 pub const LOG_SIGNAL: &str = "the relative frequency of a log statement";
@@ -55,6 +55,8 @@ pub struct Audience {
     pub reads_all_jobs: bool,
     /// The jobs of the applications that it was granted.
     pub own_jobs: BTreeSet<String>,
+    /// By job: the time before which its name may have been another team's.
+    pub own_since_ms: BTreeMap<String, u64>,
 }
 
 /// Hides what follows the first colon, which is where a message begins to quote.
@@ -67,7 +69,26 @@ fn hide_quote(text: &mut String) {
 impl Audience {
     /// Returns the audience from which nothing is hidden.
     pub fn unrestricted() -> Audience {
-        Audience { sees_cluster: true, reads_all_jobs: true, own_jobs: BTreeSet::new() }
+        Audience { sees_cluster: true, reads_all_jobs: true, ..Audience::default() }
+    }
+
+    fn is_inherited(&self, job: &str, at_ms: u64) -> bool {
+        self.own_since_ms.get(job).is_some_and(|since_ms| at_ms < *since_ms)
+    }
+
+    /// Returns the caller's rights to a past moment.
+    pub fn at(&self, at_ms: u64) -> Audience {
+        let mut past = self.clone();
+        past.own_jobs.retain(|job| !self.is_inherited(job, at_ms));
+        past
+    }
+
+    /// Removes the suspect changes that an earlier owner of the caller's names has made.
+    pub fn hide_inherited_changes(&self, diagnosis: &mut Diagnosis) {
+        for Incident { context, .. } in &mut diagnosis.incidents {
+            context.change.take_if(|change| self.is_inherited(&change.object, change.at_ms));
+            context.changes.retain(|change| !self.is_inherited(&change.object, change.at_ms));
+        }
     }
 
     pub fn sees_service(&self, service: &str) -> bool {
@@ -351,11 +372,12 @@ impl Audience {
         use ChangeKind::{Deployment, Job, Rollback, Service};
         if !self.sees_cluster {
             let is_own = matches!(change.kind, Service | Deployment | Job | Rollback)
-                && self.own_jobs.contains(&change.object);
+                && self.own_jobs.contains(&change.object)
+                && !self.is_inherited(&change.object, change.at_ms);
             // The verdict is one line about any number of applications.
             return is_own.then_some(ChangeEvent { verdict: None, ..change });
         }
-        if change.kind == Rollback && !self.reads_output(&change.object) {
+        if change.kind == Rollback && !self.at(change.at_ms).reads_output(&change.object) {
             hide_quote(&mut change.summary);
         }
         change.verdict.iter_mut().for_each(|line| self.hide_statements(line));

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 /// Maximum changes retained. Eviction takes from the most frequent kind, so a noisy kind cannot
 /// displace the others.
 const CHANGES_MAX: usize = 1_000;
+/// Maximum changes of one observation whose authors are looked up.
+const SIGNED_MAX: usize = 30;
 /// Maximum objects tracked per kind.
 const OBJECTS_MAX: usize = 5_000;
 /// The requests per second at which a client's request pattern counts as a new load.
@@ -244,6 +246,16 @@ impl Timeline {
             matches!(kind, ChangeKind::Service | ChangeKind::Job | ChangeKind::Rollback);
         for object in removed.filter(|_| is_complete && !ignores_removals) {
             self.record(at_ms, kind, object, format!("{noun} {object} was removed"));
+        }
+    }
+
+    /// Adds their authors to the changes that were just observed, at `at_ms`.
+    pub fn sign(&mut self, at_ms: u64, author_of: impl Fn(&ChangeEvent) -> Option<String>) {
+        let new = self.changes.iter_mut().rev().take_while(|change| change.at_ms == at_ms);
+        for change in new.take(SIGNED_MAX) {
+            if let Some(author) = author_of(change) {
+                change.summary += &format!(", by {author}");
+            }
         }
     }
 

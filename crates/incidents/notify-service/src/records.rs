@@ -14,6 +14,7 @@ use crate::store::Store;
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::sync::Arc;
+use synod_diagnose_collector::history::owned_since_ms;
 use synod_http::{Caller, Request};
 use synod_jobs::now_ms;
 use synod_kv_coordination::txn::{between, change_if, delete, mod_revision_eq, put, single_key};
@@ -153,7 +154,7 @@ struct Rights {
     sees_cluster: bool,
     reads_jobs: bool,
     reads_series: bool,
-    /// Whether it was granted the record's application.
+    /// Whether it was granted the record's application, and that has not been removed since.
     is_team: bool,
 }
 
@@ -268,7 +269,9 @@ impl Service {
             [RequiredAccess::READ_NODE, RequiredAccess::READ_JOBS, RequiredAccess::READ_SERIES]
                 .map(|access| self.allows(caller, AuthAction::Call(access)));
         let shown = records.into_iter().filter_map(|record| {
-            let is_team = self.is_team(caller, &record.worst.application, KeyPermission::Read);
+            let application = &record.worst.application;
+            let is_team = self.is_team(caller, application, KeyPermission::Read)
+                && record.since_ms >= owned_since_ms(self.store.0.handle(), application);
             show(record, Rights { sees_cluster, reads_jobs, reads_series, is_team })
         });
         let shown = shown.filter(|one| one.until_ms.is_none_or(|ms| ms >= since_ms));

@@ -68,6 +68,19 @@ pub(crate) fn log_job_write(method: &str, key: &str) {
     tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
 
+/// Logs that the caller has written or deleted a file, if that is a secret of an application.
+pub(crate) fn log_file_write(path: &str, is_deletion: bool) {
+    if path.split('/').nth(1) != Some("secrets") || path.split('/').count() != 3 {
+        return;
+    }
+
+    let principal = current_principal();
+    let user = principal.user().map(|user| &**user);
+    let address = current_address().map(tracing::field::display);
+    let method = if is_deletion { "SecretDelete" } else { "SecretWrite" };
+    tracing::info!(target: "synod::audit", event = "secret", user, address, method, key = path, "a secret was changed");
+}
+
 /// Returns the method name and target of an audited command. Never includes a password or its hash.
 fn describe_command(command: &Command) -> Option<(&'static str, String)> {
     Some(match command {

@@ -76,6 +76,8 @@ pub(crate) const STALE_USERS: RequestError =
 /// A cross-cell transaction has locked the keys.
 pub(crate) const LOCKED: RequestError =
     RequestError::Failed(RequestFailure::State(StateError::Locked));
+pub(crate) const NO_SPACE: RequestError =
+    RequestError::Failed(RequestFailure::State(StateError::NoSpace));
 
 type ErrorStatus = (ErrorCode, Cow<'static, str>);
 

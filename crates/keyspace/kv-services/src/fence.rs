@@ -1,8 +1,9 @@
 //! Fenced writes, which succeed only while the sender holds a lock.
 
+use crate::history::IS_SCHEDULER;
 use crate::lock::{read_claim, read_permissions};
 use crate::{Error, Keyspace, ResponseMeta, Result};
-use synod_kv_coordination::{Sequencer, fenced};
+use synod_kv_coordination::{JOB_LEADER_LOCK, Sequencer, fenced};
 use synod_kv_state::{Op, OpResult, Outcome, check_txn};
 
 impl Keyspace {
@@ -31,7 +32,9 @@ impl Keyspace {
         let txn = fenced(s, op);
         // Revalidate, because fencing adds a nesting level.
         check_txn(&txn, usize::MAX)?;
-        let (result, meta) = self.commit_txn(txn).await?;
+
+        let is_scheduler = s.name == JOB_LEADER_LOCK.as_bytes();
+        let (result, meta) = IS_SCHEDULER.scope(is_scheduler, self.commit_txn(txn)).await?;
         if !result.succeeded {
             return Err(Error::StaleSequencer(s.clone()));
         }

@@ -5,6 +5,7 @@ use crate::disk_guard::{DiskGuard, command_bytes};
 use crate::error::{LOCKED, STALE_USERS};
 use crate::failure_detector::{SilenceDetector, SilenceMetrics};
 use crate::file::{FileMetrics, FileQuotas};
+use crate::history::Historian;
 use crate::key_quota::{self, KeyQuotas};
 use crate::lease::RenewalBatcher;
 use crate::queue_reads::QueueReads;
@@ -76,6 +77,7 @@ struct Inner {
     jobs: Arc<LeaderJobs>,
     sealer: Sealer,
     rare_writes: Arc<RareWrites>,
+    historian: OnceLock<Historian>,
     worker_scope: OnceLock<WorkerScope>,
     disk_guard: Arc<DiskGuard>,
     file_quotas: FileQuotas,
@@ -132,6 +134,7 @@ impl Keyspace {
             jobs,
             sealer,
             rare_writes,
+            historian: OnceLock::new(),
             worker_scope: OnceLock::new(),
             disk_guard,
             file_quotas: FileQuotas::default(),
@@ -189,6 +192,11 @@ impl Keyspace {
     /// has an effect.
     pub fn set_worker_scope(&self, scope: WorkerScope) {
         let _ = self.0.worker_scope.set(scope);
+    }
+
+    /// Has this cell's commits record the applications' histories. Only the first call has an effect.
+    pub fn set_historian(&self, historian: Historian) {
+        let _ = self.0.historian.set(historian);
     }
 
     pub(crate) fn worker_scope(&self) -> Option<WorkerScope> {
@@ -317,7 +325,7 @@ impl Keyspace {
         permit: impl Fn(&AuthStore) -> Result<()>,
     ) -> Result<(Outcome, ResponseMeta)> {
         self.reject_on_learner()?;
-        let encoded = self.authorize_and_encode(command, &permit)?;
+        let mut encoded = self.authorize_and_encode(command, &permit)?;
         if encoded.len() > max_bytes {
             return Err(Error::TooLarge);
         }
@@ -327,15 +335,33 @@ impl Keyspace {
             // Boxed, so that this rare step does not enlarge the future of every write.
             Box::pin(key_quota::admit(self, charges)).await?;
         }
-        let mut done = self.propose(encoded).await;
-        for _ in 0..REAUTHORIZATIONS_MAX {
-            if !done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {
-                break;
+
+        let mut recorder = self.0.historian.get().and_then(|historian| historian.recorder(command));
+        let done = loop {
+            let mut amended: Option<Box<Command>> = None;
+            if let Some(recorder) = &mut recorder {
+                let with_entries = Box::pin(recorder.amend(self)).await?;
+                encoded = self.authorize_and_encode(&with_entries, &permit)?;
+                amended = Some(with_entries);
             }
-            // Users have changed, so authorize again.
-            self.sync_users().await?;
-            done = self.propose(self.authorize_and_encode(command, &permit)?).await;
-        }
+
+            let proposed = amended.as_deref().unwrap_or(command);
+            let mut done = self.propose(std::mem::take(&mut encoded)).await;
+            for _ in 0..REAUTHORIZATIONS_MAX {
+                if !done.as_ref().is_err_and(|reason| *reason == STALE_USERS) {
+                    break;
+                }
+                // Users have changed, so authorize again.
+                self.sync_users().await?;
+                done = self.propose(self.authorize_and_encode(proposed, &permit)?).await;
+            }
+
+            let Some(recorder) = &mut recorder else { break done };
+            if let Some(done) = recorder.conclude(done) {
+                break done;
+            }
+        };
+
         audit::log_command(command, &done);
         let (outcome, revision, term) = done?;
         Ok((outcome, self.response_meta(revision, term)))

@@ -30,6 +30,7 @@ pub mod etcd_concurrency;
 mod failure_detector;
 mod fence;
 pub mod file;
+pub mod history;
 pub mod key_quota;
 mod keyspace;
 mod leader_jobs;

@@ -39,6 +39,7 @@ pub use peer_certificate::PeerCertificate;
 pub use pem::certified_key;
 pub use pem::read_file;
 pub use provider::provider;
+pub use serial::{OWN_PROCESS_VARIABLE, is_own_serial};
 pub use site_certificate::SiteCertificate;
 pub use stream::Stream;
 pub use verify::server_verifier;

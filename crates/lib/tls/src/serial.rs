@@ -11,12 +11,27 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// 5280 allows 20 bytes in total.
 const MAGIC: &[u8] = b"SYND";
 const RANDOM_BYTES: usize = 8;
+/// Replaces the last random bytes in the certificates of a node's own child processes.
+const OWN_MARK: &[u8] = b"self";
+
+/// Set for the processes in which a node runs backups, moves and restores. They log in as root with the
+/// cluster file, and nobody without that file can choose a serial number.
+pub const OWN_PROCESS_VARIABLE: &str = "_SYNOD_OWN_PROCESS";
+
+/// Returns whether a process with [`OWN_PROCESS_VARIABLE`] has made this hexadecimal serial number.
+pub fn is_own_serial(serial: &str) -> bool {
+    serial.starts_with(&hex(MAGIC)) && serial.ends_with(&hex(OWN_MARK))
+}
 
 /// Returns a new serial number for a certificate that is issued at `now`.
 pub(crate) fn generate(now: SystemTime) -> Result<Vec<u8>, String> {
     let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let mut random = [0; RANDOM_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| "the system has no entropy")?;
+    if std::env::var_os(OWN_PROCESS_VARIABLE).is_some() {
+        random[RANDOM_BYTES - OWN_MARK.len()..].copy_from_slice(OWN_MARK);
+    }
+
     Ok([MAGIC, &ms.to_be_bytes()[..], &random[..]].concat())
 }
 

@@ -11,7 +11,6 @@ use crate::replica::Replica;
 use crate::routes::stored_routes;
 use serde_json::{Value, json};
 use synod_api_records::routes::{ROUTES, RouteKind, certificate_key, host_of};
-use synod_changes::differences::describe_kind;
 use synod_changes::progress::Report;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
 use synod_jobs::model::releases::{Cluster, PortReport, Run, secret_file};
@@ -93,7 +92,7 @@ impl Reader<'_> {
         let statuses = releases::list(self.replica, &request, Visibility::All)?.into_iter();
         Ok(Value::from_iter(statuses.map(|ReleaseStatus { release, outcome, .. }| {
             json!({
-                "number": release.number, "kind": describe_kind(&release.kind), "state": outcome.state,
+                "number": release.number, "kind": release.kind.to_string(), "state": outcome.state,
                 "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
                 "commit": release.commit,
             })

@@ -2,6 +2,7 @@
 //!
 //! The hidden modules are public only for `synod-jobs-agent`.
 
+pub mod history;
 pub(crate) mod periodic;
 pub mod releases;
 #[doc(hidden)]

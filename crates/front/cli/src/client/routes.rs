@@ -15,7 +15,7 @@ use synod_api_records::routes::{
     host_of, route_key,
 };
 pub(crate) use synod_changes::routes::is_denied;
-use synod_changes::routes::{check_balancers, list, store, visible_routes};
+use synod_changes::routes::{check_balancers, is_confined, list, store, visible_routes};
 use synod_cli_base::note;
 use synod_client::Client;
 
@@ -203,6 +203,10 @@ async fn set(
 /// Returns a route's target, if it is valid and the user may see it.
 async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
     let key = route_key(route)?;
+    if is_confined(client).await {
+        return Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]));
+    }
+
     match client.get(&key).await {
         // Its options may be a later release's, and may protect it.
         Ok(Some(value))
@@ -226,13 +230,15 @@ async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>>
 
 /// Returns a route's value, if the user may see it.
 async fn get(client: &Client, key: &str) -> CliResult<Option<Bytes>> {
-    match client.get(key).await {
-        Err(error) if is_denied(&error) => {
-            let mut routes = list(client).await?.into_iter();
-            Ok(routes.find(|(found, _)| found[..] == *key.as_bytes()).map(|(_, value)| value))
+    if !is_confined(client).await {
+        match client.get(key).await {
+            Err(error) if is_denied(&error) => {}
+            value => return value.map_err(|e| e.to_string()),
         }
-        value => value.map_err(|e| e.to_string()),
     }
+
+    let mut routes = list(client).await?.into_iter();
+    Ok(routes.find(|(found, _)| found[..] == *key.as_bytes()).map(|(_, value)| value))
 }
 
 fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {

@@ -1,6 +1,6 @@
 //! The everyday commands, which are named after Docker Compose's: `ps`, `logs`, `exec`, `run`,
 //! `cp`, `restart`, `scale`, `stop` and `start`, and also `rollback`, `release`, `env`, `secret`,
-//! `port-forward` and `errors`.
+//! `port-forward`, `errors` and `history`.
 //!
 //! They find the jobs that the user means, and leave the work to the code of `synod job`.
 
@@ -9,6 +9,7 @@ mod changes;
 mod copy;
 mod errors;
 mod forward;
+mod history;
 mod logs;
 mod ps;
 mod release;
@@ -66,6 +67,8 @@ pub enum EverydayCommand {
     Env(release::EnvArgs),
     /// List the versions of services, and compare them
     Releases(releases::ReleasesArgs),
+    /// List who has changed an application or a service, and when
+    History(history::HistoryArgs),
     /// Stop an application or a service, and keep its volumes
     Stop(changes::ServicesArgs),
     /// Start a stopped application or service
@@ -91,6 +94,7 @@ impl EverydayCommand {
                 EverydayCommand::Release(args) => args.run().await,
                 EverydayCommand::Env(args) => args.run().await,
                 EverydayCommand::Releases(args) => args.run().await,
+                EverydayCommand::History(args) => args.run().await,
                 EverydayCommand::Stop(args) => changes::stop(args).await,
                 EverydayCommand::Start(args) => changes::start(args).await,
             }

@@ -97,6 +97,11 @@ impl UserId {
         self.number
     }
 
+    /// Returns the serial number of the certificate with which the caller authenticated.
+    pub fn serial(&self) -> Option<&str> {
+        self.revocation.as_deref()?.strip_prefix(REVOKED_PREFIX)
+    }
+
     /// Encodes the identity, for a node that will check its rights again later.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(&(&*self.name, self.number, self.revocation.as_deref()))

@@ -5,7 +5,7 @@ use crate::access::spawn;
 use crate::delegation::RequiredPermissions;
 use crate::lock::read_permissions;
 use crate::sealing::{SealState, is_sealed};
-use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, lease, session};
+use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, audit, lease, session};
 use bytes::Bytes;
 use std::time::Duration;
 use synod_kv_coordination::file::{
@@ -213,6 +213,7 @@ async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Res
     let _turn = super::quota::admit(cell, &write).await?;
     let (path, session) = (write.path.clone(), write.session);
     let sequencer = write.sequencer.clone();
+    let is_deletion = write.change == FileChange::Delete;
     let exists = has_key(cell, path.key()).await?;
     let mut writer = FileWriter::new(write, exists);
     let mut mark_lease = MarkLease { cell: cell.clone(), lease: 0 };
@@ -248,6 +249,7 @@ async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Res
                 writer.on_released();
             }
             WriteStep::Done { revision, names_changed } => {
+                audit::log_file_write(path.as_str(), is_deletion);
                 return Ok(WriteResponse { generation: revision, names_changed, meta });
             }
             WriteStep::Rejected(WriteRejection::Stale) => {

@@ -568,6 +568,11 @@ fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
 }
 
 #[test]
+fn each_change_of_an_application_has_its_author() {
+    run("teams.history", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn only_a_deployed_file_lets_a_removed_user_back_in() {
     require_program("curl", "apt-get install curl");
     run("teams.route_access", &["deb/runc", "deb/busybox-static"], &[]);

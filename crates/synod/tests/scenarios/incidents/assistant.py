@@ -89,7 +89,7 @@ def other_team() -> None:
         "releases": [application],
         "changes": [{}],
         "query": [{"promql": 'count by (service) ({service=~".+"})'}],
-        **{tool: [{}, service] for tool in ("explain", "errors", "logs", "instances", "versions")},
+        **{tool: [{}, service] for tool in ("explain", "errors", "logs", "instances", "versions", "history")},
     }
     assert set(calls) == {one["name"] for one in team().tools}
     faults = []

@@ -63,6 +63,9 @@ REQUESTS = [
 ]
 #: A request for each action that no team may take.
 CLUSTER_REQUESTS = [Request(action, {"name": "n1"}) for action in ("drain", "undrain", "lead", "save-panel")]
+#: The actions that do not change the application. All others must leave an entry in its history.
+UNRECORDED = {"ignore-error", "unignore-error", "list-backups", "plan-restore"}
+TAKEN: set[str] = set()
 
 
 def fetch(user: str, path: str, body: str | None = None) -> tuple[int, str]:
@@ -83,6 +86,10 @@ def read(path: str, query: dict[str, str] | None = None, user: str = OWNER) -> A
 
 def state(user: str = OWNER) -> Any:
     return read("applications/state", SHOP, user)
+
+
+def history() -> list[Any]:
+    return list(reversed(json.loads(fetch(VIEWER, "/synod/v1/job/history", "{}")[1])["entries"]))
 
 
 def overview() -> Any:
@@ -127,8 +134,15 @@ def follow(query: dict[str, str], expected: str = "done") -> list[str]:
 
 def act(action: str, **query: str) -> list[str]:
     """Takes an action, and returns its steps or its output once it is done."""
+    known = len(history())
     work = submit(action, **query)
-    return follow(work) if work else []
+    lines = follow(work) if work else []
+
+    # A repetition may change nothing.
+    if action not in TAKEN and action not in UNRECORDED:
+        assert OWNER in [entry["by"] for entry in history()[known:]], f"{action} has left no entry in the history"
+    TAKEN.add(action)
+    return lines
 
 
 def shell(service: str, script: str) -> str:

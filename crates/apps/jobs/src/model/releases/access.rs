@@ -1,6 +1,7 @@
 //! Compares whom two sets of a route's options let in. An absent list admits everybody.
 
 use super::RouteOptions;
+use crate::Job;
 use core::net::IpAddr;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -8,6 +9,7 @@ use std::collections::BTreeSet;
 pub(super) const ALLOW: &str = "allow";
 pub(super) const BASIC_AUTH: &str = "basic_auth";
 pub(super) const MAINTENANCE: &str = "maintenance_s";
+const RATE_LIMIT: &str = "rate_limit";
 /// The options that decide who gets in.
 pub(super) const ACCESS_OPTIONS: [&str; 3] = [ALLOW, BASIC_AUTH, MAINTENANCE];
 /// The longest list that a balancer accepts.
@@ -16,6 +18,7 @@ const ENTRIES_MAX: usize = 100;
 /// One difference between two states of a route. It quotes no hash and no page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RouteNote {
+    /// Empty for a port, which has no route.
     pub route: String,
     pub text: String,
     /// Whether it lets in a request that was refused before.
@@ -25,7 +28,10 @@ pub struct RouteNote {
 impl std::fmt::Display for RouteNote {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let prefix = if self.widens { "widens access: " } else { "" };
-        write!(f, "{prefix}route {}: {}", self.route, self.text)
+        match self.route.as_str() {
+            "" => write!(f, "{prefix}{}", self.text),
+            route => write!(f, "{prefix}route {route}: {}", self.text),
+        }
     }
 }
 
@@ -131,6 +137,30 @@ fn compare_lists(option: &str, old: &[&str], new: &[&str]) -> Vec<(String, bool)
     changes
 }
 
+/// Describes the ports that `spec` publishes on its machines, and `running` does not.
+pub fn opened_ports(running: Option<&Job>, spec: &Job) -> Vec<RouteNote> {
+    let ports =
+        |job: &Job| BTreeSet::from_iter(job.extras.ports.iter().filter_map(|port| port.number));
+    let open = running.map(ports).unwrap_or_default();
+
+    let opened = ports(spec).into_iter().filter(|port| !open.contains(port));
+    let texts = opened.map(|port| format!("{} publishes port {port} again", spec.name));
+    texts.map(|text| RouteNote { route: String::new(), text, widens: true }).collect()
+}
+
+/// Returns whether a rate limit admits more requests than another, at once or within an hour.
+fn is_looser(new: &Value, old: &Value) -> bool {
+    let parse = |limit: &Value| {
+        let (count, unit) = limit.as_str()?.split_once('/')?;
+        let count: u64 = count.parse().ok()?;
+        let periods = [("s", 3_600), ("m", 60), ("h", 1)];
+        let (_, per_hour) = periods.into_iter().find(|(name, _)| *name == unit)?;
+        Some((count, count.saturating_mul(per_hour)))
+    };
+
+    parse(new).zip(parse(old)).is_none_or(|(new, old)| new.0 > old.0 || new.1 > old.1)
+}
+
 /// Describes how the options of a route differ.
 pub fn compare_options(route: &str, old: &RouteOptions, new: &RouteOptions) -> Vec<RouteNote> {
     let mut changes = Vec::new();
@@ -142,8 +172,14 @@ pub fn compare_options(route: &str, old: &RouteOptions, new: &RouteOptions) -> V
             (Some(from), Some(to)) if [ALLOW, BASIC_AUTH].contains(&option) => {
                 changes.extend(compare_lists(option, &entries(from), &entries(to)));
             }
+            (Some(from), Some(to)) if option == RATE_LIMIT => {
+                changes.push((
+                    format!("its `{name}` changes from {from} to {to}"),
+                    is_looser(to, from),
+                ));
+            }
             (_, None) => {
-                let widens = ACCESS_OPTIONS.contains(&option);
+                let widens = ACCESS_OPTIONS.contains(&option) || option == RATE_LIMIT;
                 changes.push((format!("its `{name}` is removed"), widens));
             }
             (None, _) => changes.push((format!("gets `{name}`"), false)),

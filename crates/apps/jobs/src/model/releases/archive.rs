@@ -27,6 +27,10 @@ pub(super) fn prefix(application: &str) -> String {
     format!("{RELEASES}{application}/")
 }
 
+pub(crate) fn release_key(application: &str, number: u64) -> String {
+    format!("{}release/{number}", prefix(application))
+}
+
 /// Returns the key of a release's Compose files, which the node seals.
 pub fn source_key(application: &str, number: u64) -> String {
     format!("{}source/{number}", prefix(application))
@@ -41,7 +45,7 @@ pub struct Archive<'a> {
 
 impl Archive<'_> {
     fn release_key(&self, number: u64) -> String {
-        format!("{}release/{number}", prefix(self.application))
+        release_key(self.application, number)
     }
 
     fn spec_key(&self, hash: &str) -> String {

@@ -21,6 +21,7 @@ mod deployment;
 mod finish;
 mod migrations;
 mod operations;
+mod overwrites;
 mod plan;
 mod ports;
 mod probes;
@@ -34,12 +35,14 @@ mod secrets;
 mod status;
 mod submit;
 
-pub use access::{RouteNote, compare_options};
+pub use access::{RouteNote, compare_options, opened_ports};
 pub use advance::{Advance, abandon, advance};
+pub(crate) use archive::release_key;
 pub use archive::{Archive, source_key};
 pub use finish::Chores;
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};
+pub(crate) use record::hash;
 pub use record::{
     Action, Content, Dependency, FailureAction, Outcome, Release, ReleaseKind, Route, RouteOptions,
     Run, RunKind, RunState, Service, Step, StepState, Target,

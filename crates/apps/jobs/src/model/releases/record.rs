@@ -43,6 +43,18 @@ pub enum ReleaseKind {
     Observed,
 }
 
+impl std::fmt::Display for ReleaseKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            ReleaseKind::Deployment => f.write_str("deployment"),
+            ReleaseKind::Rollback(Some(number)) => write!(f, "rollback to {number}"),
+            ReleaseKind::Rollback(None) => f.write_str("rollback"),
+            ReleaseKind::Variables(job) => write!(f, "variables of {job}"),
+            ReleaseKind::Observed => f.write_str("found running"),
+        }
+    }
+}
+
 /// What an application runs.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
 pub struct Content<Spec> {
@@ -319,7 +331,7 @@ pub struct Step {
     pub version: u64,
     /// The hash of the spec. Without one, the job keeps its spec.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) spec: Option<String>,
+    pub(crate) spec: Option<String>,
     /// The earlier steps that it waits for, each with whether that has to be healthy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) after: Vec<(usize, bool)>,
@@ -421,7 +433,7 @@ impl Baseline {
 }
 
 /// Returns 128 bits of a SHA-256, in hexadecimal.
-pub(super) fn hash(bytes: &[u8]) -> String {
+pub(crate) fn hash(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     crate::Digest::from_sha256(digest.as_ref()).hex()[..32].to_owned()
 }
@@ -465,7 +477,7 @@ impl Run {
         super::RunId { id: self.id, kind: self.kind.clone() }
     }
 
-    pub(super) fn step(&self, job: &str) -> Option<&Step> {
+    pub(crate) fn step(&self, job: &str) -> Option<&Step> {
         self.steps.iter().find(|step| step.job == job)
     }
 

@@ -6,11 +6,13 @@
 //!   [`RouteEdit`] carries them out.
 
 use super::access::{
-    ACCESS_OPTIONS, ALLOW, BASIC_AUTH, RouteNote, compare_options, label, without_widening,
+    ACCESS_OPTIONS, ALLOW, BASIC_AUTH, RouteNote, compare_options, label, opened_ports,
+    without_widening,
 };
 use super::archive::{Archive, read_prefix};
 use super::routes::{RouteEdit, StoredRoute, host_of, option_hash, set_option, unreadable};
 use super::{Cluster, Content, Route, RouteOptions, Target};
+use crate::model::history::{History, Kind};
 use crate::model::spec::routed::{TLS_ROUTE, port_of_route};
 use crate::model::state::records::decode;
 use crate::{Job, JobError};
@@ -28,6 +30,7 @@ struct RoutePlanner<'a> {
     cluster: Cluster<'a>,
     archive: Archive<'a>,
     target: &'a mut Target,
+    history: History,
     /// The stored routes to the application's services.
     live: &'a BTreeMap<String, StoredRoute>,
     /// The names of all other stored routes, including unreadable ones.
@@ -77,6 +80,7 @@ impl Cluster<'_> {
             cluster: *self,
             archive: Archive { read: self.read, application },
             target,
+            history: History::read(self.read, application)?,
             live: &live,
             foreign,
             edits: BTreeMap::new(),
@@ -131,6 +135,13 @@ impl RoutePlanner<'_> {
 
     fn is_manual(&self, route: &str, option: &str) -> bool {
         self.target.manual_options.get(route).is_some_and(|options| options.contains_key(option))
+    }
+
+    /// Says who has changed an option by hand, if the history knows.
+    fn signature(&self, route: &str, option: &str) -> String {
+        let last = self.history.last_setting(Kind::Route, route, option);
+        let manual = last.filter(|last| last.is_manual);
+        manual.map_or(String::new(), |last| format!(" (made {})", last.signature()))
     }
 
     fn record_manual_options(&mut self) {
@@ -237,9 +248,10 @@ impl RoutePlanner<'_> {
                     manual.remove(option);
                 }
             } else if self.is_manual(name, option) {
+                let made = self.signature(name, option);
                 self.note(
                     name,
-                    format!("the file replaces a change by hand to `{}`", label(option)),
+                    format!("the file replaces a change by hand to `{}`{made}", label(option)),
                 );
             }
             options.insert(option.clone(), value.clone());
@@ -337,7 +349,8 @@ impl RoutePlanner<'_> {
                     without_widening(&option, current, earlier),
                 );
             } else if current != earlier {
-                self.note(name, format!("the change by hand to `{}` stays", label(&option)));
+                let made = self.signature(name, &option);
+                self.note(name, format!("the change by hand to `{}` stays{made}", label(&option)));
             }
         }
         if live.service != route.service {
@@ -444,24 +457,12 @@ impl RoutePlanner<'_> {
         self.edit(name, &route.service, options);
     }
 
-    /// Names the ports that a restricted service publishes on its machines again.
+    /// Names the ports that a service publishes on its machines again, where no route protects them.
     fn warn_of_ports(&mut self, content: &Content<Job>) {
-        for (name, route) in self.live {
-            let Some(service) = content.service(&route.service) else { continue };
-            let Some(running) = self.cluster.jobs.record(&route.service) else { continue };
-            if !route.options.contains_key(ALLOW) && !route.options.contains_key(BASIC_AUTH) {
-                continue;
-            }
-
-            for port in service.spec.extras.ports.iter().filter_map(|port| port.number) {
-                if !running.job.has_fixed_port(port) {
-                    let job = &service.job;
-                    self.warn(
-                        name,
-                        format!("does not protect port {port}, which {job} publishes again"),
-                    );
-                }
-            }
+        for service in content.services.iter().filter(|service| service.spec.is_lasting()) {
+            let job = &service.job;
+            let running = self.cluster.jobs.record(job).filter(|_| !self.target.has_dropped(job));
+            self.notes.extend(opened_ports(running.map(|record| &record.job), &service.spec));
         }
     }
 }

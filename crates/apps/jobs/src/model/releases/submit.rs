@@ -300,6 +300,7 @@ impl<'a> Draft<'a> {
         let mut specs = BTreeMap::new();
         let content = self.archive.store_specs(&wanted.content, &mut specs)?;
         let mut steps = self.plan_steps(&wanted, &content)?;
+        self.report_overwrites(&wanted, &steps)?;
         let carried = self.carry_over(&mut steps, has_drifted);
         let has_route_changes = self.plan_routes(&wanted)?;
         self.check_fixed_ports(&wanted)?;

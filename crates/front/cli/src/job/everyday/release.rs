@@ -10,7 +10,7 @@ use crate::job::{variables, with_timeout};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_changes::differences::{compare, describe_kind, route_notes};
+use synod_changes::differences::{compare, route_notes};
 use synod_cli_base::{line, note, printable};
 use synod_jobs::Scope;
 use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
@@ -64,7 +64,7 @@ async fn read(
 fn to_json(finder: &Finder, ReleaseStatus { release, outcome, .. }: &ReleaseStatus) -> Value {
     json!({
         "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
-        "kind": describe_kind(&release.kind), "user": release.user, "time": format_time(release.at_ms),
+        "kind": release.kind.to_string(), "user": release.user, "time": format_time(release.at_ms),
         "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
     })
 }
@@ -111,7 +111,7 @@ async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
     if from != number {
         note(&format!(
             "release {number} ({}) has the files of release {from}",
-            describe_kind(&status.release.kind)
+            status.release.kind.to_string()
         ));
     }
     for (name, text) in &status.source {

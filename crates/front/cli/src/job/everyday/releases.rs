@@ -65,7 +65,7 @@ impl ReleasesArgs {
             }
             (_, None) => {
                 print_releases(&finder.connect, &services);
-                Ok(())
+                super::history::note_stops(&finder, &services).await
             }
         }
     }

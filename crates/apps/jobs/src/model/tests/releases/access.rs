@@ -174,7 +174,7 @@ fn rollback_admits_nobody_who_is_refused_now_even_at_a_host_that_returns() {
             networks(&["10.1.0.0/16", "fd00::/8", "11.0.0.1"]),
             networks(&["fd00::1", "10.1.0.0/16"]),
         ),
-        (json!({ "compress": true }), json!({ "rate_limit": "1/h" }), json!({ "compress": true })),
+        (json!({ "compress": true }), json!({ "timeout_ms": 5 }), json!({ "compress": true })),
     ] {
         let mut world = deployed(&[&earlier, &current]);
         let plan = run(&mut world, ROLLBACK);
@@ -184,6 +184,20 @@ fn rollback_admits_nobody_who_is_refused_now_even_at_a_host_that_returns() {
         assert_eq!(plan.widenings, ["widens access: route v1.test: leads to shop-web again"]);
         let says_so = plan.notices.iter().any(|notice| notice.contains("stays restricted"));
         assert_eq!(says_so, expected != earlier);
+    }
+}
+
+#[test]
+fn rollback_to_a_looser_rate_limit_counts_as_widening() {
+    for (earlier, widens) in [
+        (json!({}), true),
+        (json!({ "rate_limit": "1/s" }), true),
+        (json!({ "rate_limit": "100/h" }), true),
+        (json!({ "rate_limit": "10/h" }), false),
+    ] {
+        let mut world = deployed(&[&earlier, &json!({ "rate_limit": "10/m" })]);
+        let (plan, _) = world.plan(ROLLBACK).unwrap();
+        assert_eq!(plan.widenings.concat().contains("rate_limit"), widens, "{earlier}");
     }
 }
 

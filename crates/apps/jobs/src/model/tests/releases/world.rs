@@ -1,5 +1,6 @@
 //! A cluster with the real scheduler and the real release logic, and simulated programs.
 
+use crate::model::history::{Author, Commit, tracks};
 use crate::model::releases::{
     Advance, Chores, Cluster, Dependency, Deployment, FailureAction, Intent, Plan, ReleaseRequest,
     Route, Service, StoredFile, Target, Unrestricted, abandon, advance, secret_file, submit,
@@ -145,6 +146,8 @@ pub struct World {
     pub completed: BTreeSet<String>,
     /// By command: the program that it acts as for now.
     pub acts_as: BTreeMap<&'static str, &'static str>,
+    /// The sender of the next writes. Without one, they have no history.
+    pub author: Option<Author>,
 }
 
 impl World {
@@ -158,6 +161,7 @@ impl World {
             runs: BTreeMap::new(),
             completed: BTreeSet::new(),
             acts_as: BTreeMap::new(),
+            author: None,
         };
         let level = synod_base::feature_level::CURRENT.to_string();
         let attributes = [
@@ -182,7 +186,31 @@ impl World {
         world
     }
 
-    pub fn write(&mut self, conditions: &[Condition], changes: Vec<Change>) -> bool {
+    /// Returns what the committing node adds to a transaction.
+    fn record(&self, changes: &[Change]) -> Vec<Change> {
+        let Some(author) = self.author.clone() else { return Vec::new() };
+
+        let mut writes = Vec::new();
+        for change in changes {
+            let (key, after) = match change {
+                Change::Put(key, value, _) => (Bytes::from(key.clone()), Some(value.clone())),
+                Change::Delete(key) => (Bytes::from(key.clone()), None),
+                Change::DeleteAll(_) => continue,
+            };
+            if tracks(&key, after.as_deref().unwrap_or_default()) {
+                let before = self.keys.entries.get(&key).map(|stored| stored.value.clone());
+                writes.push((key, [before, after]));
+            }
+        }
+
+        self.with_cluster(|Cluster { read, now_ms, .. }| {
+            let commit = Commit { read, writes: &writes, author, now_ms, owner_of_name: &|_| None };
+            commit.record().unwrap()
+        })
+    }
+
+    pub fn write(&mut self, conditions: &[Condition], mut changes: Vec<Change>) -> bool {
+        changes.extend(self.record(&changes));
         let has_held = self.keys.write(conditions, changes);
         for key in std::mem::take(&mut self.keys.changed) {
             keys::parse(&key)

@@ -1,0 +1,258 @@
+//! The history of an application that three users change.
+
+use super::ROLLBACK;
+use super::world::{File, SHOP, World, file};
+use crate::model::history::{Author, Entry, History, Kind, Query, Verb, removed_ms};
+use crate::model::releases::{Action, Intent, Plan};
+use crate::{Job, JobChange, Visibility};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::Rng;
+use synod_client::Change;
+use synod_kv_coordination::ROUTES;
+
+const USERS: [&str; 3] = ["ann", "bob", "eve"];
+const WEB: &str = "shop-web";
+const WORKER: &str = "shop-worker";
+const SITE: &str = "shop.test";
+const TOKEN_KEY: &str = "synod/file/node/03/shop/secrets/token";
+
+fn as_user<T>(world: &mut World, user: &str, command: impl FnOnce(&mut World) -> T) -> T {
+    world.author = Some(Author { user: Some(user.into()), ..Author::default() });
+    let result = command(world);
+    world.author = Some(Author::synod());
+    result
+}
+
+/// Runs a command, and lets the cluster carry it out.
+fn run<T>(world: &mut World, user: &str, command: impl FnOnce(&mut World) -> T) -> T {
+    let result = as_user(world, user, command);
+    world.settle();
+    result
+}
+
+fn deployed() -> World {
+    let mut world = World::new();
+    run(&mut world, "ann", |world| world.deploy(&file(1)));
+    world
+}
+
+fn history(world: &World) -> History {
+    world.with_cluster(|cluster| History::read(cluster.read, SHOP)).unwrap()
+}
+
+fn put(world: &mut World, key: &str, value: String) {
+    assert!(world.write(&[], vec![Change::Put(key.into(), value.into(), 0)]));
+}
+
+fn set_route(world: &mut World, options: Value) {
+    let route = json!({ "service": WEB, "options": options });
+    put(world, &format!("{ROUTES}{SITE}"), route.to_string());
+}
+
+fn scale(world: &mut World, name: &str, count: u32) {
+    let job = Box::new(Job { count, ..world.view.jobs[name].record.job.clone() });
+    world.change(JobChange::Deploy {
+        job,
+        anyway: true,
+        restart: false,
+        revision: None,
+        take_over: false,
+    });
+}
+
+fn set_variable(world: &mut World, job: &str, name: &str, value: &str) -> Plan {
+    let variables = [(name.to_owned(), Some(value.to_owned()))].into();
+    world.submit(Intent::SetVariables { job: job.into(), variables })
+}
+
+/// Returns the state of each job, route and secret, by its name.
+fn observe(world: &World) -> BTreeMap<String, Value> {
+    let mut state = BTreeMap::new();
+    for record in world.view.jobs_of(SHOP) {
+        let outline = json!([record.job, record.stopped, record.rollout.version]);
+        state.insert(record.job.name.clone(), outline);
+    }
+    for (key, stored) in &world.keys.entries {
+        let key = std::str::from_utf8(key).unwrap();
+        if let Some(name) = key.strip_prefix(ROUTES).or((key == TOKEN_KEY).then_some("token")) {
+            state.insert(name.to_owned(), serde_json::from_slice(&stored.value).unwrap());
+        }
+    }
+    state
+}
+
+/// Returns the jobs and routes that a plan says it will change.
+fn announced(plan: &Plan) -> BTreeSet<String> {
+    let steps = plan.steps.iter().filter(|step| step.action != Action::Unchanged);
+    let lines = plan.widenings.iter().chain(&plan.deletions);
+    let routes = lines.filter_map(|line| line.split_once("route ")?.1.split(':').next());
+    steps.map(|step| step.job.as_str()).chain(routes).map(str::to_owned).collect()
+}
+
+/// Sends a random command, and returns what it names. Each has another `number`.
+fn random_command(world: &mut World, rng: &mut Rng, number: u64) -> BTreeSet<String> {
+    let job = [WEB, WORKER][rng.below(2) as usize];
+    let record = world.view.jobs[job].record.clone();
+    let named = BTreeSet::from([job.to_owned()]);
+
+    let plan = match rng.below(9) {
+        0 => return announced(&world.deploy(&file(number))),
+        1 => {
+            let Ok((plan, writes)) = world.plan(ROLLBACK) else { return BTreeSet::new() };
+            world.write_all(writes);
+            return announced(&plan);
+        }
+        2 => {
+            set_route(world, json!({ "rate_limit": format!("{number}/s") }));
+            return [SITE.to_owned()].into();
+        }
+        3 => {
+            put(world, TOKEN_KEY, number.to_string());
+            return ["token".to_owned()].into();
+        }
+        _ if record.stopped => world.submit(Intent::Start(vec![job.into()])),
+        4 => world.submit(Intent::Stop(Some(vec![job.into()]))),
+        5 => world.submit(Intent::Restart(vec![job.into()])),
+        6 => set_variable(world, job, "LEVEL", &number.to_string()),
+        7 => {
+            world.change(JobChange::Stop { name: job.into() });
+            return named;
+        }
+        _ => {
+            scale(world, job, 3 - record.job.count);
+            return named;
+        }
+    };
+
+    assert_eq!(announced(&plan), named);
+    named
+}
+
+#[test]
+fn random_command_changes_what_it_names_and_is_recorded_under_its_author() {
+    for seed in 0..6 {
+        let mut rng = Rng::new(seed);
+        let mut world = deployed();
+        for number in 2..22 {
+            let user = USERS[rng.below(3) as usize];
+            let before = observe(&world);
+            let known = history(&world).0.len();
+            let named = run(&mut world, user, |world| random_command(world, &mut rng, number));
+
+            let after = observe(&world);
+            let mut changed = BTreeSet::from_iter(before.keys().chain(after.keys()).cloned());
+            changed.retain(|name| before.get(name) != after.get(name));
+            assert_eq!(changed, named, "seed {seed}, command {number}");
+
+            let History(mut entries) = history(&world);
+            entries.truncate(entries.len() - known);
+            assert!(entries.iter().all(|entry| entry.author.to_string() == user), "{entries:#?}");
+
+            entries.retain(|entry| entry.kind != Kind::Run);
+            let mut recorded = Vec::from_iter(entries.into_iter().map(|entry| entry.name));
+            recorded.sort();
+            assert_eq!(recorded, Vec::from_iter(changed), "seed {seed}, command {number}");
+        }
+    }
+}
+
+#[test]
+fn automatic_rollback_is_synods_and_has_its_reason() {
+    let mut world = deployed();
+    let broken = File { broken: "worker", undoes_failure: true, ..file(3) };
+    run(&mut world, "bob", |world| world.deploy(&broken));
+
+    let line = |entry: &Entry| format!("{}: {}", entry.author, entry.summary());
+    let lines = Vec::from_iter(history(&world).0.iter().map(line));
+    for expected in [
+        "bob: shop-worker was changed (release 2)",
+        "Synod: shop-worker was rolled back (version 2 failed)",
+        "Synod: release 2 of shop has failed",
+        "Synod: release 3 of shop was requested (rollback to 1, because release 2 failed)",
+    ] {
+        assert!(lines.iter().any(|line| line == expected), "{expected}: {lines:#?}");
+    }
+}
+
+#[test]
+fn superseded_release_keeps_the_credit_for_its_steps() {
+    let mut world = deployed();
+    as_user(&mut world, "bob", |world| world.deploy(&file(3)));
+    run(&mut world, "eve", |world| set_variable(world, WORKER, "LEVEL", "1"));
+
+    let history = history(&world);
+    for (kind, name, user) in [
+        (Kind::Service, WEB, "bob"),
+        (Kind::Route, "v3.test", "bob"),
+        (Kind::Service, WORKER, "eve"),
+    ] {
+        assert_eq!(history.last(kind, name, |_| true).unwrap().author.to_string(), user, "{name}");
+    }
+}
+
+#[test]
+fn plans_name_the_changes_by_hand_that_they_overwrite() {
+    let mut world = deployed();
+    run(&mut world, "bob", |world| set_variable(world, WEB, "LEVEL", "7"));
+    let notices = world.plan(ROLLBACK).unwrap().0.notices.join("\n");
+    assert!(notices.contains("shop-web: replaces a change by bob at "), "{notices}");
+
+    run(&mut world, "eve", |world| scale(world, WEB, 2));
+    run(&mut world, "bob", |world| world.submit(Intent::Stop(Some(vec![WORKER.into()]))));
+    let notices = world.deploy(&file(1)).notices.join("\n");
+    for expected in ["a change by eve", "(instances: 2 -> 1)", "although it was stopped by bob"] {
+        assert!(notices.contains(expected), "{notices}");
+    }
+}
+
+#[test]
+fn entries_have_plain_values_and_no_secrets() {
+    let mut world = deployed();
+    for (name, value) in
+        [("DB_PASSWORD", "hunter2"), ("DB", "postgres://u:hunter3@db"), ("MODE", "fast")]
+    {
+        run(&mut world, "bob", |world| set_variable(world, WEB, name, value));
+    }
+    set_route(&mut world, json!({ "basic_auth": ["guest:hunter4"] }));
+    put(&mut world, TOKEN_KEY, "hunter5".into());
+
+    let stored = json!(history(&world).0).to_string();
+    assert!(!stored.contains("hunter"), "{stored}");
+    for expected in ["DB_PASSWORD", "fast", "guest", "token"] {
+        assert!(stored.contains(expected), "{expected}: {stored}");
+    }
+}
+
+#[test]
+fn only_the_newest_entries_are_kept() {
+    let mut world = World::new();
+    for number in 0..510 {
+        as_user(&mut world, &number.to_string(), |world| put(world, TOKEN_KEY, number.to_string()));
+    }
+
+    let authors = history(&world).0.into_iter().map(|entry| entry.author.to_string());
+    assert!(authors.eq((10..510).rev().map(|number| number.to_string())));
+}
+
+#[test]
+fn neither_another_team_nor_the_next_owner_sees_a_history() {
+    let seen = |world: &World, visibility: Visibility<'_>| {
+        let page = world.with_cluster(|cluster| Query::default().answer(cluster.read, visibility));
+        page.unwrap().entries
+    };
+    let is_shop = |name: &str| name == SHOP;
+
+    let mut world = deployed();
+    assert!(!seen(&world, Visibility::Applications(&is_shop)).is_empty());
+    assert!(seen(&world, Visibility::Applications(&|name: &str| name == "sho")).is_empty());
+
+    run(&mut world, "bob", |world| world.submit(Intent::Remove { volumes: true }));
+    assert!(seen(&world, Visibility::Applications(&is_shop)).is_empty());
+
+    let left = seen(&world, Visibility::All);
+    let [removal] = &left[..] else { panic!("{left:#?}") };
+    assert_eq!((removal.verb, removal.author.user.as_deref()), (Verb::Removed, Some("bob")));
+    let boundary = world.with_cluster(|cluster| removed_ms(cluster.read, SHOP)).unwrap();
+    assert_eq!(boundary, Some(removal.at_ms));
+}
