@@ -8,6 +8,7 @@ import { format_time, link_to, make, section, title } from "./base.js";
 import { errors_tab, latest_errors } from "./errors.js";
 import { UNITS, charts } from "./graph.js";
 import { incident_notices } from "./incident.js";
+import { timeline_tab } from "./incidents.js";
 import { fetch_application, kind_of, runs_table, short_name } from "./parts.js";
 import { application_health, health_label, is_service, lasting_parts, part_health } from "./service_health.js";
 import { data_tab } from "./tab_data.js";
@@ -84,6 +85,7 @@ export async function one_application(route) {
     ["Overview", overview_tab],
     ["Errors", errors_tab],
     ["Logs", logs_tab],
+    ["Timeline", timeline_tab],
     ["Releases", releases_tab],
     ["Settings", settings_tab],
     ["Data", data_tab],

@@ -6,6 +6,7 @@ import { cancel_buttons, follow_button, rollback_button } from "./action_release
 import { maintenance_button, restart_button, scale_button, start_button, stop_button } from "./action_services.js";
 import { state_of } from "./action_state.js";
 import { link_to, make, make_with, quiet, title, warn } from "./base.js";
+import { stops_section } from "./history.js";
 import { logs } from "./logs.js";
 import { is_unfinished, operation_name } from "./operations.js";
 import { short_name, tabs } from "./parts.js";
@@ -119,5 +120,5 @@ export async function tabbed_page(scope, offered) {
   const all = offered.filter((tab) => tab !== false);
   const open = all.find(([name]) => name.toLowerCase() === scope.route.params.get("tab")) ?? all[0];
   const content = (await open?.[1](scope)) ?? [];
-  return [page_title(scope), progress_section(scope), cancelled_section(scope), maintenance_section(scope), tabs(scope.route, all.map(([name]) => [name.toLowerCase(), name])), ...content];
+  return [page_title(scope), progress_section(scope), cancelled_section(scope), maintenance_section(scope), stops_section(scope), tabs(scope.route, all.map(([name]) => [name.toLowerCase(), name])), ...content];
 }

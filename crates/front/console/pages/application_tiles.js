@@ -27,9 +27,9 @@ export function entry_jobs({ routes, parts }) {
 /** @param {string[]} jobs */
 export const pattern_of = (jobs) => JSON.stringify(jobs.map((job) => job.replace(/[^\w-]/g, "\\$&")).join("|"));
 
-/** The queries for the requests of some services. @type {(jobs: string[], by?: string) => {traffic: string, errors: string, latency: string}} */
+/** The queries for the requests of some services, or with `null` of all. @type {(jobs: string[] | null, by?: string) => {traffic: string, errors: string, latency: string}} */
 export function request_queries(jobs, by = "") {
-  const pattern = pattern_of(jobs);
+  const pattern = jobs ? pattern_of(jobs) : '".+"';
   const rate = (more = "") => `sum${by && ` by (${by})`} (rate(synod_service_requests_total{service=~${pattern}${more}}[$w]))`;
   const latency = `histogram_quantile(0.99, sum by (service, le) (rate(synod_service_request_seconds_bucket{service=~${pattern}}[$w])))`;
   return { traffic: rate(), errors: `(${rate(',code_class="5xx"')} or 0 * ${rate()}) / ${rate()}`, latency: by ? latency : `max(${latency})` };

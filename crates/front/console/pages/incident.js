@@ -10,6 +10,7 @@ import { heading, progress_section, row, rows, scope_of } from "./application_pa
 import { request_tiles } from "./application_tiles.js";
 import { abbreviate, definitions, duration, format_time, link_to, make, make_with, quiet, section, sentence, title, warn } from "./base.js";
 import { error_list, find_errors, is_ignored } from "./errors.js";
+import { draw_entry, history_of } from "./history.js";
 import { draw_warnings, fetch_lines, logs_during, parse_run, position_of } from "./log_lines.js";
 import { fetch_application, short_name, tiles } from "./parts.js";
 import { concerns, incident_recovery, is_open, is_service, label, open_incidents, pill } from "./service_health.js";
@@ -135,15 +136,24 @@ function exception_section(incident, scope) {
   return section("Exception", error_list(scope, [group]), trace && draw_trace(trace));
 }
 
-/** Lists the last change before an incident, and those during it. @type {(incident: Incident, scope: Scope) => HTMLElement} */
+/** Lists the last changes before an incident, and those during it. @type {(incident: Incident, scope: Scope) => HTMLElement} */
 function changes_section(incident, scope) {
   const is_near = (/** @type {{at_ms: number | null}} */ { at_ms }) => at_ms !== null && at_ms >= incident.since_ms - SUSPECT_MS && at_ms <= (incident.until_ms ?? Infinity);
   const releases = (scope.state?.releases ?? []).filter(is_near).map((one) => ({ at_ms: one.at_ms, draw: () => release_row(scope, one, true) }));
   const versions = versions_of(scope).filter((one) => is_near(one) && concerns(incident, one.job) && !release_of(scope, one));
   const all = [...releases, ...versions.map((one) => ({ at_ms: one.at_ms ?? 0, draw: () => version_row(scope, one) }))].sort((a, b) => b.at_ms - a.at_ms);
   const shown = [...all.filter(({ at_ms }) => at_ms > incident.since_ms).slice(0, CHANGES_SHOWN), ...all.filter(({ at_ms }) => at_ms <= incident.since_ms).slice(0, 1)];
-  const none = scope.state?.releases ? "No release of the day before it is recorded." : (scope.state?.unknown["releases"] ?? scope.why ?? "…");
-  return make("section.releases", heading("What changed", link_to("applications", incident.application, "All releases", { tab: "releases" })), rows(shown.map(({ draw }) => draw()), none));
+
+  // The rows above describe releases and versions, with their differences.
+  const history = history_of({ application: incident.application, since_ms: Math.max(0, incident.since_ms - SUSPECT_MS), until_ms: incident.until_ms });
+  const others = (history.value?.entries ?? []).filter(({ kind, verb, is_manual, author }) => (is_manual || author.is_synod) && kind !== "run" && !(kind === "service" && ["added", "changed", "rolled_back"].includes(verb)));
+  const during = others.filter(({ at_ms }) => at_ms > incident.since_ms).slice(-CHANGES_SHOWN);
+  const before = others.filter(({ at_ms }) => at_ms <= incident.since_ms).slice(0, CHANGES_SHOWN);
+  shown.push(...[...during, ...before].map((entry) => ({ at_ms: entry.at_ms, draw: () => row(draw_entry(entry), [format_time(entry.at_ms)]) })));
+  shown.sort((a, b) => b.at_ms - a.at_ms);
+
+  const none = scope.state?.releases && history.value ? "No change of the day before it is recorded." : (scope.state?.unknown["releases"] ?? scope.why ?? history.why ?? "…");
+  return make("section.releases", heading("What changed", link_to("applications", incident.application, "All changes", { tab: "timeline" })), rows(shown.map(({ draw }) => draw()), none));
 }
 
 /** The requests since shortly before an open incident. @type {(incident: Incident, scope: Scope) => HTMLElement | ""} */

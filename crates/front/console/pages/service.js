@@ -9,6 +9,7 @@ import { SERVICE_CAUSES, current_diagnosis, history_section, incidents_section }
 import { errors_tab, latest_errors } from "./errors.js";
 import { charts } from "./graph.js";
 import { incident_notices } from "./incident.js";
+import { timeline_tab } from "./incidents.js";
 import { about_job, earlier_runs, fetch_job, one_job, pending_section, tasks_section } from "./job.js";
 import { latest_output } from "./log_lines.js";
 import { fetch_application } from "./parts.js";
@@ -109,6 +110,7 @@ export async function one_service(given) {
     ["Overview", (scope) => overview_tab(scope, part)],
     ["Errors", errors_tab],
     ["Logs", logs_tab],
+    ["Timeline", timeline_tab],
     ["Releases", releases_tab],
     ["Settings", settings_tab],
     ["Data", data_tab],

@@ -102,7 +102,7 @@ export function version_row(scope, one, button = "") {
   const release = scope.part && release_of(scope, one);
   const state = one.state === "earlier" && was_undone(scope, one) ? "rolled back" : one.state;
   const diff = release && differences(scope, release)?.value?.filter(is_about(job));
-  const facts = [release && `release ${release.number}`, made_by(one), image && abbreviate(image)].filter(Boolean).join(" · ");
+  const facts = [release && `release ${release.number}`, made_by(one) && `deployed ${made_by(one)}`, image && abbreviate(image)].filter(Boolean).join(" · ");
   const fields = changes.map((field) => (field === "env" ? `variables ${one.variables?.join(", ") ?? ""}`.trim() : setting_name(field))).join("; ");
   const name = make("span", `${short_name(scope.application.name, job)} v${version} `, pill(COLOURS[state], state));
   return row(name, [facts, error ? bad(error) : "", diff?.length ? draw_diff(diff) : fields && `Changed: ${fields}`], button);
