@@ -27,7 +27,7 @@ fn lagging(replica: &Replica, routes: &[String]) -> Result<Vec<String>, JobError
     for entry in replica.reader()(range.key, range.end, 0)?.values() {
         let report: ProbeReport = serde_json::from_slice(&entry.value)
             .map_err(|e| JobError::Invalid(format!("a report is invalid: {e}")))?;
-        if report.is_public && report.revision < revision {
+        if report.is_public && report.applied_revision.max(report.revision) < revision {
             names.push(report.balancer);
         }
     }

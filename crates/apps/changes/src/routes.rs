@@ -13,8 +13,6 @@ use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 
-/// Longer than the report of a dead balancer lasts.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The routes whose maintenance has started or ended.
@@ -53,31 +51,34 @@ pub async fn set_maintenance(
         check_balancers(client).await?;
     }
     store(client, &changes).await?;
-
-    let routes = Vec::from_iter(changes.targets.into_keys());
-    if !wait_for_balancers(client, &routes).await? {
-        notices.push("the balancers' reports cannot be read, so they may not obey yet".into());
-    }
-    Ok(Maintenance { routes, notices })
+    Ok(Maintenance { routes: changes.targets.into_keys().collect(), notices })
 }
 
-/// Waits until the public balancers use the stored routes. Returns false if the node is too old to
+/// Waits until the public balancers use the stored routes. Returns a notice if the node is too old to
 /// tell, or the user may not ask.
-async fn wait_for_balancers(client: &Client, routes: &[String]) -> Result<bool, String> {
+pub async fn wait_for_balancers(
+    client: &Client,
+    routes: &[String],
+    timeout: Duration,
+) -> Result<Option<String>, String> {
     let jobs = JobClient::new(client.clone());
     let request = json!({ "routes": routes });
     let started = Instant::now();
 
     loop {
         let problem = match jobs.call::<Vec<String>>("lagging-balancers", &request, None).await {
-            Ok(Some(names)) if names.is_empty() => return Ok(true),
-            Ok(None) | Err(JobError::Denied(_)) => return Ok(false),
+            Ok(Some(names)) if names.is_empty() => return Ok(None),
+            Ok(None) | Err(JobError::Denied(_)) => {
+                return Ok(Some(
+                    "the balancers' reports cannot be read, so they may not obey yet".into(),
+                ));
+            }
             Ok(Some(names)) => {
                 format!("these balancers have not confirmed it: {}", names.join(", "))
             }
             Err(error) => format!("the balancers' reports cannot be read: {error}"),
         };
-        if started.elapsed() >= CONFIRMATION_TIMEOUT {
+        if started.elapsed() >= timeout {
             return Err(format!("the change is stored, but {problem}"));
         }
 

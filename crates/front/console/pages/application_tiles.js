@@ -92,7 +92,7 @@ function refusal_tiles(route, jobs) {
   const found = cached(query, GRAPH_EVERY_MS, () => instant(query, null)).value ?? [];
   if (!found.length) return [];
 
-  const total = found.reduce((sum, { value }) => sum + value, 0);
+  const total = found.reduce((sum, { points }) => sum + (points[0]?.[1] ?? 0), 0);
   const names = found.map(({ metric }) => REFUSERS[metric["setting"] ?? ""] ?? "a setting").sort();
   return [{ title: "Refused", value: `${UNITS.count(+total.toFixed(2))}/s`, note: `by ${names.join(" and ")}`, graph: trend(route, `sum(rate(${counter}[$w]))`) }];
 }

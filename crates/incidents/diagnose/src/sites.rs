@@ -28,6 +28,8 @@ pub struct ProbeReport {
     pub is_ready: bool,
     /// The revision up to which each change of a route has been followed by a probe's result.
     pub revision: i64,
+    /// The revision of the newest route that it serves. Release 0.4 does not report it.
+    pub applied_revision: i64,
     /// Why each failing route fails.
     pub failures: BTreeMap<String, String>,
     /// The last status of each route that has answered with 400 or more, whether that fails or not.

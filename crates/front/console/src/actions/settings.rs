@@ -3,7 +3,7 @@
 use super::ACTION_TIMEOUT;
 use super::call::{Call, Outcome, Receipt, Refusal};
 use serde_json::json;
-use synod_changes::routes::set_maintenance;
+use synod_changes::routes::{set_maintenance, wait_for_balancers};
 use synod_changes::secrets::{self, VALUE_BYTES_MAX};
 use synod_client::{Files, SessionOptions};
 use synod_jobs::model::releases::{Intent, secret_file};
@@ -89,6 +89,9 @@ pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
             }
         }
     }
+
+    let doubt = wait_for_balancers(&client, &changed, super::ACTION_TIMEOUT / 2).await?;
+    receipt.notices.extend(doubt);
     Ok(receipt)
 }
 

@@ -251,7 +251,14 @@ impl Prober {
             let revision = awaited.map_or(newest, |revision| revision - 1);
             report.send_if_modified(|report| {
                 let is_ready = report.is_ready || awaited.is_none();
-                let new = ProbeReport { is_ready, revision, failures, statuses, ..report.clone() };
+                let new = ProbeReport {
+                    is_ready,
+                    revision,
+                    applied_revision: newest,
+                    failures,
+                    statuses,
+                    ..report.clone()
+                };
                 std::mem::replace(report, new) != *report
             });
         }

@@ -5,9 +5,12 @@ use crate::client::ConnectArgs;
 use clap::Args;
 use serde_json::json;
 use std::time::Duration;
-use synod_changes::routes::set_maintenance;
+use synod_changes::routes::{set_maintenance, wait_for_balancers};
 use synod_cli_base::note;
 use synod_client::Client;
+
+/// Longer than the report of a dead balancer lasts.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Args)]
 pub(super) struct MaintenanceArgs {
@@ -27,7 +30,9 @@ impl MaintenanceArgs {
         let is_on = self.state == "on";
         let retry_after_s = is_on.then_some(self.retry_after.as_secs());
         let maintenance = set_maintenance(client, &self.subject, retry_after_s).await?;
-        maintenance.notices.iter().for_each(|notice| note(notice));
+        let doubt = wait_for_balancers(client, &maintenance.routes, CONFIRMATION_TIMEOUT).await?;
+
+        maintenance.notices.iter().chain(&doubt).for_each(|notice| note(notice));
         for route in maintenance.routes {
             connect.print(
                 json!({ "route": route, "maintenance": is_on }),
