@@ -22,6 +22,7 @@ mod placement;
 mod program_signals;
 pub mod ranking;
 mod recovery;
+mod refusals;
 mod resumption;
 mod service_signals;
 mod sparse;

@@ -61,6 +61,7 @@ struct State {
     bursts: bursts::Bursts,
     inspector: Inspector,
     inquiries: Inquiries,
+    refusals: crate::refusals::Refusals,
     /// The connections of the last round.
     connections: Vec<PeerUsage>,
     /// For `RESUMPTION_MS`, the starts of the incidents that were open at `started_ms`.
@@ -133,6 +134,9 @@ fn observe(
     let mut found = run_round(state, monitor, now_ms, Some(handle));
     measure(&mut found, state, Reader::new(monitor, now_ms), criteria);
     complete(&mut found, state, Reader::new(monitor, now_ms), &examples, || read_jobs(handle));
+    synod_diagnose_collector::history::with_reader(handle, |read| {
+        state.refusals.report(&mut found, Reader::new(monitor, now_ms), read);
+    });
     for verdict in &mut found.verdicts {
         let notes = notes(handle, &verdict.origin);
         memory.recognise(verdict, &notes);

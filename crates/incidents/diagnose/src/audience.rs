@@ -328,6 +328,7 @@ impl Audience {
             return Some(ServiceVerdict {
                 is_probable: verdict.is_probable,
                 is_slow: verdict.is_slow,
+                is_refusal: verdict.is_refusal,
                 affected,
                 summary: verdict.summary.clone(),
                 impact: verdict.impact.clone(),

@@ -112,6 +112,9 @@ pub struct ServiceVerdict {
     /// Whether requests are slow, as opposed to any other harm.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_slow: bool,
+    /// Whether the balancer refuses the requests, so that the service's logs say nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_refusal: bool,
     /// Whether it is being prepared for [`MonitorFindings::inquiries`].
     #[serde(skip)]
     pub is_inquiry: bool,
@@ -259,6 +262,7 @@ fn incident(verdict: &ServiceVerdict, machine_fault: Option<&Incident>) -> Incid
         _ if !verdict.lost_machine.is_empty() => {
             format!("check the machine {}, and the network on the way to it", verdict.lost_machine)
         }
+        _ if verdict.is_refusal => "look for `refused_by` in the access log".to_owned(),
         _ if is_outside(origin) => {
             format!("check {origin}, which Synod does not run, and the network on the way to it")
         }

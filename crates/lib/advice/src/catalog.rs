@@ -78,6 +78,7 @@ commands! {
     rollback(service) = "rollback {service}";
     rollback_to(application, release) = "rollback -p {application} --to {release}";
     route_remove(route) = "route remove {route}";
+    route_unset_limit(route, job) = "route set {route} {job} --unset rate-limit";
     rules_check(file) = "monitor rules check {file}";
     run(service) = "run {service}";
     secret_set(name) = "secret set {name}";

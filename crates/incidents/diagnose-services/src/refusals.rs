@@ -1,0 +1,202 @@
+//! Names the settings of routes that refuse requests, and who has set them.
+//!
+//! **Invariant**: a password, an allow list or a maintenance opens no incident, because refusing is
+//! its purpose. Nor does a rate limit in front of a password, which guessing would trigger.
+
+use crate::interior::format_age;
+use crate::ranking::Reader;
+use crate::service_signals::{REQUESTS, SERVICE};
+use std::collections::BTreeMap;
+use synod_api_records::routes::{ROUTES, RouteOptions, RouteTarget};
+use synod_diagnose::{MonitorFindings, ServiceVerdict, Suspect};
+use synod_jobs::ReadRange;
+use synod_jobs::model::history::{History, Kind};
+use synod_metrics::requests::REFUSED;
+use synod_promql::quoted;
+
+const WINDOW: &str = "30s";
+/// The fewest refusals in the window that are mentioned, and the most settings.
+const REFUSALS_MIN: u32 = 5;
+const SETTINGS_MAX: u32 = 50;
+/// A limit is harmful if it refuses this many requests for each that succeeds.
+const HARMFUL_RATIO: f64 = 4.0;
+/// A limit that has stood for this long is what its owner wants, ms.
+const SETTLED_MS: u64 = 86_400_000;
+
+/// The recent refusals of one setting.
+#[derive(Clone, Default)]
+struct Refusal {
+    service: String,
+    route: String,
+    setting: String,
+    count: f64,
+    /// The service's successful requests in the same time.
+    successes: f64,
+    options: RouteOptions,
+    /// Who has set it, and how many ms ago, if the history says so.
+    change: Option<(String, u64)>,
+}
+
+impl Refusal {
+    /// Returns `None` if the route no longer has the setting.
+    fn subject(&self) -> Option<String> {
+        let name = match self.setting.as_str() {
+            "rate_limit" => format!("rate limit {}", self.options.rate_limit.as_ref()?),
+            "basic_auth" if !self.options.basic_auth.is_empty() => "password".into(),
+            "allow" if !self.options.allow.is_empty() => "allow list".into(),
+            "maintenance" if self.options.maintenance_s.is_some() => "maintenance".into(),
+            _ => return None,
+        };
+        Some(format!("the {name} of the route {}", self.route))
+    }
+
+    fn describe(&self, subject: &str) -> String {
+        let Refusal { service, count, .. } = self;
+        let line = format!("{subject} has refused {count:.0} requests to {service} in {WINDOW}");
+
+        match &self.change {
+            Some((author, age_ms)) => {
+                format!("{line}; {author} set it {} ago", format_age(*age_ms))
+            }
+            None => line,
+        }
+    }
+
+    fn is_harmful(&self) -> bool {
+        self.setting == "rate_limit"
+            && self.options.basic_auth.is_empty()
+            && self.count >= HARMFUL_RATIO * self.successes
+            && self.change.as_ref().is_some_and(|(_, age_ms)| *age_ms < SETTLED_MS)
+    }
+
+    fn verdict(&self, subject: &str, since_ms: u64) -> ServiceVerdict {
+        let service = &self.service;
+        let impact = format!("most requests to {service} get the status 429 from the balancer");
+        let evidence = vec![self.describe(subject)];
+        let suspect = Suspect {
+            service: service.clone(),
+            impact: Some(impact.clone()),
+            evidence: evidence.clone(),
+        };
+        let command = synod_advice::route_unset_limit(&self.route, service);
+
+        ServiceVerdict {
+            origin: service.clone(),
+            is_probable: true,
+            affected: vec![service.clone()],
+            since_ms,
+            summary: format!("Requests to {service} are refused by {subject}"),
+            impact,
+            evidence,
+            suspects: vec![suspect],
+            fingerprint: [(subject.to_owned(), 100)].into(),
+            undo: format!("raise the limit, or remove it with {command}"),
+            is_refusal: true,
+            ..ServiceVerdict::default()
+        }
+    }
+
+    /// Reads the route's options, and their history.
+    fn look_up(&mut self, read: ReadRange<'_>, now_ms: u64) -> Result<(), String> {
+        let key = format!("{ROUTES}{}", self.route);
+        let end = format!("{key}\0");
+        let stored = read(key.into(), end.into(), 0).map_err(|e| e.to_string())?;
+        let Some(entry) = stored.values().next() else { return Ok(()) };
+        let target: RouteTarget =
+            serde_json::from_slice(&entry.value).map_err(|e| e.to_string())?;
+        if target.service != self.service {
+            return Ok(());
+        }
+
+        let history = History::of_route(read, &self.route).map_err(|e| e.to_string())?;
+        let field = if self.setting == "maintenance" { "maintenance_s" } else { &self.setting };
+        let last = history.last_setting(Kind::Route, &self.route, field);
+        self.change =
+            last.map(|entry| (entry.author.to_string(), now_ms.saturating_sub(entry.at_ms)));
+        self.options = target.options;
+        Ok(())
+    }
+}
+
+fn measure(reader: &mut Reader<'_>) -> Vec<Refusal> {
+    let sums = format!("sum by ({SERVICE}, route, setting) (increase({REFUSED}[{WINDOW}]))");
+    let mut refusals = Vec::new();
+    for (labels, count) in reader.query(&format!("topk({SETTINGS_MAX}, {sums} >= {REFUSALS_MIN})"))
+    {
+        let service = labels.get(SERVICE);
+        let served =
+            format!(r#"{REQUESTS}{{{SERVICE}={}, code_class=~"2xx|3xx"}}"#, quoted(service));
+        let served = reader.query(&format!("increase({served}[{WINDOW}])"));
+
+        refusals.push(Refusal {
+            service: service.into(),
+            route: labels.get("route").into(),
+            setting: labels.get("setting").into(),
+            count,
+            successes: served.iter().map(|(_, count)| count).sum(),
+            ..Refusal::default()
+        });
+    }
+    refusals
+}
+
+/// The start of each service's verdict.
+#[derive(Default)]
+pub(crate) struct Refusals(BTreeMap<String, u64>);
+
+impl Refusals {
+    /// Adds a verdict or a notice for each setting that refuses requests.
+    pub fn report(
+        &mut self,
+        found: &mut MonitorFindings,
+        mut reader: Reader<'_>,
+        read: ReadRange<'_>,
+    ) {
+        let known = std::mem::take(&mut self.0);
+        for mut refusal in measure(&mut reader) {
+            if let Err(e) = refusal.look_up(read, reader.at_ms) {
+                reader.problem = Some(format!("cannot read the route {}: {e}", refusal.route));
+            }
+            let Some(subject) = refusal.subject() else { continue };
+
+            let service = &refusal.service;
+            let has_verdict = found.verdicts.iter().any(|verdict| verdict.involves(service));
+            if has_verdict || !refusal.is_harmful() {
+                found.notices.push((service.clone(), refusal.describe(&subject)));
+                continue;
+            }
+
+            let since_ms = known.get(service).copied().unwrap_or(reader.at_ms);
+            self.0.insert(service.clone(), since_ms);
+            found.verdicts.push(refusal.verdict(&subject, since_ms));
+        }
+
+        found.problem = found.problem.take().or(reader.problem);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_new_limit_that_refuses_most_visitors_is_harmful() {
+        let limit = Refusal {
+            setting: "rate_limit".into(),
+            count: 40.0,
+            change: Some(("ann".into(), 60_000)),
+            ..Refusal::default()
+        };
+        assert!(limit.is_harmful());
+
+        let options = RouteOptions { basic_auth: vec!["ann:x".into()], ..RouteOptions::default() };
+        for harmless in [
+            Refusal { options, ..limit.clone() },
+            Refusal { successes: 11.0, ..limit.clone() },
+            Refusal { setting: "allow".into(), ..limit.clone() },
+            Refusal { change: Some(("ann".into(), SETTLED_MS)), ..limit.clone() },
+        ] {
+            assert!(!harmless.is_harmful());
+        }
+    }
+}
