@@ -19,6 +19,7 @@ mod log_archive;
 mod log_search;
 mod log_view;
 mod logs;
+mod masking;
 mod operations;
 mod original_nodes;
 pub mod output;

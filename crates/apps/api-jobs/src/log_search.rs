@@ -139,7 +139,7 @@ fn plan(
 
 #[derive(Clone)]
 pub(crate) struct Searcher {
-    keyspace: Keyspace,
+    pub keyspace: Keyspace,
     access: Access,
     archive: Archive,
     searches: Arc<Semaphore>,

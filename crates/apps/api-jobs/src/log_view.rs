@@ -4,12 +4,14 @@ use crate::log_search::{Found, Searcher, Target};
 use crate::output;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use synod_http::{Body, Caller, Request, Router, query_param, respond};
 use synod_jobs::logs::{
     ErrorGroup, LogEntry, LogFilter, LogLine, entries_by_time, group_errors, is_inner_line,
     parse_run,
 };
 use synod_jobs::{JobError, JobSnapshot, now_ms};
+use synod_jobs_secrets::KnownSecrets;
 
 pub(crate) const LINES_PATH: &str = "/synod/job/lines";
 pub(crate) const ERRORS_PATH: &str = "/synod/job/errors";
@@ -53,21 +55,35 @@ async fn handle(
         Err(e @ JobError::Denied(_)) => return refuse(StatusCode::FORBIDDEN, e.to_string()),
         Err(e) => return refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
     };
-    let render = move || {
+    let render = move || -> Result<String, String> {
         let Found { view, page, warnings } = found;
         let has_more = page.truncated || filter.tail == Some(page.lines.len());
         let found = match has_more && filter.selects_entries() {
             true => without_cut_trace(page.lines, filter.start.is_some()),
             false => page.lines,
         };
-        let mut body = if wants_errors { errors(&view, found, since_ms) } else { lines(found) };
+
+        let mut body = if wants_errors {
+            let jobs = BTreeSet::from_iter(
+                found.iter().filter_map(|line| Some(parse_run(&line.run)?.0.to_owned())),
+            );
+            let known = KnownSecrets::read(&searcher.keyspace, |job| jobs.contains(&job.name));
+            let known = known.map_err(|e| format!("cannot read the secrets to mask: {e}"))?;
+
+            let mut list = errors(&view, found, since_ms);
+            known.mask_report(&mut list);
+            list
+        } else {
+            lines(found)
+        };
+
         (body["has_more"], body["now_ms"]) = (has_more.into(), began_ms.into());
         body["warnings"] = json!(warnings);
-        body.to_string()
+        Ok(body.to_string())
     };
-    match synod_task::spawn_blocking(render).await {
+    match synod_task::spawn_blocking(render).await.unwrap_or_else(|e| Err(e.to_string())) {
         Ok(body) => respond(StatusCode::OK, "application/json", body),
-        Err(e) => refuse(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()),
+        Err(reason) => refuse(StatusCode::INTERNAL_SERVER_ERROR, reason),
     }
 }
 

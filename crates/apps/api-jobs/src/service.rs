@@ -176,6 +176,7 @@ impl JobApi {
             "history" => self.history(parse(request)?, caller).await?,
             "balancer-ports" => self.balancer_ports(caller).await?,
             "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
+            "mask" => json!(self.mask(parse(request)?, caller).await?),
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),

@@ -24,6 +24,8 @@ use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_
 use synod_http::{
     Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission, query_param,
 };
+use synod_jobs_secrets::KnownSecrets;
+use synod_kv_services::Keyspace;
 
 /// Path at which a node serves its most recent log lines.
 pub const LOG_PATH: &str = "/synod/log";
@@ -35,7 +37,12 @@ const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// Registers the console's routes.
-pub fn add_routes(router: &mut Router, recording: &Recording, viewers: &Viewers) {
+pub fn add_routes(
+    router: &mut Router,
+    recording: &Recording,
+    viewers: &Viewers,
+    keyspace: &Keyspace,
+) {
     let members = recording.members().clone();
     let shared_members = members.clone();
     let log = move |request: Request, _: Caller| {
@@ -55,18 +62,21 @@ pub fn add_routes(router: &mut Router, recording: &Recording, viewers: &Viewers)
             members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
         }
     });
-    let mut routes = ViewRoutes { router, recording, viewers };
+    let mut routes = ViewRoutes { router, recording, viewers, keyspace };
     routes.add(SIGNALS_PATH, node_permission, signals);
     routes.add("/synod/diagnosis", own_permission, diagnosis);
     routes.add("/synod/incidents", own_permission, |view| async move {
-        json(&view.recording.incidents(&view.audience))
+        let incidents = view.recording.incidents(&view.audience);
+        masked(incidents, view.keyspace, view.audience).await
     });
     routes.add("/synod/checks", own_permission, |view| async move {
         let service = query_param(&view.request, "service").unwrap_or_default();
-        json(&view.recording.check_transitions(&service, &view.audience))
+        let transitions = view.recording.check_transitions(&service, &view.audience);
+        masked(transitions, view.keyspace, view.audience).await
     });
     routes.add("/synod/changes", own_permission, |view| async move {
-        json(&view.recording.changes(&view.caller.identity, &view.audience))
+        let changes = view.recording.changes(&view.caller.identity, &view.audience);
+        masked(changes, view.keyspace, view.audience).await
     });
     instances::route(router, viewers);
     let shared_recording = recording.clone();
@@ -83,12 +93,14 @@ struct View {
     request: Request,
     caller: Caller,
     audience: Audience,
+    keyspace: Keyspace,
 }
 
 struct ViewRoutes<'a> {
     router: &'a mut Router,
     recording: &'a Recording,
     viewers: &'a Viewers,
+    keyspace: &'a Keyspace,
 }
 
 impl ViewRoutes<'_> {
@@ -99,11 +111,13 @@ impl ViewRoutes<'_> {
         handler: fn(View) -> F,
     ) {
         let (recording, viewers) = (self.recording.clone(), self.viewers.clone());
+        let keyspace = self.keyspace.clone();
         self.router.route(path, permission, move |request: Request, caller: Caller| {
             let (recording, viewers) = (recording.clone(), viewers.clone());
+            let keyspace = keyspace.clone();
             async move {
                 let audience = viewers.of(&caller.identity).await.audience;
-                handler(View { recording, request, caller, audience }).await
+                handler(View { recording, request, caller, audience, keyspace }).await
             }
         });
     }
@@ -129,17 +143,39 @@ async fn signals(View { recording, request, audience, .. }: View) -> Response<Bo
     json(&signals)
 }
 
-async fn diagnosis(View { recording, request, audience, .. }: View) -> Response<Body> {
+async fn diagnosis(View { recording, request, audience, keyspace, .. }: View) -> Response<Body> {
     let Some(time) = query_param(&request, "at") else {
-        return json(&recording.diagnose_now(&audience).await);
+        let diagnosis = recording.diagnose_now(&audience).await;
+        return masked(diagnosis, keyspace, audience).await;
     };
     let found = match time.parse() {
         Ok(time) => recording.diagnose_at(time, &audience).await,
         Err(_) => Err(format!("at={time} is not a number of milliseconds since 1970")),
     };
     match found {
-        Ok(diagnosis) => json(&diagnosis),
+        Ok(diagnosis) => masked(diagnosis, keyspace, audience).await,
         Err(reason) => error_response(StatusCode::BAD_REQUEST, &reason),
+    }
+}
+
+/// Responds with a report that may quote programs, without the secrets of the jobs that the caller reads.
+async fn masked(
+    report: impl serde::Serialize + Send + 'static,
+    keyspace: Keyspace,
+    audience: Audience,
+) -> Response<Body> {
+    let render = move || -> Result<serde_json::Value, String> {
+        let known = KnownSecrets::read(&keyspace, |job| audience.reads_output(&job.name));
+        let known = known.map_err(|e| format!("cannot read the secrets to mask: {e}"))?;
+
+        let mut report = serde_json::to_value(report).map_err(|e| e.to_string())?;
+        known.mask_report(&mut report);
+        Ok(report)
+    };
+
+    match synod_task::spawn_blocking(render).await.unwrap_or_else(|e| Err(e.to_string())) {
+        Ok(report) => json(&report),
+        Err(reason) => error_response(StatusCode::SERVICE_UNAVAILABLE, &reason),
     }
 }
 

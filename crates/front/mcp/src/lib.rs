@@ -23,8 +23,7 @@ use synod_cli_base::access::MembersArgs;
 /// Arguments of `synod mcp`.
 #[derive(Args)]
 pub struct McpArgs {
-    /// Also answer when some secrets cannot be read, and so cannot be masked, as with a read-only
-    /// role or without a quorum
+    /// Also answer when some secrets cannot be read, and so cannot be masked, as without a quorum
     #[arg(long)]
     partial_masking: bool,
     /// Mask the JSON on stdin, instead of serving

@@ -1,5 +1,6 @@
-//! Masks an answer with the secrets that the caller can read. This runs in a process for each call,
-//! so it finds the cluster as the command did, and knows the secrets of that moment.
+//! Masks an answer with the secrets that the caller can read, and has the cluster mask the others. This
+//! runs in a process for each call, so it finds the cluster as the command did, and knows the secrets of
+//! that moment.
 
 use crate::answer::Answer;
 use futures_util::{StreamExt, stream};
@@ -61,8 +62,11 @@ impl Application {
     }
 }
 
-/// Adds the applications that the caller sees. After a failure, `found` has what was readable.
-async fn collect(endpoints: &[String], found: &mut BTreeMap<String, Application>) -> CliResult {
+/// Adds the applications that the caller sees. Returns why some of their files cannot be read, if so.
+async fn collect(
+    endpoints: &[String],
+    found: &mut BTreeMap<String, Application>,
+) -> CliResult<Option<String>> {
     let client = access::connect(endpoints).await?;
     let (jobs, mut next) = (JobClient::new(client.clone()), Some(String::new()));
     while let Some(after) = next {
@@ -78,17 +82,42 @@ async fn collect(endpoints: &[String], found: &mut BTreeMap<String, Application>
     for (name, application) in found {
         result = application.read_files(name, &client).await.and(result);
     }
-    result
+    Ok(result.err())
+}
+
+fn strings(value: &mut Value) -> Vec<&mut String> {
+    match value {
+        Value::String(text) => vec![text],
+        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
+        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
+        _ => Vec::new(),
+    }
 }
 
 /// Masks each string by itself, because JSON's escapes would hide a secret.
 fn mask_strings(value: &mut Value, known: &[&Secrets]) {
-    match value {
-        Value::String(text) => *text = mask(text, known),
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_strings(item, known)),
-        Value::Object(fields) => fields.values_mut().for_each(|item| mask_strings(item, known)),
-        _ => {}
+    for text in strings(value) {
+        *text = mask(text, known);
     }
+}
+
+async fn mask_in_cluster(endpoints: &[String], answer: &mut Answer) -> CliResult {
+    let jobs = JobClient::new(access::connect(endpoints).await?);
+    let texts =
+        Vec::from_iter(answer.records.iter_mut().chain(&mut answer.notes).flat_map(strings));
+
+    let request = json!({ "texts": texts });
+    let masked =
+        jobs.call::<Vec<String>>("mask", &request, None).await.map_err(|e| e.to_string())?;
+    let masked = masked.ok_or("the node is too old to mask them")?;
+    if masked.len() != texts.len() {
+        return Err("the node's response is incomplete".into());
+    }
+
+    for (text, replacement) in texts.into_iter().zip(masked) {
+        *text = replacement;
+    }
+    Ok(())
 }
 
 /// Reads an answer from stdin, and prints it masked.
@@ -96,7 +125,15 @@ pub(crate) async fn filter(endpoints: &[String]) -> CliResult {
     let mut answer: Answer = serde_json::from_reader(std::io::stdin().lock())
         .map_err(|_| "stdin has no answer to mask")?;
     let mut applications = BTreeMap::new();
-    let read = tokio::time::timeout(READ_TIMEOUT, collect(endpoints, &mut applications)).await;
+    let read = async {
+        match collect(endpoints, &mut applications).await? {
+            Some(reason) => {
+                mask_in_cluster(endpoints, &mut answer).await.map_err(|e| format!("{reason}; {e}"))
+            }
+            None => Ok(()),
+        }
+    };
+    let read = tokio::time::timeout(READ_TIMEOUT, read).await;
     if let Err(e) = read.unwrap_or_else(|_| Err("the cluster did not answer in time".into())) {
         answer.is_partly_masked = true;
         answer.note(&format!("some secrets cannot be read for masking: {e}"));

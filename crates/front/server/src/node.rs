@@ -326,7 +326,7 @@ async fn start_apis(
     let recording = synod_diagnose_collector::start(handle, fetch.clone(), &diagnosis_config);
     let node = (settings, monitor.cloned());
     crate::notify::start(&mut router, node, keyspace, &recording, fetch, failing);
-    synod_console::add_routes(&mut router, &recording, &viewers);
+    synod_console::add_routes(&mut router, &recording, &viewers, keyspace);
     let console_host = synod_console::host::ConsoleHost::route(&mut router, keyspace, clients);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     let scanner = load.clone();

@@ -3,7 +3,6 @@
 mod failovers;
 mod standbys;
 
-use crate::secrets::KnownSecrets;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use synod_jobs::{
     TaskState, VolumeUsage,
 };
 use synod_jobs_placement::format_bytes;
+use synod_jobs_secrets::KnownSecrets;
 use synod_notify::{ErrorRecord, Finding, NEW_ERROR, Silence, Symptom};
 
 pub(crate) const CRASH_LOOP: &str = "crash loop";

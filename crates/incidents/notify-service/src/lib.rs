@@ -19,7 +19,6 @@ mod mail;
 mod records;
 mod round;
 mod routes;
-mod secrets;
 mod sender;
 mod silences;
 mod stand_in;

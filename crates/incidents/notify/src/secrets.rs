@@ -16,6 +16,8 @@ const MASK: &str = "***";
 const SECRET_BYTES_MIN: usize = 6;
 /// The same for one line of a longer value, such as a private key.
 const LINE_BYTES_MIN: usize = 16;
+/// A value of this length is taken to be beyond guessing.
+const STRONG_BYTES_MIN: usize = 16;
 
 /// Returns whether a variable's whole value is secret. [`mask`] finds the password in any other URL.
 pub fn is_secret_variable(name: &str, value: &str) -> bool {
@@ -124,9 +126,49 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
     masked + &text[copied..]
 }
 
+/// Returns whether a secret, or a password within it, is too short for [`mask_chosen`].
+pub fn is_guessable(value: &str) -> bool {
+    let is_short = |length: usize| (SECRET_BYTES_MIN..STRONG_BYTES_MIN).contains(&length);
+
+    is_short(value.trim().len())
+        || passwords(value).iter().any(|range| range.len() < STRONG_BYTES_MIN)
+        || flag_values(value).any(|password| password.len() < STRONG_BYTES_MIN)
+}
+
+/// Masks a text for its sender, who may not read the secrets. Only whole, long values are matched:
+/// [`mask`] also matches parts, so the sender could find a secret letter by letter.
+pub fn mask_chosen(text: &str, known: &[&Secrets]) -> String {
+    let mut text = plain(text);
+    let all = known.iter().flat_map(|secrets| &secrets.0);
+    let strong = all.filter(|secret| secret.len() >= STRONG_BYTES_MIN);
+    let mut present = Vec::from_iter(strong.filter(|secret| text.contains(secret.as_str())));
+    present.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+    for secret in present {
+        text = text.replace(secret.as_str(), MASK);
+    }
+
+    // Any word that was cut short may be the beginning of a secret.
+    let words = text.split_inclusive(char::is_whitespace);
+    words.map(|word| word.rfind('…').map_or(word, |cut| &word[cut..])).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn chosen_text_confirms_no_partial_or_short_guess() {
+        let mut secrets = Secrets::default();
+        secrets.add("sk_live_abcdefghijk");
+        secrets.add("sesame");
+        let masked = |text: &str| mask_chosen(text, &[&secrets]);
+
+        assert_eq!(masked("got sk_live_abcdefghijk"), "got ***");
+        assert_eq!(masked("got sk_live_a… sk_live_b…"), "got … …");
+        assert_eq!(masked("efghijk sesame"), "efghijk sesame");
+        assert!(is_guessable("sesame") && is_guessable("postgres://ann:sesame@db/shop"));
+        assert!(!is_guessable("sk_live_abcdefghijk"));
+    }
 
     fn check(secrets: &Secrets, cases: &[&str]) {
         for &case in cases {

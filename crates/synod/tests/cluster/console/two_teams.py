@@ -13,7 +13,7 @@ from browser import synod
 #: Its metrics claim to be those of both services. It is healthy until the file $DOWN exists.
 PROGRAM = """
 import http.server, os
-print("\\x1b[31mconnected to", os.environ["SECRET"], flush=True)
+print("\\x1b[31mconnected to", os.environ["PLACE"], flush=True)
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(500 if os.path.exists(os.environ["DOWN"]) else 200)
@@ -27,7 +27,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
             self.wfile.write(f'queue_length{{service="{service}"}} {os.environ["QUEUE"]}\\n'.encode())
     def log_message(self, *_):
         if self.path == "/metrics":
-            print("\\x1b[31mconnected to", os.environ["SECRET"], flush=True)
+            print("\\x1b[31mconnected to", os.environ["PLACE"], flush=True)
 http.server.HTTPServer(("0.0.0.0", int(os.environ["PORT"])), Handler).serve_forever()
 """
 SECRETS = {"shop": "swordfish", "blog": "opensesame"}
@@ -54,7 +54,7 @@ def deploy(application: str, directory: Path, queue: int, *flags: str) -> None:
     """The secret is in the log, and in the error of a failing health check."""
     secret, program = SECRETS[application], directory / "program.py"
     program.write_text(PROGRAM)
-    env = {"SECRET": secret, "DOWN": directory / "down", "QUEUE": queue, "SYNOD_METRICS": "/metrics"}
+    env = {"PLACE": secret, "DOWN": directory / "down", "QUEUE": queue, "SYNOD_METRICS": "/metrics"}
     synod(
         *("deploy", "web", "--application", application, "--detach", *flags),
         *("--check-path", f"/{secret}", "--check-interval", "1s", "--check-failures", "2"),

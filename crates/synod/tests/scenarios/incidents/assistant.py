@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 
 from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, TESTS, main, start, synod, wait_for
 from scenarios.harness.cases import run_cases
+from scenarios.harness.laptop import WEBHOOK, start_webhook
 from scenarios.harness.users import AS_ROOT, start_secure
 from scenarios.incidents.site import SMALL
 
@@ -21,6 +23,20 @@ while not os.path.exists(sys.argv[1]):
     time.sleep(0.2)
 print(("filler " * 100 + "\\n") * 60 + "visitor: {CLOSING} postgres://ann:hunter22@db", flush=True)
 raise KeyError(sys.argv[2] + " " + os.environ["KEY"])
+"""
+#: From the manuals of Mastodon, WordPress, Strapi, Gitea, RabbitMQ and others.
+VARIABLES = """
+SECRET_KEY_BASE RAILS_MASTER_KEY OTP_SECRET VAPID_PRIVATE_KEY PGPASSWORD MYSQL_PWD REDISCLI_AUTH NEO4J_AUTH
+RABBITMQ_ERLANG_COOKIE RABBITMQ_DEFAULT_PASS WORDPRESS_NONCE_SALT APP_KEYS API_TOKEN_SALT SENTRY_DSN SLACK_WEBHOOK_URL
+GITEA__database__PASSWD GITLAB_SECRETS_DB_KEY_BASE PAPERLESS_DBPASS BORG_PASSPHRASE AWS_SECRET_ACCESS_KEY N8N_ENCRYPTION_KEY
+MEILI_MASTER_KEY ZITADEL_MASTERKEY TS_AUTHKEY ADMIN_TOKEN CREDS_IV VPN_IPSEC_PSK WEBPASSWORD mail__options__auth__pass
+AIRFLOW__CORE__FERNET_KEY
+"""
+LEAKING_PROGRAM = """
+import os, sys, time
+while not os.path.exists(sys.argv[1]):
+    time.sleep(0.2)
+sys.exit("ERROR leaked " + " ".join(os.environ[name] for name in sys.argv[2].split(",")))
 """
 
 
@@ -57,9 +73,9 @@ def records(text: str) -> list[Any]:
     return [one for one in map(json.loads, lines) if list(one) != ["note"]]
 
 
-def credential(user: str, *options: str) -> str:
+def credential(user: str, *options: str, application: str = "shop") -> str:
     as_root("user", "add", user, "--no-password")
-    as_root("role", "grant-application", user, "shop", *options)
+    as_root("role", "grant-application", user, application, *options)
     as_root("user", "grant-role", user, user)
     return as_root("credential", "create", user, f"--for={user}").strip()
 
@@ -138,6 +154,45 @@ def unreadable_secrets() -> None:
     assert "KeyError" in text and "cannot be read for masking" in text, text
 
 
+def thirty_variables() -> None:
+    inbox = start_webhook()
+    as_root("notify", "add", "chat", WEBHOOK, "--no-test")
+
+    # Only the names mark these values, and the program prints no name.
+    values = {name: f"zqzq{number:02}" for number, name in enumerate(VARIABLES.split())}
+    assert len(values) == 30
+    as_root("secret", "set", "STORED=zqzq-in-a-sealed-file", "--project-name=wiki")
+    settings = ["--application=wiki", "--no-port", "--env-from=STORED=wiki/secrets/STORED"]
+    settings += [f"--env={name}={value}" for name, value in values.items()]
+    trigger = Path("leak").resolve()
+    as_root("deploy", "web", *SMALL, *settings, "--command", sys.executable, "-c", LEAKING_PROGRAM, str(trigger), ",".join(["STORED", *values]))
+    trigger.touch()
+
+    def check(text: str) -> None:
+        assert "*** ***" in text and not re.search(r"zqzq(\d\d|-i)", text), text
+
+    wait_for("the quote in the chat", lambda: "*** ***" in str(inbox), 120)
+    check(str(inbox))
+    assert " ".join(values.values()) in as_root("logs", "wiki/web")
+    check(synod("explain", "--output=json", env=os.environ | AS_ROOT, check=False))
+
+    for user, options in (("editor", []), ("reader", ["--read-only"])):
+        assistant = Assistant(SYNOD_CREDENTIAL=credential(user, *options, application="wiki"))
+        assert " ".join(["***"] * 31) in assistant.call("logs")
+        check("".join(assistant.call(tool) for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "changes")))
+
+
+def deleted_user() -> None:
+    credential("leaver")
+    assert "user deleted" not in as_root("credential", "list")
+
+    as_root("user", "delete", "leaver")
+    as_root("user", "add", "leaver", "--no-password")
+    as_root("credential", "create", "namesake", "--for=leaver")
+    [ended] = [line for line in as_root("credential", "list").splitlines() if "user deleted" in line]
+    assert "namesake" not in ended, ended
+
+
 def test() -> None:
     os.environ["XDG_CONFIG_HOME"] = str(Path("config").resolve())
     start_secure()
@@ -155,7 +210,7 @@ def test() -> None:
     broken.touch()
     team()
     wait_for("both incidents", lambda: as_root("incidents").count("keeps crashing") >= 2, 90)
-    run_cases(three_calls, other_team, marked_and_cut, arguments_stay_values, unreadable_secrets)
+    run_cases(three_calls, other_team, marked_and_cut, arguments_stay_values, unreadable_secrets, thirty_variables, deleted_user)
 
 
 if __name__ == "__main__":
