@@ -104,7 +104,9 @@ const DNS: [(&str, &str); 10] = [
     ("libprotobuf-c1", "1.4."),
 ];
 /// runc, and for images BusyBox, Redis and the libraries that Redis needs beyond Debian's base system.
-const CONTAINERS: [(&str, &str); 6] = [
+/// nginx judges the spellings of paths.
+const CONTAINERS: [(&str, &str); 7] = [
+    ("nginx", "1.22."),
     ("runc", "1.1."),
     ("busybox-static", "1%3a1.35."),
     ("redis-tools", "5%3a7.0."),

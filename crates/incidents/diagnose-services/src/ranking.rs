@@ -6,6 +6,7 @@ use crate::inquiries::Inquiries;
 use crate::inspection::Inspector;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
+use crate::refusals::Refusals;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
 use crate::{bursts, conclusion, noise, program_signals, recovery, resumption, ties};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +62,7 @@ struct State {
     bursts: bursts::Bursts,
     inspector: Inspector,
     inquiries: Inquiries,
-    refusals: crate::refusals::Refusals,
+    refusals: Refusals,
     /// The connections of the last round.
     connections: Vec<PeerUsage>,
     /// For `RESUMPTION_MS`, the starts of the incidents that were open at `started_ms`.
@@ -347,6 +348,7 @@ fn replay(
         has_judged: false,
         inspector: Inspector::default(),
         inquiries: Inquiries::default(),
+        refusals: Refusals::default(),
         tracker,
         activity,
         bursts,

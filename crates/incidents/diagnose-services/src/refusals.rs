@@ -33,6 +33,8 @@ struct Refusal {
     /// The service's successful requests in the same time.
     successes: f64,
     options: RouteOptions,
+    strip: bool,
+    probe: Option<String>,
     /// Who has set it, and how many ms ago, if the history says so.
     change: Option<(String, u64)>,
 }
@@ -78,7 +80,11 @@ impl Refusal {
             impact: Some(impact.clone()),
             evidence: evidence.clone(),
         };
-        let command = synod_advice::route_unset_limit(&self.route, service);
+
+        // `route set` keeps a route's options, but not these two.
+        let command = synod_advice::route_unset_limit(&self.route, service)
+            .option("--probe", self.probe.as_ref());
+        let command = if self.strip { command.flag("--strip") } else { command };
 
         ServiceVerdict {
             origin: service.clone(),
@@ -114,6 +120,8 @@ impl Refusal {
         self.change =
             last.map(|entry| (entry.author.to_string(), now_ms.saturating_sub(entry.at_ms)));
         self.options = target.options;
+        self.strip = target.strip;
+        self.probe = target.probe;
         Ok(())
     }
 }

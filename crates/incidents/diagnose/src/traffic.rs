@@ -120,7 +120,7 @@ impl Visit {
         let (fields, agent) = line.split_once(" agent=")?;
         let fields = BTreeMap::from_iter(fields.split(' ').filter_map(|one| one.split_once('=')));
         // What a route's setting has refused is neither demand on the service nor its failure.
-        if fields.contains_key("refused_by") {
+        if agent.contains(" refused_by=") {
             return None;
         }
 

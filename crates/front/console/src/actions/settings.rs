@@ -90,7 +90,7 @@ pub(super) async fn maintenance(call: Call, is_on: bool) -> Outcome {
         }
     }
 
-    let doubt = wait_for_balancers(&client, &changed, super::ACTION_TIMEOUT / 2).await?;
+    let doubt = wait_for_balancers(&client, &changed, ACTION_TIMEOUT / 2).await?;
     receipt.notices.extend(doubt);
     Ok(receipt)
 }

@@ -638,6 +638,11 @@ fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
 }
 
 #[test]
+fn settings_of_routes_hold_for_every_spelling_and_are_named() {
+    run("incidents.refusals", &["deb/nginx"], &[]);
+}
+
+#[test]
 fn assistant_finds_an_exception_and_nothing_of_another_team() {
     run("incidents.assistant", &["mcp"], &[]);
 }

@@ -96,11 +96,10 @@ impl AccessEntry {
         push_escaped(&mut text, path.unwrap_or_default(), PATH_BYTES_MAX, b'!');
         let start = text.len();
         push_word(&mut text, " id=", id);
-        // The last field may have spaces.
+        // Only this field may have spaces.
         text.extend_from_slice(b" agent=");
         let agent = fields.get_by_name(&USER_AGENT).unwrap_or_default();
         push_escaped(&mut text, agent, VALUE_BYTES_MAX, b' ');
-        text.push(b'\n');
         let (ends, is_head) = ([service.len(), start, text.len()], request.method == Method::HEAD);
         let (catalog, started) = (catalog.clone(), Instant::now());
         Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0, refused_by: None })
@@ -121,9 +120,6 @@ impl AccessEntry {
     fn set_outcome(&mut self, status: u16, instance: &str) {
         push_number(&mut self.text, " status=", status.into());
         push_word(&mut self.text, " instance=", instance);
-        if let Some(setting) = self.refused_by {
-            push_word(&mut self.text, " refused_by=", setting.name());
-        }
     }
 
     /// Records the response. A streamed body keeps the entry, and counts its bytes.
@@ -148,13 +144,21 @@ impl Drop for AccessEntry {
         push_number(text, " bytes=", self.bytes);
         push_number(text, " ms=", us / 1_000);
         push_number(text, ".", us / 100 % 10);
+
+        // The label comes last, because clients of release 0.4 count the fields before the agent.
+        let middle = text.len();
+        if let Some(setting) = self.refused_by {
+            push_word(text, " refused_by=", setting.name());
+        }
+        text.push(b'\n');
+
         let mut digits = itoa::Buffer::new();
         let ended_us = now_us();
         let time = digits.format(ended_us).as_bytes();
         let service = str::from_utf8(&text[..name]).unwrap_or_default();
         self.catalog.access_log.append(
             service,
-            &[time, &text[name..start], &text[end..], &text[start..end]],
+            &[time, &text[name..start], &text[end..middle], &text[start..end], &text[middle..]],
             ended_us / 1_000,
         );
     }

@@ -33,11 +33,11 @@ async fn balancers_own_answers_are_logged_unless_the_log_is_off() {
     let counted = Vec::from_iter(series.lines().filter(|line| line.contains(r#"route="a""#)));
     assert!(counted.len() == 1 && counted[0].ends_with(r#"setting="allow"} 1"#), "{series}");
 
-    for (service, outcome) in [
-        ("web", " status=403 instance=- refused_by=allow "),
-        ("gone", " status=503 instance=- bytes="),
-    ] {
+    for (service, outcome) in
+        [("web", " status=403 instance=- "), ("gone", " status=503 instance=- ")]
+    {
         let log = String::from_utf8(catalog.access_log.records(service)).unwrap();
         assert!(log.lines().count() == 1 && log.contains(outcome), "{log}");
+        assert_eq!(log.ends_with(" refused_by=allow\n"), service == "web", "{log}");
     }
 }

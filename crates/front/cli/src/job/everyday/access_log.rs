@@ -12,7 +12,7 @@ use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogLine};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How far a search goes back before the newest line, because each balancer sends at its own time.
 const OVERLAP_MS: u64 = 45_000;
-/// The number of fields in a line. Only the last may have spaces.
+/// The number of fields in a line, before any `refused_by`. Only the last may have spaces.
 const FIELDS: usize = 10;
 
 /// A search that can go on with the lines that arrive later.
@@ -74,7 +74,14 @@ impl AccessSearch {
 pub(super) fn line_json(line: &LogLine) -> Value {
     let mut object = json!({"time": format_time(line.time_ms), "text": line.text});
     let count = if line.text.starts_with("dropped=") { 2 } else { FIELDS };
-    for (name, value) in line.text.splitn(count, ' ').filter_map(|field| field.split_once('=')) {
+
+    let mut fields = line.text.as_str();
+    if let Some((before, setting)) = fields.rsplit_once(" refused_by=") {
+        object["refused_by"] = setting.into();
+        fields = before;
+    }
+
+    for (name, value) in fields.splitn(count, ' ').filter_map(|field| field.split_once('=')) {
         object[name] = match name {
             "status" | "bytes" | "ms" | "dropped" => value.parse::<Value>().unwrap_or_default(),
             _ if value == "-" => Value::Null,
