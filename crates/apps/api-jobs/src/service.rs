@@ -10,9 +10,10 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
+use synod_facts::{ErrorKind, legacy};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
-use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse, UNKNOWN_METHOD};
+use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
 
@@ -33,6 +34,7 @@ pub struct JobApi {
     pub(super) series_of: crate::SeriesOf,
     pub(super) abilities: synod_jobs::model::volumes::operations::Abilities,
     pub(super) backup_max_age_s: u64,
+    pub(super) schemas: Arc<[synod_facts::Schema]>,
 }
 
 /// Converts an error of the keyspace.
@@ -41,6 +43,7 @@ pub(super) fn job_error(error: Error) -> JobError {
         Error::Denied => JobError::Denied(
             "none of the user's roles may write the keys that store this job".into(),
         ),
+        Error::MissingPermission(_) => JobError::refused(ErrorKind::Denied, error.to_string()),
         Error::Learner => unavailable(error.to_string()),
         _ if matches!(error.kind(), ErrorCode::Unavailable | ErrorCode::DeadlineExceeded) => {
             unavailable(error.to_string())
@@ -80,6 +83,7 @@ impl JobApi {
             series_of: config.series_of.clone(),
             abilities: config.operations,
             backup_max_age_s: config.backup_max_age_s,
+            schemas: config.schemas.as_slice().into(),
         };
         let shared = api.clone();
         router.route(JOB_API_PATH, permission, move |request: Request, caller: Caller| {
@@ -174,12 +178,16 @@ impl JobApi {
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),
             "history" => self.history(parse(request)?, caller).await?,
+            "discard-record" => json!(self.discard_record(parse(request)?, caller).await?),
             "balancer-ports" => self.balancer_ports(caller).await?,
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),
             "route" => self.change_route(parse(request)?, caller).await?,
-            _ => return Err(JobError::Invalid(format!("{UNKNOWN_METHOD} {method:?}"))),
+            _ => {
+                let reason = format!("{} {method:?}", legacy::UNKNOWN_METHOD);
+                return Err(JobError::refused(ErrorKind::UnknownMethod, reason));
+            }
         };
         Ok(response.to_string())
     }

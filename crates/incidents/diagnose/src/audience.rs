@@ -216,6 +216,7 @@ impl Audience {
         let mut incidents = suffering::merge(incidents, &findings);
         incidents.extend(sites::route_incidents(&leader, &incidents));
         suffering::add_inquiries(&mut incidents, &findings);
+        crate::operations::explain(&mut incidents, &leader);
         let mut warnings = [jobs::volume_warnings(&leader), services::warnings(&services)].concat();
         warnings.extend(jobs::warnings(&leader));
         warnings.extend(suffering::warning(&findings));
@@ -268,7 +269,10 @@ impl Audience {
         all.recovering.retain(|(job, _)| self.own_jobs.contains(job));
         all.failing.retain(|instance| self.own_jobs.contains(&instance.service));
         all.unfinished_releases.retain(|release| self.own_jobs.contains(&release.job));
+        all.operations
+            .retain(|operation| operation.services.iter().any(|job| self.own_jobs.contains(job)));
         let jobs = JobSignals {
+            operations: all.operations,
             unfinished_releases: all.unfinished_releases,
             nodes: all.nodes,
             has_scheduler: all.has_scheduler,
@@ -427,6 +431,23 @@ mod tests {
 
     fn team(job: &str) -> Audience {
         Audience { own_jobs: [job.to_owned()].into(), ..Audience::default() }
+    }
+
+    #[test]
+    fn next_owner_of_a_name_sees_nothing_from_before_the_removal() {
+        let owner = Audience { own_since_ms: [("web".to_owned(), 10)].into(), ..team("web") };
+        for (at_ms, is_visible) in [(9, false), (10, true)] {
+            let change = ChangeEvent {
+                at_ms,
+                kind: ChangeKind::Deployment,
+                object: "web".into(),
+                summary: String::new(),
+                verdict: None,
+            };
+
+            assert_eq!(owner.limit_change(change).is_some(), is_visible);
+            assert_eq!(owner.at(at_ms).reads_output("web"), is_visible);
+        }
     }
 
     fn metrics_reader() -> Audience {

@@ -21,7 +21,7 @@ pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> CliRe
         Err(error) if crate::client::routes::is_denied(&error) => {
             get_json(connect, "/synod/objects/key").await
         }
-        found => super::parse_key_pair(found),
+        found => synod_operations::objects::parse_key_pair(found),
     }
 }
 
@@ -61,9 +61,16 @@ pub(crate) async fn confirm_rotation(client: &Client) -> CliResult<KeyPair> {
     // A node catches up when it sees an unknown access key, and then rejects the old pair. An
     // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
-        if let Ok(node) = serde_json::from_slice::<NodeRecord>(&node) {
-            let confirm =
-                call_node(&new_pair, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
+        if let Some(node) = synod_facts::if_readable::<NodeRecord>(&node) {
+            let confirm = call_node(
+                synod_cli_base::access::access(),
+                &new_pair,
+                &node.url,
+                &Method::GET,
+                "/",
+                ("max-buckets", "1"),
+                &[],
+            );
             let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
         }
     }

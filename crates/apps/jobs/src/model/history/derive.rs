@@ -328,8 +328,8 @@ impl Commit<'_> {
 
     /// Returns the applications that lose their target or, if they have none, their last job.
     fn removed_applications(&self) -> Result<BTreeSet<String>, JobError> {
-        let mut removed = BTreeSet::new();
-        let mut shrunk = BTreeSet::new();
+        let mut removed = BTreeSet::<String>::new();
+        let mut shrunk = BTreeSet::<String>::new();
         for (key, sides) in self.writes {
             match (keys::parse(key), sides) {
                 (Some(Key::Target(name)), [Some(_), None]) => removed.extend([name]),

@@ -11,7 +11,7 @@ pub struct Author {
     pub is_synod: bool,
     /// `None` in a cluster without users. Synod has one only as the scheduler of a worker.
     pub user: Option<String>,
-    /// The serial number of the certificate, which is the ID of a credential.
+    /// The serial number of the certificate, whose end is the ID of a credential.
     pub credential: Option<String>,
     pub address: Option<String>,
 }

@@ -6,7 +6,7 @@ use crate::job::log_search::{format_time, parse_time};
 use crate::job::with_timeout;
 use clap::Args;
 use synod_base::format_timestamp;
-use synod_cli_base::{note, printable};
+use synod_cli_base::{line, note, printable};
 use synod_jobs::model::history::{History, Query};
 
 /// Arguments of `synod history`.
@@ -71,17 +71,17 @@ impl HistoryArgs {
                 continue;
             }
 
-            let head =
-                format!("{}  {:width$}", format_timestamp(entry.at_ms), entry.author.to_string());
+            let author = entry.author.to_string();
+            let head = format!("{}  {author:width$}", format_timestamp(entry.at_ms));
             let summary = match query.application {
                 Some(_) => entry.summary(),
                 None => format!("{}: {}", entry.application, entry.summary()),
             };
-            println!("{}", printable(&format!("{head}  {summary}")));
+            line!("{head}  {summary}");
 
             let indent = " ".repeat(head.chars().count());
             for detail in entry.details() {
-                println!("{indent}    {}", printable(&detail));
+                line!("{indent}    {detail}");
             }
         }
         Ok(())

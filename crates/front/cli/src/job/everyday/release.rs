@@ -111,7 +111,7 @@ async fn show(finder: &Finder, number: Option<u64>) -> CliResult {
     if from != number {
         note(&format!(
             "release {number} ({}) has the files of release {from}",
-            status.release.kind.to_string()
+            status.release.kind
         ));
     }
     for (name, text) in &status.source {

@@ -7,8 +7,7 @@ use crate::CliResult;
 use crate::job::deploy;
 use crate::job::follow::{print_notices, print_widenings};
 use clap::Args;
-use std::io::IsTerminal;
-use synod_cli_base::input::require_yes;
+use synod_cli_base::input::{is_attended, require_yes};
 use synod_cli_base::{note, printable};
 use synod_jobs::model::history::changed_settings;
 use synod_jobs::model::releases::{self, Action, opened_ports};
@@ -102,7 +101,7 @@ impl RollbackArgs {
             "nothing was changed, because this rollback widens access; --widen-access accepts that";
         if self.widen_access || self.dry_run {
             Ok(())
-        } else if std::io::stdin().is_terminal() {
+        } else if is_attended() {
             require_yes("Roll back, and widen access?", refusal)
         } else {
             Err(refusal.into())
