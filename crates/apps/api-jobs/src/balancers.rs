@@ -24,9 +24,8 @@ fn lagging(replica: &Replica, routes: &[String]) -> Result<Vec<String>, JobError
 
     let range = prefix_range(PROBE_REPORTS.as_bytes());
     let mut names = Vec::new();
-    for entry in replica.reader()(range.key, range.end, 0)?.values() {
-        let report: ProbeReport = serde_json::from_slice(&entry.value)
-            .map_err(|e| JobError::Invalid(format!("a report is invalid: {e}")))?;
+    for (key, entry) in replica.reader()(range.key, range.end, 0)? {
+        let report: ProbeReport = synod_facts::decode(&key, &entry.value)?;
         if report.is_public && report.applied_revision.max(report.revision) < revision {
             names.push(report.balancer);
         }

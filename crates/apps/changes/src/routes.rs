@@ -6,10 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_api_records::console;
 use synod_api_records::routes::{
-    CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, check_changes, host_of,
+    CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, StoredRoutes,
+    check_changes, host_of,
 };
-use synod_client::{Change, Client, Condition, Entry, Error};
+use synod_client::{Change, Client, Condition, Entry};
 use synod_diagnose::{BALANCER_REPORTS, PROBE_REPORTS};
+use synod_facts::{Error, ErrorKind};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 
@@ -27,14 +29,15 @@ pub async fn set_maintenance(
     client: &Client,
     subject: &str,
     retry_after_s: Option<u64>,
-) -> Result<Maintenance, String> {
+) -> Result<Maintenance, Error> {
     let (mut changes, mut notices) = (RouteChanges::default(), Vec::new());
     for (key, value) in list(client).await? {
         let route = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
         let is_named = route == subject || host_of(&route).eq_ignore_ascii_case(subject);
-        let mut target = match serde_json::from_slice::<RouteTarget>(&value) {
+        let mut target = match synod_facts::decode::<RouteTarget>(&key, &value) {
             Ok(target) if is_named || target.service == subject.replace('/', "-") => target,
-            Err(e) if is_named => return Err(format!("cannot read the route {route}: {e}")),
+            Err(_) if value == console::ROUTE_VALUE => continue,
+            Err(unreadable) if is_named => return Err(unreadable.into()),
             _ => continue,
         };
         if target.options.passthrough && retry_after_s.is_some() {
@@ -45,7 +48,7 @@ pub async fn set_maintenance(
         changes.targets.insert(route, Some(target));
     }
     if changes.targets.is_empty() {
-        return Err(format!("{subject} has no route; see `synod route list`"));
+        return Err(format!("{subject} has no route; see `synod route list`").into());
     }
     if retry_after_s.is_some() {
         check_balancers(client).await?;
@@ -89,7 +92,7 @@ pub async fn wait_for_balancers(
 /// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
 /// has options. Returns false if the user may not see the balancers. The job API then checks them for
 /// a route with options.
-pub async fn check_balancers(client: &Client) -> Result<bool, String> {
+pub async fn check_balancers(client: &Client) -> Result<bool, Error> {
     if is_confined(client).await {
         return Ok(false);
     }
@@ -97,7 +100,7 @@ pub async fn check_balancers(client: &Client) -> Result<bool, String> {
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
         Err(error) if is_denied(&error) => return Ok(false),
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     };
     let probes = entries.iter().filter(|(key, _)| key.starts_with(PROBE_REPORTS.as_bytes()));
     let probing: BTreeSet<i64> = probes.map(|(_, entry)| entry.session).collect();
@@ -110,7 +113,7 @@ pub async fn check_balancers(client: &Client) -> Result<bool, String> {
 }
 
 /// Stores the changes. For a team, the job API does that.
-pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String> {
+pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
     if is_confined(client).await && store_through_api(client, changes).await? {
         return Ok(());
     }
@@ -124,7 +127,7 @@ pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), String
 }
 
 /// Checks the changes against the stored routes, unless they only start or end maintenance.
-fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<(), String> {
+fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<(), Error> {
     for (key, _) in stored.iter().filter(|(_, one)| one.value == console::ROUTE_VALUE) {
         let host = String::from_utf8_lossy(&key[ROUTES.len()..]);
         let mut claims =
@@ -132,20 +135,25 @@ fn check_fit(stored: &BTreeMap<Bytes, Entry>, changes: &RouteChanges) -> Result<
         let checked = claims.try_for_each(|(route, _)| console::check_route(&host, route));
         checked.map_err(|reason| reason + "; see `synod console host --help`")?;
     }
-    let routes = BTreeMap::from_iter(stored.iter().filter_map(|(key, one)| parse(key, &one.value)));
+
+    let routes =
+        StoredRoutes::new(&mut stored.iter().map(|(key, entry)| (&key[..], &entry.value[..])));
+    routes.check_claims(&changes.targets)?;
+
+    let routes = routes.readable;
     let lasting = |to: &RouteTarget| {
         (to.service.clone(), RouteOptions { maintenance_s: None, ..to.options.clone() })
     };
     let mut targets = changes.targets.clone();
     targets.retain(|route, to| to.as_ref().map(lasting) != routes.get(route).map(lasting));
-    check_changes(routes, &targets)
+    Ok(check_changes(routes, &targets)?)
 }
 
 /// Returns false if any route was written between the check and the commit.
-async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, String> {
+async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Error> {
     let stored = match client.read_all(ROUTES).await {
         Err(error) if is_denied(&error) => None,
-        read => Some(read.map_err(|e| e.to_string())?),
+        read => Some(read?),
     };
     let (mut conditions, mut writes) = (Vec::new(), Vec::new());
     for (route, target) in &changes.targets {
@@ -171,13 +179,13 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Stri
     let denial = match written {
         Ok(revision) => return Ok(revision.is_some()),
         Err(error) if is_denied(&error) => error,
-        Err(error) => return Err(error.to_string()),
+        Err(error) => return Err(error.into()),
     };
-    store_through_api(client, changes).await?.then_some(true).ok_or_else(|| denial.to_string())
+    store_through_api(client, changes).await?.then_some(true).ok_or_else(|| denial.into())
 }
 
 /// Returns false if the node is too old.
-async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bool, String> {
+async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bool, Error> {
     let jobs = JobClient::new(client.clone());
     let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
     // Release 0.3 changes only one route at a time.
@@ -185,7 +193,7 @@ async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bo
         let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
         result = jobs.call_once("route", &json!(request)).await;
     }
-    Ok(result.map_err(|e| e.to_string())?.is_some())
+    Ok(result?.is_some())
 }
 
 /// See [`JobClient::is_confined`].
@@ -194,23 +202,23 @@ pub async fn is_confined(client: &Client) -> bool {
 }
 
 /// Returns whether the user's roles deny a request.
-pub fn is_denied(error: &Error) -> bool {
-    matches!(error, Error::Refused(status) if status.code() == tonic::Code::PermissionDenied)
+pub fn is_denied(error: &synod_client::Error) -> bool {
+    error.kind() == ErrorKind::Denied
 }
 
 /// Returns the key and the value of each route that the user may see.
-pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, String> {
+pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, Error> {
     try_list(client).await?
 }
 
 /// Like [`list`], with a denial as the inner error.
-async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>, String> {
+async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>, Error> {
     let denial = if is_confined(client).await {
-        "permission denied".to_owned()
+        Error::from(JobError::Denied("none of the user's roles may read the routes".into()))
     } else {
         match client.list(ROUTES).await {
-            Err(error) if is_denied(&error) => error.to_string(),
-            all => return all.map(Ok).map_err(|e| e.to_string()),
+            Err(error) if is_denied(&error) => error.into(),
+            all => return Ok(Ok(all?)),
         }
     };
 
@@ -219,7 +227,7 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>
     let visible_routes = match visible_routes {
         Ok(Some(routes)) => routes,
         Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(denial)),
-        Err(other) => return Err(other.to_string()),
+        Err(other) => return Err(other.into()),
     };
     let pair = |(route, target): (&String, &Value)| {
         (Bytes::from(format!("{ROUTES}{route}")), Bytes::from(target.to_string()))
@@ -228,14 +236,9 @@ async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, String>
 }
 
 /// Returns the valid routes that the user may list. A user who may only write single routes has none.
-pub async fn visible_routes(client: &Client) -> Result<BTreeMap<String, RouteTarget>, String> {
+pub async fn visible_routes(client: &Client) -> Result<BTreeMap<String, RouteTarget>, Error> {
     let listed = try_list(client).await?.unwrap_or_default();
-    Ok(listed.iter().filter_map(|(key, value)| parse(key, value)).collect())
-}
-
-fn parse(key: &[u8], value: &[u8]) -> Option<(String, RouteTarget)> {
-    let name = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-    Some((name, serde_json::from_slice(value).ok()?))
+    Ok(StoredRoutes::new(&mut listed.iter().map(|(key, value)| (&key[..], &value[..]))).readable)
 }
 
 #[cfg(test)]

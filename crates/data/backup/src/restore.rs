@@ -1,5 +1,7 @@
 //! Builds a member's data directory from a backup.
 
+mod moment_copies;
+
 use crate::check::verify;
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
@@ -10,7 +12,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use synod_kv_coordination::{
     ACME_PAUSED, CONSOLE_SESSIONS, JOB_PENDING_LOADS, JOB_RECORDS, JOB_TARGETS, JOBS,
-    JOBS_CONFINED, SERVICES, keys_of_service, prefix_range,
+    JOBS_CONFINED, KEYRING, SERVICES, keys_of_service, prefix_range,
 };
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
 use synod_public_dns::keys as dns;
@@ -96,16 +98,18 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     let mut marks = editor.pairs(prefix_range(JOB_PENDING_LOADS.as_bytes()))?;
     marks.extend(editor.pairs(prefix_range(JOB_TARGETS.as_bytes()))?);
     let restored = marks.into_iter().filter_map(|mark| {
-        let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&mark.value).ok()?;
-        fields.insert("is_restored".into(), true.into());
-        Some((mark.key.into(), serde_json::to_vec(&fields).ok()?))
+        let value = synod_facts::edit(&mark.value, &|fields| {
+            fields.insert("is_restored".into(), true.into());
+        })?;
+        Some((mark.key.into(), value))
     });
     editor.put_all(restored.collect())?;
     let records = editor.pairs(prefix_range(format!("{JOBS}node/").as_bytes()))?.into_iter();
     let without_network = records.filter_map(|node| {
-        let mut fields: serde_json::Map<_, _> = serde_json::from_slice(&node.value).ok()?;
-        fields.remove("network")?;
-        Some((node.key.into(), serde_json::to_vec(&fields).ok()?))
+        let value = synod_facts::edit(&node.value, &|fields| {
+            fields.remove("network");
+        })?;
+        Some((node.key.into(), value))
     });
     editor.put_all(without_network.collect())?;
     for prefix in node_prefixes() {
@@ -113,13 +117,34 @@ pub fn detach(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
         let cleared = nodes.filter_map(|node| Some((node.key.into(), without_url(&node.value)?)));
         editor.put_all(cleared.collect())?;
     }
+    forget_open_incidents(editor)?;
+    moment_copies::retire(editor)?;
     record_original_nodes(editor)
+}
+
+/// Forgets what was wrong at the time of the backup, which the original has probably resolved long ago. A
+/// problem that this cluster has too becomes a new incident.
+fn forget_open_incidents(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
+    editor.delete_prefix(format!("{KEYRING}/incident/open/").as_bytes())?;
+
+    let ledgers = editor.pairs(prefix_range(format!("{KEYRING}/notify/ledger/").as_bytes()))?;
+    let settled = ledgers.into_iter().filter_map(|ledger| {
+        let value = synod_facts::edit(&ledger.value, &|fields| {
+            fields.remove("unsent");
+            // An event gets no resolution, and its entry keeps it from being announced again.
+            if let Some(Value::Object(reported)) = fields.get_mut("reported") {
+                reported.retain(|_, entry| entry["is_event"] == true);
+            }
+        })?;
+        Some((ledger.key.into(), value))
+    });
+    editor.put_all(settled.collect())
 }
 
 /// Lets the diagnosis tell the original's machines from those of this cluster that have failed.
 fn record_original_nodes(editor: &mut StateEditor<'_>) -> Result<(), StartError> {
     let field = |json: &[u8], name: &str| -> Option<Value> {
-        serde_json::from_slice::<Value>(json).ok()?.get(name).cloned()
+        synod_facts::if_readable::<Value>(json)?.get(name).cloned()
     };
     let mut sessions = serde_json::Map::new();
     for volume in editor.pairs(prefix_range(format!("{JOBS}volume/").as_bytes()))? {
@@ -144,13 +169,15 @@ fn record_original_nodes(editor: &mut StateEditor<'_>) -> Result<(), StartError>
 fn clear_addresses(record: &mut Value) {
     match record {
         Value::Array(items) => items.iter_mut().for_each(clear_addresses),
-        Value::Object(fields) => {
-            fields.values_mut().for_each(clear_addresses);
-            if let Some(Value::String(address)) = fields.get_mut("address") {
-                address.clear();
-            }
-        }
+        Value::Object(fields) => clear_fields(fields),
         _ => {}
+    }
+}
+
+fn clear_fields(fields: &mut serde_json::Map<String, Value>) {
+    fields.values_mut().for_each(clear_addresses);
+    if let Some(Value::String(address)) = fields.get_mut("address") {
+        address.clear();
     }
 }
 
@@ -162,9 +189,8 @@ fn mark_rehearsal(editor: &mut StateEditor<'_>, backup: &str) -> Result<(), Star
     editor.delete_prefix(dns::ZONES.as_bytes())?;
     let tasks = editor.pairs(prefix_range(format!("{JOBS}task/").as_bytes()))?.into_iter();
     let cleared = tasks.filter_map(|task| {
-        let mut record = serde_json::from_slice(&task.value).ok()?;
-        clear_addresses(&mut record);
-        Some((task.key.into(), record.to_string().into_bytes()))
+        let value = synod_facts::edit(&task.value, &clear_fields)?;
+        Some((task.key.into(), value))
     });
     let marks = [REHEARSAL_KEY, JOBS_CONFINED, ACME_PAUSED].map(|key| (key.into(), backup.into()));
     editor.put_all(cleared.chain(marks).collect())

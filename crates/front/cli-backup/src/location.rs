@@ -2,9 +2,10 @@
 
 use crate::CliResult;
 use clap::Args;
-use std::path::PathBuf;
-use synod_backup::{BackupKey, Repository, Target};
+use std::path::{Path, PathBuf};
+use synod_backup::{BackupKey, Target};
 use synod_cli_base::{note, printable};
+use synod_operations::{Backups, Location};
 use synod_setup::BackupSettings;
 
 #[derive(Args, Clone, Default)]
@@ -22,19 +23,10 @@ pub(super) struct LocationArgs {
     #[arg(long, value_name = "TARGET")]
     pub from: Option<String>,
     #[command(flatten)]
-    key: KeyFileArg,
+    pub key: KeyFileArg,
     /// The ID of the cluster's own backups, if a node has named its target.
     #[arg(skip)]
     pub own_cluster: Option<String>,
-}
-
-/// A target, and the key of its backups.
-pub(super) struct Location {
-    /// The target as the user would write it.
-    pub name: String,
-    pub target: Target,
-    key: BackupKey,
-    own_cluster: Option<String>,
 }
 
 fn user_variable(name: &str) -> Option<String> {
@@ -42,6 +34,16 @@ fn user_variable(name: &str) -> Option<String> {
 }
 
 impl KeyFileArg {
+    pub fn check_outside(&self, location: &Location) -> CliResult {
+        if let Some(Ok(key)) = self.key_file.as_deref().map(Path::canonicalize)
+            && let Ok(dir) = Path::new(&location.name).canonicalize()
+            && key.starts_with(dir)
+        {
+            return Err("the key file is inside the backup target, so anyone with the backups could decrypt them: move it elsewhere".into());
+        }
+        Ok(())
+    }
+
     /// Completes the user's options with the cluster's settings. `flag` is the option for the target.
     pub fn locate(&self, target: Option<&str>, flag: &str) -> CliResult<Location> {
         let given_key = self.key_file.as_deref().map(BackupKey::read).transpose();
@@ -87,38 +89,19 @@ impl KeyFileArg {
 }
 
 impl LocationArgs {
-    pub fn locate(&self) -> CliResult<Location> {
-        let location = self.key.locate(self.from.as_deref(), "--from")?;
-        Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
-    }
-
-    pub fn is_named_by_user(&self) -> bool {
-        self.from.is_some() && self.own_cluster.is_none()
-    }
-
-    /// Fails if a history is that of another cluster in the target, whose applications a team's is not.
-    pub fn check_own(&self, history: &synod_backup::History) -> CliResult {
-        let own = self.own_cluster.as_deref();
-        match history.backups().iter().all(|backup| Some(backup.cluster_id()) == own) {
-            true => Ok(()),
-            false => Err("only an administrator may read the backups of another cluster".into()),
-        }
-    }
-
     /// Returns whether the user means the cluster's own target, which the cluster can reach by itself.
     pub fn is_default(&self) -> bool {
         self.from.is_none() && self.key.key_file.is_none()
     }
-
-    pub fn open(&self) -> CliResult<Repository> {
-        self.locate()?.open()
-    }
 }
 
-impl Location {
-    pub fn open(self) -> CliResult<Repository> {
-        let mut repository = Repository::open(self.target, self.key).map_err(|e| e.to_string())?;
-        repository.own_cluster = self.own_cluster;
-        Ok(repository)
+impl Backups for LocationArgs {
+    fn locate(&self) -> CliResult<Location> {
+        let location = self.key.locate(self.from.as_deref(), "--from")?;
+        Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
+    }
+
+    fn is_named_by_user(&self) -> bool {
+        self.from.is_some() && self.own_cluster.is_none()
     }
 }

@@ -30,6 +30,7 @@ pub mod identity;
 #[cfg(feature = "server")]
 mod issuing;
 pub mod machine;
+pub mod machine_list;
 pub mod messages;
 mod records;
 #[cfg(feature = "server")]
@@ -40,3 +41,5 @@ mod scope;
 mod service;
 mod token;
 pub mod worker_args;
+
+pub use records::TOKEN_SCHEMA;

@@ -15,8 +15,8 @@ use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::io::IsTerminal;
 use std::net::IpAddr;
+use synod_cli_base::input::Confirmation;
 use synod_cli_base::{line, note};
 use synod_jobs_placement::validate_name;
 use synod_join::identity::{ADD_AGAIN, Identity};
@@ -36,7 +36,7 @@ pub(crate) enum Format {
 
 /// The options of a command that shows a plan.
 #[derive(Args)]
-pub(crate) struct Consent {
+pub struct Consent {
     /// Make the checks and show the plan, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -104,6 +104,9 @@ pub struct InitArgs {
     /// Only put the members that standard input names into the node's settings
     #[arg(long, hide = true)]
     set_peers: bool,
+    /// Only put the SSH destinations that standard input names into the cluster's list
+    #[arg(long, hide = true)]
+    set_destinations: bool,
     /// Only print the settings of backups, including their secrets
     #[arg(long, hide = true)]
     print_backups: bool,
@@ -153,6 +156,9 @@ impl InitArgs {
         }
         if self.set_peers {
             return crate::peer_list::receive();
+        }
+        if self.set_destinations {
+            return crate::machine_list::receive();
         }
         if self.restore.restore_part {
             return founder::run_part();
@@ -228,7 +234,7 @@ pub(crate) fn ask_yes_or_no(question: &str) -> Result<bool> {
 }
 
 impl Consent {
-    pub fn mode(&self, is_json: bool) -> Mode {
+    pub(crate) fn mode(&self, is_json: bool) -> Mode {
         Mode { dry_run: self.dry_run, yes: self.yes, is_json }
     }
 }
@@ -236,7 +242,7 @@ impl Consent {
 impl Mode {
     /// Returns whether somebody is there to answer optional questions.
     pub fn may_ask(self) -> bool {
-        !self.yes && !self.is_json && std::io::stdin().is_terminal()
+        !self.is_json && Confirmation::of(self.yes) == Confirmation::Ask
     }
 
     pub fn print(self, report: &(impl Serialize + Display)) {
@@ -249,13 +255,11 @@ impl Mode {
 
     /// Gets the user's consent to the plan that was printed.
     pub fn confirm(self) -> Result {
-        if self.yes {
-            return Ok(());
+        match Confirmation::of(self.yes) {
+            Confirmation::Given => Ok(()),
+            Confirmation::Ask => ask_yes_or_no("Continue?")?.then_some(()).ok_or(Error::Declined),
+            Confirmation::Unattended => Err(Error::Unconfirmed),
         }
-        if !std::io::stdin().is_terminal() {
-            return Err(Error::Unconfirmed);
-        }
-        if ask_yes_or_no("Continue?")? { Ok(()) } else { Err(Error::Declined) }
     }
 }
 

@@ -8,8 +8,8 @@ use crate::{apply, system, upgrade};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_cli::client::ask_hidden;
 use synod_cli_base::note;
+use synod_cli_base::password::ask_hidden;
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
 const SECRET_KEY: &str = "AWS_SECRET_ACCESS_KEY";
@@ -144,7 +144,8 @@ fn variables_of(get: impl Fn(&str) -> Option<String>) -> BTreeMap<String, String
 }
 
 fn ask(question: &str) -> Result<Option<String>> {
-    eprint!("{question}: ");
+    synod_cli_base::input::show_prompt(&format!("{question}: "))
+        .map_err(crate::system::io_error("write to", "the terminal"))?;
     Ok(Some(read_line()?.trim().to_owned()).filter(|answer| !answer.is_empty()))
 }
 

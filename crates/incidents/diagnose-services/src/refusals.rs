@@ -107,9 +107,8 @@ impl Refusal {
         let key = format!("{ROUTES}{}", self.route);
         let end = format!("{key}\0");
         let stored = read(key.into(), end.into(), 0).map_err(|e| e.to_string())?;
-        let Some(entry) = stored.values().next() else { return Ok(()) };
-        let target: RouteTarget =
-            serde_json::from_slice(&entry.value).map_err(|e| e.to_string())?;
+        let Some((key, entry)) = stored.first_key_value() else { return Ok(()) };
+        let target: RouteTarget = synod_facts::decode(key, &entry.value)?;
         if target.service != self.service {
             return Ok(());
         }

@@ -2,11 +2,13 @@
 
 mod hosts;
 mod options;
+mod stored;
 
 pub use hosts::{HOST_GRANTS, HostGrants, covering_grants, host_of, wildcard_of};
 pub use options::{PAGE_BYTES_MAX, RouteOptions, check_changes, check_restrictions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+pub use stored::{ROUTE_SCHEMA, StoredRoutes, read_route};
 use synod_diagnose::CERTIFICATES;
 pub use synod_kv_coordination::ROUTES;
 
@@ -19,6 +21,9 @@ const HOST_MAX: usize = 253;
 
 /// The key prefix under which a balancer claims the order of a host's certificate.
 pub const CERTIFICATE_ORDERS: &str = "synod/acme/order/";
+
+/// The header of a balancer's status page that is 1 while it serves current routes, and 0 otherwise.
+pub const SERVING_HEADER: &str = "synod-serving";
 
 /// Wildcard host.
 pub const ANY_HOST: &str = "*";
@@ -75,13 +80,12 @@ pub struct RouteChanges {
 impl RouteChanges {
     /// Fails if a route's stored value has other options than were seen.
     pub fn check_unchanged(&self, route: &str, stored: Option<&[u8]>) -> Result<(), String> {
-        let stored = stored.and_then(|value| serde_json::from_slice::<RouteTarget>(value).ok());
-        match self.seen.get(route) {
-            Some(seen) if *seen != stored.unwrap_or_default().options => {
-                Err(format!("the route for {route} was changed concurrently; try again"))
-            }
-            _ => Ok(()),
+        let Some(seen) = self.seen.get(route) else { return Ok(()) };
+
+        if *seen != read_route(route, stored).known()?.unwrap_or_default().options {
+            return Err(format!("the route for {route} was changed concurrently; try again"));
         }
+        Ok(())
     }
 }
 

@@ -8,11 +8,11 @@ use super::ConnectArgs;
 use crate::CliResult;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use synod_api_records::console;
 use synod_api_records::routes::{
     NO_PROBE, ROUTES, RouteChanges, RouteOptions, RouteTarget, certificate_key, check_changes,
-    host_of, route_key,
+    host_of, read_route, route_key,
 };
 pub(crate) use synod_changes::routes::is_denied;
 use synod_changes::routes::{check_balancers, is_confined, list, store, visible_routes};
@@ -132,8 +132,14 @@ impl RouteCommand {
                     Some(_) => certificates::remove(client, route, service).await?,
                     None => {}
                 }
-                let instances = client.instances(Some(service)).await;
-                if instances.is_ok_and(|instances| instances.is_empty()) {
+
+                // A team may not read the registry.
+                if !is_confined(client).await
+                    && client
+                        .instances(Some(service))
+                        .await
+                        .is_ok_and(|instances| instances.is_empty())
+                {
                     note(&format!(
                         "service {service} has no instance yet: requests will get HTTP status 503"
                     ));
@@ -155,10 +161,7 @@ impl RouteCommand {
 /// Points a route to `service`. Fails if it points to another service.
 pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> CliResult {
     let stored = get(client, &route_key(route)?).await?;
-    // Storing the route fails with a better message.
-    let stored = stored.filter(|value| *value != console::ROUTE_VALUE);
-    let stored = stored.map(|stored| serde_json::from_slice::<RouteTarget>(&stored)).transpose();
-    match stored.map_err(|e| format!("{route} has a route that cannot be read: {e}"))? {
+    match read_route(route, stored.as_deref()).known()? {
         Some(stored) if stored.service == service => Ok(()),
         // No command is advised, because a copy of an application would take the original's visitors.
         Some(RouteTarget { service: other, .. }) => Err(format!(
@@ -197,10 +200,10 @@ async fn set(
     changes.seen.insert(route.clone(), seen);
     changes.targets.insert(route, Some(target));
     check_changes(routes, &changes.targets)?;
-    store(client, &changes).await
+    Ok(store(client, &changes).await?)
 }
 
-/// Returns a route's target, if it is valid and the user may see it.
+/// Returns a route's target, if the user may see it.
 async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>> {
     let key = route_key(route)?;
     if is_confined(client).await {
@@ -208,19 +211,7 @@ async fn current(client: &Client, route: &str) -> CliResult<Option<RouteTarget>>
     }
 
     match client.get(&key).await {
-        // Its options may be a later release's, and may protect it.
-        Ok(Some(value))
-            if serde_json::from_slice::<Value>(&value)
-                .is_ok_and(|json| json["options"].is_object()) =>
-        {
-            let unknown = |e: serde_json::Error| {
-                format!(
-                    "cannot keep the options of route {route} ({e}): upgrade this program, or remove the route"
-                )
-            };
-            serde_json::from_slice(&value).map_err(unknown)
-        }
-        Ok(value) => Ok(value.and_then(|value| serde_json::from_slice(&value).ok())),
+        Ok(value) => Ok(read_route(&key[ROUTES.len()..], value.as_deref()).known()?),
         Err(error) if is_denied(&error) => {
             Ok(visible_routes(client).await?.remove(&key[ROUTES.len()..]))
         }
@@ -244,7 +235,7 @@ async fn get(client: &Client, key: &str) -> CliResult<Option<Bytes>> {
 fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     let parse_route = |(key, value): &(Bytes, Bytes)| {
         let host_path = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        (host_path, serde_json::from_slice::<RouteTarget>(value).ok())
+        (host_path, synod_facts::if_readable::<RouteTarget>(value))
     };
     let json = |(route, goal): (String, Option<RouteTarget>)| {
         let mut json = json!({"route": route, "service": null, "strip": false});
@@ -260,7 +251,7 @@ fn print(connect: &ConnectArgs, routes: &[(Bytes, Bytes)]) {
     let row = |(route, goal): (String, Option<RouteTarget>)| {
         let path = route.find('/').map_or("", |pos| &route[pos..]);
         let (service, description) = match goal {
-            None => (String::new(), "the stored route is invalid: set the route again".to_owned()),
+            None => (String::new(), "cannot be read: upgrade, or remove it".to_owned()),
             Some(RouteTarget { service, strip, probe, options }) => {
                 let strip =
                     (strip && !path.is_empty()).then(|| format!("the prefix {path} is stripped"));
