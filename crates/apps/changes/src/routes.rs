@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 use synod_api_records::console;
 use synod_api_records::routes::{
     CHANGE_ATTEMPTS_MAX, ROUTES, RouteChanges, RouteOptions, RouteTarget, StoredRoutes,
@@ -14,10 +15,12 @@ use synod_facts::{Error, ErrorKind};
 use synod_jobs::api::RouteRequest;
 use synod_jobs::{JobClient, JobError};
 
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(200);
+
 /// The routes whose maintenance has started or ended.
 pub struct Maintenance {
     pub routes: Vec<String>,
-    /// Why other routes were left as they are.
+    /// What the change does not cover.
     pub notices: Vec<String>,
 }
 
@@ -37,16 +40,15 @@ pub async fn set_maintenance(
             Err(unreadable) if is_named => return Err(unreadable.into()),
             _ => continue,
         };
-        if target.options.passthrough {
-            notices.push(format!("{route} stays open, because it passes connections through"));
-            continue;
+        if target.options.passthrough && retry_after_s.is_some() {
+            notices.push(format!("{route} refuses new connections; those that are open continue"));
         }
         changes.seen.insert(route.clone(), target.options.clone());
         target.options.maintenance_s = retry_after_s;
         changes.targets.insert(route, Some(target));
     }
     if changes.targets.is_empty() {
-        return Err(format!("{subject} has no HTTP route; see `synod route list`").into());
+        return Err(format!("{subject} has no route; see `synod route list`").into());
     }
     if retry_after_s.is_some() {
         check_balancers(client).await?;
@@ -55,10 +57,46 @@ pub async fn set_maintenance(
     Ok(Maintenance { routes: changes.targets.into_keys().collect(), notices })
 }
 
+/// Waits until the public balancers use the stored routes. Returns a notice if the node is too old to
+/// tell, or the user may not ask.
+pub async fn wait_for_balancers(
+    client: &Client,
+    routes: &[String],
+    timeout: Duration,
+) -> Result<Option<String>, String> {
+    let jobs = JobClient::new(client.clone());
+    let request = json!({ "routes": routes });
+    let started = Instant::now();
+
+    loop {
+        let problem = match jobs.call::<Vec<String>>("lagging-balancers", &request, None).await {
+            Ok(Some(names)) if names.is_empty() => return Ok(None),
+            Ok(None) | Err(JobError::Denied(_)) => {
+                return Ok(Some(
+                    "the balancers' reports cannot be read, so they may not obey yet".into(),
+                ));
+            }
+            Ok(Some(names)) => {
+                format!("these balancers have not confirmed it: {}", names.join(", "))
+            }
+            Err(error) => format!("the balancers' reports cannot be read: {error}"),
+        };
+        if started.elapsed() >= timeout {
+            return Err(format!("the change is stored, but {problem}"));
+        }
+
+        tokio::time::sleep(CONFIRMATION_INTERVAL).await;
+    }
+}
+
 /// Fails if a balancer is too old to probe, because it would stop serving a route that names a probe or
 /// has options. Returns false if the user may not see the balancers. The job API then checks them for
 /// a route with options.
 pub async fn check_balancers(client: &Client) -> Result<bool, Error> {
+    if is_confined(client).await {
+        return Ok(false);
+    }
+
     let entries = match client.read_all(BALANCER_REPORTS).await {
         Ok((_, entries)) => entries,
         Err(error) if is_denied(&error) => return Ok(false),
@@ -76,6 +114,10 @@ pub async fn check_balancers(client: &Client) -> Result<bool, Error> {
 
 /// Stores the changes. For a team, the job API does that.
 pub async fn store(client: &Client, changes: &RouteChanges) -> Result<(), Error> {
+    if is_confined(client).await && store_through_api(client, changes).await? {
+        return Ok(());
+    }
+
     for _ in 0..CHANGE_ATTEMPTS_MAX {
         if try_store(client, changes).await? {
             return Ok(());
@@ -139,6 +181,11 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Erro
         Err(error) if is_denied(&error) => error,
         Err(error) => return Err(error.into()),
     };
+    store_through_api(client, changes).await?.then_some(true).ok_or_else(|| denial.into())
+}
+
+/// Returns false if the node is too old.
+async fn store_through_api(client: &Client, changes: &RouteChanges) -> Result<bool, Error> {
     let jobs = JobClient::new(client.clone());
     let mut result = jobs.call_once::<Value>("set-routes", &json!(changes)).await;
     // Release 0.3 changes only one route at a time.
@@ -146,7 +193,12 @@ async fn try_store(client: &Client, changes: &RouteChanges) -> Result<bool, Erro
         let request = RouteRequest { route: (*route).clone(), target: target.as_ref() };
         result = jobs.call_once("route", &json!(request)).await;
     }
-    result?.map(|_| true).ok_or_else(|| denial.into())
+    Ok(result?.is_some())
+}
+
+/// See [`JobClient::is_confined`].
+pub async fn is_confined(client: &Client) -> bool {
+    JobClient::new(client.clone()).is_confined().await
 }
 
 /// Returns whether the user's roles deny a request.
@@ -161,15 +213,20 @@ pub async fn list(client: &Client) -> Result<Vec<(Bytes, Bytes)>, Error> {
 
 /// Like [`list`], with a denial as the inner error.
 async fn try_list(client: &Client) -> Result<Result<Vec<(Bytes, Bytes)>, Error>, Error> {
-    let error = match client.list(ROUTES).await {
-        Err(error) if is_denied(&error) => error,
-        all => return Ok(Ok(all?)),
+    let denial = if is_confined(client).await {
+        Error::from(JobError::Denied("none of the user's roles may read the routes".into()))
+    } else {
+        match client.list(ROUTES).await {
+            Err(error) if is_denied(&error) => error.into(),
+            all => return Ok(Ok(all?)),
+        }
     };
+
     let visible_routes =
         JobClient::new(client.clone()).call::<Value>("routes", &json!({}), None).await;
     let visible_routes = match visible_routes {
         Ok(Some(routes)) => routes,
-        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(error.into())),
+        Ok(None) | Err(JobError::Denied(_)) => return Ok(Err(denial)),
         Err(other) => return Err(other.into()),
     };
     let pair = |(route, target): (&String, &Value)| {

@@ -6,6 +6,7 @@ use crate::inquiries::Inquiries;
 use crate::inspection::Inspector;
 use crate::peers::{self, Addresses, PeerUsage};
 use crate::placement::Facts;
+use crate::refusals::Refusals;
 use crate::service_signals::{self, CALLER, CALLS, SERVICE};
 use crate::{bursts, conclusion, noise, program_signals, recovery, resumption, ties};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,7 @@ struct State {
     bursts: bursts::Bursts,
     inspector: Inspector,
     inquiries: Inquiries,
+    refusals: Refusals,
     /// The connections of the last round.
     connections: Vec<PeerUsage>,
     /// For `RESUMPTION_MS`, the starts of the incidents that were open at `started_ms`.
@@ -133,6 +135,9 @@ fn observe(
     let mut found = run_round(state, monitor, now_ms, Some(handle));
     measure(&mut found, state, Reader::new(monitor, now_ms), criteria);
     complete(&mut found, state, Reader::new(monitor, now_ms), &examples, || read_jobs(handle));
+    synod_diagnose_collector::history::with_reader(handle, |read| {
+        state.refusals.report(&mut found, Reader::new(monitor, now_ms), read);
+    });
     for verdict in &mut found.verdicts {
         let notes = notes(handle, &verdict.origin);
         memory.recognise(verdict, &notes);
@@ -343,6 +348,7 @@ fn replay(
         has_judged: false,
         inspector: Inspector::default(),
         inquiries: Inquiries::default(),
+        refusals: Refusals::default(),
         tracker,
         activity,
         bursts,

@@ -13,7 +13,9 @@ use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
 use crate::message::{Request, Response};
+use crate::normal_path::{NormalPath, is_clean};
 use crate::request_series::RequestRecord;
+use crate::route::without_port;
 use crate::settings::HashBy;
 use crate::trace::RequestTrace;
 use crate::tunnel::{TunnelGuards, UpgradedConnection};
@@ -51,7 +53,7 @@ pub(crate) async fn exchange(
     // The series describe what visitors experience.
     let is_probe = trace.id == catalog.probe_id;
     let resolved = resolve_service(catalog, client.audience, &mut request).await;
-    let (service, entry, result) = match resolved {
+    let (service, mut entry, result) = match resolved {
         Ok(Resolved { service, prefix, route, gate, logged }) => {
             let mut entry = logged.and_then(|revision| {
                 AccessEntry::begin(catalog, client, &request, &service.name, revision)
@@ -81,6 +83,9 @@ pub(crate) async fn exchange(
             {
                 entry.answer(response.status, &trace.attempts, body);
             }
+            if result.as_ref().is_err_and(|error| error.refused_by.is_some()) {
+                record.disable();
+            }
             record.finish(match &result {
                 Ok((response, _)) => response.status,
                 Err(error) => error.status,
@@ -99,6 +104,9 @@ pub(crate) async fn exchange(
         }
     };
     let (mut response, mut body) = result.unwrap_or_else(|error| {
+        if let Some(entry) = &mut entry {
+            entry.refused_by = error.refused_by;
+        }
         error.message().clone_into(&mut trace.rejection);
         let error = match client.audience {
             Audience::Internal => error,
@@ -175,10 +183,51 @@ async fn resolve_service(
     headers::apply_max_forwards(request)?;
     console::remove_cookie(&mut request.fields);
     let (host, path) = (request.fields.text(Name::Host), request.path());
+    if !is_clean(path) && catalog.settings.service.is_none() {
+        // Boxed so that clean paths do not pay for this future.
+        return Box::pin(resolve_spelling(catalog, audience, request)).await;
+    }
+    find_for(catalog, audience, host, path).await
+}
+
+async fn find_for(
+    catalog: &Catalog,
+    audience: Audience,
+    host: Option<&str>,
+    path: &str,
+) -> Result<Resolved, ProxyError> {
     match audience {
         Audience::Internal => find_service(catalog, host, path).await,
         Audience::Public => catalog.find_routed(host, path),
     }
+}
+
+/// Routes a request by its normal path, and rewrites its target to fit that route.
+async fn resolve_spelling(
+    catalog: &Catalog,
+    audience: Audience,
+    request: &mut Request,
+) -> Result<Resolved, ProxyError> {
+    let host = request.fields.text(Name::Host);
+    let raw = request.path();
+    if !catalog.rules().divides(without_port(host.unwrap_or_default())) {
+        return find_for(catalog, audience, host, raw).await;
+    }
+
+    let path = NormalPath::new(raw).map_err(ProxyError::malformed)?;
+    let mut resolved = find_for(catalog, audience, host, &path.text()).await?;
+    let depth = match resolved.route.split_once('/') {
+        Some((_, routed)) => NormalPath::new(routed).map_err(ProxyError::malformed)?.depth(),
+        // Without a route, the first segment may name the service.
+        None => usize::from(resolved.prefix > 0),
+    };
+
+    let (prefix, rest) = path.forwarded(depth);
+    if resolved.prefix > 0 {
+        resolved.prefix = prefix.len();
+    }
+    request.target = format!("{prefix}{rest}{}", &request.target[raw.len()..]);
+    Ok(resolved)
 }
 
 /// A request's target service and originating client.

@@ -589,6 +589,11 @@ fn slow_response_events_and_websocket_pass_with_every_option_of_a_route() {
 }
 
 #[test]
+fn each_change_of_an_application_has_its_author() {
+    run("teams.history", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn only_a_deployed_file_lets_a_removed_user_back_in() {
     require_program("curl", "apt-get install curl");
     run("teams.route_access", &["deb/runc", "deb/busybox-static"], &[]);
@@ -651,6 +656,11 @@ fn default_alerts_arrive_by_mail_and_obey_silences() {
 #[test]
 fn receiver_gets_no_secret_or_false_resolution_and_no_team_mutes_it() {
     run("incidents.receivers", &[], &[]);
+}
+
+#[test]
+fn settings_of_routes_hold_for_every_spelling_and_are_named() {
+    run("incidents.refusals", &["deb/nginx"], &[]);
 }
 
 #[test]

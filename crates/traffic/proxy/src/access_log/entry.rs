@@ -5,6 +5,7 @@ use crate::body::ResponseBody;
 use crate::catalog::Catalog;
 use crate::downstream::ClientConnection;
 use crate::fields::Name;
+use crate::gate::Setting;
 use crate::message::Request;
 use crate::route::without_port;
 use crate::trace::{Attempt, CLIENT_CLOSED_REQUEST};
@@ -30,6 +31,7 @@ pub(crate) struct AccessEntry {
     is_head: bool,
     /// The bytes of the response's body so far.
     pub bytes: u64,
+    pub refused_by: Option<Setting>,
 }
 
 fn push_number(text: &mut Vec<u8>, label: &str, number: u64) {
@@ -94,14 +96,13 @@ impl AccessEntry {
         push_escaped(&mut text, path.unwrap_or_default(), PATH_BYTES_MAX, b'!');
         let start = text.len();
         push_word(&mut text, " id=", id);
-        // The last field may have spaces.
+        // Only this field may have spaces.
         text.extend_from_slice(b" agent=");
         let agent = fields.get_by_name(&USER_AGENT).unwrap_or_default();
         push_escaped(&mut text, agent, VALUE_BYTES_MAX, b' ');
-        text.push(b'\n');
         let (ends, is_head) = ([service.len(), start, text.len()], request.method == Method::HEAD);
         let (catalog, started) = (catalog.clone(), Instant::now());
-        Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0 })
+        Some(AccessEntry { catalog, text, ends, started, is_head, bytes: 0, refused_by: None })
     }
 
     /// Begins the line of a request that the balancer answers before it has found a service.
@@ -112,7 +113,7 @@ impl AccessEntry {
     ) -> Option<AccessEntry> {
         let rules = catalog.settings.service.is_none().then(|| catalog.rules())?;
         let rule =
-            rules.find(without_port(host_of(request)), request.path(), client.audience)?.rule;
+            rules.find_raw(without_port(host_of(request)), request.path(), client.audience)?.rule;
         AccessEntry::begin(catalog, client, request, &rule.target.service, rule.logged_revision()?)
     }
 
@@ -143,13 +144,21 @@ impl Drop for AccessEntry {
         push_number(text, " bytes=", self.bytes);
         push_number(text, " ms=", us / 1_000);
         push_number(text, ".", us / 100 % 10);
+
+        // The label comes last, because clients of release 0.4 count the fields before the agent.
+        let middle = text.len();
+        if let Some(setting) = self.refused_by {
+            push_word(text, " refused_by=", setting.name());
+        }
+        text.push(b'\n');
+
         let mut digits = itoa::Buffer::new();
         let ended_us = now_us();
         let time = digits.format(ended_us).as_bytes();
         let service = str::from_utf8(&text[..name]).unwrap_or_default();
         self.catalog.access_log.append(
             service,
-            &[time, &text[name..start], &text[end..], &text[start..end]],
+            &[time, &text[name..start], &text[end..middle], &text[start..end], &text[middle..]],
             ended_us / 1_000,
         );
     }

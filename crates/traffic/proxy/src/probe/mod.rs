@@ -251,7 +251,14 @@ impl Prober {
             let revision = awaited.map_or(newest, |revision| revision - 1);
             report.send_if_modified(|report| {
                 let is_ready = report.is_ready || awaited.is_none();
-                let new = ProbeReport { is_ready, revision, failures, statuses, ..report.clone() };
+                let new = ProbeReport {
+                    is_ready,
+                    revision,
+                    applied_revision: newest,
+                    failures,
+                    statuses,
+                    ..report.clone()
+                };
                 std::mem::replace(report, new) != *report
             });
         }
@@ -269,7 +276,7 @@ impl Prober {
     fn is_own(&self, route: &str, host: &str, page: &Page) -> bool {
         let rules = self.catalog.rules();
         let probed = rules.iter().find(|(name, _)| *name == route);
-        let both = probed.zip(rules.find(host, page.path(), Audience::Public));
+        let both = probed.zip(rules.find_raw(host, page.path(), Audience::Public));
         both.is_some_and(|((_, rule), found)| rule.target.service == found.rule.target.service)
     }
 

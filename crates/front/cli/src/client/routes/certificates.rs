@@ -129,13 +129,16 @@ pub(crate) async fn remove(client: &Client, route: &str, service: &str) -> CliRe
         }
         session.close().await
     };
-    let removed: Result<(), Error> = removal.await;
-    if removed.as_ref().is_err_and(super::is_denied) {
-        let (route, service) = (route.to_owned(), service.to_owned());
-        let request = CertificateRequest { route, service, pem: None, dry_run: false };
-        return upload(client, &request).await.map(drop);
+    if !super::is_confined(client).await {
+        let removed: Result<(), Error> = removal.await;
+        if !removed.as_ref().is_err_and(super::is_denied) {
+            return removed.map_err(|e| e.to_string());
+        }
     }
-    removed.map_err(|e| e.to_string())
+
+    let route = route.to_owned();
+    let request = CertificateRequest { route, service: service.into(), pem: None, dry_run: false };
+    upload(client, &request).await.map(drop)
 }
 
 pub(super) async fn list(client: &Client, connect: &ConnectArgs) -> CliResult {
