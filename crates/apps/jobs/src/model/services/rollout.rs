@@ -621,10 +621,10 @@ fn replace_next_instance(
         true => old()
             .find(|i| i.healthy_since().is_none())
             .or_else(|| old().next().filter(|_| has_surplus)),
-        // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
-        // draining node can also move at once.
+        // A canary of an earlier version, or on a draining node, blocks the one that is needed. An
+        // unhealthy instance on a draining node can also move at once.
         false => old().find(|i| {
-            let is_extra = i.number >= count && !is_current(record, i);
+            let is_extra = i.number >= count;
             is_extra && has_surplus
                 || is_expendable(record, i)
                 || i.healthy_since().is_none() && (is_extra || is_current(record, i))
