@@ -99,11 +99,31 @@ impl JobSnapshot {
     /// some instances.
     pub(super) fn serves(&self, record: &JobRecord) -> bool {
         let JobRecord { job, rollout, .. } = record;
-        job.is_service
-            && !record.stopped
-            && (!rollout.in_progress || rollout.is_rollback())
-            && self.healthy_count(record) > 0
-            && self.primary_problem(job).is_none()
+
+        let has_instance = match !rollout.in_progress || rollout.is_rollback() {
+            true => self.healthy_count(record) > 0,
+            false => self.serves_during_restart(record),
+        };
+
+        job.is_service && !record.stopped && has_instance && self.primary_problem(job).is_none()
+    }
+
+    /// Returns whether a restart waits for an instance, while another serves with the same spec.
+    fn serves_during_restart(&self, record: &JobRecord) -> bool {
+        let JobRecord { job, rollout, .. } = record;
+        let Some(previous) = &rollout.previous else { return false };
+        if rollout.release.is_some() || previous.job.with_size_of(job) != *job {
+            return false;
+        }
+
+        // Other versions are those of an abandoned update.
+        let serves = |number: u32| {
+            let version = self.version_of(&job.name, number);
+            let running = self.running_instance(&job.name, number);
+            [Some(previous.number), Some(rollout.version)].contains(&version)
+                && running.is_some_and(|(task, _)| task.healthy_ms.is_some())
+        };
+        (0..job.count).any(|number| self.is_pending(record, number)) && (0..job.count).any(serves)
     }
 
     fn is_healthy(&self, record: &JobRecord) -> bool {
