@@ -16,6 +16,7 @@ const TESTS: &[&str] = &[
     "synod-jobs lib model::tests::incremental::random_histories",
     "synod-jobs lib model::tests::releases::simulation::",
     "synod-jobs lib model::tests::sharing::recorded_ports_never_block",
+    "synod-jobs lib model::tests::together::searches::",
     "synod-jobs lib model::tests::volume_load::no_sequence",
     "synod-jobs-placement it random::",
     "synod-promql never_panics",

@@ -259,6 +259,7 @@ impl Runner {
         self.failing_since = None;
         self.context.journal.wait(match wait.clone() {
             Wait::Stopping { job } => Some(operations::Wait::Stop { service: job }),
+            Wait::Fence { .. } => None,
             Wait::OutOfReach { node } => Some(operations::Wait::Node { node }),
             Wait::Unhealthy { job } | Wait::Electing { job, .. } | Wait::CatchingUp { job, .. } => {
                 Some(operations::Wait::Health { service: job })

@@ -387,7 +387,9 @@ impl Round<'_> {
             (Some(record), _) if record.job.schedule.is_some() => return StepState::Done,
             (Some(record), _) if !record.job.is_service => view.completion_progress(record),
             (Some(record), Action::Unchanged)
-                if record.rollout.version == step.version && view.serves(record) =>
+                if record.rollout.version == step.version
+                    && view.serves(record)
+                    && !is_planted("releases: a dependency needs all instances") =>
             {
                 return StepState::Done;
             }

@@ -6,8 +6,13 @@
 use crate::model::scheduling::incremental::job_of;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::encode;
-use crate::{DEFAULT_APPLICATION, Job, JobChange, JobSnapshot, JobWrite, is_named_after};
+use crate::{
+    DEFAULT_APPLICATION, Job, JobChange, JobSnapshot, JobWrite, VolumeRecord, is_named_after,
+};
 use synod_client::{Change, Condition, Entry};
+
+/// A server accepts 128 changes.
+const STRAY_VOLUMES_MAX: usize = 120;
 
 fn volume_of(key: &Key) -> Option<&str> {
     match key {
@@ -154,26 +159,37 @@ impl JobSnapshot {
                 let placed = self.grants.keys().filter(|grant| grant.1 == job && grant.2 == number);
                 for (node, ..) in placed {
                     write.changes.push(Change::Delete(keys::grant(node, &job, number)));
-                    self.presume_stray(node, &mut write);
+                    self.presume_stray(node, &job, &mut write);
                 }
             }
-            Key::Grant(node, ..) => self.presume_stray(&node, &mut write),
+            Key::Grant(node, job, _) => self.presume_stray(&node, &job, &mut write),
             _ => {}
         }
 
         Some(write)
     }
 
-    /// Counts a run that loses its grant as unfenced, until its node corrects the offer. A node that is
-    /// cut off neither stops the run nor reports it.
-    fn presume_stray(&self, node: &str, write: &mut JobWrite) {
-        let Some(stored) = self.offers.get(node) else { return };
-        let Some(count) = stored.record.unfenced_strays else { return };
+    /// Notes on its volumes that a run may outlive its grant. A node that is cut off neither stops the run
+    /// nor reports it. The offer is no place for this, because the agent overwrites that.
+    fn presume_stray(&self, node: &str, job: &str, write: &mut JobWrite) {
+        let Some(offer) = self.offers.get(node) else { return };
 
-        let mut offer = stored.record.clone();
-        offer.unfenced_strays = Some(count.saturating_add(1));
+        let record = self.record(job);
+        let previous = record.and_then(|record| record.rollout.previous.as_ref());
+        let may_mount = |name: &str| {
+            record.is_none_or(|record| record.job.mounts(name))
+                || previous.is_some_and(|version| version.job.mounts(name))
+        };
+        let volumes = self
+            .volumes
+            .iter()
+            .filter(|(key, stored)| stored.record.node == node && may_mount(&key.0));
 
-        write.require(keys::offer(node), Some(stored));
-        write.changes.push(Change::Put(keys::offer(node), encode(&offer), stored.session));
+        for ((name, number), stored) in volumes.take(STRAY_VOLUMES_MAX) {
+            let record =
+                VolumeRecord { stray_session: Some(offer.session), ..stored.record.clone() };
+            write.require(keys::volume(name, *number), Some(stored));
+            write.changes.push(Change::Put(keys::volume(name, *number), encode(&record), 0));
+        }
     }
 }

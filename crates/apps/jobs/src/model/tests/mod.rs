@@ -1,6 +1,5 @@
 //! Tests of the whole model, on an in-memory keyspace.
 
-mod failover_simulation;
 pub(crate) mod fake_keyspace;
 pub(crate) mod fault_simulation;
 mod fleet_simulation;
@@ -14,6 +13,7 @@ pub(crate) mod rollout;
 mod sequence;
 mod sharing;
 mod standby;
+mod together;
 mod volume;
 mod volume_load;
 

@@ -13,7 +13,7 @@ use crate::{
     Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
     TaskRecord, TaskState,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use synod_client::{Change, Condition};
 
 const NODES: u32 = 3;
@@ -45,8 +45,6 @@ pub(crate) struct World {
     /// The start time and command of each run, by task and token.
     runs: BTreeMap<(u32, i64), (u64, String)>,
     pub events: Vec<JobEvent>,
-    /// The nodes whose agents can neither stop a task nor release its grant.
-    pub unreachable: BTreeSet<String>,
 }
 
 pub(crate) fn job(command: &str, count: u32) -> Job {
@@ -102,7 +100,6 @@ impl World {
             programs: by_name,
             runs: BTreeMap::new(),
             events: Vec::new(),
-            unreachable: BTreeSet::new(),
         }
     }
 
@@ -128,8 +125,9 @@ impl World {
         let record = &view.jobs[&name].record;
         let (token, version) = (grant.created, grant.record.version);
         let before = view.task(&name, task).cloned();
-        // An instance of an earlier version lacks the volumes that were added since.
-        let is_current = version == record.rollout.version;
+        // An instance of an earlier version lacks the volumes that were added since, and a load
+        // abandons those of the instance that it stops.
+        let is_current = version == record.rollout.version && grant.record.stop_reason.is_none();
         for key in
             record.job.mounted_keys(task).filter(|key| is_current || view.volumes.contains_key(key))
         {
@@ -207,9 +205,7 @@ impl World {
             }
         }
         for (place, grant) in self.keys.snapshot().grants {
-            if !self.unreachable.contains(&place.0) {
-                self.step_agent(place, &grant);
-            }
+            self.step_agent(place, &grant);
         }
         let view = self.keys.snapshot();
         let serves = |((_, name, task), grant): &(&(String, String, u32), &Stored<Grant>)| {

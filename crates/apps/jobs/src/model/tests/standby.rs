@@ -14,11 +14,11 @@ use crate::{
 
 const GIB: u64 = 1 << 30;
 
-pub(super) fn data() -> VolumeKey {
+fn data() -> VolumeKey {
     ("data".into(), 0)
 }
 
-pub(super) fn service(standby_ms: Option<u64>) -> Job {
+fn service(standby_ms: Option<u64>) -> Job {
     let volumes = vec![
         VolumeMount { standby_ms, ..VolumeMount::new("data", "") },
         VolumeMount::new("logs", ""),
@@ -46,7 +46,7 @@ fn measure(world: &mut World) {
     }
 }
 
-pub(super) fn deployed() -> World {
+fn deployed() -> World {
     let mut world = World::new();
     assert!(world.keys.snapshot().admit(&service(Some(60_000))).is_err());
     for (node, offer) in world.keys.snapshot().offers {

@@ -62,6 +62,9 @@ pub struct VolumeRecord {
     /// The ID of the [sequence](super::sequence) that gave it its data, or 0. A failover keeps it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub switched_by: u64,
+    /// The session of its node in which a user has discarded the grant of a run that may have no fence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stray_session: Option<i64>,
     /// Whether the directory was created. From then on, a missing directory is an error.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub initialized: bool,

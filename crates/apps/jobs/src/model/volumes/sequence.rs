@@ -5,6 +5,7 @@
 //! **Invariants**
 //! - No service stops before the new data is verified. Until the switch, a failure or a crash ends the
 //!   holds with their session, and the services go on with their old directories. A dump's mark stays.
+//! - No fenced instance on a lost node can still answer when its volumes get other data.
 //! - The switch writes the sequence's ID into the volumes' records. So the snapshot says whether it has
 //!   happened, and it is safe to resume from any state that was ever stored.
 //! - A resumed sequence never switches to what an earlier attempt has staged, because services may have
@@ -22,12 +23,14 @@ mod steps;
 pub use steps::{Aftermath, Effect, Failure, Outcome, Step, Wait};
 
 use crate::model::state::keys;
+use crate::model::volumes::standby::failover;
 use crate::{
     Job, JobSnapshot, JobWrite, LoadRequest, LoadStep, SwitchStep, VolumeId, VolumeKey,
     VolumeSwitch,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use synod_client::Condition;
 
 /// How long the holds of an interrupted command may take to expire.
 const CONTENTION_MAX_MS: u64 = 30_000;
@@ -145,6 +148,8 @@ pub struct Sequence {
     loading_version: Option<u64>,
     /// The start of the waiting in this phase.
     waiting_since_ms: Option<u64>,
+    /// The start of the wait for the leases on a lost node.
+    fencing_since_ms: Option<u64>,
     /// The writes that end restart backoffs. Each is tried once.
     wakeups: Vec<JobWrite>,
     watch: health::Watch,
@@ -217,6 +222,7 @@ impl Sequence {
             has_committed: false,
             loading_version: None,
             waiting_since_ms: None,
+            fencing_since_ms: None,
             wakeups: Vec::new(),
             watch: health::Watch::default(),
         }
@@ -422,6 +428,12 @@ impl Sequence {
             return Err(if is_database { replica } else { RETURNED }.into());
         }
 
+        // The drain may have reported that the node is empty.
+        let arrives = self.state.old.iter().all(|old| old.node != switch.node);
+        if arrives && self.state.back.is_none() && view.drains.contains_key(&switch.node) {
+            return Err(format!("node {} is being drained", switch.node));
+        }
+
         // A volume that stays behind would split its group. A new replica would bring the old data back.
         let tied: Vec<VolumeKey> = match (source, volumes.first()) {
             (Source::Move { .. }, Some(key)) => view.volume_group(key).into_iter().collect(),
@@ -438,6 +450,28 @@ impl Sequence {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Waits while a fenced instance may still answer on a node that is only cut off. Its lease outlasts its
+    /// grant, which has ended with the node's session.
+    fn await_fence(&mut self, view: &JobSnapshot, now_ms: u64) -> Option<Step> {
+        let is_recent = |since_ms: u64| now_ms.saturating_sub(since_ms) < failover::WAIT_MS;
+        let is_fenced = |job: &Job| {
+            let previous = view.jobs[&job.name].record.rollout.previous.as_ref();
+            job.has_failover() || previous.is_some_and(|version| version.job.has_failover())
+        };
+
+        let old = self.state.old.iter().find(|old| {
+            let status = view.node_status(&old.node, now_ms);
+            !view.offers.contains_key(&old.node)
+                && status.is_some_and(|status| status.since_ms.is_none_or(is_recent))
+                && view.jobs_with([&old.id.key()]).into_iter().any(is_fenced)
+        })?;
+
+        // The leader may record the loss late, or by a clock that is ahead.
+        let since_ms = *self.fencing_since_ms.get_or_insert(now_ms);
+        let wait = Wait::Fence { node: old.node.clone() };
+        is_recent(since_ms).then_some(Step::Wait { wait, limit_ms: None })
     }
 
     fn advance_switch(
@@ -491,6 +525,10 @@ impl Sequence {
                 Some(Step::Commit(write))
             }
             SwitchStep::Commit(mut write) if has_held => {
+                if !view.drains.contains_key(&switch.node) {
+                    write.conditions.push(Condition::Modified(keys::drain(&switch.node), 0));
+                }
+
                 // The premises were checked with these nodes down.
                 let nodes = self.state.old.iter().map(|old| &old.node);
                 for node in BTreeSet::from_iter(nodes) {
@@ -501,8 +539,9 @@ impl Sequence {
                 Some(Step::Commit(write))
             }
             SwitchStep::Commit(_) => match self.state.source {
-                Source::Move { .. } | Source::Standby => Some(Step::Run(Effect::Seal)),
-                _ => self.enter(Phase::Switch),
+                Source::Move { .. } => Some(Step::Run(Effect::Seal)),
+                Source::Standby => self.await_fence(view, now_ms).or(Some(Step::Run(Effect::Seal))),
+                _ => self.await_fence(view, now_ms).or_else(|| self.enter(Phase::Switch)),
             },
             _ => {
                 // A grant ends with the task's grace period, or with its node's session.
@@ -567,7 +606,7 @@ impl Sequence {
             LoadStep::Begin(_) | LoadStep::Load if phase == Phase::Verify => {
                 Some(Step::Run(Effect::Verify))
             }
-            LoadStep::Begin(write) => Some(Step::Commit(write)),
+            LoadStep::Begin(write) => self.await_fence(view, now_ms).or(Some(Step::Commit(write))),
             LoadStep::Load => {
                 self.loading_version = version;
                 Some(Step::Run(Effect::Stage))

@@ -60,6 +60,10 @@ pub enum Wait {
     Stopping {
         job: String,
     },
+    /// The leases of the instances on a lost node may not have ended.
+    Fence {
+        node: String,
+    },
     /// The instance cannot take its dump yet.
     NotReady {
         job: String,
@@ -98,6 +102,7 @@ impl Wait {
             | Wait::CatchingUp { job, .. } => {
                 format!("{} may say why", synod_advice::job_logs(job))
             }
+            Wait::Fence { .. } => "that takes a few seconds".into(),
             Wait::Settling => "see `synod ps`".into(),
             Wait::OutOfReach { .. } | Wait::Orphan => "see `synod explain`".into(),
         }
@@ -115,6 +120,7 @@ impl fmt::Display for Wait {
                 write!(f, "{job}/{instance} is not ready: see {}", synod_advice::job_status(job))
             }
             Wait::Unhealthy { job } => write!(f, "{job} is not healthy"),
+            Wait::Fence { node } => write!(f, "the fence on {node} may not have closed yet"),
             Wait::Settling => f.write_str("the services have not stayed healthy"),
             Wait::OutOfReach { node } => write!(f, "the data on {node} is out of reach"),
             Wait::Electing { job, seed } => write!(f, "{job}/{seed} is not the primary yet"),

@@ -23,12 +23,13 @@ use crate::{
 use serde::{Deserialize, Serialize};
 pub use status::{FailoverEvent, FailoverStatus, Obstacle, PastFailover};
 use std::collections::{BTreeMap, BTreeSet};
-use synod_client::Change;
+use synod_base::is_planted;
+use synod_client::{Change, Condition};
 
 /// Schedulers and agents of different releases rely on this value, so it must never change.
 pub const LEASE_MS: u64 = 14_000;
 /// The excess over the lease allows for clocks that run at different rates.
-const WAIT_MS: u64 = LEASE_MS + 1_000;
+pub(crate) const WAIT_MS: u64 = LEASE_MS + 1_000;
 /// A node that was stopped on purpose is likely to return with all its data.
 const STOPPED_WAIT_MS: u64 = 180_000;
 /// After a longer gap between two rounds the wait starts anew, because the quorum may have been lost.
@@ -127,7 +128,7 @@ impl Job {
 }
 
 /// One scheduler's memory of how long it has seen each outage.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct FailoverWatch {
     /// The first sight of each outage, by standby and session. These times are monotonic.
     first_seen_ms: BTreeMap<(u64, i64), u64>,
@@ -235,9 +236,14 @@ impl JobSnapshot {
         let grants = Vec::from_iter(group.iter().flat_map(|key| self.grants_with(key)));
         let are_recorded = grants.iter().all(|(_, grant)| grant.record.is_fenced == Some(true));
 
+        // An agent counts a run whose grant was discarded only once it has heard of that.
+        let mut volumes = self.volume_records(group.iter().cloned());
+        let is_counted = volumes.all(|volume| volume.stray_session != Some(offer.session))
+            && !is_planted("failover: a rollout prevents arming");
+
         match offer.record.unfenced_strays {
             Some(1..) => false,
-            Some(0) if are_recorded => true,
+            Some(0) if are_recorded && is_counted => true,
             // Older releases record neither. Only the end of a rollout then rules out an earlier version.
             _ => {
                 let jobs = self.jobs_with(group);
@@ -326,7 +332,7 @@ impl JobSnapshot {
     }
 
     /// Plans a group's failover. If its node is not lost, the plan is for a loss at this moment.
-    fn plan_failover(
+    pub(crate) fn plan_failover(
         &self,
         group: &Group,
         now_ms: u64,
@@ -398,6 +404,7 @@ impl JobSnapshot {
         self.standby_report(id).filter(|report| report.is_promoted)?;
         let mut write = JobWrite::default();
         write.require(keys::offer(&switch.node), self.offers.get(&switch.node));
+        write.conditions.push(Condition::Modified(keys::drain(&switch.node), 0));
         write.changes.push(Change::Put(keys::PLACEMENT_FENCE.into(), encode(&past.at_ms), 0));
         for (key, record) in switch.records {
             let (old, (name, number)) = (self.volumes.get(&key)?, &key);

@@ -1,0 +1,65 @@
+//! The simulated application: `web` has two volumes that fail over, and `worker` has none. Both depend on
+//! `db`, which has three replicas with a volume each.
+
+use crate::model::releases::{Dependency, Deployment, Intent, Service};
+use crate::{Job, PinnedImage, VolumeKey, VolumeMount};
+
+pub const SHOP: &str = "shop";
+pub const DB: &str = "shop-db";
+pub const WEB: &str = "shop-web";
+pub const WORKER: &str = "shop-worker";
+pub const MAX_LOSS_MS: u64 = 45_000;
+const COPY_INTERVAL_MS: u64 = 10_000;
+const CRASH: &str = "crash";
+
+/// Returns one of the volumes of `web`.
+pub fn data() -> VolumeKey {
+    ("data".into(), 0)
+}
+
+/// The kind of a version of `web`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Web {
+    Good,
+    Broken,
+    WithoutFailover,
+}
+
+pub fn is_broken(job: &Job) -> bool {
+    job.command[0] == CRASH
+}
+
+fn service(name: &str, version: u64, volumes: &[&str]) -> Job {
+    let mut job = Job {
+        command: vec!["serve".into(), version.to_string()],
+        image: Some(PinnedImage { name: "image".into(), digest: None }),
+        volumes: volumes.iter().map(|name| VolumeMount::new(*name, format!("/{name}"))).collect(),
+        min_healthy_ms: Some(1_000),
+        ..Job::service(name)
+    };
+    job.set_application(SHOP);
+    job.isolate();
+    job
+}
+
+pub fn web(version: u64, kind: Web) -> Job {
+    let mut job = service("web", version, &["data", "logs"]);
+    job.volumes[0].standby_ms = Some(COPY_INTERVAL_MS);
+    job.volumes[0].max_loss_ms = (kind != Web::WithoutFailover).then_some(MAX_LOSS_MS);
+    if kind == Web::Broken {
+        job.command[0] = CRASH.into();
+    }
+    job
+}
+
+/// Returns the deployment of the whole application, in which only `web` has a new version.
+pub fn deployment(version: u64, kind: Web) -> Intent {
+    let db = Job { count: 3, ..service("db", 0, &["rows"]) };
+    let mut services = vec![Service::new(DB.into(), Some(db))];
+
+    for job in [web(version, kind), service("worker", 0, &[])] {
+        let depends_on = vec![Dependency { job: DB.into(), needs_health: true }];
+        services.push(Service { depends_on, ..Service::new(job.name.clone(), Some(job)) });
+    }
+    Intent::Deploy(Deployment { services, ..Deployment::default() }.into())
+}

@@ -1,0 +1,81 @@
+//! The leader's loops around the real decisions. A decision is written one tick after it is made, so
+//! anything can happen in between.
+
+use super::application::SHOP;
+use super::bugs::Bug;
+use super::world::World;
+use crate::model::releases::{Advance, abandon, advance};
+use crate::model::scheduling::decide::{Transaction, decide};
+use crate::model::state::keys;
+use crate::model::state::node_state::RecordChange;
+use crate::model::state::records::encode;
+use crate::model::volumes::standby::failover::FailoverWatch;
+
+/// The time between two rounds for standbys, unless a failover is under way.
+pub const ROUND_MS: u64 = 3_000;
+
+#[derive(Clone, Default)]
+pub struct Leader {
+    pub watch: FailoverWatch,
+    pub in_flight: Vec<Transaction>,
+    /// The writes for standbys, and those that are held up. None arrives before `late_until_ms`.
+    pub slow: Vec<Transaction>,
+    pub late_until_ms: u64,
+    pub last_round_ms: u64,
+    offers: usize,
+}
+
+impl World {
+    pub fn commit_decisions(&mut self) {
+        if self.now_ms >= self.leader.late_until_ms {
+            self.leader.in_flight.append(&mut self.leader.slow);
+        }
+
+        for txn in std::mem::take(&mut self.leader.in_flight) {
+            if self.store.write(&txn.conditions, txn.changes) {
+                txn.events.iter().for_each(|event| self.trace(format_args!("{event:?}")));
+            }
+        }
+    }
+
+    pub fn lead(&mut self) {
+        for (node, _, change) in self.store.view.node_upkeep(self.now_ms).changes {
+            if let RecordChange::MarkLost(record) = change {
+                self.store.put(keys::node(&node), encode(&record), 0);
+            }
+        }
+
+        self.leader.in_flight.extend(decide(&self.store.view, self.now_ms));
+        self.leader.in_flight.extend(self.advance_release());
+
+        let offers = self.store.view.offers.len();
+        let has_loss = std::mem::replace(&mut self.leader.offers, offers) > offers;
+        let is_due = self.now_ms >= self.leader.last_round_ms + ROUND_MS;
+        if has_loss || is_due || self.leader.watch.is_urgent() {
+            self.tend_standbys();
+        }
+    }
+
+    fn advance_release(&self) -> Option<Transaction> {
+        self.store.view.targets.get(SHOP).filter(|target| target.record.needs_leader())?;
+
+        match self.store.with_cluster(self.now_ms, |cluster| advance(cluster, SHOP)).transpose()? {
+            Ok(Advance::Commit(txn) | Advance::Finish(_, txn)) => Some(txn),
+            Ok(Advance::Undo(_)) => unreachable!("no deployment asks for an automatic rollback"),
+            Err(error) => abandon(&self.store.view, SHOP, &error.to_string()),
+        }
+    }
+
+    fn tend_standbys(&mut self) {
+        let view = &self.store.view;
+        let leader = &mut self.leader;
+        leader.last_round_ms = self.now_ms;
+
+        // The leader's monotonic clock runs 5% fast.
+        leader.slow.extend(match self.bug {
+            None => leader.watch.round(view, self.now_ms, self.now_ms * 105 / 100),
+            Some(bug) => Bug::round(bug, &mut leader.watch, view.clone(), self.now_ms),
+        });
+        leader.slow.extend(view.standby_upkeep(self.now_ms));
+    }
+}

@@ -1,0 +1,273 @@
+//! A model of a machine: its disk, its processes, and the agent that runs and reports them.
+
+use super::application::{SHOP, is_broken};
+use super::copies::StandbyCopy;
+use super::store::Store;
+use crate::model::scheduling::shutdown;
+use crate::model::spec::features::LEVEL_ATTRIBUTE;
+use crate::model::spec::host::HOST_ATTRIBUTE;
+use crate::model::spec::job::SERVICES_ATTRIBUTE;
+use crate::model::state::keys;
+use crate::model::state::records::encode;
+use crate::model::state::run_outcome::{RestartPolicy, RunInfo, RunOutcome, task_record};
+use crate::model::volumes::placement::{DATA_MISSING, SHARING_ATTRIBUTE, VOLUMES_ATTRIBUTE};
+use crate::{
+    JobSnapshot, NodeOffer, NodeRecord, NodeState, RunEnd, StopReason, TaskRecord, TaskState,
+    VolumeId, VolumeRecord, VolumeSize,
+};
+use std::collections::BTreeMap;
+use synod_client::{Change, Condition};
+use synod_jobs_placement::{IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
+
+pub const SESSION_TTL_MS: u64 = 6_000;
+const DISK_BYTES: u64 = 100 << 30;
+
+/// The contents of a directory: the times of the writes that it has, in order.
+pub type Data = Vec<u64>;
+/// A grant's token, job and task. The grants of one transaction share a token.
+type RunId = (i64, String, u32);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Health {
+    #[default]
+    Up,
+    /// The agent is cut off or stopped, and clients still reach the processes.
+    Cut,
+    Frozen,
+    Dead,
+}
+
+#[derive(Clone)]
+pub struct Process {
+    pub job: String,
+    pub task: u32,
+    pub directories: Vec<VolumeId>,
+    /// The end of its lease, if it has a fence.
+    pub lease_ms: Option<u64>,
+    /// The start of a successful read of its grant, whose answer is on its way.
+    pub renewal_ms: Option<u64>,
+    pub is_serving: bool,
+    is_broken: bool,
+    since_ms: u64,
+    version: u64,
+}
+
+#[derive(Clone, Default)]
+pub struct Machine {
+    pub name: String,
+    pub health: Health,
+    pub session: Option<i64>,
+    pub processes: BTreeMap<RunId, Process>,
+    pub disk: BTreeMap<VolumeId, Data>,
+    pub copies: BTreeMap<u64, StandbyCopy>,
+    pub offer: NodeOffer,
+    pub is_full: bool,
+    /// Whether a process without a fence goes on after it has lost its grant.
+    pub is_slow_to_stop: bool,
+    /// Whether it runs version 0.4, which does not report such processes.
+    pub is_older: bool,
+    /// Whether its offer may be out of date although no key has changed.
+    pub has_news: bool,
+    pub heard_ms: u64,
+    seen_changes: u64,
+}
+
+impl Machine {
+    pub fn new(name: &str) -> Machine {
+        let level = synod_base::feature_level::CURRENT.to_string();
+        let attributes = [
+            SERVICES_ATTRIBUTE,
+            VOLUMES_ATTRIBUTE,
+            SHARING_ATTRIBUTE,
+            HOST_ATTRIBUTE,
+            IMAGES_ATTRIBUTE,
+            ISOLATION_ATTRIBUTE,
+            (LEVEL_ATTRIBUTE, &level),
+            ("node", name),
+        ];
+        let offer = NodeOffer {
+            machine: name.into(),
+            cores_milli: 4_000,
+            memory: 4 << 30,
+            ports: (1_000, 1_100),
+            attributes: attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+            ..NodeOffer::default()
+        };
+        Machine { name: name.into(), offer, has_news: true, ..Machine::default() }
+    }
+
+    pub fn is_up(&self) -> bool {
+        self.health == Health::Up
+    }
+
+    pub fn strike(&mut self, health: Health) {
+        self.health = health;
+        self.processes.retain(|_, _| health != Health::Dead);
+    }
+
+    pub fn shut_down(&mut self, store: &mut Store, now_ms: u64) {
+        for run in &Vec::from_iter(self.processes.keys().cloned()) {
+            self.end(store, run, RunEnd::Stopped, Some(shutdown::stop_reason()), now_ms);
+        }
+
+        if let Some(session) = self.session.take() {
+            let mut record = NodeRecord::new(&self.offer, session, now_ms);
+            record.state = NodeState::Stopped;
+            store.put(keys::node(&self.name), encode(&record), 0);
+            store.end_session(session);
+        }
+        self.strike(Health::Dead);
+    }
+
+    pub fn run_agent(&mut self, store: &mut Store, now_ms: u64) {
+        if !self.is_up() {
+            let has_expired = now_ms >= self.heard_ms + SESSION_TTL_MS;
+            if let Some(session) = self.session.take_if(|_| has_expired) {
+                store.end_session(session);
+            }
+            return;
+        }
+        self.heard_ms = now_ms;
+
+        let own = store.view.grants.iter().filter(|((node, ..), _)| *node == self.name);
+        let grants = Vec::from_iter(own.map(|((_, job, task), grant)| {
+            ((grant.created, job.clone(), *task), grant.record.stop_reason.clone())
+        }));
+        let is_granted = |run: &RunId| grants.iter().any(|(granted, ..)| granted == run);
+        self.processes.retain(|run, process| {
+            is_granted(run) || self.is_slow_to_stop && process.lease_ms.is_none()
+        });
+        let strays = self.processes.keys().filter(|run| !is_granted(run)).count();
+        self.offer.unfenced_strays = (!self.is_older).then_some(strays);
+
+        for (ref run, stop_reason) in grants {
+            match self.processes.get_mut(run) {
+                None => self.start(store, run, now_ms),
+                Some(process) if process.is_broken || stop_reason.is_some() => {
+                    self.end(store, run, RunEnd::Exited { code: 1 }, stop_reason, now_ms);
+                }
+                Some(process) => {
+                    process.renewal_ms = Some(now_ms);
+                    if !std::mem::replace(&mut process.is_serving, true) {
+                        self.report_running(store, run, Some(now_ms));
+                    }
+                }
+            }
+        }
+
+        if std::mem::take(&mut self.has_news) || self.seen_changes != store.changes {
+            self.publish(store, now_ms);
+            self.seen_changes = store.changes;
+        }
+    }
+
+    fn start(&mut self, store: &mut Store, run: &RunId, now_ms: u64) {
+        let (_, job, task) = run.clone();
+        let view = &store.view;
+        let grant = &view.grants[&(self.name.clone(), job.clone(), task)].record;
+        let (version, spec) = view.jobs[&job].record.runnable().expect("a placed task has a spec");
+        let directory = |key| VolumeId::new(&key, &view.volumes[&key].record);
+        let directories = Vec::from_iter(spec.mounted_keys(task).map(directory));
+
+        let stop_reason = grant.stop_reason.clone();
+        let is_outdated = grant.version != version;
+        let mut locked = self.processes.values().flat_map(|process| &process.directories);
+        if stop_reason.is_none() && locked.any(|id| directories.contains(id)) {
+            return;
+        }
+
+        let process = Process {
+            job,
+            task,
+            directories: directories.clone(),
+            lease_ms: spec.has_failover().then_some(0),
+            renewal_ms: None,
+            is_serving: false,
+            is_broken: is_broken(spec),
+            since_ms: now_ms,
+            version: grant.version,
+        };
+        self.processes.insert(run.clone(), process);
+        if is_outdated || stop_reason.is_some() {
+            return self.end(store, run, RunEnd::NodeLost, stop_reason, now_ms);
+        }
+
+        for id in directories {
+            let record = &store.view.volumes[&id.key()].record;
+            if !record.initialized {
+                let record = VolumeRecord { initialized: true, ..record.clone() };
+                store.put(keys::volume(&id.name, id.instance), encode(&record), 0);
+                self.disk.insert(id, Data::new());
+            } else if !self.disk.contains_key(&id) {
+                let end = RunEnd::NotStarted { error: DATA_MISSING.into() };
+                return self.end(store, run, end, None, now_ms);
+            }
+        }
+        self.report_running(store, run, None);
+    }
+
+    fn report_running(&self, store: &mut Store, run: &RunId, healthy_ms: Option<u64>) {
+        let Process { ref job, task, since_ms, .. } = self.processes[run];
+        let node = self.name.clone();
+        let state = TaskState::Running { node, address: String::new(), token: run.0, since_ms };
+
+        let record = TaskRecord::transition(store.view.task(job, task), state);
+        store.put(keys::task(job, task), encode(&TaskRecord { healthy_ms, ..record }), 0);
+    }
+
+    fn end(
+        &mut self,
+        store: &mut Store,
+        run: &RunId,
+        end: RunEnd,
+        stop_reason: Option<StopReason>,
+        at_ms: u64,
+    ) {
+        let Process { job, task, since_ms, version, .. } = self.processes.remove(run).unwrap();
+        let node = self.name.clone();
+        let info = RunInfo { node, address: String::new(), token: run.0, since_ms, at_ms, version };
+        let policy = RestartPolicy::of(&store.view.jobs[&job].record.job, task);
+        let outcome = RunOutcome::Ended { end, stderr: String::new() };
+        let (_, record) =
+            task_record(outcome, stop_reason, store.view.task(&job, task), policy, info);
+
+        let grant = keys::grant(&self.name, &job, task);
+        let changes = vec![
+            Change::Delete(grant.clone()),
+            Change::Put(keys::task(&job, task), encode(&record), 0),
+        ];
+        store.write(&[Condition::Created(grant, run.0)], changes);
+    }
+
+    fn scan_disk(&mut self, view: &JobSnapshot) {
+        let own = view.volumes.iter().filter(|(_, stored)| stored.record.node == self.name);
+        let created = own.filter(|(_, stored)| stored.record.initialized);
+        let ids = created.map(|(key, stored)| VolumeId::new(key, &stored.record));
+        let (present, missing): (Vec<_>, Vec<_>) = ids.partition(|id| self.disk.contains_key(id));
+
+        let orphans = self.disk.keys().filter(|id| !present.contains(id));
+        let size = |volume| VolumeSize { volume, application: SHOP.into(), bytes: 1 };
+        self.offer.orphaned_volumes = orphans.cloned().collect();
+        self.offer.missing_volumes = Some(missing);
+        self.offer.volume_sizes = present.into_iter().map(size).collect();
+        self.offer.standbys = self.copies.values().map(|copy| copy.report.clone()).collect();
+        self.offer.disk_space = Some((if self.is_full { 0 } else { DISK_BYTES }, DISK_BYTES));
+        self.offer.set_state(if self.is_full { NodeState::Full } else { NodeState::Ready });
+    }
+
+    pub fn publish(&mut self, store: &mut Store, now_ms: u64) {
+        self.scan_disk(&store.view);
+        let stored = store.view.offers.get(&self.name).map(|stored| &stored.record);
+        if stored == Some(&self.offer) {
+            return;
+        }
+
+        let has_new_state = stored.is_none_or(|stored| stored.state() != self.offer.state());
+        let session = *self.session.get_or_insert_with(|| store.new_id());
+        store.put(keys::offer(&self.name), encode(&self.offer), session);
+        if has_new_state {
+            let record = NodeRecord::new(&self.offer, session, now_ms);
+            store.put(keys::node(&self.name), encode(&record), 0);
+        }
+    }
+}

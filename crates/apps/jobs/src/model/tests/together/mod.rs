@@ -1,0 +1,92 @@
+//! Runs the scheduler, releases, standbys, drains and stored operations together, and starts each
+//! operation at each step of each other. See `docs/internals/operations-simulation.md`.
+//!
+//! The decisions are the real ones. Machines, disks, the bucket and the users' commands are models. No check
+//! knows which operations a story has.
+
+mod application;
+mod attempt;
+mod bugs;
+mod clients;
+mod copies;
+mod failover;
+mod leader;
+mod ledger;
+mod machine;
+mod operations;
+mod progress;
+mod queue;
+mod searches;
+mod store;
+mod story;
+mod world;
+
+use operations::{Class, OPERATIONS};
+use story::{Moment, Search};
+use world::World;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Rule {
+    /// No acknowledged write is lost, beyond what a user has accepted.
+    NoLoss,
+    /// Only the directory that a volume's record names acknowledges writes.
+    OneWriter,
+    /// What the cluster says about a wait or an end is true.
+    TrueReason,
+    /// An operation ends, or has a reason to wait and a way out. Without faults, the application serves and
+    /// is protected.
+    Progress,
+}
+
+#[derive(Debug)]
+struct Violation {
+    rule: Rule,
+    detail: String,
+}
+
+type Checked<T = ()> = Result<T, Violation>;
+
+fn ensure(holds: bool, rule: Rule, describe: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(Violation { rule, detail: describe() }) }
+}
+
+/// A cluster that refused everything would pass the searches.
+#[test]
+fn each_command_succeeds_alone() {
+    let beginning = World::new();
+    for operation in OPERATIONS.iter().filter(|operation| operation.class == Class::Command) {
+        let mut world = beginning.clone();
+        world.play_to_end(operation.name).expect(operation.name);
+        assert_eq!(world.errors, [""; 0], "{}", operation.name);
+    }
+}
+
+#[test]
+fn sample_of_pairs() {
+    let mut search = Search::default();
+    search.pairs(&Moment::beginning(), &searches::paired(), 0, 149);
+    search.assert_passed();
+}
+
+/// Each of these needs a rule of its own in the real code, and the sample may miss it.
+#[test]
+fn rare_stories() {
+    let beginning = World::new();
+    for story in [
+        "cut 3 recover",
+        "cut 4 restore",
+        "drain 14 restart",
+        "other-death 4 restart-db 5 rollback",
+        "move 2 standby-maintenance",
+        "move 5 standby-maintenance",
+    ] {
+        beginning.clone().play_to_end(story).expect(story);
+    }
+}
+
+/// Prints each event of the story in `TEST_STORY`.
+#[test]
+fn replay() {
+    let story = std::env::var("TEST_STORY").unwrap_or("restore 8 rollback 4 death".into());
+    World { is_traced: true, ..World::new() }.play_to_end(&story).unwrap();
+}

@@ -1,0 +1,47 @@
+//! The long searches, which the quick level leaves out.
+
+use super::operations::{Class, OPERATIONS, Operation};
+use super::story::{Moment, Search};
+use crate::model::tests::seed_count;
+
+/// What surrounds a failover. Machines return often, so that a story has several.
+const FAILOVER: &str = "death cut freeze standby-death standby-cut other-death return return return \
+                        new-leader late-writes stalled-copies unfence deploy discard-task";
+
+pub fn paired() -> Vec<&'static Operation> {
+    OPERATIONS.iter().filter(|operation| operation.class != Class::Variant).collect()
+}
+
+fn pairs(operations: &[&Operation], part: usize, parts: usize) {
+    let mut search = Search::default();
+    search.pairs(&Moment::beginning(), operations, part, parts);
+    search.assert_passed();
+}
+
+fn random_stories(count: u64) {
+    let mut search = Search::default();
+    search.random(&Vec::from_iter(OPERATIONS.iter().map(|operation| operation.name)), 5, 0..count);
+    search.random(&Vec::from_iter(FAILOVER.split(' ')), 10, 0..count / 2);
+    search.assert_passed();
+}
+
+#[test]
+fn all_pairs_first_half() {
+    pairs(&paired(), 0, 2);
+}
+
+#[test]
+fn all_pairs_second_half() {
+    pairs(&paired(), 1, 2);
+}
+
+#[test]
+fn longer_stories() {
+    random_stories(seed_count(60));
+}
+
+#[test]
+#[ignore = "takes minutes; `cargo xtask test --all planted-services` runs it"]
+fn longer_stories_with_many_seeds() {
+    random_stories(400);
+}
