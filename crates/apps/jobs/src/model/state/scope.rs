@@ -414,7 +414,7 @@ mod tests {
             entries.insert(keys::task(&name, 0).into(), entry(encode(&task)));
             entries.insert(keys::grant("n", &name, 0).into(), entry(Bytes::new()));
         }
-        entries.insert(keys::offer("n").into(), entry(Bytes::new()));
+        entries.insert(keys::offer("n").into(), entry(encode(&NodeOffer::default())));
         entries
     }
 
@@ -473,6 +473,6 @@ mod tests {
         entries.values_mut().for_each(|entry| entry.value = "{".into());
         let all = |sees| select(&entries, Scope::Prefix(String::new()), sees).unwrap();
         assert_eq!(all(Visibility::All), ["job/blog-0000", "job/shop-web", "offer/n"]);
-        assert_eq!(all(Visibility::Applications(&is_shop)), ["job/shop-web", "offer/n"]);
+        assert_eq!(all(Visibility::Applications(&is_shop)), ["job/shop-web"]);
     }
 }
