@@ -95,7 +95,7 @@ pub fn route(router: &mut Router, keyspace: &Keyspace, config: Config) -> JobApi
     relay_secret::route(router, keyspace);
     let access = logs::output_access(&config);
     let archive = log_archive::start(router, keyspace, config);
-    log_view::route(router, log_search::Searcher::new(keyspace, access, archive));
+    log_view::route(router, log_search::Searcher::new(keyspace, access, archive), &api.secrets);
     overview::route(router, keyspace);
     overview::details::route(router, &api);
     exec::route_tickets(router, keyspace);

@@ -139,7 +139,7 @@ fn plan(
 
 #[derive(Clone)]
 pub(crate) struct Searcher {
-    pub keyspace: Keyspace,
+    keyspace: Keyspace,
     access: Access,
     archive: Archive,
     searches: Arc<Semaphore>,

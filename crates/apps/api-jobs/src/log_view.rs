@@ -1,7 +1,7 @@
 //! The console's views of logs: a page of lines, and the errors in them.
 
 use crate::log_search::{Found, Searcher, Target};
-use crate::output;
+use crate::{masking, output};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -11,25 +11,28 @@ use synod_jobs::logs::{
     parse_run,
 };
 use synod_jobs::{JobError, JobSnapshot, now_ms};
-use synod_jobs_secrets::KnownSecrets;
+use synod_jobs_secrets::SecretCache;
 
-pub(crate) const LINES_PATH: &str = "/synod/job/lines";
+pub(crate) use synod_jobs::api::LINES_PATH;
+
 pub(crate) const ERRORS_PATH: &str = "/synod/job/errors";
 /// How long before the requested time an error's first appearance is sought.
 const LOOKBACK_MS: u64 = 86_400_000;
 const GROUPS_MAX: usize = 100;
 
-pub(crate) fn route(router: &mut Router, searcher: Searcher) {
+pub(crate) fn route(router: &mut Router, searcher: Searcher, secrets: &SecretCache) {
     for path in [LINES_PATH, ERRORS_PATH] {
         let searcher = searcher.clone();
+        let secrets = secrets.clone();
         router.route(path, output::permission, move |request: Request, caller: Caller| {
-            handle(searcher.clone(), path == ERRORS_PATH, request, caller)
+            handle(searcher.clone(), secrets.clone(), path == ERRORS_PATH, request, caller)
         });
     }
 }
 
 async fn handle(
     searcher: Searcher,
+    secrets: SecretCache,
     wants_errors: bool,
     request: Request,
     caller: Caller,
@@ -49,7 +52,14 @@ async fn handle(
     if wants_errors {
         (filter.since_ms, filter.errors_only) = (Some(since_ms.saturating_sub(LOOKBACK_MS)), true);
     }
-    let found = match searcher.search(caller, Target { application, job }, &filter).await {
+
+    let is_masked = !wants_errors && query_param(&request, "masked").as_deref() == Some("1");
+    if is_masked && filter.grep.is_some() && filter.selects_entries() {
+        return refuse(StatusCode::BAD_REQUEST, "a masked search for errors takes no grep".into());
+    }
+
+    let search = if is_masked { masking::without_pattern(&filter) } else { filter.clone() };
+    let found = match searcher.search(caller, Target { application, job }, &search).await {
         Ok(found) => found,
         Err(e @ JobError::NotFound(_)) => return refuse(StatusCode::NOT_FOUND, e.to_string()),
         Err(e @ JobError::Denied(_)) => return refuse(StatusCode::FORBIDDEN, e.to_string()),
@@ -57,6 +67,12 @@ async fn handle(
     };
     let render = move || -> Result<String, String> {
         let Found { view, page, warnings } = found;
+        if is_masked {
+            let known = secrets.current()?;
+            let logs = masking::mask_logs(page, warnings, &filter, &known)?;
+            return serde_json::to_string(&logs).map_err(|e| e.to_string());
+        }
+
         let has_more = page.truncated || filter.tail == Some(page.lines.len());
         let found = match has_more && filter.selects_entries() {
             true => without_cut_trace(page.lines, filter.start.is_some()),
@@ -67,11 +83,9 @@ async fn handle(
             let jobs = BTreeSet::from_iter(
                 found.iter().filter_map(|line| Some(parse_run(&line.run)?.0.to_owned())),
             );
-            let known = KnownSecrets::read(&searcher.keyspace, |job| jobs.contains(&job.name));
-            let known = known.map_err(|e| format!("cannot read the secrets to mask: {e}"))?;
 
             let mut list = errors(&view, found, since_ms);
-            known.mask_report(&mut list);
+            secrets.current()?.mask_report(&mut list, |job| jobs.contains(job));
             list
         } else {
             lines(found)

@@ -14,6 +14,7 @@ use synod_facts::{ErrorKind, legacy};
 use synod_http::{Body, Caller, IdleTime, InProcess, Request, Router, read_body, respond};
 use synod_jobs::JobError;
 use synod_jobs::api::{ErrorResponse, JOB_API_PATH, PingResponse};
+use synod_jobs_secrets::SecretCache;
 use synod_kv_coordination::{ErrorCode, RequiredAccess};
 use synod_kv_services::{Error, Keyspace};
 
@@ -24,6 +25,7 @@ pub(super) const REQUEST_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone)]
 pub struct JobApi {
     pub(super) keyspace: Keyspace,
+    pub(super) secrets: SecretCache,
     /// The authority that signed the certificate of the image registry.
     pub(super) registry_ca: Option<PathBuf>,
     /// How to reach the nodes and workers that keep output.
@@ -76,6 +78,7 @@ impl JobApi {
         let registry_ca = authorities.iter().find(|file| !file.as_os_str().is_empty()).cloned();
         let api = JobApi {
             keyspace: keyspace.clone(),
+            secrets: SecretCache::new(keyspace),
             registry_ca,
             output_access: super::logs::output_access(config),
             in_process: Arc::default(),
@@ -181,7 +184,9 @@ impl JobApi {
             "discard-record" => json!(self.discard_record(parse(request)?, caller).await?),
             "balancer-ports" => self.balancer_ports(caller).await?,
             "lagging-balancers" => json!(self.lagging_balancers(parse(request)?, caller).await?),
-            "mask" => json!(self.mask(parse(request)?, caller).await?),
+            "masked-read" => self.masked_read(request, caller).await?,
+            "masked-releases" => self.masked_releases(request, caller).await?,
+            "masked-history" => self.masked_history(request, caller).await?,
             "routes" => self.routes(caller).await?,
             "set-routes" => self.change_routes(parse(request)?, caller).await?,
             "set-certificate" => json!(self.set_certificate(parse(request)?, caller).await?),

@@ -1,21 +1,24 @@
 //! Collects the secrets that applications give to their programs, and masks them in what a node
 //! quotes: in messages, the diagnosis, lists of errors and the answers for assistants.
 //!
-//! **Invariant**: masking a text that the caller has chosen reveals no part of a secret, and confirms no
-//! guess at a short one.
+//! **Invariant**: no text of a request is masked here, because the result would confirm a guess.
 //!
 //! **Must not know**: who may see which application.
+
+mod cache;
+
+pub use cache::SecretCache;
 
 use bytes::Bytes;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::Entry;
-use synod_jobs::{Entries, Job, JobSnapshot};
+use synod_jobs::{Entries, JobSnapshot};
 use synod_kv_coordination::file::{FILES, FilePath, Node};
 use synod_kv_coordination::txn::single_key;
 use synod_kv_coordination::{JOB_RECORDS, prefix_range};
 use synod_kv_services::{Error, Keyspace, Result};
-use synod_notify::{Finding, Secrets, is_guessable, mask, mask_chosen};
+use synod_notify::{Finding, Secrets, mask};
 
 /// The most files, and bytes, that are listed at each depth of an application's directory.
 const LISTED_MAX: (usize, usize) = (1_000, 4 << 20);
@@ -51,8 +54,8 @@ pub struct KnownSecrets {
     by_application: BTreeMap<String, Secrets>,
     /// The applications that have a secret which this node cannot read.
     incomplete: BTreeSet<String>,
-    /// Those that have a secret file which could be guessed.
-    guessable: BTreeSet<String>,
+    /// The application of each job.
+    owners: BTreeMap<String, String>,
 }
 
 impl KnownSecrets {
@@ -84,14 +87,13 @@ impl KnownSecrets {
         for (application, path) in files {
             if let Ok(contents) = read(&path) {
                 let secrets = known.by_application.entry(application.to_owned()).or_default();
-                let text = String::from_utf8_lossy(&contents);
-                secrets.add(&text);
-                known.guessable.extend(is_guessable(&text).then(|| application.to_owned()));
+                secrets.add(&String::from_utf8_lossy(&contents));
             } else {
                 known.incomplete.insert(application.to_owned());
             }
         }
         for (name, stored) in &jobs.jobs {
+            known.owners.insert(name.clone(), stored.record.job.application_name().to_owned());
             if let Some(secrets) =
                 known.by_application.get_mut(stored.record.job.application_name())
             {
@@ -101,8 +103,8 @@ impl KnownSecrets {
         known
     }
 
-    /// Reads the secrets of some jobs from this node's replica, which needs no quorum. Blocks.
-    pub fn read(keyspace: &Keyspace, is_wanted: impl Fn(&Job) -> bool) -> Result<KnownSecrets> {
+    /// Reads the secrets of all jobs from this node's replica, which needs no quorum. Blocks.
+    fn read(keyspace: &Keyspace) -> Result<KnownSecrets> {
         let range = prefix_range(JOB_RECORDS.as_bytes());
         let mut entries = Entries::new();
         for pair in keyspace.handle().published().page(&range, usize::MAX, usize::MAX)? {
@@ -115,31 +117,34 @@ impl KnownSecrets {
             entries.insert(pair.key, entry);
         }
 
-        let mut jobs = JobSnapshot::from_entries(&entries);
-        jobs.jobs.retain(|_, stored| is_wanted(&stored.record.job));
-
+        let jobs = JobSnapshot::from_entries(&entries);
         let list = |application: &str| list_files(keyspace, application);
         Ok(KnownSecrets::collect(&jobs, list, |path| read_file(keyspace, path)))
     }
 
-    /// Masks the sentences and quotes in a node's own report, with the secrets that were readable.
-    pub fn mask_report(&self, report: &mut Value) {
-        mask_prose(report, "", &Vec::from_iter(self.by_application.values()));
+    /// Masks a report about the jobs that `is_wanted` selects by name. Returns whether all their
+    /// secrets were readable.
+    pub fn mask_report(&self, report: &mut Value, is_wanted: impl Fn(&str) -> bool) -> bool {
+        let jobs = self.owners.iter().filter(|(job, _)| is_wanted(job));
+        let owners = BTreeSet::from_iter(jobs.map(|(_, owner)| owner.as_str()));
+
+        let known = owners.iter().filter_map(|owner| self.by_application.get(*owner));
+        mask_prose(report, &Vec::from_iter(known));
+        !owners.iter().any(|owner| self.incomplete.contains(*owner))
     }
 
-    /// Masks texts that the caller has chosen, or says why that is not safe.
-    pub fn mask_chosen(&self, texts: &[String]) -> std::result::Result<Vec<String>, String> {
-        if let Some(application) = self.incomplete.first() {
-            return Err(format!("this node cannot read a secret of {application}"));
+    /// Returns all secrets of an application, or why they are not known.
+    pub fn of_application(&self, name: &str) -> std::result::Result<Vec<&Secrets>, String> {
+        if self.incomplete.contains(name) {
+            return Err(format!("this node cannot read a secret of {name}"));
         }
-        if let Some(application) = self.guessable.first() {
-            return Err(format!(
-                "{application} has a secret so short that masking would let you guess it"
-            ));
-        }
+        Ok(Vec::from_iter(self.by_application.get(name)))
+    }
 
-        let known = Vec::from_iter(self.by_application.values());
-        Ok(texts.iter().map(|text| mask_chosen(text, &known)).collect())
+    /// Returns those of a job's application. With any other's, a team could print its guesses.
+    pub fn of_job(&self, job: &str) -> std::result::Result<Vec<&Secrets>, String> {
+        let unknown = || format!("the secrets of {job} are unknown");
+        self.of_application(self.owners.get(job).ok_or_else(unknown)?)
     }
 
     /// Masks a finding for its team, or for those who may see everything.
@@ -166,17 +171,49 @@ impl KnownSecrets {
     }
 }
 
-/// Leaves names and kinds alone, because readers match them, and a password may be a common word.
-fn mask_prose(value: &mut Value, field: &str, known: &[&Secrets]) {
+/// Masks sentences and quotes. Leaves names and kinds alone, because readers match them, and a
+/// password may be a common word.
+pub fn mask_prose(value: &mut Value, known: &[&Secrets]) {
+    mask_field(value, "", known);
+}
+
+fn mask_field(value: &mut Value, field: &str, known: &[&Secrets]) {
+    let is_quote = matches!(field, "message" | "reason" | "stderr" | "why" | "error" | "unwell");
     match value {
         _ if matches!(field, "cause" | "kind" | "blind_to") => {}
-        Value::String(text) if text.contains(' ') || matches!(field, "message" | "reason") => {
+        Value::String(text) if is_quote || text.contains(char::is_whitespace) => {
             *text = mask(text, known)
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_prose(item, field, known)),
+        Value::Array(items) => items.iter_mut().for_each(|item| mask_field(item, field, known)),
+        // A spec is a user's text, and readers compare its versions.
+        Value::Object(_) if field == "job" => {}
         Value::Object(fields) => {
-            fields.iter_mut().for_each(|(name, item)| mask_prose(item, name, known))
+            fields.iter_mut().for_each(|(name, item)| mask_field(item, name, known))
         }
         _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_quotes_are_masked_and_only_with_their_own_secrets() {
+        let mut known = KnownSecrets::default();
+        for (application, secret) in [("shop", "sesame"), ("blog", "hunter")] {
+            known.by_application.entry(application.into()).or_default().add(secret);
+            known.owners.insert(format!("{application}-web"), application.into());
+        }
+        known.incomplete.insert("blog".into());
+
+        let report = |quote: &str| json!({ "stderr": quote, "job": { "command": ["a sesame"] } });
+        let mut masked = report("sesame,hunter");
+        assert!(known.mask_report(&mut masked, |job| job == "shop-web"));
+        assert_eq!(masked, report("***,hunter"));
+
+        assert!(!known.mask_report(&mut masked, |_| true));
+        assert!(known.of_job("blog-web").is_err() && known.of_job("gone").is_err());
     }
 }

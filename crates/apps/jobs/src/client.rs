@@ -9,6 +9,7 @@ use crate::api::{
     ReadResponse, ReleaseStatus, ReleasesRequest,
 };
 use crate::images::pin_image;
+use crate::masking;
 use crate::model::history;
 use crate::model::releases::{Intent, Plan, ReleaseRequest};
 use crate::model::state::keys;
@@ -22,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
-use synod_client::{Change, Client, Error, Mirror};
+use synod_client::{Change, Client, Error, Mirror, Reply};
 use synod_facts::ErrorKind;
 use synod_jobs_placement::{Explanation, QueueShare};
 use synod_task::BoxFuture;
@@ -89,10 +90,7 @@ impl JobClient {
     ) -> Result<Option<R>, JobError> {
         let path = format!("{JOB_API_PATH}{method}");
         let json = serde_json::to_string(request).map_err(|e| JobError::Invalid(e.to_string()))?;
-        let reply = match timeout {
-            Some(timeout) => self.client.post_once(&path, &json, timeout).await?,
-            None => self.client.post_with_retry(&path, &json).await?,
-        };
+        let reply = self.post_method(method, &json, timeout).await?;
         if reply.status == 200 {
             let invalid = |e: serde_json::Error| format!("invalid response to {path}: {e}");
             let response = serde_json::from_slice(&reply.body).map_err(invalid);
@@ -108,6 +106,37 @@ impl JobClient {
                 let text = String::from_utf8_lossy(&reply.body);
                 Err(JobError::Invalid(json["message"].as_str().unwrap_or(text.trim()).to_owned()))
             }
+        }
+    }
+
+    /// Prefers the method's masked form, if this process is to ask for it.
+    async fn post_method(
+        &self,
+        method: &str,
+        json: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Reply, Error> {
+        if masking::METHODS.contains(&method) && masking::is_requested() {
+            let masked = format!("{}{method}", masking::METHOD_PREFIX);
+            let reply = self.post(&masked, json, timeout).await?;
+            if reply.status == 200 {
+                return Ok(reply);
+            }
+            masking::report_unmasked();
+        }
+        self.post(method, json, timeout).await
+    }
+
+    async fn post(
+        &self,
+        method: &str,
+        json: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Reply, Error> {
+        let path = format!("{JOB_API_PATH}{method}");
+        match timeout {
+            Some(timeout) => self.client.post_once(&path, json, timeout).await,
+            None => self.client.post_with_retry(&path, json).await,
         }
     }
 
@@ -143,6 +172,8 @@ impl JobClient {
             {
                 return Ok(response.into_snapshot(&entries));
             }
+
+            masking::report_unmasked();
             Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
         })
     }
@@ -170,6 +201,7 @@ impl JobClient {
 
     /// Mirrors the keys of all jobs, whatever the scope. See also [`JobClient::watch`].
     pub fn follow(&self) -> Mirror {
+        masking::report_unmasked();
         self.client.mirror(keys::ROOT)
     }
 

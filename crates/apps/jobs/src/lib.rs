@@ -16,6 +16,7 @@ pub mod exec;
 mod images;
 mod journal;
 pub mod logs;
+pub mod masking;
 pub mod model;
 mod node_records;
 pub mod permission_keys;

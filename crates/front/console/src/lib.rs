@@ -24,7 +24,8 @@ use synod_diagnose_collector::{MTU_PROBE_BYTES, Recording, SIGNALS_PATH, WRITES_
 use synod_http::{
     Body, Caller, Request, RequiredAccess, Router, is_read_only, node_permission, query_param,
 };
-use synod_jobs_secrets::KnownSecrets;
+use synod_jobs::masking::MASKED_HEADER;
+use synod_jobs_secrets::SecretCache;
 use synod_kv_services::Keyspace;
 
 /// Path at which a node serves its most recent log lines.
@@ -62,21 +63,21 @@ pub fn add_routes(
             members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
         }
     });
-    let mut routes = ViewRoutes { router, recording, viewers, keyspace };
+    let mut routes = ViewRoutes { router, recording, viewers, secrets: SecretCache::new(keyspace) };
     routes.add(SIGNALS_PATH, node_permission, signals);
     routes.add("/synod/diagnosis", own_permission, diagnosis);
     routes.add("/synod/incidents", own_permission, |view| async move {
         let incidents = view.recording.incidents(&view.audience);
-        masked(incidents, view.keyspace, view.audience).await
+        masked(incidents, view.secrets, view.audience).await
     });
     routes.add("/synod/checks", own_permission, |view| async move {
         let service = query_param(&view.request, "service").unwrap_or_default();
         let transitions = view.recording.check_transitions(&service, &view.audience);
-        masked(transitions, view.keyspace, view.audience).await
+        masked(transitions, view.secrets, view.audience).await
     });
     routes.add("/synod/changes", own_permission, |view| async move {
         let changes = view.recording.changes(&view.caller.identity, &view.audience);
-        masked(changes, view.keyspace, view.audience).await
+        masked(changes, view.secrets, view.audience).await
     });
     instances::route(router, viewers);
     let shared_recording = recording.clone();
@@ -93,14 +94,14 @@ struct View {
     request: Request,
     caller: Caller,
     audience: Audience,
-    keyspace: Keyspace,
+    secrets: SecretCache,
 }
 
 struct ViewRoutes<'a> {
     router: &'a mut Router,
     recording: &'a Recording,
     viewers: &'a Viewers,
-    keyspace: &'a Keyspace,
+    secrets: SecretCache,
 }
 
 impl ViewRoutes<'_> {
@@ -111,13 +112,13 @@ impl ViewRoutes<'_> {
         handler: fn(View) -> F,
     ) {
         let (recording, viewers) = (self.recording.clone(), self.viewers.clone());
-        let keyspace = self.keyspace.clone();
+        let secrets = self.secrets.clone();
         self.router.route(path, permission, move |request: Request, caller: Caller| {
             let (recording, viewers) = (recording.clone(), viewers.clone());
-            let keyspace = keyspace.clone();
+            let secrets = secrets.clone();
             async move {
                 let audience = viewers.of(&caller.identity).await.audience;
-                handler(View { recording, request, caller, audience, keyspace }).await
+                handler(View { recording, request, caller, audience, secrets }).await
             }
         });
     }
@@ -143,17 +144,17 @@ async fn signals(View { recording, request, audience, .. }: View) -> Response<Bo
     json(&signals)
 }
 
-async fn diagnosis(View { recording, request, audience, keyspace, .. }: View) -> Response<Body> {
+async fn diagnosis(View { recording, request, audience, secrets, .. }: View) -> Response<Body> {
     let Some(time) = query_param(&request, "at") else {
         let diagnosis = recording.diagnose_now(&audience).await;
-        return masked(diagnosis, keyspace, audience).await;
+        return masked(diagnosis, secrets, audience).await;
     };
     let found = match time.parse() {
         Ok(time) => recording.diagnose_at(time, &audience).await,
         Err(_) => Err(format!("at={time} is not a number of milliseconds since 1970")),
     };
     match found {
-        Ok(diagnosis) => masked(diagnosis, keyspace, audience).await,
+        Ok(diagnosis) => masked(diagnosis, secrets, audience).await,
         Err(reason) => error_response(StatusCode::BAD_REQUEST, &reason),
     }
 }
@@ -161,20 +162,24 @@ async fn diagnosis(View { recording, request, audience, keyspace, .. }: View) ->
 /// Responds with a report that may quote programs, without the secrets of the jobs that the caller reads.
 async fn masked(
     report: impl serde::Serialize + Send + 'static,
-    keyspace: Keyspace,
+    secrets: SecretCache,
     audience: Audience,
 ) -> Response<Body> {
-    let render = move || -> Result<serde_json::Value, String> {
-        let known = KnownSecrets::read(&keyspace, |job| audience.reads_output(&job.name));
-        let known = known.map_err(|e| format!("cannot read the secrets to mask: {e}"))?;
-
+    let render = move || -> Result<(serde_json::Value, bool), String> {
         let mut report = serde_json::to_value(report).map_err(|e| e.to_string())?;
-        known.mask_report(&mut report);
-        Ok(report)
+        let is_masked =
+            secrets.current()?.mask_report(&mut report, |job| audience.reads_output(job));
+        Ok((report, is_masked))
     };
 
     match synod_task::spawn_blocking(render).await.unwrap_or_else(|e| Err(e.to_string())) {
-        Ok(report) => json(&report),
+        Ok((report, is_masked)) => {
+            let mut response = json(&report);
+            if is_masked {
+                response.headers_mut().insert(MASKED_HEADER, HeaderValue::from_static("1"));
+            }
+            response
+        }
         Err(reason) => error_response(StatusCode::SERVICE_UNAVAILABLE, &reason),
     }
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use synod_jobs::masking::UNMASKED_MARKER;
 
 const RECORDS_BYTES_MAX: usize = 32 << 10;
 const NOTES_BYTES_MAX: usize = 4 << 10;
@@ -15,6 +16,8 @@ pub(crate) struct Answer {
     pub records: Vec<Value>,
     /// The command's warnings and errors.
     pub notes: Vec<Value>,
+    /// Whether the cluster has masked all output of programs that the command has read.
+    pub is_masked_by_cluster: bool,
     /// Whether some secrets could not be read.
     pub is_partly_masked: bool,
     pub is_withheld: bool,
@@ -40,7 +43,8 @@ fn cut(text: &str, max: usize, keeps_end: bool) -> &str {
 
 impl Answer {
     pub fn parse(stdout: &str, stderr: &str) -> Answer {
-        let mut answer = Answer::default();
+        let is_masked_by_cluster = !stderr.contains(UNMASKED_MARKER);
+        let mut answer = Answer { is_masked_by_cluster, ..Answer::default() };
         for line in stdout.lines() {
             match serde_json::from_str::<Value>(line) {
                 Ok(Value::Array(items)) => answer.records.extend(items),
@@ -48,7 +52,7 @@ impl Answer {
                 Err(_) => answer.records.push(line.into()),
             }
         }
-        stderr.lines().for_each(|line| answer.note(line));
+        stderr.lines().filter(|line| *line != UNMASKED_MARKER).for_each(|line| answer.note(line));
         answer
     }
 

@@ -1,6 +1,6 @@
-//! Masks an answer with the secrets that the caller can read, and has the cluster mask the others. This
-//! runs in a process for each call, so it finds the cluster as the command did, and knows the secrets of
-//! that moment.
+//! Masks an answer with the secrets that the caller can read, which covers what the cluster has not
+//! masked. This runs in a process for each call, so it finds the cluster as the command did, and knows
+//! the secrets of that moment.
 
 use crate::answer::Answer;
 use futures_util::{StreamExt, stream};
@@ -85,39 +85,14 @@ async fn collect(
     Ok(result.err())
 }
 
-fn strings(value: &mut Value) -> Vec<&mut String> {
-    match value {
-        Value::String(text) => vec![text],
-        Value::Array(items) => items.iter_mut().flat_map(strings).collect(),
-        Value::Object(fields) => fields.values_mut().flat_map(strings).collect(),
-        _ => Vec::new(),
-    }
-}
-
 /// Masks each string by itself, because JSON's escapes would hide a secret.
 fn mask_strings(value: &mut Value, known: &[&Secrets]) {
-    for text in strings(value) {
-        *text = mask(text, known);
+    match value {
+        Value::String(text) => *text = mask(text, known),
+        Value::Array(items) => items.iter_mut().for_each(|item| mask_strings(item, known)),
+        Value::Object(fields) => fields.values_mut().for_each(|item| mask_strings(item, known)),
+        _ => {}
     }
-}
-
-async fn mask_in_cluster(endpoints: &[String], answer: &mut Answer) -> CliResult {
-    let jobs = JobClient::new(access::connect(endpoints).await?);
-    let texts =
-        Vec::from_iter(answer.records.iter_mut().chain(&mut answer.notes).flat_map(strings));
-
-    let request = json!({ "texts": texts });
-    let masked =
-        jobs.call::<Vec<String>>("mask", &request, None).await.map_err(|e| e.to_string())?;
-    let masked = masked.ok_or("the node is too old to mask them")?;
-    if masked.len() != texts.len() {
-        return Err("the node's response is incomplete".into());
-    }
-
-    for (text, replacement) in texts.into_iter().zip(masked) {
-        *text = replacement;
-    }
-    Ok(())
 }
 
 /// Reads an answer from stdin, and prints it masked.
@@ -127,10 +102,8 @@ pub(crate) async fn filter(endpoints: &[String]) -> CliResult {
     let mut applications = BTreeMap::new();
     let read = async {
         match collect(endpoints, &mut applications).await? {
-            Some(reason) => {
-                mask_in_cluster(endpoints, &mut answer).await.map_err(|e| format!("{reason}; {e}"))
-            }
-            None => Ok(()),
+            Some(reason) if !answer.is_masked_by_cluster => Err(reason),
+            _ => Ok::<(), String>(()),
         }
     };
     let read = tokio::time::timeout(READ_TIMEOUT, read).await;

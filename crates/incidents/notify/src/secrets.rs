@@ -10,14 +10,13 @@ use crate::text::plain;
 use patterns::{flag_values, has_digit, labelled_values, long_runs, passwords};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 const MASK: &str = "***";
 /// A shorter value, such as `true` or a port, occurs in unrelated text.
 const SECRET_BYTES_MIN: usize = 6;
 /// The same for one line of a longer value, such as a private key.
 const LINE_BYTES_MIN: usize = 16;
-/// A value of this length is taken to be beyond guessing.
-const STRONG_BYTES_MIN: usize = 16;
 
 /// Returns whether a variable's whole value is secret. [`mask`] finds the password in any other URL.
 pub fn is_secret_variable(name: &str, value: &str) -> bool {
@@ -96,24 +95,41 @@ impl Secrets {
 pub fn mask(text: &str, known: &[&Secrets]) -> String {
     // A colour code within a secret would hide it here, but not from the reader.
     let text = plain(text);
-    let mut ranges = passwords(&text);
+    let mut ranges = whole_secrets(&text, known);
     let opening = &text[..text.ceil_char_boundary(SECRET_BYTES_MIN.min(text.len()))];
     for secret in known.iter().flat_map(|secrets| &secrets.0) {
-        ranges.extend(text.match_indices(secret.as_str()).map(|(at, _)| at..at + secret.len()));
         // Only the end of a program's output is kept, so it may begin within a secret.
         if opening.len() >= SECRET_BYTES_MIN {
             let mut rests = secret.match_indices(opening).map(|(at, _)| &secret[at..]);
             ranges.extend(rests.find(|rest| text.starts_with(*rest)).map(|rest| 0..rest.len()));
         }
 
-        // A long error is shortened before its secrets are known, so it may end within one.
+        // A long error is shortened before its secrets are known, so it may end within one. Only the
+        // head is compared, or whoever can cause such an error could guess letter by letter.
         let head = &secret[..secret.ceil_char_boundary(SECRET_BYTES_MIN)];
         for (at, _) in text.match_indices(head) {
-            let same = text[at..].chars().zip(secret.chars()).take_while(|(a, b)| a == b);
-            let end = at + same.map(|(c, _)| c.len_utf8()).sum::<usize>();
-            ranges.extend(text[end..].starts_with('…').then_some(at..end));
+            let rest = &text[at..text.ceil_char_boundary(text.len().min(at + secret.len()))];
+            ranges.extend(rest.find('…').map(|length| at..at + length));
         }
     }
+    replace(&text, ranges)
+}
+
+/// Masks a line that was not cut. It may echo a visitor, so no part of a secret is matched.
+pub fn mask_line(text: &str, known: &[&Secrets]) -> String {
+    let text = plain(text);
+    replace(&text, whole_secrets(&text, known))
+}
+
+fn whole_secrets(text: &str, known: &[&Secrets]) -> Vec<Range<usize>> {
+    let mut ranges = passwords(text);
+    for secret in known.iter().flat_map(|secrets| &secrets.0) {
+        ranges.extend(text.match_indices(secret.as_str()).map(|(at, _)| at..at + secret.len()));
+    }
+    ranges
+}
+
+fn replace(text: &str, mut ranges: Vec<Range<usize>>) -> String {
     ranges.sort_by_key(|range| range.start);
     let (mut masked, mut copied) = (String::new(), 0);
     for range in ranges {
@@ -126,48 +142,19 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
     masked + &text[copied..]
 }
 
-/// Returns whether a secret, or a password within it, is too short for [`mask_chosen`].
-pub fn is_guessable(value: &str) -> bool {
-    let is_short = |length: usize| (SECRET_BYTES_MIN..STRONG_BYTES_MIN).contains(&length);
-
-    is_short(value.trim().len())
-        || passwords(value).iter().any(|range| range.len() < STRONG_BYTES_MIN)
-        || flag_values(value).any(|password| password.len() < STRONG_BYTES_MIN)
-}
-
-/// Masks a text for its sender, who may not read the secrets. Only whole, long values are matched:
-/// [`mask`] also matches parts, so the sender could find a secret letter by letter.
-pub fn mask_chosen(text: &str, known: &[&Secrets]) -> String {
-    let mut text = plain(text);
-    let all = known.iter().flat_map(|secrets| &secrets.0);
-    let strong = all.filter(|secret| secret.len() >= STRONG_BYTES_MIN);
-    let mut present = Vec::from_iter(strong.filter(|secret| text.contains(secret.as_str())));
-    present.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    for secret in present {
-        text = text.replace(secret.as_str(), MASK);
-    }
-
-    // Any word that was cut short may be the beginning of a secret.
-    let words = text.split_inclusive(char::is_whitespace);
-    words.map(|word| word.rfind('…').map_or(word, |cut| &word[cut..])).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn chosen_text_confirms_no_partial_or_short_guess() {
+    fn line_confirms_no_partial_guess() {
         let mut secrets = Secrets::default();
         secrets.add("sk_live_abcdefghijk");
         secrets.add("sesame");
-        let masked = |text: &str| mask_chosen(text, &[&secrets]);
+        let masked = |text: &str| mask_line(text, &[&secrets]);
 
         assert_eq!(masked("got sk_live_abcdefghijk"), "got ***");
-        assert_eq!(masked("got sk_live_a… sk_live_b…"), "got … …");
-        assert_eq!(masked("efghijk sesame"), "efghijk sesame");
-        assert!(is_guessable("sesame") && is_guessable("postgres://ann:sesame@db/shop"));
-        assert!(!is_guessable("sk_live_abcdefghijk"));
+        assert_eq!(masked("efghijk sesame sk_live_a…"), "efghijk *** sk_live_a…");
     }
 
     fn check(secrets: &Secrets, cases: &[&str]) {
@@ -303,7 +290,7 @@ mod tests {
         let cases = [
             "bad key sk_\x1b[1mlive_123456! => bad key ***!",
             "(sk_live_123456789) => (***)",
-            "bad key sk_live_12…; not sk_live_9… => bad key ***…; not sk_live_9…",
+            "bad key sk_live_12… or sk_live_9…, not sk_test… => bad key ***… or ***…, not sk_test…",
             "ive_123456 is wrong => *** is wrong",
             "got open/sesame, 0123abcd0123abcd => got ***, ***",
             "hunter22 hunter33 /volume => *** *** /volume",

@@ -46,7 +46,7 @@ pub fn entries_by_time(mut lines: Vec<LogLine>) -> Vec<LogEntry> {
 }
 
 /// The errors of one service that have one ID.
-#[derive(Debug)]
+#[derive(serde::Serialize, serde::Deserialize, Debug)]
 pub struct ErrorGroup {
     pub service: String,
     pub id: String,

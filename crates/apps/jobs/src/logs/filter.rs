@@ -180,7 +180,7 @@ type Key<'a> = (u64, &'a str, OutputStream, u64);
 
 /// A line's sort key: by time, then by write order within a stream. As text, it is
 /// `TIME.STREAM.OFFSET.RUN`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Position {
     time_ms: u64,
     run: String,

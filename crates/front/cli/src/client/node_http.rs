@@ -7,7 +7,12 @@ use serde_json::Value;
 use std::time::Duration;
 use synod_cli_base::access::access;
 use synod_client::Access;
+use synod_jobs::masking;
 use tokio::task::JoinSet;
+
+/// The reports that quote programs, which an older node does not mask.
+const QUOTING_PATHS: [&str; 4] =
+    ["/synod/diagnosis", "/synod/changes", "/synod/incidents", "/synod/checks"];
 
 /// Returns the body of a 200 response, with a two-second timeout.
 pub(super) async fn get_body(url: &str, path: &str) -> Option<String> {
@@ -109,7 +114,14 @@ pub(crate) fn rejection_message(status: u16, body: &str, permission_key: &str) -
 
 /// Returns the response's status and text.
 pub(super) async fn get(url: &str, path: &str) -> std::io::Result<(u16, String)> {
-    let (status, _, body) = access().get(url, path).await?;
+    let (status, head, body) = access().get(url, path).await?;
+
+    let route = path.split_once('?').map_or(path, |(route, _)| route);
+    let is_masked = head.lines().any(|line| line.starts_with(masking::MASKED_HEADER));
+    if status == 200 && QUOTING_PATHS.contains(&route) && !is_masked {
+        masking::report_unmasked();
+    }
+
     String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
 }
 

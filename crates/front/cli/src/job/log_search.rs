@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 pub(super) use synod_base::format_timestamp_ms as format_time;
 use synod_cli_base::{note, printable};
 use synod_jobs::logs::{LogFilter, LogLine, LogPage, Matches, OutputStream, Templates, parse_run};
-use synod_jobs::{JobClient, JobError, JobSnapshot, TaskState, now_ms};
+use synod_jobs::{JobClient, JobError, JobSnapshot, TaskState, masking, now_ms};
 
 /// Polling interval for new lines.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -190,6 +190,26 @@ impl Search {
         view: &JobSnapshot,
         filter: &LogFilter,
     ) -> CliResult<Vec<LogLine>> {
+        // Masked lines cannot be grouped into errors, and have no offsets to follow from.
+        if masking::is_requested()
+            && !filter.errors_only
+            && !self.follow
+            && let Some(mut logs) = self.outputs.search_masked("job", &self.name, filter).await
+        {
+            if logs.page.truncated {
+                note(
+                    "only the newest lines were searched; narrow the search with --since and --until",
+                );
+            }
+            self.reported_errors.extend(logs.warnings);
+
+            // Each run of a schedule has a search of its own.
+            logs.page
+                .lines
+                .retain(|line| parse_run(&line.run).is_some_and(|(job, _)| job == self.name));
+            return Ok(logs.page.lines);
+        }
+
         let mut matches = Matches::new(filter);
         match self.outputs.search_archive(&self.name, filter).await {
             Ok(page) => matches.merge(page.unwrap_or_default()),

@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_cli_base::access::access;
+use synod_cli_base::note;
 use synod_client::{Access, Page, address_of};
-use synod_jobs::api::{ARCHIVE_PATH, ISSUE_PATH, OUTPUT_PATH};
+use synod_jobs::api::{ARCHIVE_PATH, ISSUE_PATH, LINES_PATH, OUTPUT_PATH};
 use synod_jobs::logs::{LogFilter, LogPage, OutputStream};
+use synod_jobs::masking::{self, MaskedLogs};
 use tokio::sync::OnceCell;
 
 /// Bound on the ticket cache, because a command may follow a service for months.
@@ -83,12 +85,47 @@ impl OutputClient {
         Err(format!("cannot search the node at {}: {reason}", address_of(address)))
     }
 
+    /// Has a node search and mask the logs of a `job` or an `application`, because workers do not know
+    /// all secrets. Prints the warnings, and returns `None` if no node can do so.
+    pub(crate) async fn search_masked(
+        &self,
+        kind: &str,
+        name: &str,
+        filter: &LogFilter,
+    ) -> Option<MaskedLogs> {
+        let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+        let path = format!("{LINES_PATH}?masked=1&{kind}={name}&{}", filter.to_query());
+        let timeout = self.connect.time_limit().saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
+
+        let mut reason = "no endpoint answers".to_owned();
+        for endpoint in &self.connect.reachable_first().await.endpoints {
+            let response = tokio::time::timeout(timeout, access().get(endpoint, &path)).await;
+            let Ok(Ok((status, _, body))) = response else { continue };
+
+            match serde_json::from_slice::<MaskedLogs>(&body) {
+                Ok(logs) => {
+                    logs.warnings.iter().for_each(|warning| note(warning));
+                    return Some(logs);
+                }
+                Err(_) if matches!(status, 200 | 403 | 404) => {
+                    reason = "the node may be too old".into()
+                }
+                Err(_) => reason = String::from_utf8_lossy(&body).trim_end().to_owned(),
+            }
+        }
+
+        note(&format!("warning: the cluster did not mask the secrets of {name}: {reason}"));
+        None
+    }
+
     /// Searches a job's archived lines. Returns `None` if the cluster has no archive.
     pub(crate) async fn search_archive(
         &self,
         job: &str,
         filter: &LogFilter,
     ) -> CliResult<Option<LogPage>> {
+        masking::report_unmasked();
+
         let job: String = form_urlencoded::byte_serialize(job.as_bytes()).collect();
         let path = format!("{ARCHIVE_PATH}?job={job}&{}", filter.to_query());
         let timeout = self.connect.time_limit().saturating_mul(ARCHIVE_TIMEOUT_FACTOR);
@@ -125,6 +162,8 @@ impl OutputClient {
     }
 
     async fn get(&self, address: &str, run: &str, query: &str) -> std::io::Result<Page> {
+        masking::report_unmasked();
+
         let address = &self.safe_url(address).await.map_err(std::io::Error::other)?;
         let path = format!("{OUTPUT_PATH}?task={run}&{query}&ticket=");
         let cached = self.tickets().get(run).cloned().unwrap_or_default();

@@ -146,12 +146,21 @@ def arguments_stay_values() -> None:
 def unreadable_secrets() -> None:
     viewer = credential("viewer", "--read-only")
     strict = Assistant(SYNOD_CREDENTIAL=viewer)
-    has_succeeded, text = strict.attempt("errors")
-    assert not has_succeeded and "withheld" in text and SECRET not in text, text
-    text = strict.call("incidents")
-    assert records(text) and SECRET not in text, text
-    text = Assistant("--partial-masking", SYNOD_CREDENTIAL=viewer).call("errors")
-    assert "KeyError" in text and "cannot be read for masking" in text, text
+    for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "history", "changes"):
+        text = strict.call(tool)
+        assert records(text) and SECRET not in text, text
+    assert records(strict.call("releases", application="shop"))
+    assert "KeyError: 'PRICE ***'" in strict.call("errors")
+    assert "PRICE ***" in synod("errors", "shop") and SECRET in synod("logs", "shop")
+
+    # A search sees only the masked text, and the caller's own words come back as they were.
+    assert records(strict.call("logs", grep=r"PRICE \*"))
+    assert not records(strict.call("logs", grep=f"PRICE {SECRET[0]}"))
+    assert SECRET in strict.attempt("errors", service=SECRET)[1]
+    assert SECRET in strict.call("query", promql=f'label_replace(vector(1), "word", "{SECRET}", "", "")')
+
+    # The cluster does not mask the access log, so it counts as an older node's answer does.
+    assert "cannot be read for masking" in strict.attempt("logs", access=True)[1]
 
 
 def thirty_variables() -> None:
@@ -161,7 +170,7 @@ def thirty_variables() -> None:
     # Only the names mark these values, and the program prints no name.
     values = {name: f"zqzq{number:02}" for number, name in enumerate(VARIABLES.split())}
     assert len(values) == 30
-    as_root("secret", "set", "STORED=zqzq-in-a-sealed-file", "--project-name=wiki")
+    as_root("secret", "set", "STORED=zqzq-in", "--project-name=wiki")
     settings = ["--application=wiki", "--no-port", "--env-from=STORED=wiki/secrets/STORED"]
     settings += [f"--env={name}={value}" for name, value in values.items()]
     trigger = Path("leak").resolve()

@@ -50,7 +50,7 @@ const POSTGRES_DETAILS: [&str; 5] =
     [" STATEMENT:  ", " DETAIL:  ", " HINT:  ", " CONTEXT:  ", " QUERY:  "];
 
 /// An error that a program has logged.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(serde::Serialize, serde::Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 pub struct LoggedError {
     /// The exception, or the line without its timestamp. It has no values of a database statement.
     pub message: String,

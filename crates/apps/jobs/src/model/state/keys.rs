@@ -18,8 +18,8 @@ pub const QUERY_RESULTS: &str = "synod/job/measured";
 pub const OFFERS: &str = "synod/job/offer/";
 /// The prefix of the nodes' records.
 pub const NODES: &str = "synod/job/node/";
-pub(crate) const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
-pub(crate) const TASKS: &str = "synod/job/task/";
+pub const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
+pub const TASKS: &str = "synod/job/task/";
 pub(crate) const GRANTS: &str = "synod/job/grant/";
 const LICENCES: &str = "synod/job/licence/";
 const QUEUES: &str = "synod/job/queue/";

@@ -63,17 +63,31 @@ impl ErrorsArgs {
         let (outputs, mut lines) = (OutputClient::new(&finder.connect), Vec::new());
         let (mut labels, mut is_incomplete) = (BTreeMap::new(), false);
         let mut names = BTreeMap::new();
+        let mut groups = Vec::new();
         for selection in finder.find_all(&self.targets).await? {
             names.extend(selection.jobs.iter().map(|job| (job.name.clone(), job.label())));
             let mut feed = Feed::open(&finder, &selection, &filter).await?;
+            if let Some(logs) = feed.masked_errors(&selection, &outputs).await {
+                if logs.page.truncated {
+                    note("some older errors were omitted; name a service, or use --since");
+                }
+                is_incomplete |= !logs.warnings.is_empty();
+                groups.extend(logs.errors);
+                continue;
+            }
+
             for (job, line) in feed.read(&selection, &outputs, false).await? {
                 labels.entry(line.run.clone()).or_insert_with(|| label(feed.job(&job)));
                 lines.push(line);
             }
             is_incomplete |= feed.is_incomplete();
         }
+        groups.extend(group_errors(lines, self.since, |run| labels[run].clone()));
+
         // The newest kind of error comes last, where it stays visible in a terminal.
-        let mut groups = group_errors(lines, self.since, |run| labels[run].clone());
+        groups.sort_by_cached_key(|group| (group.first_ms, group.last_position.clone()));
+        // A service may have been named twice.
+        groups.dedup_by(|a, b| a.last_position == b.last_position);
         groups.retain(|group| self.id.as_ref().is_none_or(|wanted| group.id.starts_with(wanted)));
         let since = format_time(self.since);
         match &self.id {

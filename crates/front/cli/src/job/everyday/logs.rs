@@ -12,6 +12,7 @@ use clap::Args;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use synod_jobs::logs::{LogFilter, LogLine, OutputStream};
+use synod_jobs::masking::MaskedLogs;
 use synod_jobs::{Job, JobSnapshot, Scope};
 use tokio::sync::watch;
 
@@ -118,6 +119,26 @@ impl Feed {
     /// Returns whether a node could not be searched.
     pub fn is_incomplete(&self) -> bool {
         self.sources.values().any(|source| source.search.is_incomplete())
+    }
+
+    /// Returns the errors as the cluster groups and masks them, under their services' labels.
+    pub async fn masked_errors(
+        &self,
+        selection: &Selection,
+        outputs: &OutputClient,
+    ) -> Option<MaskedLogs> {
+        let mut logs = match selection.is_application {
+            true => outputs.search_masked("application", &self.application, &self.filter).await?,
+            false => outputs.search_masked("job", &selection.jobs[0].name, &self.filter).await?,
+        };
+
+        let view = self.views.borrow();
+        for group in &mut logs.errors {
+            if let Some(stored) = view.jobs.get(&group.service) {
+                group.service = label(&stored.record.job);
+            }
+        }
+        Some(logs)
     }
 
     /// Returns the lines that were not returned before, each with its job's name.
