@@ -242,7 +242,7 @@ impl JobClient {
     /// Rolls a service back to version `to`, or to the previous one. Returns the resulting version
     /// number.
     pub async fn revert(&self, name: &str, to: Option<u64>) -> Result<u64, JobError> {
-        self.change(JobChange::Revert { name: name.into(), version: to }).await
+        self.change(JobChange::Revert { name: name.into(), version: to, widen_access: false }).await
     }
 
     /// Stops a job's running tasks and prevents the rest from starting.

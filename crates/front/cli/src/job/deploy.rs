@@ -419,8 +419,25 @@ pub(super) async fn revert(
     jobs: &JobClient,
     name: &str,
     target_version: Option<u64>,
+    widen_access: bool,
 ) -> CliResult {
-    let version = with_timeout(connect, jobs.revert(name, target_version)).await?;
+    let own = jobs.scoped(synod_jobs::Scope::Job(name.into()));
+    let before = with_timeout(connect, own.view()).await?;
+    let change =
+        synod_jobs::JobChange::Revert { name: name.into(), version: target_version, widen_access };
+    let version = with_timeout(connect, jobs.change(change)).await?;
+
+    // Only the result tells, because an older node keeps no port closed.
+    let after = with_timeout(connect, own.view()).await?;
+    if let Some((before, after)) = before.jobs.get(name).zip(after.jobs.get(name)) {
+        let goal = target_version.or(before.record.rollout.previous_version());
+        for (_, spec, _) in before.record.versions().iter().filter(|kept| Some(kept.0) == goal) {
+            for port in synod_jobs::model::releases::withheld_ports(&[&after.record.job], spec) {
+                note(&format!("{port}; that needs a rollback with --widen-access"));
+            }
+        }
+    }
+
     wait_healthy(connect, jobs, name, version).await
 }
 

@@ -306,7 +306,7 @@ impl JobArgs {
             }
             JobCommand::Scale { job, count } => deploy::scale(&connect, &jobs, &job, count).await,
             JobCommand::Revert { job, number } => {
-                deploy::revert(&connect, &jobs, &job, number).await
+                deploy::revert(&connect, &jobs, &job, number, false).await
             }
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,

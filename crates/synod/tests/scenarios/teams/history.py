@@ -83,9 +83,9 @@ def widening() -> None:
     said = say("bob", "release diff")
     assert "ann:(hidden)" in said and USER not in said, said
 
-    has_succeeded, said = attempt("rollback")
-    assert not has_succeeded and "--widen-access" in said and "old.test" not in synod("route", "list"), said
-    recorded("bob", "rollback --widen-access", "route old.test was added")
+    said = say("bob", "rollback")
+    assert "--widen-access" in said and "old.test" not in synod("route", "list"), said
+    recorded("bob", said.split("narrower access; `synod ")[1].split("`")[0], "route old.test was added")
 
 
 def next_owner() -> None:

@@ -1,7 +1,6 @@
 //! Compares whom two sets of a route's options let in. An absent list admits everybody.
 
 use super::RouteOptions;
-use crate::Job;
 use core::net::IpAddr;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -9,7 +8,7 @@ use std::collections::BTreeSet;
 pub(super) const ALLOW: &str = "allow";
 pub(super) const BASIC_AUTH: &str = "basic_auth";
 pub(super) const MAINTENANCE: &str = "maintenance_s";
-const RATE_LIMIT: &str = "rate_limit";
+pub(super) const RATE_LIMIT: &str = "rate_limit";
 /// The options that decide who gets in.
 pub(super) const ACCESS_OPTIONS: [&str; 3] = [ALLOW, BASIC_AUTH, MAINTENANCE];
 /// The longest list that a balancer accepts.
@@ -137,15 +136,10 @@ fn compare_lists(option: &str, old: &[&str], new: &[&str]) -> Vec<(String, bool)
     changes
 }
 
-/// Describes the ports that `spec` publishes on its machines, and `running` does not.
-pub fn opened_ports(running: Option<&Job>, spec: &Job) -> Vec<RouteNote> {
-    let ports =
-        |job: &Job| BTreeSet::from_iter(job.extras.ports.iter().filter_map(|port| port.number));
-    let open = running.map(ports).unwrap_or_default();
-
-    let opened = ports(spec).into_iter().filter(|port| !open.contains(port));
-    let texts = opened.map(|port| format!("{} publishes port {port} again", spec.name));
-    texts.map(|text| RouteNote { route: String::new(), text, widens: true }).collect()
+/// Returns whether `new` lacks the rate limit of `old`, or has a looser one.
+pub(super) fn loosens_limit(old: &RouteOptions, new: &RouteOptions) -> bool {
+    let Some(old) = old.get(RATE_LIMIT) else { return false };
+    new.get(RATE_LIMIT).is_none_or(|new| new != old && is_looser(new, old))
 }
 
 /// Returns whether a rate limit admits more requests than another, at once or within an hour.

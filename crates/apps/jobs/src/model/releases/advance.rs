@@ -53,7 +53,11 @@ pub fn advance(cluster: Cluster<'_>, application: &str) -> Result<Option<Advance
         && run.state == RunState::Failed
         && run.undoes_failure
     {
-        let intent = Intent::Rollback { to: target.last_success(), keep_secrets: false };
+        let intent = Intent::Rollback {
+            to: target.last_success(),
+            keep_secrets: false,
+            widen_access: false,
+        };
         let (application, id) = (application.to_owned(), run.undo_id());
         let request = ReleaseRequest { application, id, dry_run: false, intent, seen: None };
         return Ok(Some(Advance::Undo(request)));
@@ -490,7 +494,11 @@ impl JobSnapshot {
             && is_rollback
             && previous.job.with_size_of(&live.job) == spec.to_stored()
         {
-            let revert = JobChange::Revert { name: spec.name, version: Some(previous.number) };
+            let revert = JobChange::Revert {
+                name: spec.name,
+                version: Some(previous.number),
+                widen_access: false,
+            };
             return self.prepare(&revert, now_ms);
         }
         let restart =

@@ -70,6 +70,7 @@ impl Round<'_> {
                 let claim = |(route, service)| {
                     (route, Route { service, certificate: true, options: Default::default() })
                 };
+                target.routes.append(&mut target.withdrawn_claims);
                 target.routes.extend(routes.map(claim));
                 Content::default()
             }

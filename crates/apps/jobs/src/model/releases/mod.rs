@@ -17,6 +17,7 @@
 mod access;
 mod advance;
 mod archive;
+mod closed_ports;
 mod deployment;
 mod finish;
 mod migrations;
@@ -35,10 +36,11 @@ mod secrets;
 mod status;
 mod submit;
 
-pub use access::{RouteNote, compare_options, opened_ports};
+pub use access::{RouteNote, compare_options};
 pub use advance::{Advance, abandon, advance};
 pub(crate) use archive::release_key;
 pub use archive::{Archive, source_key};
+pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use finish::Chores;
 pub use ports::{BalancerPorts, PortReport, balancer_user};
 pub use progress::{Aftermath, Failure, Progress};

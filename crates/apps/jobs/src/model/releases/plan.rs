@@ -339,14 +339,38 @@ impl Draft<'_> {
 
     /// Fits a release's routes to those that are stored, and adds the effects to the plan.
     pub fn resolve_routes(&mut self, wanted: &mut Wanted) -> Result<(), JobError> {
-        let notes = self.cluster.resolve_routes(
+        let (notes, has_withheld) = self.cluster.resolve_routes(
             self.archive.application,
             &mut self.target,
             &mut wanted.content,
             &wanted.route_source,
         )?;
 
+        // A host that was removed by hand loses its certificate once it has left the file too.
+        for (name, claim) in std::mem::take(&mut self.target.withdrawn_claims) {
+            if wanted.kind != ReleaseKind::Deployment || !wanted.selected.contains(&claim.service) {
+                self.target.withdrawn_claims.insert(name, claim);
+            } else if !wanted.content.routes.contains_key(&name) {
+                self.target.routes.insert(name, claim);
+            }
+        }
+
+        if has_withheld {
+            let remedy = match wanted.kind {
+                ReleaseKind::Rollback(Some(to)) => {
+                    synod_advice::rollback_to(self.archive.application, to)
+                        .flag("--widen-access")
+                        .to_string()
+                }
+                _ => "a deployment".to_owned(),
+            };
+            self.notice(format!(
+                "the rollback keeps the narrower access; {remedy} brings back the rest"
+            ));
+        }
+
         let plan = &mut self.submission.plan;
+        plan.withholds_access = has_withheld;
         plan.widenings.extend(notes.iter().filter(|note| note.widens).map(ToString::to_string));
         plan.notices.splice(..0, notes.iter().map(ToString::to_string));
         Ok(())
@@ -375,7 +399,7 @@ impl Draft<'_> {
         // A certificate that was deleted by hand returns only with a file that asks for it.
         let is_asked = |name: &String| match &wanted.route_source {
             RouteSource::Declared(names) => names.contains(name),
-            RouteSource::Rollback => {
+            RouteSource::Rollback { .. } => {
                 self.target.routes.get(name).is_none_or(|own| !own.certificate)
             }
         };

@@ -168,6 +168,9 @@ pub struct Target {
     /// The routes that were removed by hand, and that only a file brings back.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) withdrawn_routes: BTreeSet<String>,
+    /// The claims to such routes, until their certificates are due for deletion.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) withdrawn_claims: BTreeMap<String, Route>,
     /// By route and option: the hash of a value that was set or removed by hand.
     #[serde(skip_serializing_if = "is_default")]
     pub(super) manual_options: BTreeMap<String, BTreeMap<String, String>>,

@@ -32,6 +32,9 @@ pub enum Intent {
         to: Option<u64>,
         /// Whether all secrets keep their current values.
         keep_secrets: bool,
+        /// Whether removed hosts, closed ports and looser rate limits return.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        widen_access: bool,
     },
     /// Sets variables of a job, or with `None` removes them.
     SetVariables {
@@ -91,6 +94,8 @@ pub struct Plan {
     pub notices: Vec<String>,
     /// Those of the notices that widen access, to be shown before all else.
     pub widenings: Vec<String>,
+    /// Whether a rollback leaves out something that `widen_access` would bring back.
+    pub withholds_access: bool,
 }
 
 #[derive(Serialize, Deserialize, Clone, Debug)]

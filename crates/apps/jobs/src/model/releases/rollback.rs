@@ -59,6 +59,7 @@ impl Draft<'_> {
         &mut self,
         to: Option<u64>,
         keep_secrets: bool,
+        widen_access: bool,
     ) -> Result<Option<Wanted>, JobError> {
         self.note_rotations()?;
         let state = self.target.release.as_ref().map(|run| run.state);
@@ -101,7 +102,7 @@ impl Draft<'_> {
         Ok(Some(Wanted {
             kind: ReleaseKind::Rollback(to),
             content,
-            route_source: RouteSource::Rollback,
+            route_source: RouteSource::Rollback { widen_access },
             selected: covered.clone(),
             covered,
             stop,

@@ -2,18 +2,20 @@
 //!
 //! **Invariants**
 //! - Only a route that the deployed file names loses a restriction, or a change by hand.
+//! - Unasked, a rollback opens only the ports that the unfinished release before it has closed.
 //! - The decisions are written into the release's content too, so a leader that does not know
 //!   [`RouteEdit`] carries them out.
 
 use super::access::{
-    ACCESS_OPTIONS, ALLOW, BASIC_AUTH, RouteNote, compare_options, label, opened_ports,
-    without_widening,
+    ACCESS_OPTIONS, ALLOW, BASIC_AUTH, RATE_LIMIT, RouteNote, compare_options, label,
+    loosens_limit, without_widening,
 };
 use super::archive::{Archive, read_prefix};
+use super::closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 use super::routes::{RouteEdit, StoredRoute, host_of, option_hash, set_option, unreadable};
-use super::{Cluster, Content, Route, RouteOptions, Target};
+use super::{Cluster, Content, Route, RouteOptions, RunState, Target};
 use crate::model::history::{History, Kind};
-use crate::model::spec::routed::{TLS_ROUTE, port_of_route};
+use crate::model::spec::routed::{HTTPS, TLS_ROUTE, port_of_route};
 use crate::model::state::records::decode;
 use crate::{Job, JobError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,9 @@ use synod_kv_coordination::{CONSOLE_ROUTE, ROUTES};
 pub(super) enum RouteSource {
     /// A file names these. The others are only carried along.
     Declared(BTreeSet<String>),
-    Rollback,
+    Rollback {
+        widen_access: bool,
+    },
 }
 
 struct RoutePlanner<'a> {
@@ -37,6 +41,8 @@ struct RoutePlanner<'a> {
     foreign: BTreeSet<String>,
     edits: BTreeMap<String, RouteEdit>,
     notes: Vec<RouteNote>,
+    may_widen: bool,
+    has_withheld: bool,
 }
 
 fn option_names(first: &RouteOptions, second: &RouteOptions) -> BTreeSet<String> {
@@ -45,14 +51,14 @@ fn option_names(first: &RouteOptions, second: &RouteOptions) -> BTreeSet<String>
 
 impl Cluster<'_> {
     /// Adjusts a release's routes, and records in the target what it may change. Returns the effects,
-    /// beginning with those that widen access.
+    /// beginning with those that widen access, and whether a rollback has withheld any access.
     pub(super) fn resolve_routes(
         &self,
         application: &str,
         target: &mut Target,
         content: &mut Content<Job>,
         source: &RouteSource,
-    ) -> Result<Vec<RouteNote>, JobError> {
+    ) -> Result<(Vec<RouteNote>, bool), JobError> {
         let mut live = BTreeMap::new();
         let mut foreign = BTreeSet::new();
         for (key, entry) in read_prefix(self.read, ROUTES)? {
@@ -76,6 +82,10 @@ impl Cluster<'_> {
             }
         }
 
+        target
+            .withdrawn_claims
+            .retain(|name, _| !live.contains_key(name) && !foreign.contains(name));
+
         let mut planner = RoutePlanner {
             cluster: *self,
             archive: Archive { read: self.read, application },
@@ -85,17 +95,19 @@ impl Cluster<'_> {
             foreign,
             edits: BTreeMap::new(),
             notes: Vec::new(),
+            may_widen: !matches!(source, RouteSource::Rollback { widen_access: false }),
+            has_withheld: false,
         };
         planner.record_manual_options();
         planner.record_withdrawals()?;
         match source {
             RouteSource::Declared(names) => planner.deploy(&mut content.routes, names)?,
-            RouteSource::Rollback => planner.roll_back(content)?,
+            RouteSource::Rollback { .. } => planner.roll_back(content)?,
         }
 
         planner.target.route_edits = Some(planner.edits);
         planner.notes.sort_by_key(|note| !note.widens);
-        Ok(planner.notes)
+        Ok((planner.notes, planner.has_withheld))
     }
 
     /// Returns what a rollback to a release's content would do to the routes.
@@ -107,8 +119,9 @@ impl Cluster<'_> {
         let stored = self.jobs.targets.get(application);
         let mut target =
             stored.ok_or_else(|| JobError::NotFound(application.into()))?.record.clone();
-        let mut notes =
-            self.resolve_routes(application, &mut target, &mut content, &RouteSource::Rollback)?;
+        let source = RouteSource::Rollback { widen_access: false };
+        let (mut notes, _) =
+            self.resolve_routes(application, &mut target, &mut content, &source)?;
 
         for change in self.route_changes(application, &target, &content)? {
             if change.to.is_none() {
@@ -124,13 +137,25 @@ impl Cluster<'_> {
     }
 }
 
-impl RoutePlanner<'_> {
+impl<'a> RoutePlanner<'a> {
     fn note(&mut self, route: &str, text: impl Into<String>) {
         self.notes.push(RouteNote { route: route.into(), text: text.into(), widens: false });
     }
 
     fn warn(&mut self, route: &str, text: String) {
         self.notes.push(RouteNote { route: route.into(), text, widens: true });
+    }
+
+    fn withhold(&mut self, route: &str, text: &str) {
+        self.has_withheld = true;
+        self.note(route, text);
+    }
+
+    /// Sets the claim to a route aside, so that the release leaves the host's certificate alone.
+    fn suspend_claim(&mut self, name: &str) {
+        let claim = self.target.routes.remove(name);
+        let claim = claim.filter(|claim| claim.certificate && !self.foreign.contains(name));
+        self.target.withdrawn_claims.extend(claim.map(|claim| (name.to_owned(), claim)));
     }
 
     fn is_manual(&self, route: &str, option: &str) -> bool {
@@ -289,8 +314,7 @@ impl RoutePlanner<'_> {
             return self.reopen(name, route, &BTreeMap::new());
         }
 
-        // Without the claim, the release leaves the host's certificate alone too.
-        self.target.routes.remove(name);
+        self.suspend_claim(name);
         Ok(false)
     }
 
@@ -301,6 +325,12 @@ impl RoutePlanner<'_> {
             {
                 content.routes.entry(name.clone()).or_insert_with(|| route.clone());
             }
+        }
+
+        let serving = self.serving_specs();
+        let narrowed = self.decide_ports(content, &serving)?;
+        if !self.may_widen {
+            self.withhold_routes(content, &serving, narrowed);
         }
 
         // The routes that exist come first, because those that return must match them.
@@ -315,13 +345,12 @@ impl RoutePlanner<'_> {
         for (name, mut route) in std::mem::take(&mut content.routes) {
             if self.target.withdrawn_routes.contains(&name) {
                 self.note(&name, "does not return, because it was removed by hand");
-                self.target.routes.remove(&name);
+                self.suspend_claim(&name);
             } else if self.live.contains_key(&name) || self.reopen(&name, &mut route, &staying)? {
                 content.routes.insert(name, route);
             }
         }
 
-        self.warn_of_ports(content);
         Ok(())
     }
 
@@ -352,6 +381,11 @@ impl RoutePlanner<'_> {
                 let made = self.signature(name, &option);
                 self.note(name, format!("the change by hand to `{}` stays{made}", label(&option)));
             }
+        }
+        if !self.may_widen && loosens_limit(&live.options, &result.options) {
+            set_option(&mut result.options, RATE_LIMIT, live.options.get(RATE_LIMIT).cloned());
+            set_option(&mut route.options, RATE_LIMIT, live.options.get(RATE_LIMIT).cloned());
+            self.withhold(name, "keeps its `rate_limit`, which is stricter");
         }
         if live.service != route.service {
             result.service.clone_from(&route.service);
@@ -457,12 +491,100 @@ impl RoutePlanner<'_> {
         self.edit(name, &route.service, options);
     }
 
-    /// Names the ports that a service publishes on its machines again, where no route protects them.
-    fn warn_of_ports(&mut self, content: &Content<Job>) {
-        for service in content.services.iter().filter(|service| service.spec.is_lasting()) {
-            let job = &service.job;
-            let running = self.cluster.jobs.record(job).filter(|_| !self.target.has_dropped(job));
-            self.notes.extend(opened_ports(running.map(|record| &record.job), &service.spec));
+    /// Returns the specs whose ports count as open. A release closes none until it has succeeded.
+    fn serving_specs(&self) -> Vec<&'a Job> {
+        let unfinished =
+            self.target.release.as_ref().filter(|run| run.state != RunState::Succeeded);
+
+        let mut specs = Vec::new();
+        for record in self.cluster.jobs.jobs_of(self.archive.application) {
+            let name = &record.job.name;
+            if self.target.has_dropped(name)
+                && unfinished.is_none_or(|run| run.step(name).is_none())
+            {
+                continue;
+            }
+
+            specs.extend(record.serving_specs());
+            let origin = record.rollout.origin.as_ref();
+            if unfinished.zip(origin).is_some_and(|(run, origin)| origin.batch == run.id) {
+                specs.extend(record.specs().nth(1));
+            }
+        }
+        specs
+    }
+
+    /// Names the closed ports that return, or takes them out. Returns the services that have lost one.
+    fn decide_ports(
+        &mut self,
+        content: &mut Content<Job>,
+        serving: &[&Job],
+    ) -> Result<BTreeSet<String>, JobError> {
+        let mut narrowed = BTreeSet::new();
+        for service in content.services.iter_mut().filter(|service| service.spec.is_lasting()) {
+            if self.may_widen {
+                self.notes.extend(opened_ports(serving, &service.spec));
+            } else if let Some(spec) = keep_ports_closed(serving, &service.spec)? {
+                self.notes.extend(withheld_ports(serving, &service.spec));
+                self.has_withheld = true;
+                service.spec = spec;
+                narrowed.insert(service.job.clone());
+            }
+        }
+        Ok(narrowed)
+    }
+
+    /// Returns whether a missing route would lead only where its visitors can get already.
+    fn is_open(&self, name: &str, route: &Route, serving: &[&Job]) -> bool {
+        let Some(number) = port_of_route(name) else {
+            return self.live.get(host_of(name)).is_some_and(|whole| {
+                whole.service == route.service && !loosens_limit(&whole.options, &route.options)
+            });
+        };
+
+        // The spec of an earlier rollback may have the port of a route that it has withheld.
+        let is_unfinished = self
+            .target
+            .release
+            .as_ref()
+            .is_some_and(|run| run.state != RunState::Succeeded && run.returns_to.is_none());
+        let is_public = |spec: &Job| spec.isolation.iter().all(|own| own.addresses.is_empty());
+        serving.iter().any(|spec| {
+            is_unfinished && spec.has_routed_port(number)
+                || spec.has_fixed_port(number) && is_public(spec)
+        })
+    }
+
+    /// Takes out the routes that a later release has removed. `narrowed` has the services without a port.
+    fn withhold_routes(
+        &mut self,
+        content: &mut Content<Job>,
+        serving: &[&Job],
+        mut narrowed: BTreeSet<String>,
+    ) {
+        for (name, route) in std::mem::take(&mut content.routes) {
+            let is_decided =
+                self.live.contains_key(&name) || self.target.withdrawn_routes.contains(&name);
+            if is_decided || self.is_open(&name, &route, serving) {
+                content.routes.insert(name, route);
+            } else {
+                self.withhold(&name, "does not return, because a later release has removed it");
+                narrowed.insert(route.service);
+            }
+        }
+
+        // A site that has moved must not lose both its old address and its new one.
+        for (name, route) in self.target.routes.clone() {
+            let port = port_of_route(&name).or(name.starts_with(TLS_ROUTE).then_some(HTTPS));
+            let can_serve = content.service(&route.service).is_some_and(|service| {
+                port.is_none_or(|number| service.spec.has_routed_port(number))
+            });
+            let would_go = self.live.contains_key(&name) && !content.routes.contains_key(&name);
+
+            if would_go && can_serve && narrowed.contains(&route.service) {
+                self.note(&name, "stays, in place of what does not return");
+                content.routes.insert(name, route);
+            }
         }
     }
 }

@@ -118,7 +118,9 @@ impl<'a> Draft<'a> {
         let wanted = match intent {
             Intent::Deploy(deployment) => Some(self.deployment(deployment)?),
             Intent::SetVariables { job, variables } => Some(self.variables(job, variables)?),
-            Intent::Rollback { to, keep_secrets } => self.rollback(*to, *keep_secrets)?,
+            Intent::Rollback { to, keep_secrets, widen_access } => {
+                self.rollback(*to, *keep_secrets, *widen_access)?
+            }
             Intent::Cancel => return self.cancel(),
             Intent::Start(jobs) => return self.start(RunKind::Start, jobs),
             Intent::Restart(jobs) => return self.start(RunKind::Restart, jobs),

@@ -1,5 +1,6 @@
 //! User changes to jobs, and the writes that apply them.
 
+use crate::model::releases::keep_ports_closed;
 use crate::model::scheduling::decide::request_stop;
 use crate::model::state::keys;
 use crate::model::state::records::encode;
@@ -53,6 +54,9 @@ pub enum JobChange {
         /// The version, or `None` for the previous one.
         #[serde(default)]
         version: Option<u64>,
+        /// Whether ports that have been closed since are published again.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        widen_access: bool,
     },
     Stop {
         name: String,
@@ -281,7 +285,9 @@ impl JobSnapshot {
                 self.check_spec(job, *anyway, *take_over, now_ms)?;
                 self.prepare_deploy(job, *restart, now_ms)
             }
-            JobChange::Revert { name, version } => self.prepare_revert(name, *version, now_ms),
+            JobChange::Revert { name, version, widen_access } => {
+                self.prepare_revert(name, *version, *widen_access, now_ms)
+            }
             JobChange::Stop { name } => {
                 let stored = self.jobs.get(name).ok_or_else(|| JobError::NotFound(name.clone()))?;
                 if stored.record.stopped || self.has_ended(&stored.record) {
@@ -461,6 +467,7 @@ impl JobSnapshot {
         &self,
         name: &str,
         version: Option<u64>,
+        widen_access: bool,
         now_ms: u64,
     ) -> Result<JobWrite, JobError> {
         let stored = self.jobs.get(name).filter(|stored| stored.record.job.is_service);
@@ -468,7 +475,15 @@ impl JobSnapshot {
         if stored.record.stopped {
             return Err(JobError::Stopping(name.into()));
         }
-        let record = stored.record.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
+
+        let live = &stored.record;
+        let mut record = live.with_rollback(version, now_ms).map_err(JobError::Invalid)?;
+        if !widen_access && let Some(spec) = keep_ports_closed(&live.serving_specs(), &record.job)?
+        {
+            record = live.with_update(&spec, false, now_ms);
+            record.rollout.mark_as_revert();
+        }
+
         self.admit(&record.job).map_err(JobError::Invalid)?;
         Ok(JobWrite::replacing(Some(stored), record))
     }

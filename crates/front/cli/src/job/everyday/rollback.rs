@@ -7,10 +7,10 @@ use crate::CliResult;
 use crate::job::deploy;
 use crate::job::follow::{print_notices, print_widenings};
 use clap::Args;
-use synod_cli_base::input::{is_attended, require_yes};
+use synod_cli_base::input::{confirm, is_attended};
 use synod_cli_base::{note, printable};
 use synod_jobs::model::history::changed_settings;
-use synod_jobs::model::releases::{self, Action, opened_ports};
+use synod_jobs::model::releases::{self, Action, keep_ports_closed, opened_ports, withheld_ports};
 
 const DRY_RUN: &str = "dry run: nothing was changed";
 
@@ -34,7 +34,7 @@ pub struct RollbackArgs {
     /// Print what the rollback would change, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask before bringing back a removed host, a published port or a looser rate limit
+    /// Also bring back a removed host, a closed port or a looser rate limit
     #[arg(long)]
     widen_access: bool,
     #[command(flatten)]
@@ -74,59 +74,82 @@ impl RollbackArgs {
         // Without that version, the cluster refuses the rollback, and lists those that it has.
         let versions = job.record().versions();
         let earlier = versions.iter().find(|(version, ..)| Some(*version) == number);
-        if let Some((_, spec, _)) = earlier {
-            let ports = opened_ports(Some(job.spec()), spec);
-            self.approve(&Vec::from_iter(ports.iter().map(ToString::to_string)))?;
-        }
+        let serving = job.record().serving_specs();
+        let ports = earlier.map_or(Vec::new(), |(_, spec, _)| opened_ports(&serving, spec));
+        let widens = self.approves(&Vec::from_iter(ports.iter().map(ToString::to_string)))?;
+
         if self.dry_run {
             let (_, spec, _) =
                 earlier.ok_or("there is no such earlier version; see `synod releases`")?;
-            for setting in changed_settings(job.spec(), &spec.with_size_of(job.spec())) {
+            let mut spec = spec.with_size_of(job.spec());
+            if !widens {
+                let narrow = keep_ports_closed(&serving, &spec).map_err(|e| e.to_string())?;
+                withheld_ports(&serving, &spec).iter().for_each(|port| note(&port.to_string()));
+                spec = narrow.unwrap_or(spec);
+            }
+
+            for setting in changed_settings(job.spec(), &spec) {
                 note(&printable(&setting.to_string()));
             }
             note(DRY_RUN);
             return Ok(());
         }
 
-        deploy::revert(&finder.connect, &finder.jobs, &job.name, number).await
+        deploy::revert(&finder.connect, &finder.jobs, &job.name, number, widens).await
     }
 
-    fn approve(&self, widenings: &[String]) -> CliResult {
-        if widenings.is_empty() {
-            return Ok(());
+    fn may_widen(&self) -> bool {
+        self.widen_access || !self.dry_run && is_attended()
+    }
+
+    /// Returns whether there is access to widen, and the user wants that.
+    fn approves(&self, widenings: &[String]) -> CliResult<bool> {
+        if widenings.is_empty() || !self.may_widen() {
+            return Ok(false);
         }
 
         widenings.iter().for_each(|widening| note(&printable(widening)));
-        let refusal =
-            "nothing was changed, because this rollback widens access; --widen-access accepts that";
-        if self.widen_access || self.dry_run {
-            Ok(())
-        } else if is_attended() {
-            require_yes("Roll back, and widen access?", refusal)
-        } else {
-            Err(refusal.into())
+        if self.widen_access {
+            return Ok(true);
         }
+        confirm("The rollback goes ahead either way. Widen access too?")
+            .map_err(|e| format!("cannot read the answer: {e}"))
     }
 
     async fn roll_back(&self, finder: &Finder, application: &str, to: Option<u64>) -> CliResult {
         let application = finder.whole(application);
-        let intent = releases::Intent::Rollback { to, keep_secrets: self.keep_secrets };
-        let mut plan = application.submit(intent.clone(), true).await?;
-        self.approve(&plan.widenings)?;
+        let keep_secrets = self.keep_secrets;
+        let intent = |widen_access| releases::Intent::Rollback { to, keep_secrets, widen_access };
 
-        if !self.dry_run {
-            // A colleague may have deployed while the question was open.
-            let approved = plan.widenings;
-            if !approved.is_empty()
-                && application.submit(intent.clone(), true).await?.release != plan.release
-            {
-                return Err("nothing was changed, because there is a newer release: see `synod release list`".into());
-            }
+        // An older node refuses `widen_access`, and withholds nothing.
+        let has_choice = self.may_widen()
+            && match application.submit(intent(false), true).await {
+                Ok(narrow) => narrow.withholds_access,
+                Err(_) => self.widen_access,
+            };
 
-            plan = application.submit(intent, false).await?;
-            if plan.widenings != approved {
-                print_widenings(&plan);
+        let mut approved = Vec::new();
+        if has_choice {
+            match application.submit(intent(true), true).await {
+                Ok(wide) => {
+                    if self.approves(&wide.widenings)? {
+                        approved = wide.widenings;
+                    }
+
+                    // A colleague may have deployed while the question was open.
+                    if application.submit(intent(true), true).await?.release != wide.release {
+                        return Err("nothing was changed, because there is a newer release: see `synod release list`".into());
+                    }
+                }
+                Err(error) if self.widen_access => return Err(error),
+                // A removed host may be another application's by now.
+                Err(_) => {}
             }
+        }
+
+        let plan = application.submit(intent(!approved.is_empty()), self.dry_run).await?;
+        if plan.widenings != approved {
+            print_widenings(&plan);
         }
 
         for step in plan.steps.iter().filter(|step| step.action != Action::Unchanged) {

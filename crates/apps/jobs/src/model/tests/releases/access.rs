@@ -102,7 +102,7 @@ fn changes_by_hand_survive_all_but_a_file_that_names_the_route() {
     finish(&mut world);
     assert_untouched(&world);
 
-    run(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false });
+    run(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true });
     assert_untouched(&world);
 
     let plan = submit(&mut world, &File { only: Some("web"), ..file(1) }, &of_file());
@@ -125,7 +125,9 @@ fn changes_by_hand_survive_all_but_a_file_that_names_the_route() {
 
 #[test]
 fn leader_that_drops_unknown_fields_keeps_changes_by_hand() {
-    for intent in [set_variable(), Intent::Rollback { to: Some(1), keep_secrets: false }] {
+    for intent in
+        [set_variable(), Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true }]
+    {
         let mut world = changed_by_hand();
         world.submit(intent);
 
@@ -235,5 +237,52 @@ fn route_that_was_moved_by_hand_stays_there() {
             run(&mut world, intent);
             assert_eq!(stored(&world, SITE)["service"], service);
         }
+    }
+}
+
+const PLAIN_ROLLBACK: Intent =
+    Intent::Rollback { to: None, keep_secrets: false, widen_access: false };
+
+#[test]
+fn plain_rollback_succeeds_with_the_narrower_access_and_can_be_completed() {
+    let limit = json!({ "rate_limit": "10/m" });
+    let mut world = deployed(&[&json!({}), &limit]);
+
+    let plan = run(&mut world, PLAIN_ROLLBACK);
+    assert!(plan.withholds_access && plan.widenings.is_empty(), "{plan:?}");
+    assert!(world.running().contains("web 1"));
+    assert_eq!(Vec::from_iter(world.routes()), [SITE, "v2.test"]);
+    assert_eq!(stored(&world, SITE)["options"], limit);
+
+    run(&mut world, Intent::Rollback { to: Some(1), keep_secrets: false, widen_access: true });
+    assert_eq!(Vec::from_iter(world.routes()), [SITE, "v1.test"]);
+    assert_eq!(stored(&world, SITE)["options"], Value::Null);
+}
+
+#[test]
+fn closed_port_returns_unasked_only_if_its_release_has_failed() {
+    for broken in ["", "worker"] {
+        let mut world = World::new();
+        let mut first = file(1).deployment(&world.view);
+        let web = first.services.iter_mut().find(|service| service.job == "shop-web").unwrap();
+        let port = crate::Port { name: "debug".into(), number: Some(5005) };
+        web.spec.as_mut().unwrap().extras.ports.push(port);
+        run(&mut world, Intent::Deploy(first.into()));
+
+        world.deploy(&File { broken, undoes_failure: true, ..file(3) });
+        finish(&mut world);
+        if broken.is_empty() {
+            let revert = crate::JobChange::Revert {
+                name: "shop-web".into(),
+                version: None,
+                widen_access: false,
+            };
+            let record = world.view.prepare(&revert, world.now).unwrap().record.unwrap();
+            assert!(!record.job.has_fixed_port(5005));
+            run(&mut world, PLAIN_ROLLBACK);
+        }
+
+        assert!(world.running().contains("web 1"));
+        assert_eq!(world.view.jobs["shop-web"].record.job.has_fixed_port(5005), !broken.is_empty());
     }
 }

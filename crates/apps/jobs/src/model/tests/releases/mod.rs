@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use synod_client::Change;
 use world::{File, SHOP, TYPO, World, file, secret};
 
-const ROLLBACK: Intent = Intent::Rollback { to: None, keep_secrets: false };
+const ROLLBACK: Intent = Intent::Rollback { to: None, keep_secrets: false, widen_access: true };
 
 fn deployed(files: &[File]) -> World {
     let mut world = World::new();

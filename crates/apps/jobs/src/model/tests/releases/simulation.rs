@@ -102,7 +102,9 @@ fn simulate(seed: u64) {
                 Some((Some(last.clone()), Intent::Cancel))
             }
             3 => Some((Some(last.clone()), Intent::Cancel)),
-            4 => Some((None, Intent::Rollback { to: None, keep_secrets: false })),
+            4 => {
+                Some((None, Intent::Rollback { to: None, keep_secrets: false, widen_access: true }))
+            }
             5 if rng.one_in(2) => Some((None, Intent::Cancel)),
             _ => None,
         };
@@ -142,7 +144,7 @@ fn simulate(seed: u64) {
         is_either || world.view.unfinished_release(SHOP, world.now).is_some(),
         "unreported: {run:#?}"
     );
-    world.submit(Intent::Rollback { to: Some(good), keep_secrets: false });
+    world.submit(Intent::Rollback { to: Some(good), keep_secrets: false, widen_access: true });
     world.settle();
     assert_whole(&world);
     assert_eq!(world.running(), lasting_commands(&release(&world, good)));
