@@ -33,8 +33,6 @@ struct Refusal {
     /// The service's successful requests in the same time.
     successes: f64,
     options: RouteOptions,
-    strip: bool,
-    probe: Option<String>,
     /// Who has set it, and how many ms ago, if the history says so.
     change: Option<(String, u64)>,
 }
@@ -81,10 +79,7 @@ impl Refusal {
             evidence: evidence.clone(),
         };
 
-        // `route set` keeps a route's options, but not these two.
-        let command = synod_advice::route_unset_limit(&self.route, service)
-            .option("--probe", self.probe.as_ref());
-        let command = if self.strip { command.flag("--strip") } else { command };
+        let command = synod_advice::route_unset_limit(&self.route, service);
 
         ServiceVerdict {
             origin: service.clone(),
@@ -119,8 +114,6 @@ impl Refusal {
         self.change =
             last.map(|entry| (entry.author.to_string(), now_ms.saturating_sub(entry.at_ms)));
         self.options = target.options;
-        self.strip = target.strip;
-        self.probe = target.probe;
         Ok(())
     }
 }

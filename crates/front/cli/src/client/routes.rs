@@ -43,7 +43,7 @@ enum RouteCommand {
         /// Strip the route's path prefix before forwarding requests
         #[arg(long)]
         strip: bool,
-        /// The path that the balancers request to check the route, or `off` [default: the route's path]
+        /// The path that the balancers request to check the route, or `off` [default: no change, or the route's path]
         #[arg(long, value_parser = parse_probe, value_name = "PATH")]
         probe: Option<String>,
         /// `auto` has the balancers obtain and renew a certificate for the host, for `synod proxy
@@ -103,7 +103,11 @@ impl RouteCommand {
                 if certificate.is_some() {
                     certificate_key(route)?;
                 }
-                let seen = current(client, route).await?.unwrap_or_default().options;
+                let old = current(client, route).await?.unwrap_or_default();
+                let strip = *strip || old.strip && options.keeps("strip");
+                let kept_probe = old.probe.filter(|_| options.keeps("probe"));
+                let seen = old.options;
+
                 let (own, all_paths) =
                     (own.check(client, route, service).await?, options.all_paths);
                 let options = options.apply(route, seen.clone())?;
@@ -117,8 +121,8 @@ impl RouteCommand {
                 }
                 let target = RouteTarget {
                     service: service.clone(),
-                    strip: *strip,
-                    probe: probe.clone(),
+                    strip,
+                    probe: probe.clone().or(kept_probe),
                     options,
                 };
                 set(client, route, target, seen, all_paths).await?;

@@ -67,9 +67,11 @@ def authors() -> None:
 
 def routes() -> None:
     logged = len(Path("n1.log").read_text())
-    recorded("bob", "route set old.test shop-web --rate-limit=10/h", "route old.test was added")
+    recorded("bob", "route set old.test shop-web --rate-limit=10/h --strip --probe=off", "route old.test was added")
     recorded("root", "route set old.test shop-web --rate-limit=20/h", "route old.test was changed")
     assert history()[-1]["details"] == ["rate_limit: 10/h -> 20/h"]
+    recorded("bob", "route set old.test shop-web --unset=strip,probe", "route old.test was changed")
+    assert history()[-1]["details"] == ["probe: removed (was off)", "strip: removed (was true)"]
     say("bob", "route list")
     recorded("ann", "route remove old.test", "route old.test was removed")
 

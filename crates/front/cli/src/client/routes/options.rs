@@ -2,6 +2,7 @@
 
 use crate::CliResult;
 use clap::Args;
+use clap::builder::PossibleValuesParser;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -51,7 +52,7 @@ pub(super) struct OptionArgs {
     #[arg(long)]
     pub all_paths: bool,
     /// Remove these options, which the route keeps otherwise
-    #[arg(long, value_parser = NAMES, value_delimiter = ',', value_name = "OPTIONS")]
+    #[arg(long, value_parser = PossibleValuesParser::new(NAMES.into_iter().chain(["strip", "probe"])), value_delimiter = ',', value_name = "OPTIONS")]
     unset: Vec<String>,
 }
 
@@ -68,11 +69,15 @@ pub(super) fn read_text(path: &Path, bytes_max: usize) -> CliResult<String> {
 }
 
 impl OptionArgs {
+    pub fn keeps(&self, option: &str) -> bool {
+        self.unset.iter().all(|name| name != option)
+    }
+
     /// Returns a route's new options. Those that the command does not name stay, so that it never opens a
     /// route by accident.
     pub fn apply(&self, route: &str, old: RouteOptions) -> CliResult<RouteOptions> {
         let [timeout, redirect, allow, users, rate, compress, maintenance, error] =
-            NAMES.map(|name| self.unset.iter().all(|one| one != name));
+            NAMES.map(|name| self.keeps(name));
         let list = |new: &[String], old: Vec<String>, is_kept: bool| {
             if new.is_empty() && is_kept { old } else { new.to_vec() }
         };
