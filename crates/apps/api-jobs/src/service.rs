@@ -174,6 +174,7 @@ impl JobApi {
             "applications" => json!(self.applications(parse(request)?, caller).await?),
             "release" => json!(self.release(parse(request)?, caller).await?),
             "releases" => json!(self.releases(parse(request)?, caller).await?),
+            "forget-releases" => json!(self.forget_releases(parse(request)?, caller).await?),
             "operate" => json!(self.operate(parse(request)?, caller).await?),
             "operations" => json!(self.operations(parse(request)?, caller).await?),
             "cancel-operation" => json!(self.cancel_operation(parse(request)?, caller).await?),

@@ -6,15 +6,15 @@ use crate::service::{JobApi, REQUEST_BYTES_MAX, job_error};
 use serde_json::{Value, json};
 use synod_client::{Access, Change, Client, Condition};
 use synod_http::Caller;
-use synod_jobs::api::{ChangeResponse, ImageRequest, ImageResponse};
+use synod_jobs::api::{ChangeResponse, ForgetRequest, ImageRequest, ImageResponse};
 use synod_jobs::{
     ATTEMPTS_MAX, Job, JobChange, JobError, JobSnapshot, JobWrite, PinnedImage, Scope, Visibility,
     now_ms, pin_image,
 };
-use synod_kv_coordination::{prefix_range, txn};
+use synod_kv_coordination::{JOBS, prefix_range, txn};
 use synod_kv_services::access::{CallerContext, run_as_caller};
 use synod_kv_services::{Error, WriteCredentials};
-use synod_kv_state::{AuthStore, Command, CompareTarget, Op, Outcome, TxnRequest};
+use synod_kv_state::{AuthStore, Command, CompareTarget, KeyPermission, Op, Outcome, TxnRequest};
 
 /// Retries take turns, or the changes that compete for one quota would keep defeating each other.
 static RETRIES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -44,6 +44,13 @@ fn check_write(
 ) -> Result<(), JobError> {
     permissions.check_change(view, change)?;
     write.record.as_ref().map_or(Ok(()), |record| permissions.check_job(view, &record.job))
+}
+
+fn check_all_jobs(permissions: Permissions<'_>) -> Result<(), JobError> {
+    match permissions.has_permission(&prefix_range(JOBS.as_bytes()), KeyPermission::Write) {
+        true => Ok(()),
+        false => Err(JobError::Denied(format!("this change needs WRITE on the prefix {JOBS}"))),
+    }
 }
 
 impl JobApi {
@@ -157,6 +164,28 @@ impl JobApi {
             }
         }
         Err(JobError::Contended(change.name().to_owned()))
+    }
+
+    /// Deletes a stopped application's releases, whose keys no client may write. Returns `false` if
+    /// they have changed meanwhile.
+    pub(super) async fn forget_releases(
+        &self,
+        ForgetRequest { application }: ForgetRequest,
+        caller: &Caller,
+    ) -> Result<bool, JobError> {
+        let name = application.clone();
+        let prepared = self.with_state(caller, move |replica, permissions| {
+            check_all_jobs(permissions)?;
+            let view = replica.view(&Scope::All, Visibility::All)?;
+
+            // The releases may go only if the jobs could.
+            view.forget_jobs(&name).map_err(JobError::Invalid)?;
+            view.forget_releases(&name).map_err(JobError::Invalid)
+        });
+        let Some(write) = prepared.await? else { return Ok(true) };
+
+        let txn = transaction(&write.conditions, &write.changes);
+        self.commit_for(caller, txn, ("JobWrite", application.as_str()), check_all_jobs).await
     }
 
     /// Commits a transaction with the caller's own permissions. Returns whether its conditions held.

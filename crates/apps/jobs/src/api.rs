@@ -198,6 +198,12 @@ pub struct ApplicationStatus {
     pub usage: crate::Amounts,
 }
 
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForgetRequest {
+    pub application: String,
+}
+
 /// A request for an application's releases.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
-use synod_jobs::api::{ApplicationStatus, DiscardRequest};
+use synod_jobs::api::{ApplicationStatus, DiscardRequest, ForgetRequest};
 use synod_jobs::model::releases::Intent;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
 use synod_jobs::{Application, JobChange, JobClient, JobWrite, QuotaKind};
@@ -220,7 +220,10 @@ pub fn run(ApplicationArgs { command, connect }: ApplicationArgs) -> CliResult {
             }
             ApplicationCommand::Forget { name } => {
                 let name = existing(&name).await?.name;
-                let view = with_timeout(&connect, jobs.view()).await?;
+                let mut view = with_timeout(&connect, jobs.view()).await?;
+                if view.targets.remove(&name).is_some() {
+                    forget_releases(&connect, &jobs, &name).await?;
+                }
                 for (job, write) in view.forget_jobs(&name)? {
                     delete(&connect, &jobs, &job, write).await?;
                 }
@@ -268,6 +271,22 @@ async fn remove(
     application.follow(&application.submit(intent, false).await?, false).await?;
     note(&format!("{name} is removed"));
     Ok(())
+}
+
+async fn forget_releases(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> CliResult {
+    let request = json!(ForgetRequest { application: name.to_owned() });
+    let subject = format!("the releases of {name}");
+
+    match with_timeout(connect, jobs.call_once::<bool>("forget-releases", &request)).await? {
+        Some(true) => {
+            connect.print(json!({ "deleted": subject }), format!("deleted {subject}"));
+            Ok(())
+        }
+        Some(false) => Err(format!("{subject} were changed concurrently; try again")),
+        None => Err(format!(
+            "the node is too old to delete {subject}: upgrade it, or remove the application"
+        )),
+    }
 }
 
 async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResult {

@@ -107,6 +107,16 @@ def next_owner() -> None:
     assert "by ann" not in say("eve", "explain --changes")
 
 
+def forget() -> None:
+    assert "stop it first" in attempt("application", "forget", "shop")[1]
+    say("root", "stop shop")
+    assert not attempt("application", "forget", "shop", SYNOD_USER="ann:ann")[0]
+
+    wait_for("the deletion", lambda: attempt("application", "forget", "shop")[0])
+    assert "shop" not in synod("get", "--prefix", "synod/release/shop/")
+    assert [entry["summary"] for entry in history("root")] == ["application shop was removed"]
+
+
 def test() -> None:
     [node] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--bcrypt-cost=4", is_apart=True)
     push_box(f"{node.address}:9000", key_pair())
@@ -118,7 +128,7 @@ def test() -> None:
 
     start("balancer", SYNOD, "proxy", "--public-listen=127.0.0.1:80")
     deploy("ann")
-    run_cases(authors, routes, widening, next_owner)
+    run_cases(authors, routes, widening, next_owner, forget)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ use synod_client::Change;
 
 impl JobSnapshot {
     /// Builds the write that deletes an application's releases, if it has any.
-    pub(crate) fn forget_releases(&self, application: &str) -> Result<Option<JobWrite>, String> {
+    pub fn forget_releases(&self, application: &str) -> Result<Option<JobWrite>, String> {
         self.check_target_readable(application)?;
         let Some(stored) = self.targets.get(application) else { return Ok(None) };
         if stored.record.is_active() {
