@@ -3,6 +3,7 @@
 //! **Invariants**
 //! - An entry is in the same branch as its change, so both take effect or neither does.
 //! - The command is conditional on the values from which its entries were derived.
+//! - A command whose entries cannot be derived goes ahead without them.
 //! - The caller is authorized for its own command, and gets that command's outcome.
 
 use crate::access::{CallerContext, current_caller};
@@ -182,7 +183,13 @@ impl Recorder {
             amendment.extend(&mut branch)?;
             Ok(change_if(amendment.guards, branch))
         });
-        let txn = built.await.map_err(|error| Error::Internal(error.to_string()))??;
+        let built = built.await.unwrap_or_else(|error| Err(Error::Internal(error.to_string())));
+
+        // The command may be a failover, or the repair of what could not be read.
+        let txn = built.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot add a change to its application's history");
+            change_if(Vec::new(), vec![self.original.clone()])
+        });
 
         // The guards add a level of nesting, which the members must still be able to decode.
         if let Err(error @ InvalidTxn::TooManyOps) = check_txn(&txn, usize::MAX) {

@@ -3,6 +3,7 @@
 use super::settings::{self, is_size, shorten};
 use super::store::{append, close, get, scan};
 use super::{Author, Entry, Kind, Verb};
+use crate::model::releases::Target;
 use crate::model::state::change::RESTART_PREEMPTOR;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::decode;
@@ -332,7 +333,12 @@ impl Commit<'_> {
         let mut shrunk = BTreeSet::<String>::new();
         for (key, sides) in self.writes {
             match (keys::parse(key), sides) {
-                (Some(Key::Target(name)), [Some(_), None]) => removed.extend([name]),
+                (Some(Key::Target(name)), [Some(old), None]) => {
+                    // Discarding an unreadable target repairs an application that goes on running.
+                    if decode::<Target>(old).is_some() || !self.keeps_a_job(&name)? {
+                        removed.insert(name);
+                    }
+                }
                 (Some(Key::Job(_)), [Some(old), None]) => shrunk.extend(application_in(old)),
                 _ => {}
             }

@@ -256,3 +256,25 @@ fn neither_another_team_nor_the_next_owner_sees_a_history() {
     let boundary = world.with_cluster(|cluster| removed_ms(cluster.read, SHOP)).unwrap();
     assert_eq!(boundary, Some(removal.at_ms));
 }
+
+#[test]
+fn damaged_records_can_be_repaired_or_discarded_and_the_history_stays() {
+    let mut world = deployed();
+    let oldest = history(&world).0.pop();
+
+    for (key, stored) in world.keys.entries.clone() {
+        if !crate::model::history::tracks(&key, &stored.value) {
+            continue;
+        }
+
+        let key = String::from_utf8(key.to_vec()).unwrap();
+        let repair = Change::Put(key.clone(), stored.value, 0);
+        for damage in ["{", "7"] {
+            for change in [Change::Delete(key.clone()), repair.clone()] {
+                put(&mut world, &key, damage.into());
+                assert!(world.write(&[], vec![change]));
+            }
+        }
+        assert_eq!(history(&world).0.pop(), oldest, "{key}");
+    }
+}
