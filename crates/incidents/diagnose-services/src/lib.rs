@@ -16,6 +16,7 @@ mod inquiries;
 mod inspection;
 mod interior;
 mod lost_pages;
+mod manual_changes;
 mod noise;
 pub mod peers;
 mod placement;

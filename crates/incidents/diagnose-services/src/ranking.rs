@@ -136,6 +136,7 @@ fn observe(
     measure(&mut found, state, Reader::new(monitor, now_ms), criteria);
     complete(&mut found, state, Reader::new(monitor, now_ms), &examples, || read_jobs(handle));
     synod_diagnose_collector::history::with_reader(handle, |read| {
+        crate::manual_changes::report(&mut found, read);
         state.refusals.report(&mut found, Reader::new(monitor, now_ms), read);
     });
     for verdict in &mut found.verdicts {

@@ -29,6 +29,7 @@ pub const PAGE_SIGNAL: &str = "a page";
 pub const FILE_SIGNAL: &str = "a file in a volume";
 pub const PROCESS_SIGNAL: &str = "a process";
 pub const COMMAND_SIGNAL: &str = "a command in an instance";
+pub const CHANGE_SIGNAL: &str = "a setting";
 pub const LOGGED_ERROR_SIGNAL: &str = "a logged error";
 /// The signals whose quotes need the permission to read the job.
 const QUOTING_SIGNALS: &[&str] = &[
@@ -42,6 +43,7 @@ const QUOTING_SIGNALS: &[&str] = &[
     FILE_SIGNAL,
     PROCESS_SIGNAL,
     COMMAND_SIGNAL,
+    CHANGE_SIGNAL,
     LOGGED_ERROR_SIGNAL,
 ];
 /// Stands in for a program's output.

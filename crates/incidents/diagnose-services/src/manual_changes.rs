@@ -1,0 +1,114 @@
+//! Suspects the secrets and routes that were changed shortly before an incident.
+
+use crate::causes::GRADUAL_MS;
+use crate::evidence::{Evidence, Weight, attach};
+use crate::interior::{LEAD_MS, format_age};
+use std::collections::BTreeSet;
+use synod_diagnose::{CHANGE_SIGNAL, MonitorFindings};
+use synod_jobs::model::history::{Entry, History, Kind, Verb};
+use synod_jobs::model::releases::secret_file;
+use synod_jobs::model::state::{keys, records::decode};
+use synod_jobs::{Job, JobError, JobRecord, ReadRange};
+
+/// Maximum services of a verdict that are looked up, and maximum changes that are named for each.
+const SERVICES_MAX: usize = 5;
+const CHANGES_MAX: usize = 2;
+
+/// Returns what an entry has changed of a service, without any value.
+fn subject(entry: &Entry, job: &Job) -> Option<String> {
+    // A first deployment adds everything.
+    if entry.verb == Verb::Added && !entry.is_manual {
+        return None;
+    }
+
+    match entry.kind {
+        Kind::Route if entry.job.as_ref() == Some(&job.name) => {
+            let names = Vec::from_iter(entry.settings.iter().map(|setting| setting.name.as_str()));
+            Some(format!("{} of the route {}", names.join(", "), entry.name))
+        }
+        Kind::Secret if entry.verb != Verb::Added => {
+            let file = secret_file(&entry.application, &entry.name);
+            let is_used = job.mounted_files().any(|(mounted, _)| mounted == file)
+                || job.env_from.values().any(|source| *source == file);
+            is_used.then(|| format!("the secret {}", entry.name))
+        }
+        _ => None,
+    }
+}
+
+fn suspects(history: &History, job: &Job, since_ms: u64) -> Vec<Evidence> {
+    let describe = |entry: &Entry| {
+        // A later change is somebody's repair.
+        let lead_ms = since_ms.checked_sub(entry.at_ms).filter(|ms| *ms <= GRADUAL_MS)?;
+        let subject = subject(entry, job)?;
+
+        // A release has a line of its own, which stays ahead.
+        let leads = lead_ms <= LEAD_MS && entry.is_manual && entry.verb != Verb::Added;
+        let weight = if leads { Weight::Change } else { Weight::Context };
+        let verb = match entry.verb {
+            Verb::Added => "added",
+            Verb::Removed => "removed",
+            _ => "changed",
+        };
+        let rest =
+            format!("was {verb} by {} {} before the incident", entry.author, format_age(lead_ms));
+        Some(Evidence::quoting(weight, CHANGE_SIGNAL, &job.name, &subject, &rest))
+    };
+
+    history.0.iter().filter_map(describe).take(CHANGES_MAX).collect()
+}
+
+fn look_up(read: ReadRange<'_>, service: &str, since_ms: u64) -> Result<Vec<Evidence>, JobError> {
+    let key = keys::job(service);
+    let stored = read(key.clone().into(), format!("{key}\0").into(), 0)?;
+    let Some(stored) = stored.values().next() else { return Ok(Vec::new()) };
+
+    let record = decode::<JobRecord>(&stored.value);
+    let job = record.ok_or_else(|| JobError::Invalid("its record is damaged".into()))?.job;
+    Ok(suspects(&History::read(read, job.application_name())?, &job, since_ms))
+}
+
+/// Adds the suspected changes to each verdict and inquiry.
+pub(crate) fn report(found: &mut MonitorFindings, read: ReadRange<'_>) {
+    for verdict in found.verdicts.iter_mut().chain(&mut found.inquiries) {
+        let involved = [&verdict.origin].into_iter().chain(&verdict.affected).take(SERVICES_MAX);
+
+        let mut evidence = Vec::new();
+        for service in BTreeSet::from_iter(involved) {
+            evidence.extend(look_up(read, service, verdict.since_ms).unwrap_or_else(|error| {
+                let line = format!("the changes of {service} cannot be read: {error}");
+                vec![Evidence::new(Weight::Context, service, line)]
+            }));
+        }
+        attach(verdict, evidence);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_earlier_changes_of_what_the_service_uses_are_suspected() {
+        let env_from = [("TOKEN".into(), secret_file("shop", "token"))].into();
+        let job = Job { name: "shop-web".into(), env_from, ..Job::default() };
+
+        for (kind, name, service, at_s, expected) in [
+            (Kind::Secret, "token", None, 990, Some(Weight::Change)),
+            (Kind::Secret, "token", None, 400, Some(Weight::Context)),
+            (Kind::Secret, "token", None, 10, None),
+            (Kind::Secret, "token", None, 1_001, None),
+            (Kind::Secret, "unused", None, 990, None),
+            (Kind::Route, "a.test", Some("shop-web"), 990, Some(Weight::Change)),
+            (Kind::Route, "a.test", Some("shop-api"), 990, None),
+        ] {
+            let mut entry = Entry::new("shop", kind, name, Verb::Changed);
+            entry.job = service.map(str::to_owned);
+            entry.at_ms = at_s * 1_000;
+            entry.is_manual = true;
+
+            let found = suspects(&History(vec![entry]), &job, 1_000_000);
+            assert_eq!(found.first().map(|evidence| evidence.weight), expected, "{name} {at_s}");
+        }
+    }
+}
