@@ -7,6 +7,7 @@ use crate::client::{ConnectArgs, ask_hidden, secrets};
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use std::io::IsTerminal;
+use std::mem::discriminant;
 use std::net::{IpAddr, SocketAddr};
 use synod_client::{Change, Client, SessionOptions};
 use synod_diagnose::{CERTIFICATES, CertificateRecord};
@@ -14,6 +15,7 @@ use synod_kv_coordination::ACME_PAUSED;
 use synod_public_dns::{Provider, Zone, keys};
 
 const CLOUDFLARE_URL: &str = "https://api.cloudflare.com/client/v4";
+const PROPAGATION_S: u32 = 20;
 const TOKEN_BYTES_MAX: usize = 1_024;
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -38,12 +40,12 @@ pub(super) struct SetArgs {
     /// For rfc2136, the name of the TSIG key
     #[arg(long, value_name = "NAME")]
     key_name: Option<String>,
-    /// Time for which resolvers may cache the records [default: 10, or 60 for cloudflare]
+    /// Time for which resolvers may cache the records [default: no change; at first 10, or 60 for cloudflare]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(2..=3_600))]
     ttl: Option<u32>,
-    /// Time that a change takes to reach all of the zone's name servers
-    #[arg(long, default_value_t = 20, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(0..=90))]
-    propagation: u32,
+    /// Time that a change takes to reach all of the zone's name servers [default: no change; at first 20]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(0..=90))]
+    propagation: Option<u32>,
 }
 
 fn read_token() -> CliResult<String> {
@@ -105,16 +107,30 @@ impl SetArgs {
                 (Provider::Cloudflare { url }, 60)
             }
         };
-        Ok(Zone { provider, ttl_s: self.ttl.unwrap_or(ttl_s), propagation_s: self.propagation })
+        Ok(Zone {
+            provider,
+            ttl_s: self.ttl.unwrap_or(ttl_s),
+            propagation_s: self.propagation.unwrap_or(PROPAGATION_S),
+        })
     }
 
     pub(super) async fn run(self, connect: &ConnectArgs, client: &Client) -> CliResult {
-        let (zone, settings) = (&self.zone, self.settings()?);
+        let zone = &self.zone;
+        let mut settings = self.settings()?;
         if connect.in_time(client.get(ACME_PAUSED)).await?.is_some() {
             return Err("this cluster is a rehearsal, and never changes DNS".into());
         }
         secrets::require_sealed(connect).await?;
         let token = read_token()?;
+
+        // The times that suit one provider may be refused by another.
+        if let Some((old, _)) = connect.in_time(status::read(client)).await?.remove(zone)
+            && discriminant(&old.provider) == discriminant(&settings.provider)
+        {
+            settings.ttl_s = self.ttl.unwrap_or(old.ttl_s);
+            settings.propagation_s = self.propagation.unwrap_or(old.propagation_s);
+        }
+
         let working = connect.in_time(read_working(client, zone)).await?;
         let revision = connect.in_time(store(client, zone, &settings, token.into_bytes())).await?;
         let kept =
