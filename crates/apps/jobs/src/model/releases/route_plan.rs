@@ -13,7 +13,7 @@ use super::access::{
 use super::archive::{Archive, read_prefix};
 use super::closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 use super::routes::{RouteEdit, StoredRoute, host_of, option_hash, set_option, unreadable};
-use super::{Cluster, Content, Route, RouteOptions, RunState, Target};
+use super::{Action, Cluster, Content, Route, RouteOptions, RunState, Target};
 use crate::model::history::{History, Kind};
 use crate::model::spec::routed::{HTTPS, TLS_ROUTE, port_of_route};
 use crate::model::state::records::decode;
@@ -499,8 +499,8 @@ impl<'a> RoutePlanner<'a> {
         let mut specs = Vec::new();
         for record in self.cluster.jobs.jobs_of(self.archive.application) {
             let name = &record.job.name;
-            if self.target.has_dropped(name)
-                && unfinished.is_none_or(|run| run.step(name).is_none())
+            let step = unfinished.and_then(|run| run.step(name));
+            if self.target.has_dropped(name) && step.is_none_or(|step| step.action != Action::Stop)
             {
                 continue;
             }
