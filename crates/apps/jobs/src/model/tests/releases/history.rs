@@ -2,9 +2,11 @@
 
 use super::ROLLBACK;
 use super::world::{File, SHOP, World, file};
-use crate::model::history::{Author, Entry, History, Kind, Query, Verb, removed_ms};
+use crate::model::history::{Author, CERTIFICATES, Entry, History, Kind, Query, Verb, removed_ms};
 use crate::model::releases::{Action, Intent, Plan};
-use crate::{Job, JobChange, Visibility};
+use crate::model::state::keys;
+use crate::model::volumes::operations::{self, Operation};
+use crate::{Job, JobChange, Visibility, VolumeRecord};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::Rng;
@@ -276,5 +278,120 @@ fn damaged_records_can_be_repaired_or_discarded_and_the_history_stays() {
             }
         }
         assert_eq!(history(&world).0.pop(), oldest, "{key}");
+    }
+}
+
+const READING_METHODS: &str = "ping read get list output plan image applications releases operations \
+    history balancer-ports lagging-balancers routes";
+/// An unreadable record names no application.
+const CLUSTER_METHODS: &str = "drain forget-node set-queue set-licences discard-record";
+
+/// Returns the methods that the job API dispatches, so that a new one needs a case below.
+fn api_methods() -> Vec<&'static str> {
+    let source = include_str!("../../../../../api-jobs/src/service.rs");
+    let (_, arms) = source.split_once("match method {").unwrap();
+    let (arms, _) = arms.split_once("UNKNOWN_METHOD").unwrap();
+
+    let lines = arms.lines().map(str::trim).filter(|line| line.starts_with(['"', '|']));
+    let patterns = lines.filter_map(|line| line.split("=>").next());
+    patterns.flat_map(|pattern| pattern.split('"').skip(1).step_by(2)).collect()
+}
+
+/// Prepares what a method needs, and makes its write as bob.
+fn call(world: &mut World, method: &str) {
+    let change = |world: &mut World, request: Value| {
+        let change: JobChange = serde_json::from_value(json!({ method: request })).unwrap();
+        as_user(world, "bob", |world| world.change(change));
+    };
+    let store = |world: &mut World, key: String, value: Value| {
+        as_user(world, "bob", |world| put(world, &key, value.to_string()));
+    };
+
+    let volume = |node: &str| {
+        json!(VolumeRecord {
+            application: SHOP.into(),
+            node: node.into(),
+            ..VolumeRecord::default()
+        })
+    };
+    let volume_key = format!("{}shop_data/0", keys::VOLUMES);
+    let request = json!({ "id": "1", "kind": operations::Kind::VolumeMove, "application": SHOP, "options": { "volume": "shop_data", "node": "b" } });
+    let mut operation = Operation::new(serde_json::from_value(request).unwrap(), None, false, 1);
+
+    match method {
+        "submit" => {
+            let job = Job {
+                name: "shop-once".into(),
+                ..world.view.jobs["shop-migrate"].record.job.clone()
+            };
+            change(world, json!({ "job": job, "anyway": true }));
+        }
+        "deploy" => as_user(world, "bob", |world| scale(world, WEB, 2)),
+        "revert" => {
+            run(world, "ann", |world| world.deploy(&file(3)));
+            change(world, json!({ "name": WEB }));
+        }
+        "stop" => change(world, json!({ "name": WEB })),
+        "restart-instance" => change(world, json!({ "name": WEB, "instance": 0 })),
+        "set-application" => {
+            let limits = crate::Application { link_local: true, ..Default::default() };
+            change(world, json!({ "name": SHOP, "application": limits }));
+        }
+        "remove-volume" => {
+            put(world, &volume_key, volume("lost").to_string());
+            let created = world.keys.entries[volume_key.as_bytes()].created;
+            change(
+                world,
+                json!({ "volume": "shop_data", "instance": 0, "created": created, "forget": true }),
+            );
+        }
+        "cancel-load" => {
+            let load = json!({ "backup": "1", "application": SHOP });
+            put(world, &keys::pending_load("shop_data", 0), load.to_string());
+            change(world, json!({ "volume": "shop_data", "instance": 0 }));
+        }
+        "release" => drop(run(world, "bob", |world| world.deploy(&file(3)))),
+        "forget-releases" => {
+            let write = world.view.forget_releases(SHOP).unwrap().unwrap();
+            assert!(as_user(world, "bob", |world| world.write(&write.conditions, write.changes)));
+        }
+
+        // These need a real node, so only the records that they store are written.
+        "adopt-volume" => {
+            put(world, &volume_key, volume("lost").to_string());
+            store(world, volume_key, volume("other"));
+        }
+        "route" | "set-routes" => {
+            store(world, format!("{ROUTES}new.test"), json!({ "service": WEB }))
+        }
+        "set-certificate" => {
+            store(world, format!("{CERTIFICATES}{SITE}"), json!({ "generation": 1 }))
+        }
+        "operate" => store(world, operation.active_key(), json!(operation)),
+        "cancel-operation" => {
+            put(world, &operation.active_key(), json!(operation).to_string());
+            operation.status.is_cancelled = true;
+            store(world, operation.active_key(), json!(operation));
+        }
+        _ => panic!("add a case for the method {method}, or list it as changing no application"),
+    }
+}
+
+#[test]
+fn every_method_of_the_job_api_that_changes_an_application_leaves_an_entry() {
+    let mut methods = BTreeSet::from_iter(api_methods());
+    methods.retain(|method| !method.starts_with("mask"));
+    for exempt in READING_METHODS.split(' ').chain(CLUSTER_METHODS.split(' ')) {
+        assert!(methods.remove(exempt), "{exempt} is no method");
+    }
+
+    for method in methods {
+        let mut world = deployed();
+        call(&mut world, method);
+
+        let page =
+            world.with_cluster(|cluster| Query::default().answer(cluster.read, Visibility::All));
+        let entries = page.unwrap().entries;
+        assert!(entries.iter().any(|entry| entry.author.to_string() == "bob"), "{method}");
     }
 }
