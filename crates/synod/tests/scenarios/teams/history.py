@@ -67,9 +67,11 @@ def authors() -> None:
 
 def routes() -> None:
     logged = len(Path("n1.log").read_text())
-    recorded("bob", "route set old.test shop-web --rate-limit=10/h", "route old.test was added")
+    recorded("bob", "route set old.test shop-web --rate-limit=10/h --strip --probe=off", "route old.test was added")
     recorded("root", "route set old.test shop-web --rate-limit=20/h", "route old.test was changed")
     assert history()[-1]["details"] == ["rate_limit: 10/h -> 20/h"]
+    recorded("bob", "route set old.test shop-web --unset=strip,probe", "route old.test was changed")
+    assert history()[-1]["details"] == ["probe: removed (was off)", "strip: removed (was true)"]
     say("bob", "route list")
     recorded("ann", "route remove old.test", "route old.test was removed")
 
@@ -83,9 +85,9 @@ def widening() -> None:
     said = say("bob", "release diff")
     assert "ann:(hidden)" in said and USER not in said, said
 
-    has_succeeded, said = attempt("rollback")
-    assert not has_succeeded and "--widen-access" in said and "old.test" not in synod("route", "list"), said
-    recorded("bob", "rollback --widen-access", "route old.test was added")
+    said = say("bob", "rollback")
+    assert "--widen-access" in said and "old.test" not in synod("route", "list"), said
+    recorded("bob", said.split("narrower access; `synod ")[1].split("`")[0], "route old.test was added")
 
 
 def next_owner() -> None:
@@ -105,6 +107,16 @@ def next_owner() -> None:
     assert "by ann" not in say("eve", "explain --changes")
 
 
+def forget() -> None:
+    assert "stop it first" in attempt("application", "forget", "shop")[1]
+    say("root", "stop shop")
+    assert not attempt("application", "forget", "shop", SYNOD_USER="ann:ann")[0]
+
+    wait_for("the deletion", lambda: attempt("application", "forget", "shop")[0])
+    assert "shop" not in synod("get", "--prefix", "synod/release/shop/")
+    assert [entry["summary"] for entry in history("root")] == ["application shop was removed"]
+
+
 def test() -> None:
     [node] = start_cluster(1, "--jobs", "--job-offer=cores=4,memory=8GiB", "--bcrypt-cost=4", is_apart=True)
     push_box(f"{node.address}:9000", key_pair())
@@ -116,7 +128,7 @@ def test() -> None:
 
     start("balancer", SYNOD, "proxy", "--public-listen=127.0.0.1:80")
     deploy("ann")
-    run_cases(authors, routes, widening, next_owner)
+    run_cases(authors, routes, widening, next_owner, forget)
 
 
 if __name__ == "__main__":

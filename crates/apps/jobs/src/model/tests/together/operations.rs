@@ -37,7 +37,7 @@ const fn row(name: &'static str, class: Class, start: fn(&mut World) -> Started)
 pub const OPERATIONS: &[Operation] = &[
     row("deploy", Command, |world| world.deploy(Web::Good)),
     row("rollback", Command, |world| {
-        world.request(Intent::Rollback { to: None, keep_secrets: false })
+        world.request(Intent::Rollback { to: None, keep_secrets: false, widen_access: false })
     }),
     row("restart", Command, |world| world.request(Intent::Restart(vec![WORKER.into()]))),
     row("scale", Command, scale),
