@@ -53,7 +53,6 @@ const FOREIGN_WORDS: &[&str] = &[
 /// The paths that look for a mark of Synod's own, because a stored field or a command's result is a
 /// string. This list only shrinks.
 const OWN_MARKS: &[&str] = &[
-    "apps/jobs/src/model/state/records.rs",
     "front/cli-base/src/access.rs",
     "front/cli/src/job/ready.rs",
     "front/server/src/lib.rs",

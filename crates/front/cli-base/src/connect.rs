@@ -92,6 +92,19 @@ async fn speaks_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
     reply.await.is_ok() && head[3] == SETTINGS
 }
 
+/// Returns whether an endpoint may yet serve calls. One that speaks another protocol will not, and a closed
+/// port counts only if a node `is_expected` there.
+pub async fn is_worth_waiting_for(endpoint: &str, is_expected: bool) -> bool {
+    let probe = async {
+        match access::access().dial(endpoint, "h2").await {
+            Ok(stream) => speaks_http2(stream).await,
+            Err(e) => is_expected || e.kind() != std::io::ErrorKind::ConnectionRefused,
+        }
+    };
+
+    tokio::time::timeout(DIAL_TIMEOUT, probe).await != Ok(false)
+}
+
 /// Connects, and returns whether the server can serve all calls: it knows a leader and is not a
 /// learner. A TCP connection alone proves little, because the kernel accepts it. The status call is
 /// skipped if there is only one endpoint.

@@ -4,7 +4,7 @@
 use crate::CliResult;
 use rustix::process::Signal;
 use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -97,8 +97,18 @@ fn track_origins() {
     });
 }
 
-/// Formats the error for a wait that a signal interrupted.
-pub fn interrupted_message(signal: Signal) -> String {
+/// Whether `SIGINT` has made this process give up a wait.
+static WAIT_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether Ctrl-C has made this process give up a wait.
+pub fn user_abandoned_wait() -> bool {
+    WAIT_INTERRUPTED.load(Ordering::Relaxed) && came_from_terminal(Signal::INT)
+}
+
+/// Records that a signal has ended a wait, and returns the command's error.
+pub fn abandon_wait(signal: Signal) -> String {
+    WAIT_INTERRUPTED.store(signal == Signal::INT, Ordering::Relaxed);
+
     let outcome = if signal == Signal::INT { "interrupted" } else { "terminated" };
     format!("{outcome} while waiting")
 }

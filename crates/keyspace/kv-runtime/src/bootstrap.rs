@@ -5,7 +5,7 @@
 //! replaces its old ID once in sync (`docs/decisions/0004-lost-disk.md`).
 
 use crate::cells::{self, CellRegistry};
-use crate::core_loop::{CoreLoop, CoreMessage, MAIN_CELL, deliver_responses};
+use crate::core_loop::{CoreLoop, CoreMessage, MAIN_CELL, MemberFailure, deliver_responses};
 use crate::handle::{MemberHandle, Shared};
 use crate::hash_check::HashChecker;
 use crate::mailbox::Mailbox;
@@ -23,7 +23,7 @@ use crate::storage::journal_backlog::JournalBacklog;
 use crate::storage::journal_writer::{self, SegmentPreallocator};
 use crate::storage::rebuild;
 use crate::storage::restore::is_half_restored;
-use crate::storage::succession::{SUPERSEDED, mark_superseded, refuse_superseded};
+use crate::storage::succession::{mark_superseded, refuse_superseded};
 use crate::throttle::ThrottleTracker;
 use crate::ticks::{STATUS_INTERVAL, TickSchedule};
 use crate::wire::{Handshake, HandshakeResponse, PeerInfo};
@@ -167,9 +167,9 @@ async fn run(
             api_runtime.spawn(synod_task::boxed(deliver_responses(batches)));
             drop(ready.send(Ok(handle.clone())));
             let result = core.run(responses).await;
-            if let Err(reason) = &result {
-                tracing::error!(error = reason, "stopping the node");
-                if reason == SUPERSEDED
+            if let Err(failure) = &result {
+                tracing::error!(error = failure.message(), "stopping the node");
+                if *failure == MemberFailure::Superseded
                     && let Err(e) = mark_superseded(&handle.0.data_dir)
                 {
                     tracing::warn!(error = %e, "cannot record that this member was removed");

@@ -5,7 +5,7 @@
 //! **Invariant**: a fatal error in any cell stops the node.
 
 use crate::bootstrap::{ClusterState, MemberConfig, launch};
-use crate::core_loop::{CoreMessage, REMOVED_MESSAGE};
+use crate::core_loop::{CoreMessage, MemberFailure};
 use crate::handle::{MemberHandle, RequestError};
 use crate::peer::transport::query_peer;
 use crate::storage::disk::sync_dir;
@@ -263,11 +263,9 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
             }
             Ok(handle) => {
                 tracing::info!(cell = number, "joined a cell");
-                match handle.stopped().await {
+                match handle.outcome().await {
                     // This node was removed from the cell. It rejoins as a new member.
-                    Err(reason)
-                        if reason == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() =>
-                    {
+                    Err(MemberFailure::Removed) if first.0.stopped.borrow().is_none() => {
                         first.0.registry.unregister(number);
                         remove_cell_data(&node.data_dir, number);
                         if let Err(e) = mark_left(&cell_dir(&node.data_dir, number)) {
@@ -278,8 +276,8 @@ async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo)
                             return first.0.mailbox.push(CoreMessage::Fatal(reason));
                         }
                     }
-                    Err(reason) => {
-                        let reason = format!("cell {}: {reason}", cell.name);
+                    Err(failure) => {
+                        let reason = format!("cell {}: {}", cell.name, failure.message());
                         return first.0.mailbox.push(CoreMessage::Fatal(reason));
                     }
                     Ok(()) => return,

@@ -35,8 +35,6 @@ pub(crate) const MAIN_CELL: CellId = CellId(1);
 const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The interval at which a quiesced cell checks that its peers are alive.
 const QUIESCED_POLL_INTERVAL: Duration = Duration::from_millis(500);
-pub(crate) const REMOVED_MESSAGE: &str = "this member was removed from the cluster; to rejoin, add it as a new \
-                       member with an empty data directory";
 /// The Unix nice value for state syncs, which yield to client requests.
 const SYNC_NICE: i32 = 5;
 /// The Unix nice value for full keyspace scans.
@@ -55,6 +53,28 @@ pub(crate) async fn deliver_responses(mut batches: UnboundedReceiver<ResponseBat
         for (responder, result) in batch {
             // The requester may have gone away.
             let _ = responder.send(result);
+        }
+    }
+}
+
+/// The failure that has stopped a member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum MemberFailure {
+    /// Its cell has removed it.
+    Removed,
+    /// Its cluster has continued from another member, the last survivor.
+    Superseded,
+    Other(String),
+}
+
+impl MemberFailure {
+    pub fn message(&self) -> &str {
+        match self {
+            MemberFailure::Removed => {
+                "this member was removed from the cluster; to rejoin, add it as a new member with an empty data directory"
+            }
+            MemberFailure::Superseded => synod_facts::legacy::SUPERSEDED,
+            MemberFailure::Other(reason) => reason,
         }
     }
 }
@@ -107,6 +127,8 @@ pub(crate) enum CoreMessage {
     /// Sets the quota in bytes.
     Quota(u64),
     Fatal(String),
+    /// A peer belongs to the cluster that has replaced this one.
+    Superseded,
     Stop,
 }
 
@@ -130,7 +152,7 @@ pub(crate) struct CoreLoop {
     pub throttle: ThrottleTracker,
     /// Whether another thread holds the state machine to apply a long command.
     pub is_applying: bool,
-    pub exit_result: Option<Result<(), String>>,
+    pub exit_result: Option<Result<(), MemberFailure>>,
     pub quiescence: Quiescence,
 }
 
@@ -218,7 +240,10 @@ impl CoreLoop {
     }
 
     /// Runs until a stop request or a fatal error.
-    pub async fn run(mut self, responses: UnboundedSender<ResponseBatch>) -> Result<(), String> {
+    pub async fn run(
+        mut self,
+        responses: UnboundedSender<ResponseBatch>,
+    ) -> Result<(), MemberFailure> {
         let mailbox = self.handle.0.mailbox.clone();
         let (mut inbox, mut out) = (Vec::new(), Vec::new());
         let mut ticker = TickTimer::new();
@@ -391,7 +416,11 @@ impl CoreLoop {
                 return;
             }
             CoreMessage::Synced(Err(reason)) | CoreMessage::Fatal(reason) => {
-                self.exit_result = Some(Err(reason));
+                self.exit_result = Some(Err(MemberFailure::Other(reason)));
+                return;
+            }
+            CoreMessage::Superseded => {
+                self.exit_result = Some(Err(MemberFailure::Superseded));
                 return;
             }
             CoreMessage::Stop => {
@@ -470,7 +499,7 @@ impl CoreLoop {
             CellOutput::Members(_) => self.members_changed = true,
             CellOutput::Hash { peer, message } => self.on_hash_message(peer, message),
             CellOutput::Event(event) => self.handle.log(event),
-            CellOutput::Fatal(reason) => self.exit_result = Some(Err(reason)),
+            CellOutput::Fatal(reason) => self.exit_result = Some(Err(MemberFailure::Other(reason))),
         }
     }
 
@@ -494,7 +523,7 @@ impl CoreLoop {
         let members = published.members();
         let is_unlisted = !members.is_empty() && !members.contains_key(&id);
         if (self.was_member && !is_member && is_unlisted) || self.links.is_removed() {
-            self.exit_result = Some(Err(REMOVED_MESSAGE.into()));
+            self.exit_result = Some(Err(MemberFailure::Removed));
         }
     }
 
@@ -505,7 +534,7 @@ impl CoreLoop {
         let next = "this node will rejoin as a new member at its next start";
         let reason =
             marked.map(|()| format!("{problem}; {next}")).unwrap_or_else(|e| e.to_string());
-        self.exit_result = Some(Err(reason));
+        self.exit_result = Some(Err(MemberFailure::Other(reason)));
     }
 
     fn count_failure(&self, failure: &RequestFailure) {
@@ -560,7 +589,8 @@ impl CoreLoop {
             mailbox.push(work());
         };
         if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(run) {
-            self.exit_result = Some(Err(format!("cannot start the thread {name}: {e}")));
+            let reason = format!("cannot start the thread {name}: {e}");
+            self.exit_result = Some(Err(MemberFailure::Other(reason)));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The handle through which API servers access a member.
 
 use crate::cells::CellRegistry;
-use crate::core_loop::CoreMessage;
+use crate::core_loop::{CoreMessage, MemberFailure};
 use crate::mailbox::Mailbox;
 use crate::metrics::MemberMetrics;
 use crate::peer::state_check::VerifiedIncarnations;
@@ -76,7 +76,7 @@ pub(crate) struct Shared {
     /// The lease clock and the time at which it was sampled.
     pub lease_clock: Mutex<(u64, Instant)>,
     pub events: Mutex<VecDeque<LoggedEvent>>,
-    pub stopped: watch::Sender<Option<Result<(), String>>>,
+    pub stopped: watch::Sender<Option<Result<(), MemberFailure>>>,
     pub store_disk_bytes: AtomicU64,
     pub connected: Mutex<BTreeSet<NodeId>>,
     pub dial_failures: Mutex<BTreeMap<NodeId, DialFailure>>,
@@ -290,6 +290,18 @@ impl MemberHandle {
 
     /// Waits until the member has stopped. Returns the error if a failure stopped it.
     pub async fn stopped(&self) -> Result<(), String> {
+        self.outcome().await.map_err(|failure| failure.message().to_owned())
+    }
+
+    /// Returns whether the member has stopped because it no longer belongs to its cluster.
+    pub fn was_removed(&self) -> bool {
+        matches!(
+            *self.0.stopped.borrow(),
+            Some(Err(MemberFailure::Removed | MemberFailure::Superseded))
+        )
+    }
+
+    pub(crate) async fn outcome(&self) -> Result<(), MemberFailure> {
         let mut rx = self.0.stopped.subscribe();
         let result = rx.wait_for(Option::is_some).await.map(|r| r.clone());
         result.ok().flatten().unwrap_or(Ok(()))

@@ -46,5 +46,5 @@ pub use storage::disk::{FileDisk, sync_dir, write_atomically};
 pub use storage::identity::MemberIdentity;
 pub use storage::restore::RestoreTarget;
 pub use storage::restore_editor::StateEditor;
-pub use storage::succession::continue_alone;
+pub use storage::succession::{continue_alone, is_superseded};
 pub use timers::{aligned_interval, sleep_aligned};

@@ -75,6 +75,8 @@ kinds! {
     NotSealed = "not_sealed",
     /// The transaction has keys in several cells.
     SpansCells = "spans_cells",
+    /// The cluster has removed this node, worker or balancer.
+    Removed = "removed",
 }
 
 /// An error. `?` converts it to and from a `String`, which has no kind.

@@ -8,6 +8,11 @@ use crate::ErrorKind;
 pub const UNKNOWN_METHOD: &str = "the job API has no method";
 /// The words by which older clients recognise [`ErrorKind::OldMembers`].
 pub const OLD_MEMBERS: &str = "these nodes must be upgraded first";
+/// The refusal by which a member of any version learns that a survivor has replaced its cluster.
+pub const SUPERSEDED: &str =
+    "this member was removed from the cluster, which has continued from its last survivor";
+/// Marks a kill in a task's record. Older nodes could not read a record with another kind of end.
+pub const KILLED: &str = "killed: ";
 
 const DEADLINE_EXCEEDED: i32 = 4;
 const NOT_FOUND: i32 = 5;
@@ -56,6 +61,11 @@ pub fn job_api_kind(message: &str) -> ErrorKind {
 pub fn is_data_missing(error: &str, volume: &str, number: u32) -> bool {
     error.starts_with(&format!("volume {volume}/{number}: "))
         && error.contains("its data is missing, and the instance will not start")
+}
+
+/// Returns whether the stored error of an unhealthy run says that its node has killed it.
+pub fn is_kill(error: &str) -> bool {
+    error.starts_with(KILLED)
 }
 
 /// Returns whether the first line of a balancer's status page says that it serves.

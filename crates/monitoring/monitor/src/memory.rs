@@ -4,7 +4,7 @@ use http::StatusCode;
 use std::collections::BTreeSet;
 use synod_kv_runtime::memory::{Exhausted, Reservation};
 use synod_promql::{Labels, QueryValue, Series};
-use synod_tsdb::BlockError;
+use synod_tsdb::SelectError;
 
 /// A sample takes 16 bytes, and is copied once while series are merged or computed.
 pub(crate) const SAMPLE_BYTES: usize = 32;
@@ -65,17 +65,16 @@ pub(crate) fn answer_bytes(answer: &QueryValue) -> usize {
 pub(crate) fn select_in_budget(
     memory: &mut Reservation,
     samples_max: usize,
-    select: impl Fn(usize) -> Result<Vec<Series>, String>,
+    select: impl Fn(usize) -> Result<Vec<Series>, SelectError>,
 ) -> Result<Vec<Series>, String> {
     let (before, mut wanted) = (memory.bytes(), INITIAL_SAMPLES.min(samples_max));
     loop {
         let granted = memory.grow_at_most(wanted.saturating_mul(SAMPLE_BYTES)) / SAMPLE_BYTES;
         let found = select(granted);
         memory.shrink_to(before);
-        let too_many =
-            found.as_ref().is_err_and(|error| *error == BlockError::TooManySamples.to_string());
+        let too_many = matches!(found, Err(SelectError::TooManySamples));
         if !too_many || granted >= samples_max {
-            return found;
+            return found.map_err(String::from);
         }
         if granted < wanted {
             return Err(memory.refuse(before + (granted + 1) * SAMPLE_BYTES).to_string());
@@ -173,11 +172,7 @@ mod tests {
             let (mut memory, limits) = (Reservation::default(), RefCell::new(Vec::new()));
             let found = select_in_budget(&mut memory, 600_000, |limit| {
                 limits.borrow_mut().push(limit);
-                if stored > limit {
-                    Err(BlockError::TooManySamples.to_string())
-                } else {
-                    Ok(Vec::new())
-                }
+                if stored > limit { Err(SelectError::TooManySamples) } else { Ok(Vec::new()) }
             });
             assert_eq!((memory.bytes(), memory.refusal()), (0, None));
             (found.is_ok(), limits.into_inner())

@@ -319,7 +319,7 @@ impl BlockSet {
         from: i64,
         to: i64,
         mut max: usize,
-    ) -> Result<Vec<Vec<Series>>, String> {
+    ) -> Result<Vec<Vec<Series>>, SelectError> {
         let (blocks, mut parts) = (self.all(), Vec::new());
         let mut overlapping: Vec<_> = blocks.iter().filter(|b| b.overlaps(from, to)).collect();
         overlapping.sort_by_key(|b| b.meta().oldest_source());
@@ -337,11 +337,11 @@ impl BlockSet {
         Ok(parts)
     }
 
-    fn query_error(&self, block: &Arc<Block>, error: &BlockError) -> String {
+    fn query_error(&self, block: &Arc<Block>, error: &BlockError) -> SelectError {
         self.quarantine(block, error);
         match error {
-            BlockError::TooManySamples => error.to_string(),
-            _ => format!("block {}: {error}", block.meta().ulid),
+            BlockError::TooManySamples => SelectError::TooManySamples,
+            _ => SelectError::Unreadable(format!("block {}: {error}", block.meta().ulid)),
         }
     }
 
@@ -395,6 +395,24 @@ fn supersedes(block: &Block, other: &Block) -> bool {
             && part.sources.iter().all(|source| merged.sources.contains(source))
 }
 
+/// The reason that a selection has failed.
+#[derive(PartialEq, Eq, Debug)]
+pub enum SelectError {
+    /// It may succeed with a higher limit.
+    TooManySamples,
+    /// The head or a block cannot be read.
+    Unreadable(String),
+}
+
+impl From<SelectError> for String {
+    fn from(error: SelectError) -> String {
+        match error {
+            SelectError::TooManySamples => BlockError::TooManySamples.to_string(),
+            SelectError::Unreadable(reason) => reason,
+        }
+    }
+}
+
 /// Selects series from the head and the blocks, with at most `max` samples. The head is read
 /// first, so a sample that moves to a block meanwhile is seen twice and never missed.
 pub fn select_all(
@@ -404,9 +422,13 @@ pub fn select_all(
     from: i64,
     to: i64,
     max: usize,
-) -> Result<Vec<Series>, String> {
+) -> Result<Vec<Series>, SelectError> {
     let head = crate::head_chunk::select(head, matchers, from, to, max);
-    let head = head.map_err(|error| error.to_string())?;
+    let head = head.map_err(|error| match error {
+        BlockError::TooManySamples => SelectError::TooManySamples,
+        other => SelectError::Unreadable(other.to_string()),
+    })?;
+
     let Some(blocks) = blocks else { return Ok(head) };
     let samples: usize = head.iter().map(Series::weight).sum();
     let mut parts = blocks.select(matchers, from, to, max.saturating_sub(samples))?;

@@ -56,7 +56,7 @@ pub use block::meta::{BlockId, BlockMeta, BlockStats, Compaction, ParentBlock};
 pub use block::packed::{PackedFile, decode_group};
 pub use block::write::{FileSystem, OsFileSystem, WritableFile};
 pub use block_set::pack::unpack;
-pub use block_set::{BlockEvent, BlockSet, EventCallback, merge_series, select_all};
+pub use block_set::{BlockEvent, BlockSet, EventCallback, SelectError, merge_series, select_all};
 pub use chunk::{Chunk, CorruptChunk, SealedChunk, samples};
 pub use cut::trim;
 pub use exemplars::{EXEMPLAR_CHARS_MAX, Exemplar, ExemplarError, ExemplarStore};

@@ -14,7 +14,7 @@ use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Sto
 use synod_health::{Check, CheckFlags, CheckResult};
 use synod_kv_coordination::HealthTracker;
 use synod_supervisor::guarded::{CommandEnd, run_until};
-use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::signals::{Signals, abandon_wait};
 use tokio::sync::mpsc;
 
 /// Arguments of `synod elect`.
@@ -229,7 +229,7 @@ async fn campaign_until_elected<'a>(
         let outcome = tokio::select! {
             won = campaign(candidate, monitor) => won,
             () = session.over() => Err(Error::SessionOver),
-            signal = signals.termination() => return Err(WaitError::Other(interrupted_message(signal))),
+            signal = signals.termination() => return Err(WaitError::Other(abandon_wait(signal))),
         };
         match outcome {
             Err(Error::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,

@@ -12,7 +12,7 @@ use synod_api_proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 use synod_cli_base::words;
 use synod_client::Connection;
 use synod_supervisor::guarded::{HeldResource, run_held};
-use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::signals::{Signals, abandon_wait};
 
 /// A lease with a keep-alive task, which exits when the lease is lost.
 pub(crate) struct EtcdSession {
@@ -84,7 +84,7 @@ impl EtcdSession {
         let acquired = tokio::select! {
             key = acquire => key,
             lost = &mut self.renew_task => return Err(lost.unwrap_or_default()),
-            signal = signals.termination() => Err(interrupted_message(signal)),
+            signal = signals.termination() => Err(abandon_wait(signal)),
         };
         let exit_code = match acquired {
             Ok(key) => {

@@ -16,7 +16,7 @@ use synod_client::{
     Client, Error, Lock, LockOptions, Mode, Sequencer, Session, SessionOptions, SessionState, Wait,
 };
 use synod_supervisor::guarded::{HeldResource, run_held};
-use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::signals::{Signals, abandon_wait};
 use synod_supervisor::terminal;
 use tokio::time::Instant;
 use tonic::Code;
@@ -182,7 +182,7 @@ impl LockArgs {
         tokio::select! {
             lock = session.lock_with(&self.name, options) => lock.map_err(WaitError::Failed),
             never = warn_if_blocked(client, &self.name) => match never {},
-            signal = signals.termination() => Err(WaitError::Other(interrupted_message(signal))),
+            signal = signals.termination() => Err(WaitError::Other(abandon_wait(signal))),
         }
     }
 
@@ -244,7 +244,7 @@ pub(crate) async fn reopen_session(
     };
     tokio::select! {
         session = opening => session,
-        signal = signals.termination() => Err(interrupted_message(signal)),
+        signal = signals.termination() => Err(abandon_wait(signal)),
     }
 }
 

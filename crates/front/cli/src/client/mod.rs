@@ -58,7 +58,6 @@ use crate::CliResult;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use rustix::process::Signal;
 use synod_api_proto::synod::v1;
 use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_cli_base::connect::{DIAL_TIMEOUT, HEDGE_AFTER, no_quorum};
@@ -213,10 +212,11 @@ impl ClientCommand {
                 ClientCommand::Rules(a) => a.run().await,
             }
         });
-        let interrupted = signals::interrupted_message(Signal::INT);
-        let from_terminal = signals::came_from_terminal(Signal::INT);
-        if from_terminal && done.as_ref().is_err_and(|reason| *reason == interrupted) {
-            note(&interrupted);
+
+        if let Err(reason) = &done
+            && signals::user_abandoned_wait()
+        {
+            note(reason);
             terminal::exit(terminal::EXIT_INTERRUPTED);
         }
         done

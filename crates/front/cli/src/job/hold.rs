@@ -14,7 +14,7 @@ use synod_client::{
 };
 use synod_jobs::{Job, JobClient, now_ms};
 use synod_supervisor::guarded::{HeldResource, run_held};
-use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::signals::{Signals, abandon_wait};
 
 /// Delay before explaining why the request is waiting.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -120,7 +120,7 @@ impl HoldArgs {
         let acquired = tokio::select! {
             grant = session.acquire_resources(options) => grant.map_err(|e| e.to_string()),
             () = report_shortage(&jobs, &job) => Err("no reason is available".into()),
-            signal = signals.termination() => Err(interrupted_message(signal)),
+            signal = signals.termination() => Err(abandon_wait(signal)),
         };
         let grant = match acquired {
             Ok(grant) => grant,

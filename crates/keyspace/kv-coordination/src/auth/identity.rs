@@ -102,6 +102,12 @@ impl UserId {
         self.revocation.as_deref()?.strip_prefix(REVOKED_PREFIX)
     }
 
+    /// Returns the same user, whose rights no longer depend on a certificate.
+    #[must_use]
+    pub fn without_certificate(self) -> UserId {
+        UserId { revocation: None, ..self }
+    }
+
     /// Encodes the identity, for a node that will check its rights again later.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(&(&*self.name, self.number, self.revocation.as_deref()))

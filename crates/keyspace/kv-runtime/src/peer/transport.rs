@@ -8,7 +8,6 @@ use crate::metrics::{MemberMetrics, PeerMetrics};
 use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
 use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
 use crate::peer::state_check::WireDurableState;
-use crate::storage::succession::SUPERSEDED;
 use crate::wire::{Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, write_json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +16,7 @@ use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::NodeId;
+use synod_facts::legacy::SUPERSEDED;
 use synod_kv_coordination::{HeartbeatMonitor, LivenessChange, PhiOptions, Suspicion};
 use synod_kv_replica::{CellEvent, PeerMessage};
 use synod_tls::{Stream, Tls};
@@ -453,7 +453,7 @@ async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
                 *queue.lost_promises.borrow_mut() = Some(problem)
             }
             Ok(DialOutcome::WrongMember(reason)) if reason == SUPERSEDED => {
-                context.mailbox.push(CoreMessage::Fatal(reason));
+                context.mailbox.push(CoreMessage::Superseded);
             }
             Ok(DialOutcome::WrongMember(reason)) => {
                 tracing::debug!(url = %url, error = reason, "a peer refuses")

@@ -28,9 +28,6 @@ const REQUEST_FILE: &str = "CONTINUE-ALONE";
 const REQUEST_LIFETIME: Duration = Duration::from_secs(300);
 /// The file that keeps a member of the old cluster from starting.
 const SUPERSEDED_FILE: &str = "SUPERSEDED";
-/// The refusal that such a member gets, and its last error. Members of other releases compare it.
-pub(crate) const SUPERSEDED: &str =
-    "this member was removed from the cluster, which has continued from its last survivor";
 
 /// The directory while the new data is written, while the old moves in, and while the new moves out.
 const STAGES: [&str; 3] = ["recovery.building", "recovery.built", "recovery.installing"];
@@ -188,9 +185,14 @@ pub(crate) fn mark_superseded(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
+/// Returns whether the member with this data directory has learned that a survivor replaced its cluster.
+pub fn is_superseded(dir: &Path) -> io::Result<bool> {
+    dir.join(SUPERSEDED_FILE).try_exists()
+}
+
 pub(crate) fn refuse_superseded(dir: &Path) -> Result<(), StartError> {
-    match dir.join(SUPERSEDED_FILE).try_exists().map_err(with_context(dir.display()))? {
-        true => Err(StartError(SUPERSEDED.into())),
+    match is_superseded(dir).map_err(with_context(dir.display()))? {
+        true => Err(StartError(synod_facts::legacy::SUPERSEDED.into())),
         false => Ok(()),
     }
 }

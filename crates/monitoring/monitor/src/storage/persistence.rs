@@ -92,6 +92,7 @@ impl Monitor {
     ) -> Result<Vec<Series>, String> {
         let max = self.0.settings.query.samples;
         synod_tsdb::select_all(&self.0.head, self.blocks(), matchers, from, to, max)
+            .map_err(String::from)
     }
 
     /// Adds the matching label sets of the head and the blocks to `found`. See [`Head::labels_of`].

@@ -440,7 +440,7 @@ fn blocks_serve_label_names_and_values() {
     assert_eq!(found.len(), 18);
     // Exceed the query's sample limit.
     let error = store.blocks.select(&[], i64::MIN, i64::MAX, 100).expect_err("too many");
-    assert!(error.contains("too many samples"), "{error}");
+    assert_eq!(error, synod_tsdb::SelectError::TooManySamples);
     let refused = store.append(&labels(0), 0, 1.0);
     assert_eq!(refused, Err(AppendError::OutOfBounds));
 }

@@ -297,20 +297,17 @@ pub enum RunEnd {
     },
 }
 
-/// Marks the error of [`RunEnd::killed`].
-const KILLED: &str = "killed: ";
-
 impl RunEnd {
     /// The task was killed below its own limit, because its machine ran out of memory.
     pub const MACHINE_OUT_OF_MEMORY: RunEnd = RunEnd::OutOfMemory { limit: 0 };
 
     /// Describes a run that its node has killed, in a form that older releases can read.
     pub fn killed(reason: &str) -> RunEnd {
-        RunEnd::Unhealthy { error: format!("{KILLED}{reason}") }
+        RunEnd::Unhealthy { error: format!("{}{reason}", synod_facts::legacy::KILLED) }
     }
 
     pub(crate) fn is_killed(&self) -> bool {
-        matches!(self, RunEnd::Unhealthy { error } if error.starts_with(KILLED))
+        matches!(self, RunEnd::Unhealthy { error } if synod_facts::legacy::is_kill(error))
     }
 
     /// Returns whether the task exited with code 0.

@@ -26,6 +26,9 @@ use std::collections::BTreeMap;
 /// The prefixes of the keys. A restored cluster has none of them, so it repeats nothing of its original.
 pub const ACTIVE: &str = "synod/backup/operation/active/";
 pub const ENDED: &str = "synod/backup/operation/ended/";
+/// The prefix of the credentials whose holders have logged out during an operation, by serial number. The
+/// revocation of such a credential cancels nothing.
+pub const LOGOUTS: &str = "synod/join/logout/";
 pub const CLAIMS: &str = "synod/backup/operation/claim/";
 /// The schedule's operations have their own keys, because older nodes would take them for unreadable restores.
 pub const SCHEDULED_ACTIVE: &str = "synod/backup/operation/scheduled-active/";

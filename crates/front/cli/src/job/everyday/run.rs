@@ -14,7 +14,7 @@ use std::time::Duration;
 use synod_cli_base::note;
 use synod_jobs::exec::Builtin;
 use synod_jobs::{Job, JobSnapshot, NAME_MAX, RunEnd, TaskState, VolumeMount, qualified_name};
-use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::signals::{Signals, abandon_wait};
 use synod_supervisor::terminal;
 
 /// Delay before reporting why the job has not started.
@@ -83,7 +83,7 @@ impl RunArgs {
         }
         let started = tokio::select! {
             started = wait_running(&finder, &job.name) => started,
-            signal = signals.termination() => Err(interrupted_message(signal)),
+            signal = signals.termination() => Err(abandon_wait(signal)),
         };
         // From here on the node ends the job if this process dies. Outliving a Ctrl-C would pass the
         // end of an interrupted pipeline on as the end of the input.
