@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 impl Cluster<'_> {
     /// Adds the release that a rollback returns to by default. Nothing is offered after a rollback,
-    /// unless that has not succeeded, or if the releases cannot be read.
+    /// unless that was cancelled, or if the releases cannot be read.
     pub fn offer_rollback(&self, overview: &mut ApplicationOverview) {
         let application = overview.name.as_str();
         let Some(stored) = self.jobs.targets.get(application) else { return };
@@ -40,9 +40,7 @@ impl Cluster<'_> {
         overview.rollback_release = match (&draft.latest, draft.has_drifted()) {
             (_, Ok(true)) => return,
             (Some(latest), Ok(false)) => match latest.kind {
-                ReleaseKind::Rollback(to) => {
-                    to.filter(|_| !has_succeeded && !run.state.is_active())
-                }
+                ReleaseKind::Rollback(to) => to.filter(|_| run.state == RunState::Cancelled),
                 _ => draft.release_before(latest, has_succeeded).ok(),
             },
             _ => None,

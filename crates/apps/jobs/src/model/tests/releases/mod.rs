@@ -85,6 +85,13 @@ fn overview_never_offers_the_release_that_was_rolled_back() {
     assert_eq!(offered(&world), (Some(3), None, true));
     world.settle();
     assert_eq!(offered(&world), (Some(3), None, true));
+
+    let mut world = deployed(&[file(1), file(2)]);
+    world.acts_as.insert("worker 1", "fail");
+    world.submit(ROLLBACK);
+    world.settle();
+    assert_eq!(states(&world)[0], RunState::Failed);
+    assert_eq!(offered(&world).1, None);
 }
 
 #[test]
