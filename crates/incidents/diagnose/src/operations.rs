@@ -84,6 +84,11 @@ impl Diagnosis {
     pub fn operation_around(&self, service: &str) -> Option<&OperationSignal> {
         leader_jobs(&self.nodes)?.operation_around(service)
     }
+
+    /// Returns whether the advice for a service is to wait for work that has not broken off.
+    pub fn awaits_operation(&self, service: &str) -> bool {
+        self.operation_around(service).is_some_and(|signal| signal.work != VolumeWork::Unfinished)
+    }
 }
 
 /// Rewrites the advice of the incidents that unfinished work may explain. They keep their evidence.

@@ -300,6 +300,7 @@ impl Observation {
             && let Some(operation) = diagnosis.operation_around(&finding.service)
         {
             finding.remedy = operation.put_before(&finding.remedy);
+            finding.awaits_operation = diagnosis.awaits_operation(&finding.service);
         }
         finding
     }

@@ -221,6 +221,8 @@ impl Observation {
             (finding.service, finding.application) =
                 (service.into(), application.unwrap_or_default().into());
             finding.lacks_cause &= !is_release;
+            finding.awaits_operation = !is_release
+                && self.diagnosis.as_ref().is_some_and(|all| all.awaits_operation(&incident.node));
             if let Some(origin) = self.record(&finding.origin) {
                 let of_service = synod_advice::rollback(target(&origin.job)).to_string();
                 let command = self.rollback_command(origin).to_string();

@@ -21,6 +21,8 @@ pub(crate) struct Reported {
     pub since_ms: u64,
     pub is_event: bool,
     pub lacks_cause: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_operation: bool,
     /// Whether its resolution is due, and so may have been delivered.
     pub is_ending: bool,
 }
@@ -35,8 +37,15 @@ impl Reported {
             since_ms,
             is_event: finding.is_event,
             lacks_cause: finding.lacks_cause,
+            awaits_operation: finding.awaits_operation,
             is_ending: false,
         }
+    }
+
+    /// Takes in what an update has said.
+    pub fn update(&mut self, finding: &Finding) {
+        self.lacks_cause &= finding.lacks_cause;
+        self.awaits_operation = finding.awaits_operation;
     }
 
     pub fn finding(&self, key: &str) -> Finding {

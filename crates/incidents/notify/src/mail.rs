@@ -111,6 +111,9 @@ impl Receiver {
         let title = message.title();
         let kind = match message.kind {
             MessageKind::Firing | MessageKind::Test => "firing",
+            // Readers drop a mail whose ID they know, and another update may follow these two.
+            MessageKind::Update if message.finding.awaits_operation => "waiting",
+            MessageKind::Update if message.finding.lacks_cause => "unexplained",
             MessageKind::Update => "update",
             MessageKind::Resolved => "resolved",
         };

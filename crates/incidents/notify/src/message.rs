@@ -39,6 +39,9 @@ pub struct Finding {
     pub page: String,
     /// Whether a service fails without a known error. Its message is followed once by that error.
     pub lacks_cause: bool,
+    /// Whether its remedy is to wait for a move or a restore. An update follows if it outlasts that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_operation: bool,
     /// Whether it is a past event, such as a rollback, which has no resolution.
     pub is_event: bool,
     /// Whether a silence holds back its message.
@@ -67,7 +70,7 @@ impl Finding {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MessageKind {
     Firing,
-    /// The cause of a finding whose first message lacked it.
+    /// The cause of a finding whose first message lacked it, or the remedy after a wait in vain.
     Update,
     Resolved,
     Test,

@@ -2,6 +2,7 @@
 //!
 //! **Invariants**
 //! - An incident makes one message, at most one update with its cause, and one resolution, in that order.
+//! - A message that advises waiting for an operation gets one more update if the harm outlasts that.
 //! - The [`Ledger`] lists a message before it is sent, and its delivery after the receiver has
 //!   answered. A successor that starts from it repeats at most the message that was in flight, and
 //!   loses none that was due.
@@ -21,6 +22,10 @@ const RETRY_AFTER_MAX_MS: u64 = 3_600_000;
 /// Maximum queued messages, and maximum open findings. Other findings wait for room.
 const QUEUE_MAX: usize = 200;
 const OPEN_MAX: usize = 500;
+/// How long symptoms may take to fade after an operation that has succeeded.
+const AFTERMATH_MS: u64 = 60_000;
+const OUTLASTED: &str =
+    "Waiting has not helped. `synod backup operations` shows what became of the move or restore.";
 const UNOBSERVED: &str =
     "Nothing has shown that it works again, perhaps for lack of requests. Check it yourself.";
 
@@ -28,6 +33,8 @@ const UNOBSERVED: &str =
 struct Open {
     reported: Reported,
     seen_ms: u64,
+    /// The last time at which an operation may have explained it.
+    awaited_ms: u64,
     /// Whether it needs a message while it continues: an earlier sender has not delivered one, or may
     /// have delivered its resolution.
     is_owed: bool,
@@ -42,7 +49,14 @@ impl Open {
     fn new(reported: Reported, is_owed: bool, now_ms: u64) -> Open {
         let is_hasty = is_planted("incidents: a successor resolves what it has not seen");
         let not_before_ms = if is_hasty { 0 } else { now_ms + RESOLVE_AFTER_MS };
-        Open { reported, seen_ms: now_ms, is_owed, is_current: false, not_before_ms }
+        Open {
+            reported,
+            seen_ms: now_ms,
+            awaited_ms: now_ms,
+            is_owed,
+            is_current: false,
+            not_before_ms,
+        }
     }
 }
 
@@ -124,6 +138,12 @@ impl Outbox {
             }
             let Some(open) = self.open.get_mut(key) else { continue };
             (open.seen_ms, open.is_current, open.not_before_ms) = (seen_ms, true, 0);
+            if finding.awaits_operation {
+                open.awaited_ms = now_ms;
+            }
+
+            let has_outlasted = open.reported.awaits_operation
+                && seen_ms.min(now_ms) >= open.awaited_ms + AFTERMATH_MS;
             let is_explained = open.reported.lacks_cause && !finding.lacks_cause;
             let since_ms = if open.reported.is_ending { since_ms } else { open.reported.since_ms };
             let mut finding = finding.clone();
@@ -131,8 +151,12 @@ impl Outbox {
             if has_room && std::mem::take(&mut open.is_owed) {
                 open.reported = Reported::new(&finding, since_ms);
                 self.queue.push_back(firing(finding, since_ms, seen_ms));
-            } else if has_room && is_explained && !finding.is_silenced {
-                open.reported.lacks_cause = false;
+            } else if has_room && (is_explained || has_outlasted) && !finding.is_silenced {
+                open.reported.update(&finding);
+                if has_outlasted {
+                    finding.details.insert(0, OUTLASTED.into());
+                }
+
                 // A receiver of alerts knows the first message by its labels.
                 finding.cause.clone_from(&open.reported.cause);
                 let kind = MessageKind::Update;
@@ -151,7 +175,8 @@ impl Outbox {
         endings: &Endings,
         now_ms: u64,
     ) {
-        self.open.retain(|key, Open { reported, seen_ms, is_owed, is_current, not_before_ms }| {
+        self.open.retain(|key, open| {
+            let Open { reported, seen_ms, is_owed, is_current, not_before_ms, .. } = open;
             if std::mem::take(is_current) {
                 return true;
             }
@@ -224,7 +249,9 @@ impl Outbox {
                 self.ledger.reported.insert(finding.key.clone(), Reported::new(&finding, since_ms));
             }
             MessageKind::Update => {
-                self.ledger.reported.entry(finding.key).and_modify(|one| one.lacks_cause = false);
+                if let Some(reported) = self.ledger.reported.get_mut(&finding.key) {
+                    reported.update(&finding);
+                }
             }
             MessageKind::Resolved | MessageKind::Test => {
                 self.ledger.reported.remove(&finding.key);
@@ -275,6 +302,23 @@ mod tests {
     }
 
     const NOTHING: [&str; 0] = [];
+
+    #[test]
+    fn harm_that_outlasts_its_operation_gets_one_update() {
+        let mut first = empty();
+        let waiting = [Finding { awaits_operation: true, ..finding("db") }];
+        assert_eq!(deliver(&mut first, 0..200, &waiting), ["0 db"]);
+        let stored = serde_json::to_string(first.ledger()).unwrap();
+
+        let faded = [Finding { seen_ms: 210_000, ..finding("db") }];
+        assert_eq!(deliver(&mut first, 210..400, &faded), NOTHING);
+
+        let mut second = Outbox::new(serde_json::from_str(&stored).unwrap(), 200_000);
+        assert_eq!(deliver(&mut second, 200..400, &[finding("db")]), ["260 Update: db"]);
+
+        let mut third = Outbox::new(second.ledger().clone(), 400_000);
+        assert_eq!(deliver(&mut third, 400..600, &[finding("db")]), NOTHING);
+    }
 
     #[test]
     fn successor_neither_repeats_nor_forgets() {
