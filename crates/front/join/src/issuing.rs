@@ -5,9 +5,10 @@ use crate::records::{credential_key, decode};
 use crate::service::{JoinService, Refusal, parse_key};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
+use synod_jobs::model::volumes::operations::{ACTIVE, LOGOUTS, Operation};
 use synod_jobs::now_ms;
 use synod_kv_coordination::txn::{change_if, delete, mod_revision_eq, put, single_key};
-use synod_kv_coordination::{REVOKED_PREFIX, UserDeletion, prefix_range};
+use synod_kv_coordination::{REVOKED_PREFIX, UserDeletion, UserId, prefix_range};
 use synod_kv_services::users;
 use synod_kv_state::{AuthChange, AuthStore};
 use synod_tls::MEMBER_COMMON_NAME;
@@ -26,6 +27,10 @@ fn serial_of(certificate: &str) -> Option<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
     let digits = pem.parse_x509().ok()?.raw_serial_as_string().replace(':', "");
     Some(digits.trim_start_matches('0').to_owned())
+}
+
+fn logout_key(serial: &str) -> String {
+    format!("{LOGOUTS}{serial}")
 }
 
 /// Decodes a record for the list. An unreadable one may still work, for as long as any credential can.
@@ -122,23 +127,76 @@ impl JoinService {
         Ok(IssuedCredential { info, certificate, cluster })
     }
 
-    /// Revokes a credential of the caller or, if the caller has the role `root`, of anyone.
-    pub async fn revoke_credential(&self, id: &str, caller: &str) -> Result<(), Refusal> {
+    /// Returns a credential whose holder has logged out during an operation.
+    fn logged_out(&self, id: &str) -> Result<Option<CredentialInfo>, Refusal> {
+        let logouts = self.page(&prefix_range(LOGOUTS.as_bytes()))?;
+        let found =
+            logouts.iter().find(|kv| id.len() == ID_DIGITS && kv.key.ends_with(id.as_bytes()));
+
+        found.map(|kv| decode(&kv.key, &kv.value).map_err(Refusal::Conflict)).transpose()
+    }
+
+    /// Lets a credential's operations outlive it, and forgets the logouts whose operations have ended.
+    async fn spare_operations(&self, info: &CredentialInfo, revision: i64) -> Result<(), Refusal> {
+        let logouts = self.page(&prefix_range(LOGOUTS.as_bytes()))?;
+        let active = self.page(&prefix_range(ACTIVE.as_bytes()))?;
+        let needed = Vec::from_iter(active.iter().filter_map(|kv| {
+            let identity = Operation::decode(ACTIVE, &kv.key, &kv.value).identity?;
+            UserId::decode(identity.as_bytes())?.serial().map(logout_key)
+        }));
+
+        let own = logout_key(&info.serial);
+        if !needed.contains(&own) {
+            return Ok(());
+        }
+
+        let mut changes = vec![put(own, json!(info).to_string(), 0)];
+        for kv in logouts.iter().take(DELETIONS_MAX) {
+            let key = String::from_utf8_lossy(&kv.key).into_owned();
+            if !needed.contains(&key) {
+                changes.push(delete(single_key(key)));
+            }
+        }
+
+        // A concurrent revocation must win.
+        let unchanged = mod_revision_eq(credential_key(&info.id), revision);
+        self.commit(change_if(vec![unchanged], changes)).await
+    }
+
+    /// Revokes a credential of the caller or, if the caller has the role `root`, of anyone. That cancels its
+    /// operations, unless it has the serial number `leaving`, with which the caller is logging out.
+    pub async fn revoke_credential(
+        &self,
+        id: &str,
+        caller: &str,
+        leaving: Option<&str>,
+    ) -> Result<(), Refusal> {
         self.keyspace.barrier().await?;
-        let (users, key) = (self.keyspace.users(), credential_key(id));
-        let info = self.read::<CredentialInfo>(key.clone())?.0;
+        let users = self.keyspace.users();
+        let key = credential_key(id);
+
+        let (stored, revision) = self.read::<CredentialInfo>(key.clone())?;
+        let info = if stored.is_some() { stored } else { self.logged_out(id)? };
         let info =
             info.filter(|info| info.user == caller || users.is_root(caller)).ok_or_else(|| {
                 Refusal::Invalid(format!(
                     "credential {id:?} not found; `synod credential list` shows the IDs"
                 ))
             })?;
+
+        let mut deletions = vec![delete(single_key(key))];
+        if leaving != Some(info.serial.as_str()) {
+            deletions.push(delete(single_key(logout_key(&info.serial))));
+        } else if revision != 0 {
+            self.spare_operations(&info, revision).await?;
+        }
+
         // The record goes last, so that a credential that works is always listed.
         let revocation = format!("{REVOKED_PREFIX}{}", info.serial);
         if !users.roles.contains_key(&revocation) {
             users::change(&self.keyspace, AuthChange::AddRole(revocation)).await?;
         }
-        self.commit(change_if(Vec::new(), vec![delete(single_key(key))])).await
+        self.commit(change_if(Vec::new(), deletions)).await
     }
 }
 

@@ -27,6 +27,8 @@ pub const REVOKE_PATH: &str = "/synod/join/revoke";
 pub const CREDENTIALS_PATH: &str = "/synod/join/credentials";
 /// `POST` takes a credential's ID.
 pub const REVOKE_CREDENTIAL_PATH: &str = "/synod/join/revoke-credential";
+/// The query that cancels a credential's operations even if it revokes itself, which is otherwise a logout.
+pub const CANCEL_QUERY: &str = "cancel";
 
 /// The files beside the cluster file in which `synod init` keeps the settings and the key of
 /// scheduled backups.

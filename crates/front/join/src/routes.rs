@@ -4,8 +4,8 @@ use crate::admission::balancer_name;
 use crate::attempts::Attempts;
 use crate::machine_list::{Destination, MachineList};
 use crate::messages::{
-    CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest, MACHINE_PATH,
-    MACHINES_PATH, MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH,
+    CANCEL_QUERY, CLUSTER_PATH, CREDENTIALS_PATH, ClusterInfo, ENROLL_PATH, JoinRequest,
+    MACHINE_PATH, MACHINES_PATH, MachineRequest, PROMOTE_PATH, RENEW_BALANCER_PATH, RENEW_PATH,
     REVOKE_CREDENTIAL_PATH, REVOKE_PATH, ROSTER_PATH, Revocation, TOKENS_PATH, first_port,
 };
 use crate::service::{JoinService, Refusal};
@@ -252,8 +252,12 @@ impl Routes {
                 Ok(json!(result?))
             }
             (REVOKE_CREDENTIAL_PATH, Method::POST) => {
+                let cancels = request.uri().query() == Some(CANCEL_QUERY);
+                let presented = caller.certificate.as_ref().map(|cert| cert.serial());
+                let leaving = presented.filter(|_| !cancels);
+
                 let id: String = parse(request).await?;
-                let done = self.service.revoke_credential(&id, user).await;
+                let done = self.service.revoke_credential(&id, user, leaving).await;
                 audit(caller, "CredentialRevoke", &id, &done);
                 done.map(|()| json!({}))
             }

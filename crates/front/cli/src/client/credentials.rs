@@ -10,7 +10,7 @@ use std::time::Duration;
 use synod_cli_base::note;
 use synod_join::credential::{self, Credential};
 use synod_join::messages::{
-    CREDENTIALS_PATH, CredentialInfo, IssuedCredential, REVOKE_CREDENTIAL_PATH,
+    CANCEL_QUERY, CREDENTIALS_PATH, CredentialInfo, IssuedCredential, REVOKE_CREDENTIAL_PATH,
 };
 
 /// Arguments of `synod credential`.
@@ -109,7 +109,8 @@ impl CredentialArgs {
             CredentialCommand::Revoke { id } => {
                 // Also accept the credential itself, and keep it out of messages and the audit log.
                 let id = Credential::parse(&id).map_or(id, |whole| whole.id);
-                post::<Value>(connect, &endpoint, REVOKE_CREDENTIAL_PATH, json!(id)).await?;
+                let path = format!("{REVOKE_CREDENTIAL_PATH}?{CANCEL_QUERY}");
+                post::<Value>(connect, &endpoint, &path, json!(id)).await?;
                 let text = format!("credential {id} is revoked");
                 connect.print(json!({ "id": id, "revoked": true }), text);
             }

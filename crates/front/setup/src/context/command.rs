@@ -12,19 +12,14 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
-use std::time::Duration;
 use synod_cli_base::password::ask_hidden;
 use synod_cli_base::{line, note, table};
-use synod_client::{Access, Client};
-use synod_jobs::model::volumes::operations::{Operation, OperationQuery};
-use synod_jobs::{JobClient, now_ms};
+use synod_jobs::now_ms;
 use synod_join::credential::{self, Credential, Standing};
-use synod_kv_coordination::UserId;
 use synod_supervisor::shell::shell_quote;
 
 /// The context of a rehearsal. It has the original's authority, but no login to the original may replace it.
 const REHEARSAL: &str = "rehearsal";
-const OPERATIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arguments of `synod login`.
 #[derive(Args)]
@@ -91,44 +86,8 @@ fn revoke(context: &Context) -> Result {
         Standing::Valid(endpoints) => endpoints,
     };
     let access = store::open(credential)?.0;
-
-    if let Some(Operation { request, .. }) =
-        system::block_on(unfinished_operation(&access, &endpoints, &credential.id))?
-    {
-        let follow = synod_advice::backup_operation(&request.id);
-        return Err(Error::Cluster(format!(
-            "that would cancel its unfinished {}. {follow} waits for it, and {} revokes the credential anyway",
-            request.kind().command(),
-            synod_advice::credential_revoke(&credential.id)
-        )));
-    }
-
     system::block_on(credential::revoke(&access, &endpoints, &credential.id))?
         .map_err(Error::Cluster)
-}
-
-/// Finds a move or a restore that ends if this credential is revoked. A user who cannot read the operations
-/// must still be able to log out.
-async fn unfinished_operation(
-    access: &Access,
-    endpoints: &[String],
-    credential: &str,
-) -> Option<Operation> {
-    let read = async {
-        let jobs = JobClient::new(Client::connect_as(endpoints.to_vec(), access).await.ok()?);
-        let query = OperationQuery::default();
-        jobs.call::<Vec<Operation>>("operations", &query, None).await.ok()?
-    };
-    let operations = tokio::time::timeout(OPERATIONS_TIMEOUT, read).await.ok()??;
-
-    operations.into_iter().find(|operation| {
-        let submitter =
-            operation.identity.as_ref().and_then(|text| UserId::decode(text.as_bytes()));
-        let serial = submitter.as_ref().and_then(UserId::serial);
-        !operation.has_ended()
-            && operation.request.kind().changes_data()
-            && serial.is_some_and(|serial| serial.ends_with(credential))
-    })
 }
 
 fn create_over_ssh(host: &Host) -> Result<Credential> {
