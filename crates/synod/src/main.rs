@@ -203,7 +203,13 @@ fn run_command() -> ExitCode {
             Ok(())
         }
         #[cfg(feature = "server")]
-        Command::Servers(command) => command.run(),
+        Command::Servers(command) => match command.run() {
+            Err(error) if synod_server::is_removal(&error) => {
+                note(&error.message);
+                return synod_server::EXIT_REMOVED.into();
+            }
+            ended => ended.map_err(String::from),
+        },
     };
     result.map_or_else(|e| report_failure(&e), |()| ExitCode::SUCCESS)
 }
@@ -212,10 +218,6 @@ fn run_command() -> ExitCode {
 fn report_failure(error: &str) -> ExitCode {
     note(error);
     access::hint_for(error).into_iter().for_each(note);
-    #[cfg(feature = "server")]
-    if synod_server::is_removal(error) {
-        return synod_server::EXIT_REMOVED.into();
-    }
     ExitCode::FAILURE
 }
 

@@ -5,7 +5,6 @@ use clap::{CommandFactory, Subcommand};
 use std::collections::BTreeSet;
 use synod_bench::BenchArgs;
 use synod_cli::{hadoop, mapreduce};
-use synod_cli_base::CliResult;
 use synod_cli_tools::{certificate, config, demo, journal, series, sim, snapshot, takeover, up};
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
@@ -113,26 +112,28 @@ impl Command {
         }
     }
 
-    pub fn run(self) -> CliResult {
-        match self {
+    pub fn run(self) -> synod_server::ServerResult {
+        let result = match self {
             Command::Demo(args) => demo::run(args),
             Command::Up(args) => up::run(args),
             Command::Bench(args) => synod_bench::run(args),
-            Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),
+            Command::Etcd { flags } => return synod_server::run_etcd(&flags, &known_env_vars()),
             Command::ClusterFile(args) => args.run(),
             Command::Certificate(args) => args.run(),
             Command::Config(args) => config::run(&args),
             Command::Hadoop { words: argv } => hadoop::run(&argv),
             Command::Mapreduce(args) => mapreduce::run(args),
-            Command::Proxy(args) => synod_server::run_proxy(args),
-            Command::Worker(args) => synod_server::run_worker(args),
+            Command::Proxy(args) => return synod_server::run_proxy(args),
+            Command::Worker(args) => return synod_server::run_worker(args),
             Command::Journal(args) => journal::run(&args),
             Command::Series(args) => series::run(&args),
             Command::Sim(args) => args.run(),
             Command::Snapshot(args) => snapshot::run(args),
             Command::Takeover(args) => takeover::run(args),
-            Command::Server(args) => synod_server::run_server(&args, &known_env_vars()),
-        }
+            Command::Server(args) => return synod_server::run_server(&args, &known_env_vars()),
+        };
+
+        result.map_err(Into::into)
     }
 }
 

@@ -54,8 +54,6 @@ const FOREIGN_WORDS: &[&str] = &[
 /// string. This list only shrinks.
 const OWN_MARKS: &[&str] = &[
     "front/cli-base/src/access.rs",
-    "front/cli/src/job/ready.rs",
-    "front/server/src/lib.rs",
     "incidents/diagnose/src/links.rs",
     "keyspace/kv-coordination/src/discovery/instance.rs",
 ];

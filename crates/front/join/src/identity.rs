@@ -39,7 +39,7 @@ const JOIN_AGAIN: &str = "start it with a new token: `synod worker --join TOKEN`
 pub const ADD_AGAIN: &str = "run `synod machine add USER@HOST` for this machine on your own computer (docs/operate/machines.md)";
 
 /// The errors with which a revoked worker and a revoked balancer exit, or their beginnings.
-pub const WORKER_REVOKED: &str = "this worker is revoked";
+const WORKER_REVOKED: &str = "this worker is revoked";
 pub const BALANCER_REVOKED: &str = "this balancer's machine is revoked";
 
 /// The process that an identity belongs to.
@@ -356,12 +356,12 @@ impl Identity {
 
     /// Returns the stored identity, or joins if there is no usable one. Returns `None` for a worker
     /// that has never had a token.
-    pub async fn open(options: JoinOptions<'_>) -> CliResult<Option<Identity>> {
+    pub async fn open(options: JoinOptions<'_>) -> Result<Option<Identity>, synod_facts::Error> {
         let dir = options.data_dir.join(DIR);
         let token = options.token.map(str::parse::<JoinToken>).transpose()?;
         let Some(mut stored) = Identity::stored(options.data_dir, Holder::Worker)? else {
             let Some(token) = token else { return Ok(None) };
-            return Identity::join(&token, options).await.map(Some);
+            return Ok(Some(Identity::join(&token, options).await?));
         };
         if let Some(token) = token.filter(|token| token.id != stored.token) {
             let endpoints = options.endpoints.unwrap_or(&token.endpoints);
@@ -370,21 +370,23 @@ impl Identity {
                 for file in [Holder::Worker.key_file(), Holder::Worker.record_file()] {
                     let _ = std::fs::remove_file(dir.join(file));
                 }
-                return Identity::join(&token, options).await.map(Some);
+                return Ok(Some(Identity::join(&token, options).await?));
             }
         }
         if stored.is_revoked {
-            return Err(stored.revocation_error());
+            let kind = synod_facts::ErrorKind::Removed;
+            return Err(synod_facts::Error::new(kind, stored.revocation_error()));
         }
         let advice = stored.advice();
         if stored.has_expired() {
-            return Err(format!("this worker's certificate has expired; {advice}"));
+            return Err(format!("this worker's certificate has expired; {advice}").into());
         }
         if let Some(host) = options.host.filter(|host| *host != stored.host) {
             let cert_host = &stored.host;
             return Err(format!(
                 "this worker's certificate is for {cert_host}, not for {host}; {advice}"
-            ));
+            )
+            .into());
         }
         Ok(Some(stored))
     }

@@ -4,7 +4,6 @@ use crate::identity::{Identity, JoinOptions};
 use clap::Args;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
-use synod_cli_base::CliResult;
 use synod_cli_base::access::{MembersArgs, has_explicit_endpoints};
 use synod_client::address_of;
 
@@ -58,7 +57,11 @@ fn host_of(url: &str) -> String {
 
 impl JoinArgs {
     /// Joins, or loads the identity from an earlier start, and makes `members` use it.
-    pub async fn resolve(self, members: &mut MembersArgs, data_dir: &Path) -> CliResult<Presence> {
+    pub async fn resolve(
+        self,
+        members: &mut MembersArgs,
+        data_dir: &Path,
+    ) -> Result<Presence, synod_facts::Error> {
         let JoinArgs { join, name, listen: Listen(listen), advertise_url } = self;
         let host_name = || rustix::system::uname().nodename().to_string_lossy().into_owned();
         let new_name = name.clone().unwrap_or_else(host_name);
@@ -85,7 +88,8 @@ impl JoinArgs {
             let joined_name = &identity.name;
             return Err(format!(
                 "this worker has joined as {joined_name:?}, and cannot be renamed to {other:?}"
-            ));
+            )
+            .into());
         }
         identity.adopt(members)?;
         let ip = identity.host.parse::<IpAddr>().ok();

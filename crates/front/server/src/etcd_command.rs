@@ -7,7 +7,7 @@ use crate::config::etcd_file::EtcdFile;
 use crate::config::etcd_flags::FLAGS;
 use crate::config::etcd_flags::FlagHandling::{self, Applied, Ignored, Rejected};
 use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
-use crate::{CliResult, config::env_vars, node};
+use crate::{CliResult, ServerResult, config::env_vars, node};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use synod_api_etcd::ETCD_VERSION;
@@ -31,7 +31,7 @@ fn help() -> String {
 }
 
 /// Runs `synod etcd`. `known` lists the variables that Synod's commands read.
-pub fn run(args: &[String], known: &BTreeSet<String>) -> CliResult {
+pub fn run(args: &[String], known: &BTreeSet<String>) -> ServerResult {
     if args.iter().any(|a| matches!(a.as_str(), "--version" | "-version")) {
         println!("etcd Version: {ETCD_VERSION}");
         println!("Git SHA: synod-{}", env!("CARGO_PKG_VERSION"));

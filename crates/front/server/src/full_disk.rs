@@ -28,7 +28,7 @@ fn probe(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns whether free space may cure the node's failure.
-pub(crate) fn explains(settings: &Settings, error: &str) -> bool {
+pub(crate) fn explains(settings: &Settings, error: &synod_facts::Error) -> bool {
     if crate::is_removal(error) {
         return false;
     }

@@ -50,17 +50,23 @@ pub use security::guard::guard;
 pub use worker::{WorkerArgs, run as run_worker};
 
 use synod_cli_base::CliResult;
+use synod_facts::{Error, ErrorKind};
 use synod_metrics::Family;
 
 /// The exit status of a node, worker or balancer that its cluster has removed (`EX_CONFIG`). The
 /// systemd units do not restart it.
 pub const EXIT_REMOVED: u8 = 78;
 
+/// The result of running a node, a worker or a balancer.
+pub type ServerResult<T = ()> = Result<T, Error>;
+
 /// Returns whether a process has failed because its cluster has removed it.
-pub fn is_removal(error: &str) -> bool {
-    use synod_join::identity::{BALANCER_REVOKED, WORKER_REVOKED};
-    let reasons = ["this member was removed from the cluster", WORKER_REVOKED, BALANCER_REVOKED];
-    reasons.iter().any(|reason| error.starts_with(reason))
+pub fn is_removal(error: &Error) -> bool {
+    error.kind == ErrorKind::Removed
+}
+
+fn removal(reason: impl Into<String>) -> Error {
+    Error::new(ErrorKind::Removed, reason)
 }
 
 /// All of a node's metric families, grouped by component.

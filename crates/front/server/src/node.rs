@@ -4,8 +4,8 @@ use crate::config::{env_vars, origins, preflight};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    CliResult, cell_listeners, consul, full_disk, job_agent, listeners, monitor, object_store,
-    sd_notify, security::certificates, timeline, zookeeper,
+    CliResult, ServerResult, cell_listeners, consul, full_disk, job_agent, listeners, monitor,
+    object_store, sd_notify, security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -39,11 +39,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Runs `synod server`. `known_vars` lists the environment variables that Synod's commands read.
-pub fn run(args: &ServerArgs, known_vars: &BTreeSet<String>) -> CliResult {
-    start(args, known_vars).map_err(|error| origins::annotate(error, args.config.as_deref()))
+pub fn run(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
+    start(args, known_vars).map_err(|mut error| {
+        error.message = origins::annotate(error.message, args.config.as_deref());
+        error
+    })
 }
 
-fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> CliResult {
+fn start(args: &ServerArgs, known_vars: &BTreeSet<String>) -> ServerResult {
     let settings = args.resolve()?;
     if args.print_config {
         preflight::check(&settings)?;
@@ -98,7 +101,7 @@ fn abort_on_panic() {
 }
 
 /// Runs a node until it is signaled to stop or fails.
-pub fn run_node(settings: &Settings) -> CliResult {
+pub fn run_node(settings: &Settings) -> ServerResult {
     abort_on_panic();
     // This thread runs API tasks if the runtime has no workers.
     contain_panics();
@@ -124,12 +127,28 @@ pub fn run_node(settings: &Settings) -> CliResult {
 }
 
 /// Returns the member's configuration, after any recovery that is due in its data directory.
-async fn prepare_member(settings: &Settings) -> CliResult<synod_kv_runtime::MemberConfig> {
+async fn prepare_member(settings: &Settings) -> ServerResult<synod_kv_runtime::MemberConfig> {
     let mut config = settings.checked_member_config()?;
     config.cell.leases_paused = true;
     let continued = synod_kv_runtime::continue_alone(&config, synod_backup_service::keep_identity);
-    continued.await.map_err(|e| e.to_string())?;
+    continued.await.map_err(|e| start_failure(settings, e.to_string()))?;
     Ok(config)
+}
+
+/// Counts a failed start as a removal if the data directory says that no start will succeed.
+fn start_failure(settings: &Settings, reason: String) -> synod_facts::Error {
+    match synod_kv_runtime::is_superseded(&settings.data_dir) {
+        Ok(true) => crate::removal(reason),
+        Ok(false) | Err(_) => reason.into(),
+    }
+}
+
+/// Waits until the member has stopped.
+async fn member_end(handle: &MemberHandle) -> ServerResult {
+    match handle.stopped().await {
+        Err(reason) if handle.was_removed() => Err(crate::removal(reason)),
+        end => end.map_err(Into::into),
+    }
 }
 
 /// The signals that a node handles.
@@ -140,7 +159,7 @@ struct Signals {
 }
 
 /// Serves, and replaces the process if a full disk ends that.
-async fn serve_or_restart(settings: &Settings) -> CliResult {
+async fn serve_or_restart(settings: &Settings) -> ServerResult {
     // Resolve the path now: an upgrade may replace the file later.
     let program = std::env::current_exe();
     let mut signals = Signals {
@@ -169,14 +188,14 @@ async fn serve_or_restart(settings: &Settings) -> CliResult {
         Ok(program) => full_disk::restart(&program),
         Err(e) => e,
     };
-    Err(format!("{error}; the node cannot restart itself: {failure}"))
+    Err(format!("{error}; the node cannot restart itself: {failure}").into())
 }
 
 async fn serve(
     settings: &Settings,
     Signals { terminate, interrupt, hangup }: &mut Signals,
     jobs: &mut Option<job_agent::AgentHandle>,
-) -> CliResult {
+) -> ServerResult {
     let preparing = async {
         full_disk::await_space(settings).await;
         certificates::prepare(settings)?;
@@ -190,13 +209,13 @@ async fn serve(
     };
 
     let handle = tokio::select! {
-        started = synod_kv_runtime::start(config) => started.map_err(|e| e.to_string())?,
+        started = synod_kv_runtime::start(config) => started.map_err(|e| start_failure(settings, e.to_string()))?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
     tokio::select! {
         founded = certificates::bootstrap(settings, &handle) => founded?,
-        end = handle.stopped() => return end,
+        end = member_end(&handle) => return end,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     }
@@ -231,7 +250,7 @@ async fn serve(
                 ready = true;
                 announce_ready(settings, &handle);
             }
-            end = handle.stopped() => break Some(end),
+            end = member_end(&handle) => break Some(end),
             _ = terminate.recv() => {
                 stop = job_agent::sigterm_reason();
                 break None;
@@ -246,7 +265,7 @@ async fn serve(
         Some(Err(reason)) if full_disk::explains(settings, reason) => {
             format!("{reason}; the node starts again by itself when its disk has free space")
         }
-        Some(Err(reason)) => reason.clone(),
+        Some(Err(reason)) => reason.to_string(),
     };
     recording.record_shutdown(&reason).await;
     if member_exit.is_none() {

@@ -3,7 +3,7 @@
 use crate::proxy_load::Balancer;
 use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
-use crate::{CliResult, consul, node, proxy_load, sd_notify};
+use crate::{CliResult, ServerResult, consul, node, proxy_load, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
@@ -153,7 +153,7 @@ fn parse_dns_label(text: &str) -> Result<String, String> {
 }
 
 /// Runs `synod proxy`.
-pub fn run(args: ProxyArgs) -> CliResult {
+pub fn run(args: ProxyArgs) -> ServerResult {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&NodeSettings { log_level, log_format, ..NodeSettings::default() })?;
     if args.with_parent {
@@ -223,7 +223,7 @@ fn settings(args: &ProxyArgs) -> CliResult<Settings> {
 }
 
 /// Loads the identity in `--data-dir`, and makes the connections to the cluster use it.
-fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
+fn load_identity(args: &mut ProxyArgs) -> ServerResult<Option<Identity>> {
     let Some(dir) = &args.data_dir else { return Ok(None) };
     if args.members.access.has_credentials() {
         return Err("--data-dir cannot be used with --cert, --key or --user".into());
@@ -232,7 +232,7 @@ fn load_identity(args: &mut ProxyArgs) -> CliResult<Option<Identity>> {
         format!("{} has no certificate: `synod init` and `synod join` store one", dir.display())
     })?;
     if identity.is_revoked() {
-        return Err(BALANCER_REVOKED.into());
+        return Err(crate::removal(BALANCER_REVOKED));
     }
     identity.adopt(&mut args.members)?;
     Ok(Some(identity))
@@ -251,7 +251,11 @@ struct ClusterWork<'a> {
 impl ClusterWork<'_> {
     /// Follows the services, reports load and orders certificates. If the balancer has an identity,
     /// reconnects when the cluster gains a member, and fails when the identity is revoked.
-    async fn run(&self, mut endpoints: Vec<String>, mut identity: Option<Identity>) -> CliResult {
+    async fn run(
+        &self,
+        mut endpoints: Vec<String>,
+        mut identity: Option<Identity>,
+    ) -> ServerResult {
         let (catalog, address) = (self.catalog, self.address);
         loop {
             let (client, reporter) =
@@ -260,7 +264,7 @@ impl ClusterWork<'_> {
                 let Some(identity) = &mut identity else { return std::future::pending().await };
                 match identity.maintain(access().clone(), endpoints.clone()).await {
                     Interruption::NewMember => Ok(identity.endpoints.clone()),
-                    Interruption::Revoked(reason) => Err(reason),
+                    Interruption::Revoked(reason) => Err(crate::removal(reason)),
                 }
             };
             endpoints = tokio::select! {
@@ -277,7 +281,7 @@ impl ClusterWork<'_> {
     }
 }
 
-async fn serve(mut args: ProxyArgs) -> CliResult {
+async fn serve(mut args: ProxyArgs) -> ServerResult {
     if args.hash_by != HashBy::default() && args.policy != Policy::Hash {
         return Err("--hash-by requires --policy hash".into());
     }

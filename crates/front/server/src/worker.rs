@@ -4,7 +4,7 @@ use crate::config::toml_file;
 use crate::job_agent::AgentHandle;
 use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
 use crate::worker_storage::{StorageArgs, WorkerContext};
-use crate::{CliResult, job_agent, node, sd_notify};
+use crate::{CliResult, ServerResult, job_agent, node, sd_notify};
 use clap::Args;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -82,7 +82,7 @@ fn load_or_create_key(data_dir: &Path) -> CliResult<String> {
 }
 
 /// Runs jobs until signaled to stop.
-pub fn run(args: WorkerArgs) -> CliResult {
+pub fn run(args: WorkerArgs) -> ServerResult {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
@@ -90,16 +90,20 @@ pub fn run(args: WorkerArgs) -> CliResult {
 }
 
 /// Stops a revoked worker, or reloads one so that it connects to a new member too. Returns the
-/// error message.
-async fn interrupt_agent(agent: AgentHandle, interruption: Interruption, program: &Path) -> String {
+/// error.
+async fn interrupt_agent(
+    agent: AgentHandle,
+    interruption: Interruption,
+    program: &Path,
+) -> synod_facts::Error {
     match interruption {
         Interruption::Revoked(reason) => {
             agent.stop(AgentStop::Shutdown).await;
-            reason
+            crate::removal(reason)
         }
         Interruption::NewMember => {
             tracing::info!("the cluster has a new member; reloading");
-            agent.reexec(program).await
+            agent.reexec(program).await.into()
         }
     }
 }
@@ -127,9 +131,9 @@ fn machine_settings(args: &WorkerArgs) -> CliResult<MachineSettings> {
     })
 }
 
-async fn serve(mut args: WorkerArgs) -> CliResult {
+async fn serve(mut args: WorkerArgs) -> ServerResult {
     if let Some(file) = args.members.access.cluster_file() {
-        return Err(job_agent::cluster_file_error(file));
+        return Err(job_agent::cluster_file_error(file).into());
     }
     let overrides = machine_settings(&args)?;
     let Presence { name, listen: address, advertise_url, identity } =
@@ -203,7 +207,7 @@ async fn serve(mut args: WorkerArgs) -> CliResult {
         _ = interrupt.recv() => AgentStop::Shutdown,
         _ = restart_signal.recv() => {
             tracing::info!(file = %program.display(), "restarting with the current binary");
-            return Err(agent.reexec(&program).await);
+            return Err(agent.reexec(&program).await.into());
         }
     };
     tracing::info!("stopping");
