@@ -13,7 +13,7 @@ struct Release {
 }
 
 /// The releases that users upgrade from. Add each new one.
-const RELEASES: [Release; 3] = [
+const RELEASES: [Release; 4] = [
     Release {
         commit: "ce5ef93",
         variable: "SYNOD_OLDER",
@@ -21,6 +21,7 @@ const RELEASES: [Release; 3] = [
     },
     Release { commit: "d573db51", variable: "SYNOD_0_2", tests: &["from_0_2"] },
     Release { commit: "048b08df", variable: "SYNOD_0_3", tests: &["from_0_3"] },
+    Release { commit: "f3ed1979", variable: "SYNOD_0_4", tests: &["from_0_4"] },
 ];
 
 /// Returns the variables that these tests need and that are not set, with the binaries' paths.

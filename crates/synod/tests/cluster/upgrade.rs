@@ -127,6 +127,11 @@ fn compose_application_keeps_serving_in_an_upgrade_from_0_3() {
 }
 
 #[test]
+fn stored_operations_survive_an_upgrade_from_0_4() {
+    scripts::run("data.records", &[], &["new_binary".into(), release("SYNOD_0_4")]);
+}
+
+#[test]
 fn backup_from_0_3_restores_its_newest_replica() {
     run_with_containers("data.replicas", &[], &["unmarked".into(), release("SYNOD_0_3")]);
 }

@@ -470,7 +470,7 @@ fn moments(cases: &str) {
 
 #[test]
 fn database_returns_to_a_moment_after_a_stalled_bucket_and_a_failover() {
-    moments("alert,shutdown,replay,failover");
+    moments("alert,temporary,shutdown,replay,failover");
 }
 
 #[test]

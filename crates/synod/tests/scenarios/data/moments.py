@@ -27,7 +27,7 @@ FROM = ["--from", TARGET, "--key-file=backup.key"]
 RESTORE = ["volume", "restore", VOLUME]
 SCHEDULE = [f"--backup-to={TARGET}", "--backup-key-file=backup.key", "--backup-schedule=@every 24h"]
 # Backups are quick while the database is small, and `failover` leaves two machines.
-PHASES = ["alert", "rights", "loss", "shutdown", "replay", "failover", "gap", "check"]
+PHASES = ["alert", "rights", "loss", "temporary", "shutdown", "replay", "failover", "gap", "check"]
 CHOSEN = PHASES if sys.argv[3] == "all" else sorted(sys.argv[3].split(","), key=PHASES.index)
 PROGRESS = "synod/backup/archives/shop-db"
 QUEUE_SEGMENTS = 10
@@ -171,6 +171,31 @@ class Site:
             wait_for("the diagnosis", lambda: "SynodWalArchiveStalled" in synod("explain", check=False))
         wait_for_archive(now())
         wait_for("the end of the warning", lambda: warning not in synod("doctor", check=False))
+
+    def temporary(self) -> None:
+        """A moment's copy runs during a release and a backup, and is in neither."""
+        moment = add(1)
+        wait_for_archive(moment)
+        [copy] = json.loads(synod(*RESTORE, "--time", moment, "--output=json"))["volumes"]
+        suffix = copy["service"].removeprefix("shop-db")
+
+        # Another service makes a release, and restarts no database.
+        template = Path("postgres.yaml").read_text()
+        image = re.findall(r"^ +image: (\S+)", template, re.MULTILINE)[0]
+        idle = {"image": image, "pull_policy": "never", "entrypoint": ["sleep", "infinity"], "stop_signal": "SIGKILL"}
+        Path("idle.yaml").write_text(template.replace("\nservices:\n", f"\nservices:\n  idle: {json.dumps(idle)}\n"))
+        plain = {name: value for name, value in os.environ.items() if not name.startswith("AWS_") or "METADATA" in name}
+        synod("deploy", "idle.yaml", "--project-name=shop", "--no-build", "--min-healthy-time=1s", env=plain)
+
+        releases = synod("get", "--prefix", "synod/release/shop/release/")
+        backup = json.loads(synod("backup", "create", "--to", *FROM[1:], "--output=json"))
+        saved = {name for volume in backup["volumes"] for name in volume["names"]}
+        assert f"{VOLUME}{suffix}/0" in volumes()
+        for service in (copy["service"], "shop-idle"):
+            synod("job", "stop", service)
+
+        assert "shop-idle" in releases and suffix not in releases, releases
+        assert saved == {VOLUME}, saved
 
     def shutdown(self) -> None:
         """The last commit of replaced data is in the archive, although no periodic report has followed it."""

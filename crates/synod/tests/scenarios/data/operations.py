@@ -19,7 +19,7 @@ from typing import Any
 from scenarios.data.volumes import BACKUP, deploy, explained, refused, shell, volumes
 from scenarios.harness.base import SCALE, SYNOD, Machine, key_pair, main, run, start, start_cluster, synod, wait_for
 from scenarios.harness.boxes import IDLE, box, check, push_box
-from scenarios.harness.cases import run_cases
+from scenarios.harness.cases import attempt, run_cases
 from scenarios.harness.users import add_team, enable_passwords
 
 ANN, BOB = "--user=ann:ann", "--user=bob:bob"
@@ -303,6 +303,31 @@ def lost_node() -> None:
     assert volumes()["blog_data/0"]["node"] == home
 
 
+def release_during_backup() -> None:
+    """A backup looks for Redis in every service with `/data`. It must not warn if a release has taken the instance away."""
+
+    def release(script: str, *options: str) -> None:
+        web = box(script, "data:/data", image="box:1", pull_policy="never")
+        Path("site.yaml").write_text(json.dumps({"name": "site", "services": {"web": web}, "volumes": {"data": {}}}))
+        synod("deploy", "site.yaml", "--min-healthy-time=1s", *options)
+
+    release(IDLE)
+    # The backup takes `shop_rows` before `site_data`.
+    shell("db", "rm -f /rows/held; touch /rows/hold")
+    try:
+        backup = start("overlap", SYNOD, "backup", "create")
+        wait_for("the dump", lambda: shell("db", "ls /rows/held"), 60)
+        release("exit 1", "--detach")
+        wait_for("the old instance's end", lambda: not attempt("job", "exec", "site-web", "--", "true")[0])
+    finally:
+        shell("db", "rm -f /rows/hold; sleep 1; rm -f /rows/held")
+
+    status = backup.wait(120 * SCALE)
+    said = Path("overlap.log").read_text()
+    synod("application", "remove", "site", "--volumes", "--yes")
+    assert status == 0 and not re.search("automatic dump|snapshot|Redis", said), said
+
+
 def test() -> None:
     synod("backup", "key", "backup.key")
     Path("backups").mkdir()
@@ -319,7 +344,7 @@ def test() -> None:
     for team, application in (("ann", "shop"), ("bob", "blog")):
         add_team(team)
         synod("role", "grant-application", team, application)
-    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, interruptions, resumed_recovery, hang, lost_node)
+    run_cases(teams, buckets, routes, undo, prompt, unreadable, next_owner, release_during_backup, interruptions, resumed_recovery, hang, lost_node)
 
 
 main(test)

@@ -1,16 +1,23 @@
-"""records.py SYNOD PEERS [CASE...]: an operation stores its steps, says why it waits, and ends with its claim or its user."""
+"""records.py SYNOD PEERS [CASE...]: an operation stores its steps, says why it waits, and ends with its claim or its user.
+
+The case `new_binary OLDER` runs alone, on a node that begins with the binary OLDER.
+"""
 
 import contextlib
+import functools
 import json
 import os
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import SCALE, SYNOD, main, start, start_cluster, synod, wait_for
+from scenarios.harness.base import SCALE, SYNOD, Machine, main, run, start, start_cluster, synod, wait_for
+from scenarios.harness.booted import GATEWAY
 from scenarios.harness.cases import paste, run_cases
 from scenarios.harness.users import add_team, enable_passwords
+from scenarios.incidents.site import SMALL, Chat
 
 RECORDS = "synod/backup/operation"
 RECOVER = ["backup", "recover", "--prefix=notes/", "--replace"]
@@ -77,18 +84,109 @@ def upgrade() -> None:
     assert operations()[-1]["status"]["steps"]["backup"]
 
 
-def diagnosis() -> None:
-    broken = Path("broken").resolve()
+@functools.cache
+def chat() -> Chat:
+    run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
+    return Chat()
+
+
+def deploy_fragile(name: str, *options: str) -> Path:
+    """Returns the file that makes the service crash."""
+    broken = Path(f"{name}.broken").resolve()
     program = ["sh", "-c", f"until [ -e {broken} ]; do sleep 0.2; done; exit 1"]
-    synod("deploy", "db", "--volume=data", "--no-port", "--cores=0.1", "--min-healthy-time=1s", "--command", *program)
+    synod("deploy", name, *options, "--no-port", *SMALL, "--command", *program)
+    return broken
+
+
+def diagnosis() -> None:
+    broken = deploy_fragile("db", "--volume=data")
+    chat().add("ops")
 
     with older_operation("backup_recover", {"service": "db", "replace": True}) as recovery:
         broken.touch()
         named = f"db is down during operation {recovery} (backup recover db, by root)"
         wait_for("the operation's name", lambda: named in synod("explain", "--output=json", check=False), 60)
+        chat().wait("job/db", f"wait for operation {recovery} (backup recover db, by root)", 60)
 
     wait_for("the usual advice", lambda: "during operation" not in synod("explain", "--output=json", check=False))
+    update = chat().wait("job/db", "Waiting has not helped", 120)
+    assert "wait for operation" not in update.text, update
+
+    synod("notify", "remove", "ops")
     synod("job", "stop", "db")
+
+
+def restored() -> None:
+    """A cluster from a backup does not resolve the incident that was open in it."""
+
+    def is_firing(*options: str) -> bool:
+        ledgers = synod("get", "--prefix", "--print-value-only", "synod/keyring/notify/ledger/", *options)
+        return any("job/mailer" in json.loads(line)["reported"] for line in ledgers.splitlines() if line)
+
+    chat().add("night")
+    deploy_fragile("mailer").touch()
+    wait_for("the message", is_firing, 90)
+    synod("backup", "create")
+
+    # From here on, only the copy can send.
+    synod("notify", "remove", "night")
+    synod("job", "stop", "mailer")
+    member = ["--name=copy", "--data-dir=copy", "--initial-cluster=copy=http://127.0.0.9:2380"]
+    synod("backup", "restore", "--from=backups", "--key-file=backup.key", *member)
+    chat().inbox.clear()
+
+    urls = ["--listen-client-urls=http://127.0.0.9:2379", "--listen-peer-urls=http://127.0.0.9:2380"]
+    copy = start("copy", SYNOD, "server", *member, *urls, "--listen-http-urls=")
+    at_copy = "--endpoints=127.0.0.9:2379"
+    try:
+        wait_for("the copy", lambda: synod("job", "stop", "mailer", at_copy) or True)
+        synod("notify", "test", "night", at_copy)
+        wait_for("nothing left to resolve", lambda: not is_firing(at_copy), 120)
+    finally:
+        copy.kill()
+
+    # The copy may have had an incident of its own, which begins with an alarm.
+    first = chat().about("job/mailer")[:1]
+    assert chat().inbox and not any(message.title.startswith(("Resolved", "Closed")) for message in first), first
+
+
+def new_binary(machine: Machine, older: Path) -> None:
+    """The older release leaves an ended, a running and a queued operation."""
+
+    def states() -> dict[str, str]:
+        records = map(json.loads, run(older, "backup", "operations", "--output=json").splitlines())
+        return {record["request"]["id"]: record["status"]["state"] for record in records}
+
+    hold = Path("hold").resolve()
+    held = Path("held").resolve()
+    dump = f"--env=SYNOD_BACKUP_DUMP=while [ -e {hold} ]; do touch {held}; sleep 0.2; done; echo rows"
+    run(older, "deploy", "db", "--volume=data", "--no-port", dump, *SMALL, "--command", "sleep", "900")
+    run(older, "put", "notes/one", "saved")
+    run(older, "backup", "create")
+    run(older, "put", "notes/one", "wrong")
+    run(older, *RECOVER)
+    ended = {name: run(older, "backup", "operations", name) for name in states()}
+
+    hold.touch()
+    commands = [start("running", older, "backup", "create")]
+    wait_for("the dump", held.exists)
+    commands.append(start("queued", older, "backup", "create"))
+    wait_for("the queue", lambda: "queued" in states().values())
+    unfinished = {state: name for name, state in states().items() if name not in ended}
+    for command in commands:
+        command.kill()
+
+    machine.server[0] = str(SYNOD)
+    machine.crash()
+    hold.unlink()
+
+    assert len(ended) == 2 and ended == {name: synod("backup", "operations", name) for name in ended}
+    for name in unfinished.values():
+        assert "created backup" in synod("backup", "operations", name, timeout=120 * SCALE)
+
+    attempts = {record["request"]["id"]: record["status"]["attempts"] for record in operations()}
+    assert attempts == dict.fromkeys(ended, 1) | {unfinished["running"]: 2, unfinished["queued"]: 1}, attempts
+    assert states().keys() == attempts.keys() and value() == "saved"
 
 
 def revocation() -> None:
@@ -111,6 +209,12 @@ def test() -> None:
     Path("backups").mkdir()
     target = [f"--backup-to={Path('backups').resolve()}", f"--backup-key-file={Path('backup.key').resolve()}"]
 
+    if sys.argv[3:4] == ["new_binary"]:
+        older = Path(sys.argv[4])
+        [machine] = start_cluster(1, "--jobs", *target, "--backup-schedule=@yearly", program=older)
+        new_binary(machine, older)
+        return
+
     # The node passes this login on to its operations.
     os.environ["SYNOD_USER"] = "root:root"
     start_cluster(1, "--jobs", *target, "--backup-schedule=@yearly", "--backup-trial-schedule=@every 5s")
@@ -120,7 +224,7 @@ def test() -> None:
     synod("put", "synod/backup/trial-lock", "held")
     synod("put", "notes/one", "saved")
     synod("backup", "create")
-    run_cases(schedule, upgrade, diagnosis, revocation)
+    run_cases(schedule, upgrade, diagnosis, revocation, restored)
 
 
 main(test)

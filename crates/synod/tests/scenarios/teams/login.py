@@ -68,6 +68,42 @@ def check_ci() -> None:
     synod("context", "use", "prod")
 
 
+def check_operation_outlives_logout() -> None:
+    def submit(credential: str) -> str:
+        before = states()
+        command = start("recover", SYNOD, "backup", "recover", "--prefix=app/", env=os.environ | {"SYNOD_CREDENTIAL": credential})
+        [name] = wait_for("the operation", lambda: states().keys() - before.keys())
+        command.kill()
+        return name
+
+    def states() -> dict[str, bool]:
+        """Returns whether each operation is cancelled."""
+        records = map(json.loads, synod("backup", "operations", "-ojson", *AS_ROOT).splitlines())
+        return {record["request"]["id"]: record["status"]["is_cancelled"] for record in records}
+
+    # Restores wait behind a record that cannot be read.
+    synod("put", "synod/backup/operation/active/0123456789ab", "{")
+    credentials = [json.loads(synod("credential", "create", "desk", "-ojson")) for _ in range(3)]
+    names = [submit(credential["credential"]) for credential in credentials]
+    replaced, left, revoked = credentials
+
+    for credential in (replaced, left):
+        synod("login", "-", "--context=desk", input=credential["credential"])
+    synod("logout")
+    synod("context", "use", "prod")
+    for credential in (replaced, left):
+        fails("is revoked", "get", "where", SYNOD_CREDENTIAL=credential["credential"])
+
+    # The round that cancels the third has seen both logouts.
+    synod("credential", "revoke", revoked["id"], env=os.environ | {"SYNOD_CREDENTIAL": revoked["credential"]})
+    wait_for("the cancellation", lambda: states()[names[2]])
+    assert not states()[names[0]] and not states()[names[1]]
+
+    synod("credential", "revoke", left["id"])
+    wait_for("the later cancellation", lambda: states()[names[1]])
+    assert not states()[names[0]]
+
+
 def check_trial_cluster_keeps_its_commands() -> None:
     trial = start_node("trial", "http://127.0.0.1")
     wait_for("the trial cluster", lambda: synod("put", "where", "trial", "--endpoints=127.0.0.1:2379") or True)
@@ -109,13 +145,17 @@ def check_console() -> None:
 
 def test() -> None:
     os.environ["XDG_CONFIG_HOME"] = str(Path("config").resolve())
-    node = start_node("secure", "https://127.0.0.2", "--cluster-file=cluster.pem")
+    synod("backup", "key", "backup.key")
+    Path("backups").mkdir()
+    backups = [f"--backup-to={Path('backups').resolve()}", f"--backup-key-file={Path('backup.key').resolve()}", "--backup-schedule=@yearly"]
+    node = start_node("secure", "https://127.0.0.2", "--cluster-file=cluster.pem", *backups)
     first = wait_for("the cluster", lambda: synod("credential", "create", "laptop", *AS_ROOT))
     synod("login", "-", "--context=prod", input=first)
     modes = [Path(f"config/synod/contexts/{name}").stat().st_mode & 0o777 for name in ("", "prod.json")]
     assert modes == [0o700, 0o600], modes
     synod("put", "where", "secure")
     check_ci()
+    check_operation_outlives_logout()
     check_trial_cluster_keeps_its_commands()
     check_console()
 
