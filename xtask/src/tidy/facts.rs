@@ -53,10 +53,7 @@ const FOREIGN_WORDS: &[&str] = &[
 /// The paths that look for a mark of Synod's own, because a stored field or a command's result is a
 /// string. This list only shrinks.
 const OWN_MARKS: &[&str] = &[
-    "apps/jobs/src/model/state/records.rs",
     "front/cli-base/src/access.rs",
-    "front/cli/src/job/ready.rs",
-    "front/server/src/lib.rs",
     "incidents/diagnose/src/links.rs",
     "keyspace/kv-coordination/src/discovery/instance.rs",
 ];
