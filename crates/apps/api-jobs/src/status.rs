@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_diagnose::{
-    DamagedStandby, FailingInstance, FullVolume, JobSignals, OperationSignal, VolumeDisk, WaitingVolume,
+    DamagedStandby, FailingInstance, FullVolume, JobSignals, OperationSignal, VolumeDisk,
+    WaitingVolume,
 };
 use synod_facts::{Record, Schema};
 use synod_http::{InProcess, Request, query_param};
@@ -320,7 +321,8 @@ fn scan(
             original_nodes: OriginalNodes::read(handle)
                 .map(|original| original.remaining(&view))
                 .unwrap_or_default(),
-damaged_standbys: damaged_standbys(&view, &standbys), standbys,
+            damaged_standbys: damaged_standbys(&view, &standbys),
+            standbys,
             unreadable: view
                 .unreadable
                 .keys()

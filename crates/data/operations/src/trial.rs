@@ -55,7 +55,7 @@ fn take_claim(loader: &Loader<'_>) -> OpResult<Claim> {
         };
         // Each attempt opens a session, which a read does not.
         if loader.call(client.get(TRIAL_LOCK_KEY))?.is_none()
-            && let Some(claim) = loader.call(Claim::take(client, terms))?
+            && let Some(claim) = loader.call(Claim::take(&client, terms))?
         {
             loader.context.journal.wait(None);
             return Ok(claim);

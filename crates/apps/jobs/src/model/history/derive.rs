@@ -333,11 +333,11 @@ impl Commit<'_> {
         let mut shrunk = BTreeSet::<String>::new();
         for (key, sides) in self.writes {
             match (keys::parse(key), sides) {
-                (Some(Key::Target(name)), [Some(old), None]) => {
-                    // Discarding an unreadable target repairs an application that goes on running.
-                    if decode::<Target>(old).is_some() || !self.keeps_a_job(&name)? {
-                        removed.insert(name);
-                    }
+                // Discarding an unreadable target repairs an application that goes on running.
+                (Some(Key::Target(name)), [Some(old), None])
+                    if decode::<Target>(old).is_some() || !self.keeps_a_job(&name)? =>
+                {
+                    removed.insert(name);
                 }
                 (Some(Key::Job(_)), [Some(old), None]) => shrunk.extend(application_in(old)),
                 _ => {}
