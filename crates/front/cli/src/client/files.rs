@@ -139,7 +139,9 @@ impl FileArgs {
 
     /// Extends the timeout, so that the server's own timeout error can still arrive.
     fn with_longer_timeout(&self) -> ConnectArgs {
-        ConnectArgs { timeout: self.connect.timeout.saturating_add(3), ..self.connect.clone() }
+        let mut connect = self.connect.clone();
+        connect.timeout = connect.timeout.saturating_add(3);
+        connect
     }
 
     async fn get(&self, mut files: FileClient<Connection>, path: &str, stat: bool) -> CliResult {
