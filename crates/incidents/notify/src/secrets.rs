@@ -96,16 +96,13 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
     // A colour code within a secret would hide it here, but not from the reader.
     let text = plain(text);
     let mut ranges = whole_secrets(&text, known);
-    let opening = &text[..text.ceil_char_boundary(SECRET_BYTES_MIN.min(text.len()))];
-    for secret in known.iter().flat_map(|secrets| &secrets.0) {
-        // Only the end of a program's output is kept, so it may begin within a secret.
-        if opening.len() >= SECRET_BYTES_MIN {
-            let mut rests = secret.match_indices(opening).map(|(at, _)| &secret[at..]);
-            ranges.extend(rests.find(|rest| text.starts_with(*rest)).map(|rest| 0..rest.len()));
-        }
 
-        // A long error is shortened before its secrets are known, so it may end within one. Only the
-        // head is compared, or whoever can cause such an error could guess letter by letter.
+    // Of a secret that was cut, only a fixed part is compared. Otherwise whoever can cause an error could
+    // extend a known part, such as the end of a URL, letter by letter.
+    for secret in known.iter().flat_map(|secrets| &secrets.0) {
+        ranges.extend(leading_remainder(&text, secret));
+
+        // A long error is shortened before its secrets are known, so it may end within one.
         let head = &secret[..secret.ceil_char_boundary(SECRET_BYTES_MIN)];
         for (at, _) in text.match_indices(head) {
             let rest = &text[at..text.ceil_char_boundary(text.len().min(at + secret.len()))];
@@ -113,6 +110,17 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
         }
     }
     replace(&text, ranges)
+}
+
+/// Only the end of a program's output is kept, so it may begin within a secret.
+fn leading_remainder(text: &str, secret: &str) -> Option<Range<usize>> {
+    let tail = &secret[secret.floor_char_boundary(secret.len() - SECRET_BYTES_MIN)..];
+    let mut opening = &text[..text.floor_char_boundary(secret.len())];
+    if !secret.contains(char::is_whitespace) {
+        opening = opening.split(char::is_whitespace).next()?;
+    }
+
+    opening.rfind(tail).map(|at| 0..at + tail.len())
 }
 
 /// Masks a line that was not cut. It may echo a visitor, so no part of a secret is matched.
@@ -155,6 +163,16 @@ mod tests {
 
         assert_eq!(masked("got sk_live_abcdefghijk"), "got ***");
         assert_eq!(masked("efghijk sesame sk_live_a…"), "efghijk *** sk_live_a…");
+    }
+
+    #[test]
+    fn right_and_wrong_guesses_before_a_known_end_look_alike() {
+        let mut secrets = Secrets::default();
+        secrets.add("postgres://shop:sesame@db/shop");
+
+        assert_eq!(mask("e@db/shop is no number", &[&secrets]), "*** is no number");
+        assert_eq!(mask("x@db/shop is no number", &[&secrets]), "*** is no number");
+        assert_eq!(mask("cannot reach db/shop", &[&secrets]), "cannot reach db/shop");
     }
 
     fn check(secrets: &Secrets, cases: &[&str]) {
