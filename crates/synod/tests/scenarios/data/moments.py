@@ -195,7 +195,8 @@ class Site:
             synod("job", "stop", service)
 
         assert "shop-idle" in releases and suffix not in releases, releases
-        assert saved == {VOLUME}, saved
+        # The image declares a volume, which the other service gets too.
+        assert saved == {VOLUME, "shop-idle_var_lib_postgresql_data"}, saved
 
     def shutdown(self) -> None:
         """The last commit of replaced data is in the archive, although no periodic report has followed it."""
