@@ -164,8 +164,12 @@ impl JobSnapshot {
         let mut jobs = self.jobs.values().map(|stored| &stored.record.job);
         let owner = jobs.find(|job| job.volumes.iter().any(|mount| mount.name == key.0));
         let application = owner.map(|job| job.stored_application()).unwrap_or_default();
+
+        // On another machine, another task may have the ports. A renamed node has the same directory.
+        let unmoved = current.filter(|current| current.node == node || orphan.is(&key, current));
         let record = VolumeRecord {
             node: node.to_owned(),
+            ports: unmoved.map(|current| current.ports.clone()).unwrap_or_default(),
             created_ms: orphan.created_ms,
             initialized: true,
             loaded_from: String::new(),
@@ -221,6 +225,26 @@ mod tests {
                 "{actions:?}"
             );
             assert_eq!(view.orphaned_volumes().count(), 0);
+        }
+    }
+
+    #[test]
+    fn adopted_volume_keeps_its_ports_only_on_its_machine() {
+        let mut view = JobSnapshot::default();
+        let ports = [("http".to_owned(), 23_000)].into();
+        let record = VolumeRecord { node: "a".into(), created_ms: 2, ports, ..Default::default() };
+        view.volumes.insert(("db".into(), 0), stored(record));
+
+        for (node, created_ms, count) in [("a", 1, 1), ("renamed", 2, 1), ("b", 1, 0)] {
+            let orphan = VolumeId { name: "db".into(), instance: 0, created_ms };
+            let write = view.adopt_volume(node, &orphan, true, 3).unwrap();
+            let value = write.changes.iter().find_map(|change| match change {
+                Change::Put(key, value, _) if *key == keys::volume("db", 0) => Some(value),
+                _ => None,
+            });
+
+            let adopted: VolumeRecord = serde_json::from_slice(&value.unwrap()[..]).unwrap();
+            assert_eq!(adopted.ports.len(), count, "{node}");
         }
     }
 
