@@ -39,6 +39,8 @@ enum Trigger {
     Load,
     /// A record of this volume changes, or a job that is awake mounts it.
     Volume(String),
+    /// A job that is awake has this port of this node in a volume's record.
+    Port(String, u16),
     /// A blocked request may preempt tasks of this priority.
     Priority(u8),
     /// A blocked request may wait for tasks with a run time limit.
@@ -110,6 +112,18 @@ fn volume_names<'a>(view: &'a JobSnapshot) -> impl Iterator<Item = &'a String> {
     let allocations = view.grants.values().map(|grant| &grant.record.extras);
     let held = allocations.flat_map(|extras| extras.volumes.iter().chain(&extras.shared_volumes));
     jobs.flat_map(names).chain(held)
+}
+
+/// An instance gives up a recorded port only if the snapshot shows the grant that has taken it.
+fn recorded_ports(view: &JobSnapshot) -> Vec<Trigger> {
+    let names: BTreeSet<&String> = volume_names(view).collect();
+    let mut triggers = Vec::new();
+
+    for (_, stored) in view.volumes.iter().filter(|(key, _)| names.contains(&key.0)) {
+        let ports = stored.record.ports.values();
+        triggers.extend(ports.map(|port| Trigger::Port(stored.record.node.clone(), *port)));
+    }
+    triggers
 }
 
 impl Scheduler {
@@ -193,6 +207,7 @@ impl Scheduler {
         let volumes: Vec<Trigger> =
             volume_names(&self.view).cloned().map(Trigger::Volume).collect();
         self.fire(volumes);
+        self.fire(recorded_ports(&self.view));
         self.wake_oldest_finished();
         self.wake_contenders(now_ms);
         let view = &self.view;
@@ -408,6 +423,11 @@ fn triggers_of(records: &JobSnapshot, now_ms: u64) -> BTreeSet<Trigger> {
         triggers.extend(grant.record.ends_ms.map(|_| Trigger::TimeLimit));
         let is_batch = records.jobs.get(job).is_some_and(|stored| !stored.record.job.is_service);
         triggers.extend(is_batch.then_some(Trigger::Batch));
+
+        let extras = &grant.record.extras;
+        if !extras.volumes.is_empty() {
+            triggers.extend(extras.ports.iter().map(|port| Trigger::Port(node.clone(), *port)));
+        }
     }
     let tasks = records.tasks.values().map(|stored| &stored.record);
     let unfinished = tasks.filter(|task| !matches!(task.state, TaskState::Ended { .. }));
