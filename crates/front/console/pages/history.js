@@ -7,7 +7,7 @@ import { format_time, link_to, make, make_with, warn } from "./base.js";
 /**
  * @typedef {{application: string, at_ms: number, kind: string, name: string, verb: string, job: string | null, is_manual: boolean, by: string,
  *   summary: string, details: string[], author: {is_synod: boolean, credential: string | null, address: string | null}}} Entry
- * @typedef {{application?: string, job?: string, since_ms?: number, until_ms?: number | null, limit?: number}} Query
+ * @typedef {{application?: string, job_name?: string, since_ms?: number, until_ms?: number | null, limit?: number}} Query
  */
 
 const REFRESH_MS = 4000;
@@ -37,7 +37,7 @@ export function stops_section({ application, part }) {
   const stopped = (part ? [part] : application.parts).filter(({ state, kind }) => state === "stopped" && kind !== "job");
   if (!stopped.length) return "";
 
-  const entries = history_of({ application: application.name, job: part?.job }).value?.entries ?? [];
+  const entries = history_of({ application: application.name, job_name: part?.job }).value?.entries ?? [];
   const switches = entries.filter(({ kind, verb }) => kind === "service" && ["added", "started", "stopped"].includes(verb));
   const lines = stopped.flatMap(({ job }) => {
     const last = switches.find(({ name }) => name === job);

@@ -97,7 +97,7 @@ function draw_timeline(route, items, jobs, history) {
 
 /** @param {import("./application_page.js").Scope} scope */
 export function timeline_tab({ route, application, part }) {
-  const history = history_of({ application: application.name, job: part?.job, until_ms: route.at });
+  const history = history_of({ application: application.name, job_name: part?.job, until_ms: route.at });
   const records = stored_incidents(route).records.filter((record) => (part ? concerns(record, part.job) : record.application === application.name));
 
   const items = [...records.map(record_item), ...(history.value?.entries ?? []).map((entry) => entry_item(entry, false))];

@@ -191,6 +191,8 @@ impl History {
 pub struct Query {
     /// By default, all that the caller may see.
     pub application: Option<String>,
+    /// Nodes of all versions take a request's field `job` for a spec, before they look at the method.
+    #[serde(rename = "job_name")]
     pub job: Option<String>,
     pub since_ms: Option<u64>,
     pub until_ms: Option<u64>,
