@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_cli_base::input::Confirmation;
 use synod_cli_base::note;
+use synod_facts::ErrorKind;
 use synod_jobs::api::{ApplicationStatus, DiscardRequest, ForgetRequest};
 use synod_jobs::model::releases::Intent;
 use synod_jobs::model::spec::units::{parse_bytes, parse_cores};
@@ -290,7 +291,12 @@ async fn forget_releases(connect: &ConnectArgs, jobs: &JobClient, name: &str) ->
 }
 
 async fn discard(connect: &ConnectArgs, jobs: &JobClient, key: &str) -> CliResult {
-    let write = with_timeout(connect, jobs.view()).await?.discard_unreadable(key);
+    let write = match connect.await_quorum(jobs.view()).await? {
+        Ok(view) => view.discard_unreadable(key),
+        // No grant of keys would help, and the node says who may do it.
+        Err(error) if error.kind() == ErrorKind::Denied => None,
+        Err(error) => return Err(error.to_string()),
+    };
     if let Some(write) = write {
         return delete(connect, jobs, key, write).await;
     }
