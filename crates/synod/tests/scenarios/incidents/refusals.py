@@ -53,8 +53,8 @@ def verdicts() -> None:
         text = synod("explain", "--output=json", check=False)
         return text if "refused by the rate limit 10/h" in text and "the password of the route blog.example" in text else None
 
-    [incident] = [found for found in json.loads(wait_for("the verdict", explained, 90))["incidents"] if "-web" in found["summary"]]
-    assert "shop-web" in incident["summary"] and "root set it" in str(incident), incident
+    [incident] = [found for found in json.loads(wait_for("the verdict", explained, 90))["incidents"] if "-web" in str(found["node"])]
+    assert incident["node"] == "shop-web" and "root set it" in str(incident), incident
     synod("route", "set", "shop.example", "shop-web", "--unset", "rate-limit")
 
 

@@ -30,7 +30,7 @@ def history(user: str = "ann") -> list[Any]:
 
 
 def deploy(user: str, *hosts: str, **options: object) -> str:
-    script = 'test -z "$$BROKEN" || exit 1; mkdir -p /tmp/www; echo hello > /tmp/www/index.html; ' + serve("/tmp/www")
+    script = 'test -z "$BROKEN" || exit 1; mkdir -p /tmp/www; echo hello > /tmp/www/index.html; ' + serve("/tmp/www")
     web = box(script, image="box:1", pull_policy="never", healthcheck=check("true"))
     site = {"port": 80, "hosts": ["shop.test", *hosts]} | options
     Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web | {"x-synod": site}}}))
