@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, TESTS, main, start, synod, wait_for
+from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, TESTS, main, run, start, synod, wait_for
+from scenarios.harness.booted import GATEWAY
 from scenarios.harness.cases import run_cases
 from scenarios.harness.laptop import WEBHOOK, start_webhook
 from scenarios.harness.users import AS_ROOT, start_secure
@@ -164,6 +165,7 @@ def unreadable_secrets() -> None:
 
 
 def thirty_variables() -> None:
+    run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
     inbox = start_webhook()
     as_root("notify", "add", "chat", WEBHOOK, "--no-test")
 
