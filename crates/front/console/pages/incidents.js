@@ -2,7 +2,7 @@
 // The timeline: one list of changes and incidents, under graphs of traffic and errors.
 
 import { cached, fetch_json } from "./api.js";
-import { request_queries } from "./application_tiles.js";
+import { entry_jobs, request_queries } from "./application_tiles.js";
 import { format_time, link_to, make, paginate, plural, quiet, search, section, timed_list, title } from "./base.js";
 import { describe_change, incident_item, past } from "./diagnosis.js";
 import { charts } from "./graph.js";
@@ -90,7 +90,7 @@ function draw_timeline(route, items, jobs, history) {
   const list = timed_list(shown.map(({ at_ms, draw }) => [format_time(at_ms), draw()]), none);
   return [
     make("div", charts(route, [["Requests per second", traffic, "count"], ["Errors", errors, "part"]], () => "total", found)),
-    search(route, "Search changes, authors and incidents"),
+    search(route, "Search the timeline"),
     make("section.timeline", make("h2", "Changes and incidents"), list, pages, ...gaps.map((gap) => (gap ? quiet(gap) : ""))),
   ];
 }
@@ -101,7 +101,7 @@ export function timeline_tab({ route, application, part }) {
   const records = stored_incidents(route).records.filter((record) => (part ? concerns(record, part.job) : record.application === application.name));
 
   const items = [...records.map(record_item), ...(history.value?.entries ?? []).map((entry) => entry_item(entry, false))];
-  return draw_timeline(route, items, (part ? [part] : application.parts).map(({ job }) => job), history);
+  return draw_timeline(route, items, part ? [part.job] : entry_jobs(application), history);
 }
 
 /** @type {import("./base.js").Page} */

@@ -1,5 +1,6 @@
 //! An entry of a history, and its description.
 
+use super::settings::HIDDEN;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -99,6 +100,7 @@ impl fmt::Display for Setting {
                 write!(f, "{name}: {before} -> {after}")
             }
             (None, Some(after)) => write!(f, "{name}: {after}"),
+            (Some(before), None) if before == HIDDEN => write!(f, "{name}: removed"),
             (Some(before), None) => write!(f, "{name}: removed (was {before})"),
             _ => write!(f, "{name}: changed"),
         }
