@@ -185,12 +185,17 @@ def thirty_variables() -> None:
     wait_for("the quote in the chat", lambda: "*** ***" in str(inbox), 120)
     check(str(inbox))
     assert " ".join(values.values()) in as_root("logs", "wiki/web")
-    check(synod("explain", "--output=json", env=os.environ | AS_ROOT, check=False))
+
+    def explained() -> str | None:
+        text = synod("explain", "--output=json", env=os.environ | AS_ROOT, check=False)
+        return text if "*** ***" in text or "zqzq" in text else None
+
+    check(wait_for("the quote in the verdict", explained, 60))
 
     for user, options in (("editor", []), ("reader", ["--read-only"])):
         assistant = Assistant(SYNOD_CREDENTIAL=credential(user, *options, application="wiki"))
         assert " ".join(["***"] * 31) in assistant.call("logs")
-        check("".join(assistant.call(tool) for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "changes")))
+        check("".join(assistant.call(tool) for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "history", "changes")))
 
 
 def deleted_user() -> None:

@@ -120,7 +120,12 @@ def query(*command: str) -> list[Any]:
 
 @functools.cache
 def deploy_on_first_node() -> None:
-    start_cluster(2, "--jobs", is_apart=True, has_ids=True)
+    # Only a node with a cluster file or a target for backups runs operations.
+    synod("backup", "key", "backup.key")
+    Path("backups").mkdir()
+    target = [f"--backup-to={Path('backups').resolve()}", f"--backup-key-file={Path('backup.key').resolve()}"]
+
+    start_cluster(2, "--jobs", *target, "--backup-schedule=@yearly", is_apart=True, has_ids=True)
     synod("job", "drain", "n2")
     for name in ("blog", "shop"):
         options = [f"--application={name}", f"--volume={name}_data", "--no-port", "--cores=0.1", "--min-healthy-time=1s"]
