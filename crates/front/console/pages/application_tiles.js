@@ -71,7 +71,7 @@ export function request_tiles(route, jobs, is_recovering) {
     return { title, ...figure, graph: jobs.length ? trend(route, query) : "" };
   };
   return [
-    tile("Traffic", queries.traffic, `${UNITS.count(+total.toFixed(2))}/s`, "requests"),
+    { ...tile("Traffic", queries.traffic, `${UNITS.count(+total.toFixed(2))}/s`, "requests"), ...refusals(jobs) },
     { ...tile("Errors", queries.errors, UNITS.part(+share.toFixed(4)), "failed in the last 30 s"), state: share >= ERRORS_HIGH ? (is_recovering ? "warn" : "bad") : undefined },
     tile("Latency", queries.latency, slowest ? UNITS.seconds(slowest) : "–", jobs.length > 1 ? "p99, slowest service" : "99th percentile"),
   ];
@@ -81,20 +81,20 @@ export function request_tiles(route, jobs, is_recovering) {
 const REFUSERS = { rate_limit: "the rate limit", basic_auth: "the password", allow: "the allow list", maintenance: "maintenance" };
 
 /**
- * A tile for the requests that the routes' settings refuse, while there are any.
- * @param {Scope["route"]} route
+ * What the tile for traffic says while the routes' settings refuse requests.
  * @param {string[]} jobs
- * @returns {Tile[]}
+ * @returns {Partial<Tile>}
  */
-function refusal_tiles(route, jobs) {
+function refusals(jobs) {
   const counter = `synod_service_requests_refused_total{service=~${pattern_of(jobs)}}`;
   const query = `sum by (setting) (rate(${counter}[30s])) > 0`;
   const found = cached(query, GRAPH_EVERY_MS, () => instant(query, null)).value ?? [];
-  if (!found.length) return [];
+  if (!found.length) return {};
 
   const total = found.reduce((sum, { points }) => sum + (points[0]?.[1] ?? 0), 0);
   const names = found.map(({ metric }) => REFUSERS[metric["setting"] ?? ""] ?? "a setting").sort();
-  return [{ title: "Refused", value: `${UNITS.count(+total.toFixed(2))}/s`, note: `by ${names.join(" and ")}`, graph: trend(route, `sum(rate(${counter}[$w]))`) }];
+  const served = jobs.map(requests_of).reduce((sum, { rate = 0 }) => sum + rate, 0);
+  return { note: `${UNITS.count(+total.toFixed(2))}/s refused by ${names.join(" and ")}`, state: total > served ? "warn" : undefined };
 }
 
 /**
@@ -110,7 +110,6 @@ export function overview_tiles(scope, health) {
   return tiles([
     { title: "Health", value: word, note: detail === word.toLowerCase() ? "" : detail, state: STATES[word] },
     ...requests.map((tile) => ({ ...tile, href: href(tile.title === "Errors" ? "errors" : "metrics") })),
-    ...refusal_tiles(scope.route, jobs),
     { title: "Release", ...release_summary(scope), href: href("releases") },
     { title: "Data", ...data_summary(scope), href: href("data") },
   ]);

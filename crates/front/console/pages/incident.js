@@ -149,7 +149,8 @@ function changes_section(incident, scope) {
   const others = (history.value?.entries ?? []).filter(({ kind, verb, is_manual, author }) => (is_manual || author.is_synod) && kind !== "run" && !(kind === "service" && ["added", "changed", "rolled_back"].includes(verb)));
   const during = others.filter(({ at_ms }) => at_ms > incident.since_ms).slice(-CHANGES_SHOWN);
   const before = others.filter(({ at_ms }) => at_ms <= incident.since_ms).slice(0, CHANGES_SHOWN);
-  shown.push(...[...during, ...before].map((entry) => ({ at_ms: entry.at_ms, draw: () => row(draw_entry(entry), [format_time(entry.at_ms)]) })));
+  const when = (/** @type {number} */ at_ms) => `${format_time(at_ms)}, ${at_ms > incident.since_ms ? "during" : "before"} the incident`;
+  shown.push(...[...during, ...before].map((entry) => ({ at_ms: entry.at_ms, draw: () => row(draw_entry(entry), [when(entry.at_ms)]) })));
   shown.sort((a, b) => b.at_ms - a.at_ms);
 
   const none = scope.state?.releases && history.value ? "No change of the day before it is recorded." : (scope.state?.unknown["releases"] ?? scope.why ?? history.why ?? "…");
