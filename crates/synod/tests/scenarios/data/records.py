@@ -109,6 +109,7 @@ def diagnosis() -> None:
         chat().wait("job/db", f"wait for operation {recovery} (backup recover db, by root)", 60)
 
     wait_for("the usual advice", lambda: "during operation" not in synod("explain", "--output=json", check=False))
+    assert "backup recover db was requested" in synod("history")
     update = chat().wait("job/db", "Waiting has not helped", 120)
     assert "wait for operation" not in update.text, update
 

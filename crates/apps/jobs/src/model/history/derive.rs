@@ -7,7 +7,7 @@ use crate::model::releases::Target;
 use crate::model::state::change::RESTART_PREEMPTOR;
 use crate::model::state::keys::{self, Key};
 use crate::model::state::records::decode;
-use crate::model::volumes::operations::{ACTIVE, Operation};
+use crate::model::volumes::operations::{ACTIVE, Command, Operation};
 use crate::{
     DEFAULT_APPLICATION, Grant, JobError, JobRecord, PendingLoad, ReadRange, TRIAL_VARIABLE,
     VolumeRecord,
@@ -169,7 +169,7 @@ impl Commit<'_> {
             Some(Key::Volume(name, number)) => self.volume(&keys::label(&(name, number)), sides),
             Some(Key::PendingLoad(name, number)) => load(&keys::label(&(name, number)), sides),
             Some(Key::Application(name)) => limits(&name, sides),
-            _ if text.starts_with(ACTIVE) => operation(key, sides),
+            _ if text.starts_with(ACTIVE) => operation(self.read, key, sides)?,
             _ => None,
         };
         Ok(Vec::from_iter(entry))
@@ -385,15 +385,31 @@ fn load(label: &str, sides: &Sides) -> Option<Entry> {
     (!settings.is_empty()).then_some(Entry { settings, ..entry })
 }
 
-fn operation(key: &[u8], [before, after]: &Sides) -> Option<Entry> {
-    let new = Operation::decode(ACTIVE, key, after.as_ref()?);
+/// A request to recover one service does not name its application.
+pub(super) fn application_of_operation(
+    read: ReadRange<'_>,
+    operation: &Operation,
+) -> Result<Option<String>, JobError> {
+    if operation.request.application.is_none()
+        && let Command::BackupRecover(recovery) = &operation.request.command
+        && let Some(service) = &recovery.service
+    {
+        return application_of_job(read, service);
+    }
+    Ok(operation.request.application.clone())
+}
+
+fn operation(read: ReadRange<'_>, key: &[u8], sides: &Sides) -> Result<Option<Entry>, JobError> {
+    let [before, Some(after)] = sides else { return Ok(None) };
+    let new = Operation::decode(ACTIVE, key, after);
     let verb = match before.as_ref().map(|value| Operation::decode(ACTIVE, key, value)) {
-        _ if new.request.is_read_only() => return None,
+        _ if new.request.is_read_only() => return Ok(None),
         None => Verb::Requested,
         Some(old) if new.status.is_cancelled && !old.status.is_cancelled => Verb::Cancelled,
-        Some(_) => return None,
+        Some(_) => return Ok(None),
     };
 
     let title = shorten(&new.request.title());
-    Some(Entry::new(new.request.application.as_ref()?, Kind::Operation, &title, verb))
+    let application = application_of_operation(read, &new)?;
+    Ok(application.map(|application| Entry::new(&application, Kind::Operation, &title, verb)))
 }

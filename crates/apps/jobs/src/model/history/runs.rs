@@ -3,7 +3,7 @@
 //! The author of a step comes from its request's entry, because an administrator can write any name
 //! into a target.
 
-use super::derive::{Sides, readable};
+use super::derive::{Sides, application_of_operation, readable};
 use super::entry::RunOrigin;
 use super::settings::shorten;
 use super::store::{get, scan};
@@ -178,12 +178,15 @@ impl Commit<'_> {
         };
 
         for entry in entries.iter_mut().filter(lacks_reason) {
-            let stored = scan(self.read, ACTIVE, 0)?;
-            let all =
-                stored.iter().map(|(key, stored)| Operation::decode(ACTIVE, key, &stored.value));
-            let own =
-                all.filter(|active| active.request.application.as_deref() == Some(application));
-            entry.reason = own.min_by_key(|active| active.submitted_ms).map(|active| {
+            let mut own = Vec::new();
+            for (key, stored) in scan(self.read, ACTIVE, 0)? {
+                let active = Operation::decode(ACTIVE, &key, &stored.value);
+                if application_of_operation(self.read, &active)?.as_deref() == Some(application) {
+                    own.push(active);
+                }
+            }
+
+            entry.reason = own.iter().min_by_key(|active| active.submitted_ms).map(|active| {
                 let user =
                     active.user.as_ref().map_or(String::new(), |user| format!(", for {user}"));
                 shorten(&format!("during {}{user}", active.request.title()))
