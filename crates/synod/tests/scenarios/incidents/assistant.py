@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, TESTS, main, start, synod, wait_for
+from scenarios.harness.base import PEERS, STOP_AT_EXIT, SYNOD, TESTS, main, run, start, synod, wait_for
+from scenarios.harness.booted import GATEWAY
 from scenarios.harness.cases import run_cases
 from scenarios.harness.laptop import WEBHOOK, start_webhook
 from scenarios.harness.users import AS_ROOT, start_secure
@@ -164,6 +165,7 @@ def unreadable_secrets() -> None:
 
 
 def thirty_variables() -> None:
+    run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")
     inbox = start_webhook()
     as_root("notify", "add", "chat", WEBHOOK, "--no-test")
 
@@ -183,12 +185,17 @@ def thirty_variables() -> None:
     wait_for("the quote in the chat", lambda: "*** ***" in str(inbox), 120)
     check(str(inbox))
     assert " ".join(values.values()) in as_root("logs", "wiki/web")
-    check(synod("explain", "--output=json", env=os.environ | AS_ROOT, check=False))
+
+    def explained() -> str | None:
+        text = synod("explain", "--output=json", env=os.environ | AS_ROOT, check=False)
+        return text if "*** ***" in text or "zqzq" in text else None
+
+    check(wait_for("the quote in the verdict", explained, 60))
 
     for user, options in (("editor", []), ("reader", ["--read-only"])):
         assistant = Assistant(SYNOD_CREDENTIAL=credential(user, *options, application="wiki"))
         assert " ".join(["***"] * 31) in assistant.call("logs")
-        check("".join(assistant.call(tool) for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "changes")))
+        check("".join(assistant.call(tool) for tool in ("incidents", "explain", "errors", "logs", "instances", "versions", "history", "changes")))
 
 
 def deleted_user() -> None:
