@@ -191,7 +191,7 @@ def damage() -> None:
         sample = f'synod_volume_standby_damaged{{volume="{DATA}"}} 1'
         wait_for("the metric", lambda: any(sample in get(address, "/metrics") for address in os.environ["SYNOD_ENDPOINTS"].split(",")))
 
-        wait_for("the loss", lambda: not synod("get", f"synod/job/offer/{home}").strip(), 60)
+        wait_for("the loss", lambda: volumes()[DATA]["state"] == "node-down", 60)
         is_done, said = attempt("volume", "recover", home, "--accept-loss-since=2020-01-01T00:00:00Z")
         assert not is_done and "is damaged" in said and volumes()[DATA]["node"] == home, said
     finally:
