@@ -78,7 +78,8 @@ pub struct Jobs<'a> {
 impl<'a> Jobs<'a> {
     pub fn connect(context: &'a Context) -> OpResult<Jobs<'a>> {
         let runtime = super::new_runtime()?;
-        let client = JobClient::new(call(&runtime, context, context.client())?);
+        let client =
+            JobClient::new(retry_read(context, || call(&runtime, context, context.client()))?);
         Ok(Jobs { client, runtime, context })
     }
 
@@ -87,12 +88,29 @@ impl<'a> Jobs<'a> {
     }
 
     pub fn view(&self) -> OpResult<JobSnapshot> {
-        self.call(self.client.view())
+        retry_read(self.context, || self.call(self.client.view()))
     }
 
     /// Reads the volumes that the user may see, and their jobs.
     pub fn volumes(&self) -> OpResult<JobSnapshot> {
         self.call(self.client.scoped(synod_jobs::Scope::Volumes).view())
+    }
+}
+
+/// Retries a read of a stored operation, which often resumes just after a member has failed. A command that
+/// runs on the user's computer reports the failure at once.
+fn retry_read<T>(context: &Context, read: impl Fn() -> OpResult<T>) -> OpResult<T> {
+    const OUTAGE_MAX: Duration = Duration::from_secs(30);
+    const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+    let started = Instant::now();
+    loop {
+        match read() {
+            Err(_) if context.journal.is_durable() && started.elapsed() < OUTAGE_MAX => {
+                std::thread::sleep(RETRY_DELAY);
+            }
+            result => return result,
+        }
     }
 }
 

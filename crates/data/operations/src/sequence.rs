@@ -280,9 +280,11 @@ impl Runner {
     }
 
     async fn open_session(&mut self) -> OpResult<Outcome> {
-        self.context.note(
+        if !matches!(self.sequence.state().health, Health::NewService { .. }) {
+            self.context.note(
             "switching: the volumes' services stop briefly. After an interruption, they start again within 20 s",
         );
+        }
         let client = self.jobs.client();
         let session = client.open_session(SessionOptions::named("synod volume")).await;
         let session = self.session.insert(session.map_err(|e| e.to_string())?);
