@@ -157,9 +157,11 @@ configs:
 
       SyncHandler.set_synchronous_standby_names = require_standby
       if __name__ == "__main__":
-          main()
-          # A stalled archive must not hold up the stop.
-          subprocess.call(["timeout", "15", sys.executable, "/etc/patroni/pgbackrest.py", "report-shutdown"])
+          try:
+              main()
+          finally:
+              # A stalled archive must not hold up the stop.
+              subprocess.call(["timeout", "15", sys.executable, "/etc/patroni/pgbackrest.py", "report-shutdown"])
   patroni-standby:
     content: |
       """Says why a standby is unhealthy, and has it copied anew if the WAL that it needs is gone."""
