@@ -166,6 +166,12 @@ impl Commit<'_> {
             Some(Key::Job(_)) => return Ok(self.job(sides)),
             Some(Key::Target(application)) => return self.runs(&application, sides),
             Some(Key::Grant(_, job, task)) => self.restart(job, task, sides)?,
+            // A load begins by dropping the record. The data stays as an orphan, and the mark has the entry.
+            Some(Key::Volume(name, number))
+                if sides[1].is_none() && self.begins_load(&name, number) =>
+            {
+                None
+            }
             Some(Key::Volume(name, number)) => self.volume(&keys::label(&(name, number)), sides),
             Some(Key::PendingLoad(name, number)) => load(&keys::label(&(name, number)), sides),
             Some(Key::Application(name)) => limits(&name, sides),
@@ -295,6 +301,11 @@ impl Commit<'_> {
 
         let entry = |owner: &String| Entry::new(owner, Kind::Certificate, host, verb_of(sides));
         Ok(owners.iter().map(entry).collect())
+    }
+
+    fn begins_load(&self, volume: &str, instance: u32) -> bool {
+        let mark = keys::pending_load(volume, instance);
+        self.writes.iter().any(|(key, [_, after])| *key == mark && after.is_some())
     }
 
     fn volume(&self, label: &str, sides: &Sides) -> Option<Entry> {
