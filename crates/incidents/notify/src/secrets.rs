@@ -100,7 +100,13 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
     // Of a secret that was cut, only a fixed part is compared. Otherwise whoever can cause an error could
     // extend a known part, such as the end of a URL, letter by letter.
     for secret in known.iter().flat_map(|secrets| &secrets.0) {
-        ranges.extend(leading_remainder(&text, secret));
+        if let Some(remainder) = leading_remainder(&text, secret) {
+            // In `got sesame`, the last word is the password of `--requirepass sesame`, and nothing was cut.
+            let last_word = text[..remainder.end].rfind(' ').map(|at| at + 1..remainder.end);
+            if !last_word.is_some_and(|word| ranges.contains(&word)) {
+                ranges.push(remainder);
+            }
+        }
 
         // A long error is shortened before its secrets are known, so it may end within one.
         let head = &secret[..secret.ceil_char_boundary(SECRET_BYTES_MIN)];
