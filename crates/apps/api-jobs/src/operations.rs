@@ -176,7 +176,8 @@ impl JobApi {
         caller: &Caller,
     ) -> Result<bool, JobError> {
         request.validate().map_err(JobError::Invalid)?;
-        let (_turn, is_able) = (SUBMISSION.lock().await, self.abilities.include(request.kind()));
+        let _turn = SUBMISSION.lock().await;
+        let is_able = self.abilities.include(request.kind());
         let user = caller.identity.user().map(ToString::to_string);
         let planned = self.with_state(caller, move |replica, permissions| {
             let is_confined = !permissions.administers(request.kind());

@@ -25,7 +25,8 @@ const LISTED_MAX: (usize, usize) = (1_000, 4 << 20);
 
 /// Lists the files below an application's directory in this node's replica.
 pub fn list_files(keyspace: &Keyspace, application: &str) -> Result<Vec<String>> {
-    let (published, mut paths) = (keyspace.handle().published(), Vec::new());
+    let published = keyspace.handle().published();
+    let mut paths = Vec::new();
     for depth in 2.. {
         let level = format!("{FILES}node/{depth:02}/");
         let range = prefix_range(format!("{level}{application}/").as_bytes());
@@ -66,7 +67,8 @@ impl KnownSecrets {
         list: impl Fn(&str) -> Result<Vec<String>>,
         read: impl Fn(&str) -> Result<Bytes>,
     ) -> KnownSecrets {
-        let (mut known, mut files) = (KnownSecrets::default(), BTreeSet::<(&str, String)>::new());
+        let mut known = KnownSecrets::default();
+        let mut files = BTreeSet::<(&str, String)>::new();
         for job in jobs.jobs.values().flat_map(|stored| stored.record.specs()) {
             let application = job.application_name();
             let secrets = known.by_application.entry(application.to_owned()).or_default();

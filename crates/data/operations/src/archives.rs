@@ -20,7 +20,8 @@ pub fn check(
     repository: &Repository,
     latest: &Manifest,
 ) -> Result<Vec<Damage>, BackupError> {
-    let (cluster, saved) = (latest.cluster_id(), OnceCell::new());
+    let cluster = latest.cluster_id();
+    let saved = OnceCell::new();
     let is_needed = |service: &str, revision: u64, is_last: bool| {
         let Ok(Saved { jobs, .. }) = saved.get_or_init(|| Saved::read(context, repository, latest))
         else {

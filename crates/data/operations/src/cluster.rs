@@ -152,7 +152,8 @@ pub(super) struct StateStream<'a> {
 
 /// Sends the request to the first endpoint that accepts it.
 fn request_any(runtime: &Runtime, context: &Context, method: &Method) -> OpResult<Incoming> {
-    let (timeout, mut failures) = (Duration::from_secs(context.timeout), Vec::new());
+    let timeout = Duration::from_secs(context.timeout);
+    let mut failures = Vec::new();
     for endpoint in &context.endpoints {
         let reason =
             match block_on(runtime, timeout, request_state(context, endpoint, method.clone())) {
@@ -235,7 +236,8 @@ impl<'a> ClusterObjects<'a> {
     /// Call this before requesting the cells: the garbage collection hold covers data from this
     /// moment on.
     pub(super) fn new(runtime: &'a Runtime, context: &'a Context) -> ClusterObjects<'a> {
-        let (started_at, hold) = (Instant::now(), BlobId::new(synod_s3_client::time::now()));
+        let started_at = Instant::now();
+        let hold = BlobId::new(synod_s3_client::time::now());
         ClusterObjects {
             runtime,
             context,
@@ -257,7 +259,9 @@ impl<'a> ClusterObjects<'a> {
             None => call(self.runtime, self.context, find_storage_nodes(self.context))
                 .map_err(ReadError::Unavailable)?,
         };
-        let (method, mut reasons, mut is_lost) = (Method::POST, Vec::new(), false);
+        let method = Method::POST;
+        let mut reasons = Vec::new();
+        let mut is_lost = false;
         for _ in 0..nodes.urls.len() {
             let url = nodes.urls[0].clone();
             let call = call_node(

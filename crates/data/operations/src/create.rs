@@ -61,8 +61,8 @@ impl ClusterSource for RunningCluster<'_> {
 
 /// Backs up the cluster, or only the volumes of `application`.
 pub fn run(context: &Context, location: Location, application: Option<&str>) -> OpResult {
-    let (fingerprint, mut warnings) =
-        (location.target.fingerprint(), Vec::from_iter(location.target.check_location()?));
+    let fingerprint = location.target.fingerprint();
+    let mut warnings = Vec::from_iter(location.target.check_location()?);
     let repository = location.open()?;
     let repository = if application.is_some() { repository.for_volumes() } else { repository };
 
@@ -83,7 +83,8 @@ pub fn run(context: &Context, location: Location, application: Option<&str>) -> 
         ));
     }
     context.host.release_on_interrupt(&repository)?;
-    let (started_at, objects) = (SystemTime::now(), ClusterObjects::new(&runtime, context));
+    let started_at = SystemTime::now();
+    let objects = ClusterObjects::new(&runtime, context);
     let mut source = RunningCluster { runtime: &runtime, context, objects, application };
     let result = synod_backup::create(&repository, &mut source, started_at, &context.progress());
     source.objects.release();

@@ -55,7 +55,8 @@ pub fn write(
     name: &Path,
 ) -> OpResult {
     let failed = |e: std::io::Error| format!("{}: {e}", name.display());
-    let (progress, mut done) = (context.progress(), 0);
+    let progress = context.progress();
+    let mut done = 0;
     for chunk in dump.read(repository) {
         let chunk = chunk.map_err(|e| e.to_string())?;
         to.write_all(&chunk).map_err(failed)?;

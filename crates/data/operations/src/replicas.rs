@@ -43,7 +43,8 @@ fn newest<'a>(
     backup: &'a Manifest,
     volume: &str,
 ) -> OpResult<Option<Choice<'a>>> {
-    let (saved, copies) = (Saved::read(context, repository, backup)?.jobs, copies(backup, volume));
+    let saved = Saved::read(context, repository, backup)?.jobs;
+    let copies = copies(backup, volume);
     let primary = saved.database_with(volume).and_then(|job| saved.sole_primary(job));
     let of_primary = |(primary, _)| copies.iter().find(|copy| copy.volumes.instance == primary);
     let primary = primary.and_then(of_primary).copied();

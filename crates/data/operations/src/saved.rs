@@ -24,11 +24,13 @@ impl Saved {
         manifest: &Manifest,
     ) -> OpResult<Saved> {
         let main = manifest.cells.first().ok_or("the backup has no cells")?;
-        let (mut entries, mut routes) = (Entries::new(), Vec::new());
+        let mut entries = Entries::new();
+        let mut routes = Vec::new();
         let read = read_keys(repository, main, b"", |pairs| {
             for pair in pairs {
                 if pair.key.starts_with(JOBS.as_bytes()) {
-                    let (created, modified) = (pair.create_revision, pair.mod_revision);
+                    let created = pair.create_revision;
+                    let modified = pair.mod_revision;
                     let entry = Entry { value: pair.value, created, modified, session: pair.lease };
                     entries.insert(pair.key, entry);
                 } else if pair.key.starts_with(ROUTES.as_bytes()) && pair.value != ROUTE_VALUE {
@@ -75,7 +77,8 @@ pub(super) fn archived_until_ms(
     service: &str,
 ) -> OpResult<u64> {
     let main = manifest.cells.first().ok_or("the backup has no cells")?;
-    let (key, mut until_ms) = (format!("{}{service}", synod_backup::status::ARCHIVES), 0);
+    let key = format!("{}{service}", synod_backup::status::ARCHIVES);
+    let mut until_ms = 0;
     let read = read_keys(repository, main, key.as_bytes(), |pairs| {
         for pair in pairs.into_iter().filter(|pair| pair.key == key) {
             until_ms = String::from_utf8_lossy(&pair.value).parse().unwrap_or(u64::MAX);

@@ -88,8 +88,8 @@ pub fn format_age(ms: u64) -> String {
 }
 
 pub fn describe_copy(history: &History, copy: &VolumeCopy<'_>) -> String {
-    let (size, age) =
-        (format_bytes(copy.dump.content_bytes()), format_age(history.age_ms(copy.backup)));
+    let size = format_bytes(copy.dump.content_bytes());
+    let age = format_age(history.age_ms(copy.backup));
     format!("the {} in backup {} ({size}, {age} old)", kind_of(copy.volumes), copy.backup.id)
 }
 

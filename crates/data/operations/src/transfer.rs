@@ -167,7 +167,8 @@ impl Import {
             application: owner.unwrap_or_default().into(),
             ..VolumeRecord::default()
         };
-        let (records, jobs) = ([(key.clone(), record)].into(), view.jobs_with([key]));
+        let records = [(key.clone(), record)].into();
+        let jobs = view.jobs_with([key]);
         match (database, &self.node) {
             (Some(_), Some(_)) => {
                 Err("--node is not for the volumes of a replicated database".into())
@@ -212,8 +213,8 @@ impl Import {
         let key = parse_key(&view, &self.volume)?;
         let reseeder = |job| Reseeder { context, jobs: &jobs.client, job, seed: key.1 };
         let database = view.database_with(&key.0).map(reseeder);
-        let (label, switch) =
-            (volume_label(&key), self.plan(&jobs.runtime, &view, &key, database)?);
+        let label = volume_label(&key);
+        let switch = self.plan(&jobs.runtime, &view, &key, database)?;
         let node = &switch.node;
 
         let mut bytes = 0;
@@ -275,7 +276,8 @@ impl Export {
 
     /// Stores the stream under a temporary name, which it loses only when it is complete.
     fn store(&self, label: &str, input: &mut dyn Read) -> io::Result<()> {
-        let (target, parent) = (&self.target, parent_of(&self.target));
+        let target = &self.target;
+        let parent = parent_of(&self.target);
         if target == Path::new("-") {
             Spooled::read(input, tempfile::tempfile()?)?.write_tar(BufWriter::new(io::stdout()))
         } else if target.extension().is_some_and(|extension| extension == "tar") {
@@ -293,7 +295,8 @@ impl Export {
 
     /// Returns the volume, and the number of bytes.
     pub fn run(&self, context: &Context) -> OpResult<(VolumeKey, u64)> {
-        let (is_stdout, target) = (self.target == Path::new("-"), self.target.display());
+        let is_stdout = self.target == Path::new("-");
+        let target = self.target.display();
 
         if !is_stdout && self.target.symlink_metadata().is_ok() {
             return Err(format!("{target} already exists: choose another name"));
@@ -310,7 +313,8 @@ impl Export {
         let view = Jobs::connect(context)?.view()?;
         let (node, operation, id) = self.source(&view)?;
         let key = id.key();
-        let (label, request) = (volume_label(&key), (operation, vec![id]));
+        let label = volume_label(&key);
+        let request = (operation, vec![id]);
         let progress = context.progress();
         let remote = RemoteCommand::start_transfer(context, &view, node, request)?;
         let mut input = Metered::new(remote, &progress);

@@ -70,7 +70,8 @@ struct Relay {
 impl Relay {
     /// Copies until the target has stored everything up to a checkpoint, or the whole stream.
     async fn run(&mut self, is_last: bool) -> OpResult {
-        let (mut reported, mut is_sending) = (Instant::now(), true);
+        let mut reported = Instant::now();
+        let mut is_sending = true;
         loop {
             // The target sends next to nothing, so it cannot block while this waits for its queue.
             tokio::select! {
@@ -273,7 +274,8 @@ async fn copy_and_switch(
     key: &VolumeKey,
     VolumeMove { node, health_timeout_s, old_data, .. }: &VolumeMove,
 ) -> OpResult {
-    let (group, from) = (view.volume_group(key), &view.volumes[key].record.node);
+    let group = view.volume_group(key);
+    let from = &view.volumes[key].record.node;
     let labels: Vec<String> = group.iter().map(volume_label).collect();
     let names = labels.join(", ");
     let report = |text: String, bytes: u64, downtime: Duration| {

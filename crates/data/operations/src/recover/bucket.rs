@@ -152,15 +152,18 @@ impl ObjectWriter<'_> {
         data: impl Iterator<Item = OpResult<Bytes>>,
     ) -> OpResult<String> {
         let part_bytes = PART_BYTES_MIN.max(size.div_ceil(PARTS_MAX)) as usize;
-        let (mut data, mut part) = (data.peekable(), Vec::new());
-        let (mut list, mut count) = (String::new(), 0_u32);
+        let mut data = data.peekable();
+        let mut part = Vec::new();
+        let mut list = String::new();
+        let mut count = 0_u32;
         while let Some(piece) = data.next() {
             part.extend_from_slice(&piece?);
             if part.len() < part_bytes && data.peek().is_some() {
                 continue;
             }
             count += 1;
-            let (number, body) = (count.to_string(), std::mem::take(&mut part).into());
+            let number = count.to_string();
+            let body = std::mem::take(&mut part).into();
             let query = [("partNumber", number.as_str()), ("uploadId", id)];
             let sent =
                 self.send(&UnsignedRequest { body, ..request(Method::PUT, path, &query) })?;
@@ -196,7 +199,8 @@ pub(super) fn recover(recovery: &Recovery<'_>, bucket: &str, into: &str) -> OpRe
         failures.extend(skipped.first().map(describe));
     }
     let skipped = (encrypted.len() + lost.len()) as u64;
-    let (mut writer, root) = (ObjectWriter { recovery, nodes }, format!("/{into}"));
+    let mut writer = ObjectWriter { recovery, nodes };
+    let root = format!("/{into}");
     let count = || {
         let mut existing = 0;
         for object in &objects {

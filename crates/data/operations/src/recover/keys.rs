@@ -144,7 +144,9 @@ pub(super) fn recover(
     prefix: &str,
 ) -> OpResult<Counts> {
     let Recovery { repository, manifest, .. } = recovery;
-    let (mut skipped, mut writers, mut total) = (0, Vec::new(), 0);
+    let mut skipped = 0;
+    let mut writers = Vec::new();
+    let mut total = 0;
     let cells = manifest.cells.iter().filter(|cell| cell_name.is_none_or(|name| name == cell.name));
     let cells: Vec<&CellManifest> = cells.collect();
     if cells.is_empty() {

@@ -20,8 +20,8 @@ fn active_spec<'a>(view: &'a JobSnapshot, name: &str) -> Option<&'a Job> {
 /// Loads the dumps of all deployed services that are not stopped.
 pub(super) fn recover_volumes(recovery: &Recovery<'_>) -> OpResult<Counts> {
     let loader = Loader::connect(recovery.repository, &recovery.runtime, recovery.context)?;
-    let (live, saved) =
-        (loader.view()?, Saved::read(recovery.context, recovery.repository, recovery.manifest)?);
+    let live = loader.view()?;
+    let saved = Saved::read(recovery.context, recovery.repository, recovery.manifest)?;
     let active = live.jobs.keys().filter_map(|name| active_spec(&live, name));
     let services: Vec<&Job> = active.filter(|job| !job.is_temporary()).collect();
     let mut plan = Plan::new(recovery, &loader, &services, &saved.jobs)?;
@@ -98,7 +98,8 @@ struct Routes {
 
 impl Routes {
     fn plan(loader: &Loader<'_>, saved: Vec<KeyValue>, replace: bool) -> OpResult<Routes> {
-        let (client, mut routes) = (loader.jobs.client(), Routes::default());
+        let client = loader.jobs.client();
+        let mut routes = Routes::default();
         for route in saved {
             let key = String::from_utf8_lossy(&route.key).into_owned();
             match loader.call(client.get(&key))? {

@@ -36,9 +36,12 @@ pub(super) fn check(
     if backup.revision() < first_revision(&jobs.view()?, Some(application)) {
         return refuse(&format!("the backup is older than the jobs of application {application}"));
     }
-    let (client, key, mut saved) = (jobs.client.client(), bucket_key(bucket), None);
+    let client = jobs.client.client();
+    let key = bucket_key(bucket);
+    let mut saved = None;
     let main = backup.cells.first().ok_or("the backup has no cells")?;
-    let (rules_key, mut was_restricted) = (access_rules_key(bucket).into_bytes(), false);
+    let rules_key = access_rules_key(bucket).into_bytes();
+    let mut was_restricted = false;
     let read = read_keys(repository, main, b"", |pairs| {
         was_restricted |= pairs.iter().any(|pair| pair.key == rules_key && may_deny(&pair.value));
         if let Some(pair) = pairs.iter().find(|pair| pair.key == key) {
@@ -83,7 +86,8 @@ mod tests {
             let policy = json!({ "Statement": statements }).to_string();
             may_deny(json!({ "policy": policy }).to_string().as_bytes())
         };
-        let (allow, deny) = (json!({ "Effect": "Allow" }), json!({ "Effect": "Deny" }));
+        let allow = json!({ "Effect": "Allow" });
+        let deny = json!({ "Effect": "Deny" });
         assert!(!denies(json!([allow])) && denies(json!([allow, deny])));
         assert!(!denies(allow) && denies(deny));
         assert!(!may_deny(b"{}") && may_deny(b"{"));

@@ -30,7 +30,8 @@ impl Reseeder<'_> {
         let Reseeder { context, jobs, job, seed } = *self;
         let mut live_keys = ApplicationKeys::new();
         if job.uses_etcd() {
-            let (client, prefix) = (jobs.client(), etcd_prefix(job.application_name()));
+            let client = jobs.client();
+            let prefix = etcd_prefix(job.application_name());
             let read = async { client.read_all(&prefix).await.map_err(synod_jobs::JobError::from) };
             for (key, entry) in with_timeout(context, read).await?.1 {
                 live_keys.insert(String::from_utf8_lossy(&key).into_owned(), entry.value);

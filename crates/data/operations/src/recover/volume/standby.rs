@@ -33,7 +33,9 @@ pub(super) struct Promotions {
 
 impl Promotions {
     pub fn plan(recovery: &NodeRecovery<'_>, jobs: &Jobs<'_>) -> OpResult<Promotions> {
-        let (view, mut groups, mut added) = (jobs.view()?, BTreeMap::new(), BTreeSet::new());
+        let view = jobs.view()?;
+        let mut groups = BTreeMap::new();
+        let mut added = BTreeSet::new();
         if recovery.request.no_standby || recovery.request.selection.backup.is_some() {
             return Ok(Promotions {
                 context: jobs.context.clone(),
@@ -69,7 +71,8 @@ impl Promotions {
             if let Some(copy) = view.standby_copy(&key) {
                 if group.iter().any(|key| recovery.request.start_empty.contains(&volume_label(key)))
                 {
-                    let (label, node) = (volume_label(&key), &copy.node);
+                    let label = volume_label(&key);
+                    let node = &copy.node;
                     jobs.context.warn(&format!(
                         "because of --start-empty, {label} does not take its standby on {node}, which becomes an orphan"
                     ));
@@ -107,7 +110,8 @@ impl Promotions {
         self.groups.retain(|group, copy| {
             let is_stale = group.iter().all(|key| self.view.has_newer_backups(key, &found));
             if is_stale {
-                let (names, time) = (names(group), format_timestamp(copy.copied_ms));
+                let names = names(group);
+                let time = format_timestamp(copy.copied_ms);
                 self.context.note(&format!(
                     "{names}: a backup is newer than the standby of {time}, which becomes an orphan"
                 ));
@@ -119,7 +123,8 @@ impl Promotions {
     /// Reports the plan, and fails if a standby's node cannot run the services.
     pub fn review(&self) -> OpResult {
         for (group, copy) in &self.groups {
-            let (names, time) = (names(group), format_timestamp(copy.copied_ms));
+            let names = names(group);
+            let time = format_timestamp(copy.copied_ms);
             self.view.plan_promotion(group, copy, now_ms()).map_err(|reason| {
                 format!("nothing was changed: the standby of {names} cannot take over: {reason}")
             })?;
@@ -159,11 +164,9 @@ impl Promotions {
                 }
             };
             for key in group {
-                let (label, node, old_ms) = (
-                    volume_label(key),
-                    &recovery.request.node,
-                    self.view.volumes[key].record.created_ms,
-                );
+                let label = volume_label(key);
+                let node = &recovery.request.node;
+                let old_ms = self.view.volumes[key].record.created_ms;
                 counts.details.push(json!({
                     "names": [key.0], "instance": key.1, "standby": copy.node, "created": time,
                     "loaded": !recovery.request.dry_run, "orphan": { "node": node, "created_ms": old_ms },
