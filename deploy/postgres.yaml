@@ -263,8 +263,14 @@ configs:
       CONFIG, OFF, BROKEN = Path(env["PGBACKREST_CONFIG"]), RUN / "archive.off", RUN / "archive.broken"
       REPLAY, REACHED = DATA.parent / "replay", DATA.parent / "reached"
       NODES = collections.deque(env.get("SYNOD_ETCD_ENDPOINTS", "").split(","))
-      INTERVAL = 30
+      # Exists while no node is too old for an archive that overwrites nothing.
+      APPEND_ONLY = RUN / "archive.append-only"
+      INTERVAL = 60
+      # A segment is ended after this many intervals, or when its WAL no longer fits into one message.
+      SEGMENT_INTERVALS = 60
+      TAIL_BYTES_MAX = 1_000_000
       SEGMENT_HEADER_BYTES = 40
+      PAGE_HEADER_BYTES = 24
       # pgBackRest's exit codes for a repository that lacks one of its two info files, and for conflicting WAL.
       INCOMPLETE, CONFLICT = (40, 55), 45
       # Synod encrypts the files, and knows the caller by its connection.
@@ -355,10 +361,11 @@ configs:
               if child:
                   child.kill()
 
-      def request(method: str, path: str, body: str | bytes) -> tuple[Any, bytes]:
+      def request(method: str, path: str, body: str | bytes, address: str = "", timeout: int = 0) -> tuple[Any, bytes]:
           import contextlib, http.client
-          with contextlib.closing(http.client.HTTPConnection(NODES[0], timeout=120 if method == "PUT" else 30)) as node:
-              node.request(method, path, body)
+          timeout = timeout or (120 if method == "PUT" else 30)
+          with contextlib.closing(http.client.HTTPConnection(address or NODES[0], timeout=timeout)) as node:
+              node.request(method, path, body, {"Synod-Append-Only": "1"} if APPEND_ONLY.exists() else {})
               response = node.getresponse()
               return response, response.read()
 
@@ -402,7 +409,8 @@ configs:
           failure = None
           for _ in range(len(NODES)):
               try:
-                  post(f"/synod-archive/{path}/?enroll", None)
+                  if not post(f"/synod-archive/{path}/?enroll", None).get("append_only"):
+                      APPEND_ONLY.unlink(missing_ok=True)
                   return True
               except OSError as error:
                   failure = failure if error.errno in (404, 405) else error
@@ -410,6 +418,35 @@ configs:
           if failure:
               raise failure
           return False
+
+      def is_upgraded(address: str, path: str) -> bool:
+          try:
+              response, body = request("POST", f"/synod-archive/{path}/?enroll", "null", address, timeout=3)
+          except OSError:
+              return False
+          return bool(json.loads(body).get("append_only") if response.status == 200 else response.status == 404)
+
+      def read_tail(anchor: dict[str, int]) -> tuple[int, bytes] | None:
+          """Returns the end of the WAL, and its segment with zeros from there on, if that segment follows the anchor's."""
+          size = anchor["segment_bytes"]
+          name, lsn, page = sql("""SELECT pg_walfile_name(lsn), (lsn - '0/0')::bigint, current_setting('wal_block_size')::int
+                                   FROM pg_current_wal_insert_lsn() lsn""")
+          if int(name[:8], 16) != anchor["timeline"] or lsn // size != (anchor["lsn"] - 1) // size + 1:
+              return None
+
+          # The next record will follow its page's header, but the last one ends before it.
+          if lsn % size == SEGMENT_HEADER_BYTES:
+              return anchor["lsn"], b""
+          if lsn % page == PAGE_HEADER_BYTES:
+              lsn -= PAGE_HEADER_BYTES
+
+          # Asynchronous commits may still be in memory.
+          for _ in range(10):
+              if sql("SELECT pg_current_wal_flush_lsn() - '0/0'")[0] >= lsn:
+                  with open(DATA / "pg_wal" / name, "rb") as segment:
+                      return lsn, segment.read(lsn % size).ljust(size, b"\0")
+              time.sleep(0.5)
+          return None
 
       def back_up(kind: str) -> None:
           status = subprocess.call(["pgbackrest", "stanza-create"])
@@ -419,7 +456,7 @@ configs:
           sys.exit(status or subprocess.call(["pgbackrest", "backup", f"--type={kind}"]))
 
       class Reporter:
-          """On the primary: ends the WAL segment, tells Synod once it is archived, and starts the base backups that Synod asks for."""
+          """On the primary: gets the latest commits archived, tells Synod how far they reach, and starts the base backups that Synod asks for."""
 
           def __init__(self) -> None:
               self.path = self.reported = ""
@@ -427,6 +464,7 @@ configs:
               self.backup: subprocess.Popen[bytes] | None = None
               self.snapshot: str | None = None
               self.position = ("", 0, 0)
+              self.anchor: dict[str, int] | None = None
               self.marks: collections.deque[tuple[Path, dict[str, int]]] = collections.deque(maxlen=10_000)
 
           def configure(self) -> None:
@@ -442,13 +480,37 @@ configs:
               if not enroll(path):
                   if not self.path:
                       OFF.touch()
-              elif system and path != self.path:
+                  return
+              if not APPEND_ONLY.exists() and all(is_upgraded(address, path) for address in NODES):
+                  APPEND_ONLY.touch()
+              if system and path != self.path:
                   self.port = self.port or serve_https()
                   draft = RUN / "archive.draft"
                   draft.write_text(SETTINGS.format(path=path, port=self.port, days=env["ARCHIVE_DAYS"], data=DATA))
                   draft.rename(CONFIG)
                   OFF.unlink(missing_ok=True)
                   self.path = path
+                  self.anchor = None
+
+          def extend(self, anchor: dict[str, int]) -> bool:
+              """Archives the WAL since the last report without ending its segment, which would send 16 MB to each standby."""
+              import gzip, hashlib
+              now, snapshot = sql("SELECT now(), pg_current_snapshot()::text")
+              time_ms = int(now.timestamp() * 1000)
+              if time_ms - anchor["time_ms"] >= SEGMENT_INTERVALS * INTERVAL * 1000:
+                  return False
+
+              tail = (anchor["lsn"], b"") if snapshot == self.snapshot else read_tail(anchor)
+              if not tail:
+                  return False
+              lsn, segment = tail
+              content = segment and gzip.compress(segment, compresslevel=6)
+              if len(content) > TAIL_BYTES_MAX:
+                  return False
+
+              head = dict(anchor=anchor, mark=dict(anchor, time_ms=time_ms, lsn=lsn), checksum=hashlib.sha1(segment).hexdigest())
+              response, _ = request("POST", f"/synod-archive/{self.path}/?tail", json.dumps(head).encode() + b"\n" + content, timeout=15)
+              return bool(response.status == 200)
 
           def mark(self) -> dict[str, int] | None:
               """Returns the latest mark whose segment has left the queue."""
@@ -472,32 +534,48 @@ configs:
               if self.backup and self.backup.poll() is not None:
                   self.failures = self.failures + 1 if self.backup.returncode else 0
                   self.retry_at = time.monotonic() + min(INTERVAL << self.failures, 3600)
-                  self.backup = self.snapshot = None
+                  self.backup = self.snapshot = self.anchor = None
               self.configure()
+              # After any failure, only a report can say how far the archive reaches.
+              anchor, self.anchor = self.anchor, None
               if not self.path or not is_running() or is_standby():
                   self.snapshot = None
                   self.marks.clear()
                   return INTERVAL if OFF.exists() else 5
+              if anchor and APPEND_ONLY.exists() and self.extend(anchor):
+                  self.anchor = anchor
+                  return INTERVAL
+
               # A new series takes no WAL until its first base backup has begun.
-              due = post(f"/synod-archive/{self.path}/?report", self.mark() if self.reported == self.path else None)["due"]
+              is_first = self.reported != self.path
+              mark = None if is_first else self.mark()
+              progress = post(f"/synod-archive/{self.path}/?report", mark)
               self.reported = self.path
+
+              due = progress["due"]
+              if mark and not self.marks and progress["until_ms"] == mark["time_ms"] and (self.backup or not due):
+                  self.anchor = mark
               if due and not self.backup and time.monotonic() > self.retry_at:
                   log(f"starting a base backup of type {due}")
                   self.backup = subprocess.Popen([sys.executable, __file__, "back-up", due])
-              return INTERVAL
+              return 1 if is_first and not due else INTERVAL
 
       def report() -> None:
           if "SYNOD_BACKUP_TRIAL" in env:
               return OFF.touch()
           reporter = Reporter()
+          has_failed = False
           while True:
               began = time.monotonic()
               try:
                   delay = reporter.step()
+                  has_failed = False
               except Exception as error:
                   log(error)
                   NODES.rotate(-1)
-                  delay = INTERVAL
+                  # One lost node must not cost a whole interval.
+                  delay = INTERVAL if has_failed else 1
+                  has_failed = True
               while time.monotonic() < began + delay and (not reporter.backup or reporter.backup.poll() is None):
                   time.sleep(1)
 

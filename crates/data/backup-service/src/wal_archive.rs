@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::REHEARSAL_KEY;
-use synod_backup::wal_archive::{BaseKind, Mark, PART_BYTES_MAX, Series, WalArchive};
+use synod_backup::wal_archive::{BaseKind, Mark, PART_BYTES_MAX, Series, Tail, WalArchive};
 use synod_backup::{BackupError, BackupKey, CLOCK_SKEW_MAX_MS, Repository, Target};
 use synod_http::{Body, Caller, Request, Router, read_body, respond};
 use synod_jobs::{etcd_prefix, now_ms};
@@ -34,6 +34,10 @@ use synod_kv_state::KeyPermission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const PATH: &str = "/synod-archive";
+/// Tells a database that this node reads tails and editions. Version 0.4 answers with an empty object.
+const ENROLLED: &str = r#"{"append_only":true}"#;
+/// A database sends this header once all nodes have given that answer.
+const APPEND_ONLY: &str = "synod-append-only";
 /// The most requests that use the target at once, in all and for one application. Each may hold
 /// two copies of a part in memory.
 const REQUESTS_MAX: usize = 12;
@@ -184,27 +188,36 @@ impl Gateway {
         }
         if call.operation == Operation::Enroll {
             lag::record(&self.keyspace, &service, None).await;
-            return Ok(respond(StatusCode::OK, "application/json", "{}"));
+            return Ok(respond(StatusCode::OK, "application/json", ENROLLED));
         }
         self.check_series(&application, &call)?;
         let turn = self.take_turn(&application).await?;
         let content: Vec<u8> = match file {
             Some(body) => read_body(body, PART_BYTES_MAX).await.map_err(invalid)?.into(),
+            None if call.operation.stores_file() => message.to_vec(),
             None => Vec::new(),
         };
+        let is_append_only = head.headers.contains_key(APPEND_ONLY);
         let gateway = self.clone();
         let work = synod_task::spawn_blocking(move || {
             let done = gateway.open().and_then(|repository| {
                 let archive = WalArchive::new(&repository, &cluster, &application, &call.service)?;
-                let series = archive.series(&call.series)?;
+                let mut series = archive.series(&call.series)?;
+                series.is_append_only = is_append_only;
                 if call.operation.stores_file() {
-                    let (bytes, measure) = (content.len() as u64, || archive.application_bytes());
+                    let bytes = content.len() as u64;
+                    let measure = || archive.application_bytes(now_ms());
                     gateway.quota.admit(&application, bytes, now_ms(), measure)?;
                 }
-                match call.operation {
+                match &call.operation {
                     Operation::Report(mark) => {
-                        report(series, mark, gateway.lost_base(&call.service), turn)
+                        report(series, *mark, gateway.lost_base(&call.service), turn)
                     }
+                    // Its anchor may be gone, and only a report leads to a new base backup.
+                    Operation::Extend(_) if gateway.lost_base(&call.service).is_some() => {
+                        Err(BackupError::Unsupported("the archive has lost files".into()))
+                    }
+                    Operation::Extend(tail) => extend(&series, tail, content),
                     _ => Ok((call.run(&series, content, turn)?, None)),
                 }
             });
@@ -218,6 +231,24 @@ impl Gateway {
     }
 }
 
+fn check_clock(mark: Mark) -> Result<(), BackupError> {
+    if mark.time_ms > now_ms() + CLOCK_SKEW_MAX_MS {
+        return Err(BackupError::Unsupported("the database's clock is ahead of the node's".into()));
+    }
+    Ok(())
+}
+
+/// Stores a tail. Also returns the latest time that can be restored.
+fn extend(
+    series: &Series,
+    tail: &Tail,
+    message: Vec<u8>,
+) -> Result<(Response<Body>, Option<u64>), BackupError> {
+    check_clock(tail.mark)?;
+    series.put_tail(tail, message)?;
+    Ok((respond(StatusCode::OK, "application/json", "{}"), Some(tail.mark.time_ms)))
+}
+
 /// Takes a primary's report. Also returns the latest time that can be restored.
 fn report(
     series: Series,
@@ -226,9 +257,7 @@ fn report(
     turn: Turn,
 ) -> Result<(Response<Body>, Option<u64>), BackupError> {
     static EXPIRY: Semaphore = Semaphore::const_new(1);
-    if mark.is_some_and(|mark| mark.time_ms > now_ms() + CLOCK_SKEW_MAX_MS) {
-        return Err(BackupError::Unsupported("the database's clock is ahead of the node's".into()));
-    }
+    mark.map_or(Ok(()), check_clock)?;
     let mut progress = series.advance(mark, now_ms())?;
 
     // A differential backup might build on the files that are gone.
@@ -247,7 +276,7 @@ fn report(
             if let Err(error) = series.expire_predecessors(now_ms()) {
                 tracing::warn!(%error, "cannot delete the archive of a database's replaced data");
             }
-            if let Err(error) = series.trim_editions() {
+            if let Err(error) = series.expire_tails().and(series.trim_editions()) {
                 tracing::warn!(%error, "cannot delete the superseded files of a WAL archive");
             }
         });

@@ -1,6 +1,6 @@
 //! Encrypted files whose content changes, in a target that may forbid overwriting.
 //!
-//! Such a file is overwritten if the target permits it. Otherwise each new content is a numbered
+//! Unless such a file is overwritten, as readers of version 0.4 need, each new content is a numbered
 //! *edition* beside it: `NAME~part~editions/ORIGINAL/PAGE/NUMBER`.
 //!
 //! **Invariant**: `ORIGINAL` is a hash of the stored file, which has a random nonce. Whoever replaces or
@@ -108,7 +108,20 @@ impl Repository {
             result => return result.map_err(BackupError::Target),
         };
 
-        let editions = Editions::of(target, name, &read_file(target, name)?.ok_or(refusal)?);
+        self.add_edition(name, &read_file(target, name)?.ok_or(refusal)?, content)
+    }
+
+    /// Like [`Repository::write_mutable`], but overwrites nothing even if the target would permit it.
+    pub(crate) fn append_mutable(&self, name: &str, content: &[u8]) -> Result<()> {
+        match read_file(self.parts().0, name)? {
+            Some(original) => self.add_edition(name, &original, content),
+            None => self.write_once(name, content).map(drop),
+        }
+    }
+
+    fn add_edition(&self, name: &str, original: &[u8], content: &[u8]) -> Result<()> {
+        let target = self.parts().0;
+        let editions = Editions::of(target, name, original);
         if !editions.have_begun()? {
             target.put_flag(&editions.flag(), Vec::new()).map_err(BackupError::Target)?;
         }

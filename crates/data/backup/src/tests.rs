@@ -1,5 +1,6 @@
 //! Backups and restores of a state in memory, with a directory as the target.
 
+mod archive_costs;
 mod audits;
 mod protected;
 mod pruning;

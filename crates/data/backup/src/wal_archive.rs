@@ -10,11 +10,14 @@ mod chain;
 mod check;
 mod receipts;
 mod store;
+mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
+mod usage;
 
 pub use catalog::{BaseKind, Progress, Window};
 pub use chain::Mark;
 pub use check::check;
 pub use receipts::find_deleted;
 pub use store::{PART_BYTES_MAX, Series, WalArchive};
+pub use tail::Tail;

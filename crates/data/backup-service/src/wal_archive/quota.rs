@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use synod_backup::BackupError;
 
-/// How long a measurement holds, and how long if it leads to a refusal.
-const MEASUREMENT_AGE_MAX_MS: u64 = 3_600_000;
+/// How long a measurement holds, and how long if it leads to a refusal. Each lists every directory.
+const MEASUREMENT_AGE_MAX_MS: u64 = 24 * 3_600_000;
 const REFUSAL_AGE_MAX_MS: u64 = 300_000;
 /// A node also measures after it has written the limit divided by this, which bounds the excess.
 const MEASUREMENTS_PER_LIMIT: u64 = 16;

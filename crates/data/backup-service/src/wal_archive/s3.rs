@@ -9,7 +9,7 @@ use http_body::Frame;
 use std::collections::BTreeMap;
 use std::io;
 use synod_backup::BackupError;
-use synod_backup::wal_archive::{Mark, Series};
+use synod_backup::wal_archive::{Mark, Series, Tail};
 use synod_http::{Body, respond};
 use synod_s3_client::xml::{XmlWriter, parse_document};
 
@@ -23,6 +23,8 @@ pub(super) enum Operation {
     Enroll,
     /// A primary's report. This is not a part of S3 either.
     Report(Option<Mark>),
+    /// The WAL since the last report, which is no part of S3.
+    Extend(Tail),
     Read {
         has_body: bool,
     },
@@ -44,7 +46,13 @@ pub(super) enum Operation {
 
 impl Operation {
     pub fn stores_file(&self) -> bool {
-        matches!(self, Operation::Put | Operation::PutPart { .. } | Operation::Complete { .. })
+        matches!(
+            self,
+            Operation::Put
+                | Operation::Extend(_)
+                | Operation::PutPart { .. }
+                | Operation::Complete { .. }
+        )
     }
 
     pub fn is_read(&self) -> bool {
@@ -117,6 +125,7 @@ impl Call {
             }
             ("POST", ..) if has("uploads") => Operation::BeginUpload,
             ("POST", ..) if has("enroll") => Operation::Enroll,
+            ("POST", ..) if has("tail") => Operation::Extend(Tail::parse(message)?),
             ("POST", ..) if has("report") => {
                 Operation::Report(serde_json::from_slice(message).ok()?)
             }
@@ -154,7 +163,7 @@ impl Call {
                 // expiry tries them again.
                 series.delete(names).map(|_| xml(StatusCode::OK, XmlWriter::new("DeleteResult")))
             }
-            Operation::Enroll | Operation::Report(_) => {
+            Operation::Enroll | Operation::Report(_) | Operation::Extend(_) => {
                 Err(BackupError::Unsupported("not an operation of S3".into()))
             }
         }

@@ -1,7 +1,7 @@
 //! The times to which an archive can restore, and the files that a restore needs.
 
 use super::chain::{Chain, Mark, parse_lsn};
-use super::{Series, WalArchive};
+use super::{Series, Tail, WalArchive};
 use crate::{BackupError, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -95,14 +95,21 @@ pub struct Window {
     pub series: Series,
     base: Base,
     pub mark: Mark,
+    /// The end of the whole segments, from which the tail leads to the last mark.
+    anchor: Mark,
+    tail: Option<Tail>,
 }
 
 impl Series {
     fn catalog(&self) -> Result<(Vec<Base>, BTreeMap<String, Mark>)> {
         let bases = self.read_text(BACKUP_INFO)?.map_or(Some(Vec::new()), |t| parse_bases(&t));
         let bases = bases.ok_or_else(|| BackupError::damaged(BACKUP_INFO, "unknown format"))?;
+        Ok((bases, self.marks()?))
+    }
+
+    pub(super) fn marks(&self) -> Result<BTreeMap<String, Mark>> {
         let marks = serde_json::from_str(self.read_text(MARKS)?.as_deref().unwrap_or("{}"));
-        Ok((bases, marks.map_err(|e| BackupError::damaged(MARKS, e))?))
+        marks.map_err(|e| BackupError::damaged(MARKS, e))
     }
 
     /// Returns the files of the unbroken WAL from segment `first` on, or `None` if it does not lead
@@ -171,10 +178,35 @@ impl Series {
         Ok(Progress { until_ms, due: due(&bases, has_gap, now_ms) })
     }
 
+    /// Returns the directories that no base backup in the catalog needs any more.
+    pub(super) fn expired_dirs(&self) -> Result<Vec<String>> {
+        let (bases, _) = self.catalog()?;
+        let mut dirs = self.superseded_tails()?;
+        let Some(oldest) = bases.first() else { return Ok(dirs) };
+
+        // Labels begin with their time.
+        let labels = self.list("backup/db")?.into_iter().map(|(label, _)| label);
+        let labels = labels.filter(|label| *label < oldest.label);
+        dirs.extend(labels.map(|label| format!("backup/db/{label}")));
+
+        // A directory of WAL is named after its timeline, and the upper half of its positions.
+        for (name, _) in self.list(&oldest.wal_dir)? {
+            let upper = name.get(8..).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+            if upper.is_some_and(|upper| upper < oldest.start_lsn >> 32) {
+                dirs.push(format!("{}/{name}", oldest.wal_dir));
+            }
+        }
+        Ok(dirs)
+    }
+
+    pub(super) fn has_outlasted_predecessors(&self, now_ms: u64) -> Result<bool> {
+        let is_old = |window: &Window| window.start_ms() + REPLACED_RETENTION_MS < now_ms;
+        Ok(self.windows()?.iter().any(is_old))
+    }
+
     /// Deletes the earlier series, if this one has been restorable for their time of retention.
     pub fn expire_predecessors(&self, now_ms: u64) -> Result<()> {
-        let is_old = |one: &Window| one.start_ms() + REPLACED_RETENTION_MS < now_ms;
-        if !self.windows()?.iter().any(is_old)
+        if !self.has_outlasted_predecessors(now_ms)?
             || !self.archive.delete_receipts_before(self.revision)?
         {
             return Ok(());
@@ -203,10 +235,18 @@ impl Series {
 
     pub(super) fn windows(&self) -> Result<Vec<Window>> {
         let (bases, marks) = self.catalog()?;
-        let window = |base: Base| {
-            Some(Window { series: self.clone(), mark: *marks.get(&base.label)?, base })
-        };
-        Ok(bases.into_iter().filter_map(window).collect())
+        let mut windows: Vec<Window> = Vec::new();
+
+        for base in bases.into_iter().rev() {
+            let Some(&anchor) = marks.get(&base.label) else { continue };
+            let meets_next = windows.last().is_some_and(|next| next.covers(anchor.time_ms));
+            let tail = if meets_next { None } else { self.tail_after(anchor)? };
+            let mark = tail.as_ref().map_or(anchor, |tail| tail.mark);
+            windows.push(Window { series: self.clone(), base, mark, anchor, tail });
+        }
+
+        windows.reverse();
+        Ok(windows)
     }
 }
 
@@ -261,7 +301,7 @@ impl Window {
 
     /// Returns whether the target lists all its WAL, and has the manifests of its base backups.
     pub(crate) fn is_present(&self) -> Result<bool> {
-        let Window { series, base, mark } = self;
+        let Window { series, base, anchor: mark, .. } = self;
         for label in base.references.iter().chain([&base.label]) {
             if !series.has(&format!("backup/db/{label}/backup.manifest"))? {
                 return Ok(false);
@@ -271,10 +311,36 @@ impl Window {
         Ok(series.wal(base, *mark, mark.segment_at(base.start_lsn))?.is_some())
     }
 
-    /// Returns the files that pgBackRest needs to reach the mark, or with `to_end` the last segment
-    /// that follows it without a gap.
+    /// Returns the paths and lengths of two files that never change, and without which nothing of this
+    /// window can be restored. A missing one has the length 0.
+    pub fn sample(&self) -> Result<BTreeMap<String, u64>> {
+        let manifest = format!("backup/db/{}/backup.manifest", self.label());
+
+        let mut sample = BTreeMap::new();
+        for name in [manifest.as_str(), ARCHIVE_INFO] {
+            let length = self.series.length(name)?.unwrap_or(0);
+            sample.insert(format!("{}/{name}", self.series.root()), length);
+        }
+        Ok(sample)
+    }
+
+    /// Returns the name and the content of the segment that leads from [these](Window::files) to the
+    /// mark, unless they have it whole.
+    pub fn open_segment(&self, files: &[String]) -> Option<(String, &[u8])> {
+        let tail = self.tail.as_ref().filter(|tail| !tail.segment.is_empty())?;
+        let name = Chain::new(tail.mark, "").name(tail.mark.segment());
+        let prefix = format!("{}/{}/{name}-", self.base.wal_dir, &name[..DIR_NAME_BYTES]);
+
+        if files.iter().any(|file| file.starts_with(&prefix)) {
+            return None;
+        }
+        Some((format!("{prefix}{}.gz", tail.checksum), tail.segment.as_slice()))
+    }
+
+    /// Returns the files that pgBackRest needs besides the [open segment](Window::open_segment). With
+    /// `to_end`, they include all later segments that follow without a gap.
     pub fn files(&self, to_end: bool) -> Result<Vec<String>> {
-        let Window { series, base, mark } = self;
+        let Window { series, base, anchor: mark, .. } = self;
         let first = mark.segment_at(base.start_lsn);
         let gap = || BackupError::damaged(&base.wal_dir, "WAL that was archived is missing");
         let mut files = series.wal(base, *mark, first)?.ok_or_else(gap)?;

@@ -19,7 +19,7 @@ struct Receipt {
 }
 
 /// Returns the counterpart of a path below `archives/`.
-fn receipt_path(path: &str) -> String {
+pub(super) fn receipt_path(path: &str) -> String {
     path.replacen("archives", RECEIPTS, 1)
 }
 
@@ -79,7 +79,7 @@ impl Series {
             return Ok(());
         }
         let json = serde_json::to_vec(&new).map_err(BackupError::local)?;
-        self.archive.repository.write_mutable(&receipt_path(&self.root()), &json)
+        self.change(&receipt_path(&self.root()), &json)
     }
 
     /// Compares the series with its receipt. It may be gone as a whole, unless it `is_needed`.

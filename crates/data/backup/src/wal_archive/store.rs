@@ -39,6 +39,8 @@ pub struct Series {
     pub(super) archive: WalArchive,
     pub revision: u64,
     pub system_id: u64,
+    /// Whether files in a bucket change by editions alone, which version 0.4 does not see.
+    pub is_append_only: bool,
 }
 
 fn invalid(name: &str) -> BackupError {
@@ -65,7 +67,7 @@ fn part_name(name: &str, upload: &str, number: usize) -> String {
 }
 
 /// Returns the files below a directory, and their lengths.
-fn walk(
+pub(super) fn walk(
     dir: &str,
     list: impl Fn(&str) -> Result<Vec<(String, Option<u64>)>>,
 ) -> Result<Vec<(String, u64)>> {
@@ -117,19 +119,11 @@ impl WalArchive {
         Ok(all)
     }
 
-    /// Returns the stored size of all archives of this one's application, also of removed databases.
-    pub fn application_bytes(&self) -> Result<u64> {
-        let (application, _) = self.root.rsplit_once('/').ok_or_else(|| invalid(&self.root))?;
-        let target = self.repository.parts().0;
-        let files = walk(application, |dir| target.entries(dir).map_err(BackupError::Target))?;
-        Ok(files.iter().map(|(_, bytes)| bytes).sum())
-    }
-
     /// Returns the series with this name, which need not exist.
     pub fn series(&self, name: &str) -> Result<Series> {
         let numbers = name.split_once('-').and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));
         let (revision, system_id) = numbers.ok_or_else(|| invalid(name))?;
-        Ok(Series { archive: self.clone(), revision, system_id })
+        Ok(Series { archive: self.clone(), revision, system_id, is_append_only: false })
     }
 
     /// Lists the series, oldest first.
@@ -160,6 +154,15 @@ impl Series {
         check_name(name, DEPTH_MAX).map(|()| format!("{}/{name}", self.root()))
     }
 
+    /// Writes a file that may exist, by its path in the target.
+    pub(super) fn change(&self, path: &str, content: &[u8]) -> Result<()> {
+        if self.is_append_only && !matches!(self.target(), Target::Directory(_)) {
+            self.archive.repository.append_mutable(path, content)
+        } else {
+            self.archive.repository.write_mutable(path, content)
+        }
+    }
+
     fn store(&self, name: &str, mut content: Vec<u8>, kind: u8) -> Result<()> {
         let target = self.target();
         let path = self.path(name)?;
@@ -167,7 +170,7 @@ impl Series {
         content.reserve_exact(1);
         content.push(kind);
         if is_mutable(name) {
-            self.archive.repository.write_mutable(&path, &content)?;
+            self.change(&path, &content)?;
         } else {
             self.archive.repository.write_once(&path, &content)?;
         }
@@ -238,10 +241,14 @@ impl Series {
         Ok((bytes + whole.len() as u64, std::iter::once(Ok(whole)).chain(parts)))
     }
 
-    /// Reads a text that was stored whole, if it exists.
     pub(super) fn read_text(&self, name: &str) -> Result<Option<String>> {
+        Ok(self.read_whole(name)?.map(|text| String::from_utf8_lossy(&text).into()))
+    }
+
+    /// Reads a file that was stored whole, if it exists.
+    pub(super) fn read_whole(&self, name: &str) -> Result<Option<Vec<u8>>> {
         match self.load(name) {
-            Ok((text, Parts { count: 0, .. })) => Ok(Some(String::from_utf8_lossy(&text).into())),
+            Ok((content, Parts { count: 0, .. })) => Ok(Some(content)),
             Ok(_) => Err(BackupError::damaged(name, "the file is too large")),
             Err(BackupError::NotFound(_)) => Ok(None),
             Err(e) => Err(e),
@@ -249,7 +256,11 @@ impl Series {
     }
 
     pub(super) fn has(&self, name: &str) -> Result<bool> {
-        Ok(self.target().length(&self.path(name)?).map_err(BackupError::Target)?.is_some())
+        Ok(self.length(name)?.is_some())
+    }
+
+    pub(super) fn length(&self, name: &str) -> Result<Option<u64>> {
+        self.target().length(&self.path(name)?).map_err(BackupError::Target)
     }
 
     /// Deletes the superseded editions of the files that change daily or more often.
@@ -278,7 +289,7 @@ impl Series {
     pub fn delete(&self, names: &[String]) -> Result<bool> {
         let paths = names.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
         if !self.target().try_delete_group(&paths).map_err(BackupError::Target)? {
-            return Ok(false);
+            return self.archive.note_protection().map(|()| false);
         }
 
         // As in a bucket, a directory ends with its last file.

@@ -32,12 +32,28 @@ pub(crate) fn segment(timeline: u32, number: u64) -> String {
     format!("archive/db/17-1/{timeline:08X}00000000/{timeline:08X}{number:016X}-ab.zst")
 }
 
+fn end_of(timeline: u32, number: u64) -> Mark {
+    Mark { time_ms: number * 1_000, timeline, lsn: (number + 1) << 24, segment_bytes: 1 << 24 }
+}
+
+fn tail_message(anchor: Mark, mark: Mark, segment: &str) -> Vec<u8> {
+    let head = serde_json::json!({ "anchor": anchor, "mark": mark, "checksum": "a".repeat(40) });
+    format!("{head}\n{segment}").into()
+}
+
+/// Stores a tail that follows a segment by some time, which is also its content.
+pub(crate) fn push_tail(series: &Series, number: u64, after_ms: u64) {
+    let anchor = end_of(1, number);
+    let mark = Mark { time_ms: anchor.time_ms + after_ms, lsn: anchor.lsn + after_ms, ..anchor };
+    let message = tail_message(anchor, mark, &after_ms.to_string());
+    series.put_tail(&Tail::parse(&message).unwrap(), message).unwrap();
+}
+
 /// Archives a segment, and reports it.
 pub(crate) fn push(series: &Series, timeline: u32, number: u64) -> (Option<u64>, Option<BaseKind>) {
     series.put(&segment(timeline, number), Vec::new()).unwrap();
-    let (time_ms, lsn) = (number * 1_000, (number + 1) << 24);
-    let mark = Mark { time_ms, timeline, lsn, segment_bytes: 1 << 24 };
-    let Progress { until_ms, due } = series.advance(Some(mark), time_ms).unwrap();
+    let mark = end_of(timeline, number);
+    let Progress { until_ms, due } = series.advance(Some(mark), mark.time_ms).unwrap();
     (until_ms, due)
 }
 
@@ -212,5 +228,63 @@ fn application_counts_all_its_databases_and_no_others() {
         std::fs::create_dir_all(&series).unwrap();
         std::fs::write(series.join("file"), "12345").unwrap();
     }
-    assert_eq!(archive.application_bytes().unwrap(), 10);
+    assert_eq!(archive.application_bytes(0).unwrap(), 10);
+}
+
+#[test]
+fn latest_intact_tail_extends_a_window_until_its_segment_is_whole() {
+    let (dir, archive, series) = open();
+    set_bases(&series, &[1]);
+    push(&series, 1, 1);
+    for after_ms in [100, 200, 300] {
+        push_tail(&series, 1, after_ms);
+    }
+    std::fs::write(dir.path().join(series.root()).join("tails/1000/1300"), "other").unwrap();
+
+    let window = archive.windows().unwrap().remove(0);
+    let (name, content) = window.open_segment(&window.files(true).unwrap()).unwrap();
+    assert_eq!(window.mark.time_ms, 1_200);
+    assert_eq!(name, segment(1, 2).replace("ab.zst", &format!("{}.gz", "a".repeat(40))));
+    assert_eq!(content, b"200");
+
+    // pgBackRest refuses two versions of a segment.
+    series.put(&segment(1, 2), Vec::new()).unwrap();
+    assert!(window.open_segment(&window.files(true).unwrap()).is_none());
+    assert!(window.open_segment(&window.files(false).unwrap()).is_some());
+}
+
+#[test]
+fn tail_must_continue_its_anchor() {
+    let anchor = end_of(1, 1);
+    let later = Mark { time_ms: 1_500, ..anchor };
+
+    for (case, mark, segment, is_valid) in [
+        ("the next segment", end_of(1, 2), "wal", true),
+        ("no commits", later, "", true),
+        ("a position without its WAL", end_of(1, 2), "", false),
+        ("a gap", end_of(1, 3), "wal", false),
+        ("another timeline", end_of(2, 2), "wal", false),
+        ("the anchor's own segment", later, "wal", false),
+    ] {
+        assert_eq!(Tail::parse(&tail_message(anchor, mark, segment)).is_some(), is_valid, "{case}");
+    }
+}
+
+#[test]
+fn tails_expire_unless_a_window_ends_with_them() {
+    let (_dir, archive, series) = open();
+    set_bases(&series, &[1]);
+    for number in [1, 2] {
+        push(&series, 1, number);
+        push_tail(&series, number, 100);
+    }
+
+    // The third segment was dropped.
+    set_bases(&series, &[1, 4]);
+    push(&series, 1, 4);
+    series.advance(Some(Mark { time_ms: DAY_MS, ..end_of(1, 4) }), DAY_MS).unwrap();
+    series.expire_tails().unwrap();
+
+    assert_eq!(series.list("tails").unwrap(), [("2000".to_owned(), None)]);
+    assert_eq!(Window::spans(&archive.windows().unwrap()), [(1_000, 2_100), (4_000, DAY_MS)]);
 }

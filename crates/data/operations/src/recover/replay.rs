@@ -60,6 +60,9 @@ impl Replay {
             let content = Pieces { rest: pieces, current: io::Cursor::default() };
             tar.append_data(&mut header(length), format!("replay/{name}"), content)?;
         }
+        if let Some((name, content)) = window.open_segment(&self.files) {
+            tar.append_data(&mut header(content.len() as u64), format!("replay/{name}"), content)?;
+        }
         tar.finish()
     }
 

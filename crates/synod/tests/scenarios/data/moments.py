@@ -106,7 +106,7 @@ class Site:
         synod("cluster-file", "cluster.pem")
         synod("backup", "key", "backup.key")
         # Most of the waits are for the primary's next report.
-        template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 30", "INTERVAL = 6")
+        template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 60", "INTERVAL = 6")
         assert "delay = reporter.step()" in template
         Path("postgres.yaml").write_text(template.replace("delay = reporter.step()", 'delay = 1 if (RUN / "no-reports").exists() else reporter.step()'))
         Path(".env").write_text(f"POSTGRES_PASSWORD=secret\nPOSTGRES_ARCHIVE_QUEUE_MB={QUEUE_SEGMENTS * 16}\n")

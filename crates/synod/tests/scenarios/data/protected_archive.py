@@ -125,7 +125,7 @@ def test() -> None:
     Registry(f"{machines[0].address}:9000", *key_pair()).push(ARCHIVE)
 
     # Most of the waits are for the primary's next report, and one standby is enough.
-    template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 30", "INTERVAL = 6")
+    template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 60", "INTERVAL = 6")
     template = template.replace("replicas: 3", "replicas: 2")
     Path("postgres.yaml").write_text(template)
     Path(".env").write_text("POSTGRES_PASSWORD=secret\n")
