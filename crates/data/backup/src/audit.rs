@@ -5,8 +5,12 @@
 //! - A failed request neither begins nor ends a loss.
 //! - A loss ends only after something that can be restored was seen in the target.
 
+mod inventory;
+
+pub use inventory::{Inventory, Stock};
+
 use crate::repository::MANIFESTS;
-use crate::wal_archive::WalArchive;
+use crate::wal_archive::{WalArchive, Window};
 use crate::{BackupError, Manifest, Repository, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -35,6 +39,7 @@ pub struct Audit {
     pub last_backup: String,
     pub is_unreadable: bool,
     pub backup: Holding,
+    pub stock: Option<Stock>,
     /// By the name of the database's service.
     pub archives: BTreeMap<String, Holding>,
 }
@@ -48,6 +53,8 @@ pub struct Holding {
     /// The lengths of some of the backup's files, which were authenticated once.
     sample: BTreeMap<String, u64>,
     pub loss: Option<Loss>,
+    /// The first and the last moment of an archive's latest unbroken span, in Unix ms.
+    pub span: Option<(u64, u64)>,
 }
 
 /// A backup or base backup that could no longer be restored.
@@ -73,6 +80,31 @@ impl Audit {
             (began_ms < loss.found_ms && loss.found_ms <= now_ms)
                 || now_ms.saturating_sub(ended_ms) >= REPLACEMENT_PAUSE_MS
         })
+    }
+
+    /// Says what can be restored, for `synod doctor`.
+    pub fn restorable(&self) -> Option<String> {
+        let stock = self.stock.as_ref().filter(|_| !self.is_unreadable)?;
+        let time = |ms: u64| format!("{:.16}Z", synod_base::format_timestamp_ms(ms));
+        let newest = time(stock.newest_ms);
+        let mut parts = vec![match stock.count {
+            0 => "no backup".to_owned(),
+            _ if self.backup.open_loss().is_some() => "no backup for certain".to_owned(),
+            1 => format!("the backup of {newest}"),
+            count => format!("{count} backups, from {} to {newest}", time(stock.oldest_ms)),
+        }];
+
+        parts.extend(self.archives.iter().map(|(service, archive)| match archive.span {
+            Some((first, last)) => {
+                format!("any moment of {service} from {} to at least {}", time(first), time(last))
+            }
+            None => format!("no moment of {service}"),
+        }));
+        Some(format!(
+            "Can be restored, as read from the target at {}: {}.",
+            time(self.checked_ms),
+            parts.join("; ")
+        ))
     }
 
     /// Describes the problems, for `synod doctor`.
@@ -182,9 +214,13 @@ impl Holding {
             self.record_loss(label, now_ms);
         }
 
+        self.span = None;
         let Some(latest) = latest else { return Ok(()) };
         match latest.is_present() {
-            Ok(true) => self.record_presence(now_ms),
+            Ok(true) => {
+                self.span = Window::spans(&windows).pop();
+                self.record_presence(now_ms);
+            }
             Ok(false) | Err(BackupError::Damaged { .. }) => {
                 self.record_loss(latest.label().to_owned(), now_ms);
             }

@@ -1,11 +1,19 @@
 //! A target in an S3 bucket. `object_store` signs and retries the requests, and renews the
 //! credentials of roles.
 
+mod key_test;
+mod object_lock;
 mod profile;
+mod request;
 mod service;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod versions;
+
+pub use key_test::KeyRights;
+pub use object_lock::{DefaultLock, Extension};
+pub(crate) use versions::{Past, Version, Versions};
 
 use crate::target::if_exists;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -41,6 +49,11 @@ pub struct Bucket {
     files: AmazonS3,
     /// A client of the whole bucket, for listings.
     root: AmazonS3,
+    service: Service,
+    endpoint: String,
+    region: String,
+    /// Makes this a read-only view of an earlier time.
+    pub(crate) past: Option<Past>,
     /// `None` only during drop.
     runtime: Option<Runtime>,
 }
@@ -116,10 +129,13 @@ impl Bucket {
         let trust = Trust { bundle: settings.ca_bundle.as_deref(), cluster: None };
         let http = HttpClient::for_store(&Network::from_env(variable, STALL_TIMEOUT)?, trust)?;
         let credentials = credential_provider(&settings.identity, &http, trust, report)?;
-        let builder = Service::new(http, Peer::Store, report)
+        let service = Service::new(http, Peer::Store, report);
+        // The library signs the host in lower case.
+        let endpoint = settings.endpoint.to_ascii_lowercase();
+        let builder = service
+            .clone()
             .builder()
-            // The library signs the host in lower case.
-            .with_endpoint(settings.endpoint.to_ascii_lowercase())
+            .with_endpoint(&endpoint)
             // The library's bulk request has a checksum header that some stores refuse.
             .with_disable_bulk_delete(true)
             .with_region(&settings.region)
@@ -135,7 +151,17 @@ impl Bucket {
             .enable_all()
             .build()
             .map_err(|e| format!("cannot start the S3 client's runtime: {e}"))?;
-        let bucket = Bucket { url, builder, files, root, runtime: Some(runtime) };
+        let bucket = Bucket {
+            url,
+            builder,
+            files,
+            root,
+            service,
+            endpoint,
+            region: settings.region.clone(),
+            past: None,
+            runtime: Some(runtime),
+        };
         let fetched = bucket.wait(async move { credentials.get_credential().await });
         fetched.map_err(|e| match &settings.identity {
             Identity::Instance { .. } => {
@@ -169,17 +195,27 @@ impl Bucket {
     }
 
     pub(crate) fn get(&self, name: &str) -> io::Result<Vec<u8>> {
+        if let Some(past) = &self.past {
+            return past.get(self, name);
+        }
+
         let (files, path) = (self.files.clone(), Path::parse(name));
         let bytes = self.wait(async move { files.get(&path?).await?.bytes().await });
         self.with_name(name, bytes).map(Vec::from)
     }
 
     pub(crate) fn length(&self, name: &str) -> io::Result<u64> {
+        if let Some(past) = &self.past {
+            return past.length(name);
+        }
+
         let (files, path) = (self.files.clone(), Path::parse(name));
         self.with_name(name, self.wait(async move { Ok(files.head(&path?).await?.size) }))
     }
 
     pub(crate) fn put(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
+        self.check_present()?;
+
         // Object Lock needs a signed checksum. Every store takes this one, while some refuse the
         // newer ones that the library offers. Its only way to add a header is a client of its own.
         let sum = BASE64_STANDARD.encode(synod_s3_md5::md5(&bytes));
@@ -196,6 +232,10 @@ impl Bucket {
 
     /// Returns the names and lengths of the files in a subdirectory, and the names of its directories.
     pub(crate) fn list(&self, dir: &str) -> io::Result<Vec<(String, Option<u64>)>> {
+        if let Some(past) = &self.past {
+            return Ok(past.list(dir));
+        }
+
         let (root, prefix) = (self.root.clone(), self.url.join(dir).join("").key);
         let listed = self.wait(async move {
             let (mut files, mut page_token) = (Vec::new(), None);
@@ -219,6 +259,8 @@ impl Bucket {
 
     /// Deletes files, and returns the result for each. Missing ones are not an error.
     pub(crate) fn delete(&self, names: &[String]) -> io::Result<Vec<io::Result<()>>> {
+        self.check_present()?;
+
         let deletes = names.iter().map(|name| {
             let (files, path) = (self.files.clone(), Path::parse(name));
             async move { files.delete(&path?).await }

@@ -20,6 +20,11 @@ const PAGE_LENGTH: u64 = if cfg!(test) { 10 } else { 1_000 };
 /// A reader may have listed the pages just before the last one began.
 const PAGES_KEPT: usize = 2;
 
+/// Returns whether this is the path of a [`FLAG`], whose content does not matter.
+pub(crate) fn is_flag(path: &str) -> bool {
+    path.contains(SUFFIX) && path.ends_with(FLAG)
+}
+
 /// The editions of one stored file.
 struct Editions<'a> {
     target: &'a Target,

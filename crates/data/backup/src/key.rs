@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-const MAGIC: &[u8; 7] = b"SYNODBK";
+pub(crate) const MAGIC: &[u8; 7] = b"SYNODBK";
 /// The maximum length of a file's content before compression.
 pub(crate) const CONTENT_BYTES_MAX: usize = 60 << 20;
 const KEY_FILE_BYTES_MAX: u64 = 1_024;
@@ -35,6 +35,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
 }
 
 /// The keys that are derived from a key file.
+#[derive(Clone)]
 pub struct BackupKey {
     cipher: LessSafeKey,
     chunk_id_key: hmac::Key,

@@ -23,6 +23,7 @@ mod check;
 mod codec;
 #[cfg(feature = "server")]
 mod compare;
+mod copy;
 mod create;
 mod dump;
 mod editions;
@@ -42,6 +43,7 @@ mod repository;
 #[cfg(feature = "server")]
 mod restore;
 mod retention;
+mod salvage;
 mod sorter;
 pub mod status;
 pub mod stream;
@@ -52,10 +54,11 @@ pub mod trials;
 mod upload;
 pub mod wal_archive;
 
-pub use bucket::Bucket;
+pub use bucket::{Bucket, DefaultLock, Extension, KeyRights};
 pub use check::{Damage, check};
 #[cfg(feature = "server")]
 pub use compare::{PageFn, compare};
+pub use copy::{CopyReport, copy};
 pub use create::{ClusterSource, Created, create};
 pub use dump::DumpWriter;
 pub use error::BackupError;
@@ -73,6 +76,7 @@ pub use repository::{Repository, Selection};
 #[cfg(feature = "server")]
 pub use restore::{NewMember, detach, restore};
 pub use retention::{KeepReason, Retention};
+pub use salvage::{Repair, RepairReport, last_intact_time};
 pub use target::Target;
 
 /// The version of the stored format.

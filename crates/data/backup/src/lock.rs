@@ -133,6 +133,22 @@ pub(crate) fn end(target: &Target, name: &str) -> Result<()> {
     target.put_flag(&tombstone_name(name), Vec::new()).map_err(BackupError::Target)
 }
 
+/// Breaks the locks that are dated in the future, and so would not expire.
+pub(crate) fn end_postdated(target: &Target) -> Result<()> {
+    for (name, lock) in list_locks(target)? {
+        if lock.exists && !lock.is_ended && renewed_ms(target, &name, &lock)? > now() + LOCK_TTL_MS
+        {
+            end(target, &name)?;
+        }
+    }
+    Ok(())
+}
+
+fn renewed_ms(target: &Target, name: &str, lock: &ListedLock) -> Result<u64> {
+    let renewal_ms = read_time(target, &renewal_file_name(name))?;
+    Ok(renewal_ms.max(read_time(target, name)?).max(lock.named_ms))
+}
+
 impl TargetLock {
     pub fn acquire(target: &Arc<Target>, kind: LockKind) -> Result<TargetLock> {
         let id = hex(&random::<8>()?);
@@ -171,8 +187,7 @@ impl TargetLock {
                 continue;
             }
 
-            let renewed_ms = read_time(target, &renewal_file_name(&name))?;
-            if !is_expired(renewed_ms.max(read_time(target, &name)?).max(lock.named_ms)) {
+            if !is_expired(renewed_ms(target, &name, &lock)?) {
                 contention = Contention::Held;
             } else if kind == LockKind::Prune || name.contains(HEEDS_TOMBSTONE) {
                 end(target, &name)?;

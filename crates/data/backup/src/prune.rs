@@ -6,7 +6,7 @@
 use crate::lock::{Contention, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest};
 use crate::records::read_catalog;
-use crate::{BackupError, History, KeepReason, Repository, Result, Retention};
+use crate::{BackupError, History, KeepReason, Repository, Result, Retention, Target};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 
@@ -16,6 +16,9 @@ pub const PRUNE_DEFERRED_EXIT_CODE: i32 = 75;
 pub const PRUNE_REFUSED_EXIT_CODE: i32 = 77;
 /// The number of chunks that are deleted after each confirmation of the lock.
 const DELETE_BATCH_SIZE: usize = 100;
+/// The file with the IDs of pruned backups, and how many it keeps of earlier runs.
+const PRUNED: &str = "pruned";
+const EARLIER_IDS_MAX: usize = 1_000;
 
 /// The result of pruning, or of a dry run.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -37,7 +40,32 @@ pub struct PruneReport {
     pub refused: bool,
 }
 
-fn needed_chunks(repository: &Repository, backups: &[&Manifest]) -> Result<HashSet<ChunkId>> {
+/// Returns the IDs of the backups that pruning has last deleted from a bucket, or has tried to.
+pub(crate) fn pruned_ids(repository: &Repository) -> Result<Vec<String>> {
+    match repository.read_mutable(PRUNED) {
+        // It then excuses no deletion.
+        Ok(None) | Err(BackupError::Damaged { .. }) => Ok(Vec::new()),
+        Ok(Some(text)) => Ok(String::from_utf8_lossy(&text).lines().map(str::to_owned).collect()),
+        Err(e) => Err(e),
+    }
+}
+
+/// Tells the audits that these backups are not lost. Only a holder of the encryption key can.
+fn announce(repository: &Repository, ids: &[String]) -> Result<()> {
+    if ids.is_empty() || matches!(repository.parts().0, Target::Directory(_)) {
+        return Ok(());
+    }
+
+    let mut all = pruned_ids(repository)?;
+    all.retain(|id| !ids.contains(id));
+    all.truncate(EARLIER_IDS_MAX);
+    repository.write_mutable(PRUNED, [ids, all.as_slice()].concat().join("\n").as_bytes())
+}
+
+pub(crate) fn needed_chunks(
+    repository: &Repository,
+    backups: &[&Manifest],
+) -> Result<HashSet<ChunkId>> {
     let mut needed = HashSet::new();
     for backup in backups {
         needed.extend(backup.cells.iter().flat_map(|cell| &cell.state.chunks));
@@ -141,6 +169,8 @@ fn remove_backups<'a>(
     lock.confirm()?;
 
     let ids = Vec::from_iter(backups.iter().map(|backup| backup.id.clone()));
+    announce(repository, &ids)?;
+
     let outcomes = backups.iter().zip(repository.remove_manifests(&ids)?);
     Ok(outcomes.filter(|(_, is_gone)| !is_gone).map(|(backup, _)| *backup).collect())
 }

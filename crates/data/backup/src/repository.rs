@@ -1,6 +1,7 @@
 //! A target together with its key: chunks and manifests.
 
-use crate::lock::{LockKind, TargetLock};
+use crate::key::MAGIC;
+use crate::lock::{Contention, LockKind, TargetLock};
 use crate::manifest::{ChunkId, Manifest, parse_hex};
 use crate::target::FILE_BYTES_MAX;
 use crate::{BackupError, BackupKey, FORMAT_VERSION, History, Result, Target, Unreadable};
@@ -12,8 +13,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The only unencrypted file. It distinguishes a wrong key from corruption.
-const MARKER: &str = "synod-backup.json";
+pub(crate) const MARKER: &str = "synod-backup.json";
 pub(crate) const MANIFESTS: &str = "backups";
+/// The directories whose files a restore may read.
+pub(crate) const DATA_DIRS: [&str; 7] =
+    ["archives", MANIFESTS, "chunks", "receipts", "releases", "successions", "trials"];
 
 #[derive(Serialize, Deserialize)]
 struct Marker {
@@ -54,6 +58,27 @@ fn is_backup_id(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_hexdigit() || "TZ.-".contains(c))
 }
 
+pub(crate) fn is_manifest(path: &str) -> bool {
+    path.split_once('/').is_some_and(|(dir, id)| dir == MANIFESTS && is_backup_id(id))
+}
+
+fn parse_marker(file: &[u8]) -> Option<Marker> {
+    synod_facts::if_readable(file)
+}
+
+/// Returns whether a file is as the holder of the key has written it.
+pub(crate) fn is_authentic(key: &BackupKey, name: &str, file: &[u8]) -> bool {
+    if name == MARKER {
+        let is_own = |marker: Marker| {
+            marker.format == u64::from(FORMAT_VERSION) && marker.key == key.fingerprint()
+        };
+        return parse_marker(file).is_some_and(is_own);
+    }
+
+    crate::editions::is_flag(name)
+        || !matches!(key.decrypt(name, &mut file.to_vec()), Err(BackupError::Damaged { .. }))
+}
+
 pub(crate) fn read_file(target: &Target, name: &str) -> Result<Option<Vec<u8>>> {
     target.get(name).map_err(|e| match e.kind() {
         ErrorKind::FileTooLarge => {
@@ -67,13 +92,9 @@ impl Repository {
     /// Opens a target, which may be empty. Checks its format and the key, and writes nothing.
     pub fn open(target: Target, key: BackupKey) -> Result<Repository> {
         let found = read_file(&target, MARKER)?;
-        if let Some(bytes) = &found {
-            let marker: Marker = serde_json::from_slice(bytes).map_err(|e| {
-                BackupError::damaged(
-                    MARKER,
-                    format!("{e}; the backups remain usable if you delete this file"),
-                )
-            })?;
+        // A damaged marker must not stop the backups. The next one replaces it.
+        let found = found.and_then(|bytes| parse_marker(&bytes));
+        if let Some(marker) = &found {
             if marker.format != u64::from(FORMAT_VERSION) {
                 return Err(BackupError::Unsupported(format!(
                     "the target has format {}, but this release supports only {FORMAT_VERSION}",
@@ -105,9 +126,16 @@ impl Repository {
         if self.has_marker.load(Relaxed) {
             return Ok(());
         }
-        if let Some(id) = self.list()?.last() {
-            self.manifest(id)?;
+
+        // Only a file in Synod's format can show that the target belongs to another key.
+        for id in self.list()?.iter().rev() {
+            let file = read_file(&self.target, &format!("{MANIFESTS}/{id}"))?;
+            if file.is_some_and(|file| file.starts_with(MAGIC)) {
+                self.manifest(id)?;
+                break;
+            }
         }
+
         let marker = Marker { format: FORMAT_VERSION.into(), key: self.key.fingerprint().into() };
         let json = serde_json::to_vec(&marker).map_err(BackupError::local)?;
         if let Err(e) = self.target.put(MARKER, json.clone()) {
@@ -262,6 +290,17 @@ impl Repository {
     pub(crate) fn lock(&self, kind: LockKind) -> Result<TargetLock> {
         let mut locks = self.keep_locks();
         TargetLock::acquire(&self.target, kind).inspect(|lock| locks.push(lock.name().into()))
+    }
+
+    /// Takes a backup's lock. Fails while the target is being pruned.
+    pub(crate) fn lock_against_pruning(&self) -> Result<TargetLock> {
+        let lock = self.lock(LockKind::Backup)?;
+        if lock.contention(LockKind::Prune)? != Contention::Free {
+            return Err(BackupError::local(
+                "the target is being pruned: try again when that has ended, or 15 minutes after it was killed",
+            ));
+        }
+        Ok(lock)
     }
 
     /// Makes [`Repository::abandon`] wait until the result is dropped.

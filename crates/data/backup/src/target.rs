@@ -1,20 +1,33 @@
 //! The place that holds backups: a directory, or a prefix in an S3 bucket.
 
 use crate::Bucket;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 use synod_s3_client::S3Url;
 
 /// The maximum size of a valid file.
 pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The directory in which files are written before they are renamed into place.
 const TEMP_DIR: &str = "unfinished";
+/// The number of files after which the page of a directory ends with its subdirectory.
+const PAGE_FILES: usize = 1_000;
 
 /// A store of files that appear whole or not at all. Names are relative paths.
 pub enum Target {
     Directory(PathBuf),
     S3(Box<Bucket>),
+}
+
+/// A part of a recursive listing.
+#[derive(Default)]
+pub(crate) struct Page {
+    /// The time of each file's last write, in Unix ms, by its full name.
+    pub files: BTreeMap<String, u64>,
+    /// The last name, if more follow.
+    pub next: Option<String>,
 }
 
 fn with_path(path: &Path, e: &io::Error) -> io::Error {
@@ -133,6 +146,46 @@ impl Target {
             }
             Target::S3(bucket) => bucket.list(dir),
         }
+    }
+
+    /// Lists the next files below a directory whose full names sort after `after`.
+    pub(crate) fn page(&self, dir: &str, after: &str) -> io::Result<Page> {
+        let root = match self {
+            Target::Directory(root) => root,
+            Target::S3(bucket) => return bucket.page(dir, after),
+        };
+
+        let mut page = Page::default();
+        let mut entries = self.entries(dir)?;
+        entries.sort();
+        for (name, length) in entries {
+            let name = format!("{dir}/{name}");
+            if length.is_none() && page.files.len() >= PAGE_FILES {
+                page.next = page.files.keys().next_back().cloned();
+                break;
+            }
+
+            if length.is_none() && (name.as_str() > after || after.starts_with(&name)) {
+                page.files.extend(self.page(&name, after)?.files);
+            } else if name.as_str() > after
+                && let Some(file) = if_exists(root.join(&name).metadata())?
+            {
+                let written = file.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+                page.files.insert(name, written.as_millis() as u64);
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns the files of all [pages](Target::page).
+    pub(crate) fn files_below(&self, dir: &str) -> io::Result<BTreeMap<String, u64>> {
+        let mut all = self.page(dir, "")?;
+        while let Some(after) = all.next.take() {
+            let page = self.page(dir, &after)?;
+            all.files.extend(page.files);
+            all.next = page.next;
+        }
+        Ok(all.files)
     }
 
     /// Deletes files. Missing ones are not an error.

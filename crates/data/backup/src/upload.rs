@@ -13,6 +13,27 @@ const UPLOADS_MAX: usize = 8;
 /// machine.
 const UPLOAD_NICE: i32 = 5;
 
+/// Works on several files at a time. Returns the number of those for which `work` has returned true.
+pub(crate) fn in_parallel(
+    names: &[String],
+    work: &(dyn Fn(&str) -> Result<bool> + Sync),
+) -> Result<usize> {
+    let count = |share: &[String]| -> Result<usize> {
+        share.iter().map(|name| work(name).map(usize::from)).sum()
+    };
+
+    std::thread::scope(|scope| {
+        let shares = names.chunks(names.len().div_ceil(UPLOADS_MAX).max(1));
+        let threads = Vec::from_iter(shares.map(|share| scope.spawn(move || count(share))));
+
+        let mut total = 0;
+        for thread in threads {
+            total += thread.join().map_err(|_| BackupError::local("a thread panicked"))??;
+        }
+        Ok(total)
+    })
+}
+
 /// A chunk that was handed to an [`Uploader`].
 #[derive(Clone, Default)]
 pub(crate) struct Upload(Arc<OnceLock<(ChunkId, u64)>>);

@@ -11,7 +11,7 @@ use object_store::client::{
 };
 use object_store::{BackoffConfig, ClientOptions, RetryConfig};
 use std::fmt;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_s3_client::outbound::{Failure, HttpClient, read_body};
@@ -129,7 +129,11 @@ impl Service {
 
     /// Reads the whole response, so that a break in its body is retried like any other failure.
     /// Returns `None` if it is too large.
-    async fn exchange(&self, request: HttpRequest) -> Result<Option<Response<Bytes>>, Failure> {
+    async fn exchange(
+        &self,
+        request: HttpRequest,
+        is_listing: bool,
+    ) -> Result<Option<Response<Bytes>>, Failure> {
         let (mut head, body) = request.into_parts();
         let body = body.collect().await.map_err(|e| Failure::Permanent(e.to_string()))?.to_bytes();
         if let Peer::Agent { token } = &self.peer
@@ -143,7 +147,6 @@ impl Service {
             head.headers.insert(CONTENT_LENGTH, body.len().into());
         }
         let has_body = head.method != Method::HEAD;
-        let is_listing = self.peer == Peer::Store && head.uri.query().is_some();
         let (mut head, body) = self.http.send(Request::from_parts(head, body)).await?.into_parts();
         let Some(mut body) = read_body(body, FILE_BYTES_MAX as usize).await? else {
             return Ok(None);
@@ -161,6 +164,19 @@ impl Service {
             true => Err(Failure::Transient(describe_response(&response).1, None)),
             false => Ok(Some(response)),
         }
+    }
+
+    /// Sends a request that is not the library's. Also returns whether to repeat it.
+    pub async fn attempt(&self, request: HttpRequest) -> (io::Result<Response<Bytes>>, bool) {
+        let result = self.exchange(request, false).await;
+        let should_retry = self.should_retry(result.as_ref().err());
+
+        let response = match result {
+            Ok(Some(response)) => Ok(response),
+            Ok(None) => Err(io::Error::from(ErrorKind::FileTooLarge)),
+            Err(failure) => Err(io::Error::other(failure.to_string())),
+        };
+        (response, should_retry)
     }
 
     /// Records the outcome of a request, and returns whether to repeat it.
@@ -189,7 +205,8 @@ impl Service {
 impl HttpService for Service {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_change = [Method::PUT, Method::DELETE].contains(request.method());
-        let result = self.exchange(request).await;
+        let is_listing = self.peer == Peer::Store && request.uri().query().is_some();
+        let result = self.exchange(request, is_listing).await;
         // Every request of a backup may be repeated, and the library always repeats this kind.
         let retry = match self.should_retry(result.as_ref().err()) {
             true => HttpErrorKind::Request,

@@ -1,0 +1,167 @@
+//! The earlier versions of a bucket's files, and the bucket as it was at an earlier time.
+//!
+//! An attack takes a while, and nobody knows its first request. A view of the past therefore passes over
+//! versions that fail authentication, and over the deletion of anything but a manifest. A key that may not
+//! delete leaves the same surplus files.
+
+use super::Bucket;
+use super::request::{Call, field, is_truncated, time_field};
+use crate::BackupKey;
+use crate::repository::{is_authentic, is_manifest};
+use crate::target::{FILE_BYTES_MAX, if_exists};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+/// The most versions that are held in memory.
+const VERSIONS_MAX: usize = 10_000_000;
+
+pub(crate) struct Version {
+    pub id: String,
+    /// On the store's clock.
+    pub time_ms: u64,
+    /// `None` for a delete marker.
+    pub length: Option<u64>,
+    is_latest: bool,
+}
+
+/// The versions of each file, newest first. Each file has at least one.
+pub(crate) type Versions = BTreeMap<String, Vec<Version>>;
+
+pub(crate) struct Past {
+    pub versions: Arc<Versions>,
+    pub time_ms: u64,
+    pub key: BackupKey,
+}
+
+impl Past {
+    /// Returns the versions of a file that the view may show, from its newest content on.
+    fn candidates(&self, name: &str) -> &[Version] {
+        let all = self.versions.get(name).map(Vec::as_slice).unwrap_or_default();
+        let is_last = |version: &Version| {
+            version.time_ms <= self.time_ms && (version.length.is_some() || is_manifest(name))
+        };
+
+        match all.iter().position(is_last) {
+            Some(index) if all[index].length.is_some() => &all[index..],
+            _ => &[],
+        }
+    }
+
+    pub(super) fn length(&self, name: &str) -> io::Result<u64> {
+        let newest = self.candidates(name).first();
+        newest.and_then(|version| version.length).ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    pub(super) fn get(&self, bucket: &Bucket, name: &str) -> io::Result<Vec<u8>> {
+        let candidates = self.candidates(name);
+        if candidates.len() > 1
+            && let Some((_, file)) = bucket.first_authentic(name, candidates, &self.key)?
+        {
+            return Ok(file);
+        }
+
+        // The caller authenticates it, and reports any damage.
+        bucket.get_version(name, &candidates.first().ok_or(ErrorKind::NotFound)?.id)
+    }
+
+    pub(super) fn list(&self, dir: &str) -> Vec<(String, Option<u64>)> {
+        let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
+        let mut entries = Vec::new();
+        for (name, _) in self.versions.range(prefix.clone()..) {
+            let Some(rest) = name.strip_prefix(prefix.as_str()) else { break };
+            let Ok(length) = self.length(name) else { continue };
+
+            entries.push(match rest.split_once('/') {
+                Some((child, _)) => (child.to_owned(), None),
+                None => (rest.to_owned(), Some(length)),
+            });
+        }
+
+        entries.dedup();
+        entries
+    }
+}
+
+impl Bucket {
+    /// Lists the versions of all files.
+    pub(crate) fn versions(&self) -> io::Result<Versions> {
+        let prefix = self.url.join("").key;
+        let mut versions = Versions::new();
+        let mut markers: Vec<(&str, String)> = Vec::new();
+        let mut count = 0;
+
+        loop {
+            let mut query = vec![("versions", ""), ("prefix", prefix.as_str())];
+            query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
+            let call = Call { query: &query, ..Call::default() };
+            let listing = self.document(&call, "ListVersionsResult")?;
+
+            for entry in &listing.children {
+                let length = match entry.name.as_str() {
+                    "Version" => {
+                        Some(field(entry, "Size")?.parse::<u64>().map_err(io::Error::other)?)
+                    }
+                    "DeleteMarker" => None,
+                    _ => continue,
+                };
+                versions.entry(self.name_of(entry)?).or_default().push(Version {
+                    id: field(entry, "VersionId")?.to_owned(),
+                    time_ms: time_field(entry, "LastModified")?,
+                    length,
+                    is_latest: entry.get("IsLatest") == Some("true"),
+                });
+            }
+
+            count += listing.children.len();
+            if count > VERSIONS_MAX {
+                let reason = format!("{} has more than {VERSIONS_MAX} versions", self.url);
+                return Err(io::Error::other(reason));
+            }
+            if !is_truncated(&listing) {
+                break;
+            }
+
+            let id = listing.get("NextVersionIdMarker").filter(|id| !id.is_empty());
+            markers = vec![("key-marker", field(&listing, "NextKeyMarker")?.to_owned())];
+            markers.extend(id.map(|id| ("version-id-marker", id.to_owned())));
+        }
+
+        // Some stores list the delete markers apart from the contents.
+        for all in versions.values_mut() {
+            all.sort_by_key(|version| Reverse((version.is_latest, version.time_ms)));
+        }
+        Ok(versions)
+    }
+
+    fn get_version(&self, name: &str, id: &str) -> io::Result<Vec<u8>> {
+        let call = Call { file: Some(name), query: &[("versionId", id)], ..Call::default() };
+        Ok(self.call(&call)?.into_body().into())
+    }
+
+    /// Returns the index and the bytes of the first of these versions that was written with the key.
+    pub(crate) fn first_authentic(
+        &self,
+        name: &str,
+        versions: &[Version],
+        key: &BackupKey,
+    ) -> io::Result<Option<(usize, Vec<u8>)>> {
+        for (index, version) in versions.iter().enumerate() {
+            if version.length.is_some_and(|length| length <= FILE_BYTES_MAX)
+                && let Some(file) = if_exists(self.get_version(name, &version.id))?
+                && is_authentic(key, name, &file)
+            {
+                return Ok(Some((index, file)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn check_present(&self) -> io::Result<()> {
+        if self.past.is_some() {
+            return Err(io::Error::other("with --as-of, this command cannot use the bucket"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! Copies backups to a second target with the same key.
+//!
+//! **Invariant**: only authentic files are copied, and no deletion is, so damage does not spread.
+
+use crate::prune::needed_chunks;
+use crate::repository::{MANIFESTS, read_file};
+use crate::upload::in_parallel;
+use crate::{BackupError, Manifest, Repository, Result};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct CopyReport {
+    /// The IDs of the backups that were copied or completed, oldest first.
+    pub backups: Vec<String>,
+    pub chunks: usize,
+    /// The earlier backups that are damaged in the source, each with the reason.
+    pub skipped: BTreeMap<String, String>,
+}
+
+/// Returns whether the destination has lacked the file.
+fn copy_file(from: &Repository, to: &Repository, name: &str) -> Result<bool> {
+    match to.authenticate(name) {
+        Ok(Some(_)) => return Ok(false),
+        Ok(None) | Err(BackupError::Damaged { .. }) => {}
+        Err(e) => return Err(e),
+    }
+
+    let (target, key) = to.parts();
+    let file = read_file(from.parts().0, name)?;
+    let file = file.ok_or_else(|| BackupError::damaged(name, "the file is missing"))?;
+    key.decrypt(name, &mut file.clone())?;
+
+    match target.put(name, file) {
+        // A repeated request is refused if the bucket forbids overwriting.
+        Err(e) if !matches!(to.authenticate(name), Ok(Some(_))) => Err(BackupError::Target(e)),
+        _ => Ok(true),
+    }
+}
+
+/// Returns the chunks of the last copy that have not been written to since.
+fn unchanged_chunks(to: &Repository, last: Option<&Manifest>) -> Result<BTreeSet<String>> {
+    let Some(last) = last else { return Ok(BTreeSet::new()) };
+    let needed = match needed_chunks(to, &[last]) {
+        Err(BackupError::Damaged { .. }) => return Ok(BTreeSet::new()),
+        needed => needed?,
+    };
+
+    let list = |dir: &str| to.parts().0.files_below(dir).map_err(BackupError::Target);
+    let copied_ms = list(MANIFESTS)?.remove(&format!("{MANIFESTS}/{}", last.id)).unwrap_or(0);
+    let chunks = list("chunks")?;
+    let names = needed.into_iter().map(|id| id.file_name());
+    Ok(names.filter(|name| chunks.get(name).is_some_and(|ms| *ms <= copied_ms)).collect())
+}
+
+/// Copies the latest backup of `cluster`, or of each cluster, and the others since its last copy. Earlier
+/// ones may have been pruned from the destination.
+pub fn copy(from: &Repository, to: &Repository, cluster: Option<&str>) -> Result<CopyReport> {
+    let (mut backups, unreadable) = from.manifests()?;
+    backups.retain(|backup| cluster.is_none_or(|id| id == backup.cluster));
+    let newest = backups.last().ok_or_else(|| BackupError::no_backup(cluster))?;
+    if let Some((id, reason)) = unreadable.last_key_value().filter(|(id, _)| **id > newest.id) {
+        return Err(BackupError::Local(format!("cannot copy backup {id}: {reason}")));
+    }
+
+    to.initialize()?;
+    let lock = to.lock_against_pruning()?;
+    let (copies, _) = to.manifests()?;
+    let mut intact = unchanged_chunks(to, copies.last())?;
+    let mut report = CopyReport { skipped: unreadable, ..CopyReport::default() };
+    let sync = || to.parts().0.sync().map_err(BackupError::Target);
+
+    for backup in &backups {
+        let is_later = |other: &Manifest| other.cluster == backup.cluster && other.id > backup.id;
+        let is_latest = !backups.iter().any(is_later);
+        if !is_latest && copies.iter().any(is_later) {
+            continue;
+        }
+
+        let copied = needed_chunks(from, &[backup]).and_then(|needed| {
+            let names = needed.into_iter().map(|id| id.file_name());
+            let names = Vec::from_iter(names.filter(|name| !intact.contains(name)));
+            let count = in_parallel(&names, &|name| copy_file(from, to, name))?;
+            intact.extend(names);
+            Ok(count)
+        });
+        match copied {
+            Err(e @ BackupError::Damaged { .. }) if !is_latest => {
+                report.skipped.insert(backup.id.clone(), e.to_string());
+                continue;
+            }
+            copied => report.chunks += copied?,
+        }
+
+        sync()?;
+        let _locks = to.keep_locks();
+        lock.confirm()?;
+        copy_file(from, to, &format!("{MANIFESTS}/{}", backup.id))?;
+        lock.confirm()?;
+        report.backups.push(backup.id.clone());
+    }
+
+    sync().map(|()| report)
+}
