@@ -3,7 +3,7 @@
 //! **Invariants**
 //! - An entry is in the same branch as its change, so both take effect or neither does.
 //! - The command is conditional on the values from which its entries were derived.
-//! - A command whose entries cannot be derived goes ahead without them.
+//! - A command whose entries cannot be derived is refused.
 //! - The caller is authorized for its own command, and gets that command's outcome.
 
 use crate::access::{CallerContext, current_caller};
@@ -41,7 +41,8 @@ pub struct Historian {
     pub prefixes: &'static [&'static str],
     /// Gets a key and its new value, which is empty for a deletion. Every write calls it.
     pub tracks: fn(&[u8], &[u8]) -> bool,
-    /// Returns the operations that record the writes of one branch. It may block.
+    /// Returns the operations that record the writes of one branch. It may block. It must not fail
+    /// for a value that it cannot decode, or nobody could repair that value.
     pub record: fn(&Keyspace, &Writer, &[TrackedWrite]) -> Result<Vec<Op>>,
 }
 
@@ -185,11 +186,11 @@ impl Recorder {
         });
         let built = built.await.unwrap_or_else(|error| Err(Error::Internal(error.to_string())));
 
-        // The command may be a failover, or the repair of what could not be read.
-        let txn = built.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot add a change to its application's history");
-            change_if(Vec::new(), vec![self.original.clone()])
-        });
+        // The fault is in this node's store, so another member can take the command.
+        let txn = built.map_err(|error| {
+            tracing::error!(%error, "cannot add a change to its application's history");
+            Error::Unavailable(format!("nothing was written, because this node cannot add the change to the history: {error}"))
+        })?;
 
         // The guards add a level of nesting, which the members must still be able to decode.
         if let Err(error @ InvalidTxn::TooManyOps) = check_txn(&txn, usize::MAX) {

@@ -175,7 +175,7 @@ impl Commit<'_> {
             Some(Key::Volume(name, number)) => self.volume(&keys::label(&(name, number)), sides),
             Some(Key::PendingLoad(name, number)) => load(&keys::label(&(name, number)), sides),
             Some(Key::Application(name)) => limits(&name, sides),
-            _ if text.starts_with(ACTIVE) => operation(self.read, key, sides)?,
+            _ if text.starts_with(ACTIVE) => return operation(self.read, key, sides),
             _ => None,
         };
         Ok(Vec::from_iter(entry))
@@ -410,17 +410,56 @@ pub(super) fn application_of_operation(
     Ok(operation.request.application.clone())
 }
 
-fn operation(read: ReadRange<'_>, key: &[u8], sides: &Sides) -> Result<Option<Entry>, JobError> {
-    let [before, Some(after)] = sides else { return Ok(None) };
+fn operation(read: ReadRange<'_>, key: &[u8], sides: &Sides) -> Result<Vec<Entry>, JobError> {
+    let [before, Some(after)] = sides else { return Ok(Vec::new()) };
     let new = Operation::decode(ACTIVE, key, after);
     let verb = match before.as_ref().map(|value| Operation::decode(ACTIVE, key, value)) {
-        _ if new.request.is_read_only() => return Ok(None),
+        _ if new.request.is_read_only() => return Ok(Vec::new()),
         None => Verb::Requested,
         Some(old) if new.status.is_cancelled && !old.status.is_cancelled => Verb::Cancelled,
-        Some(_) => return Ok(None),
+        Some(_) => return Ok(Vec::new()),
     };
 
     let title = shorten(&new.request.title());
-    let application = application_of_operation(read, &new)?;
-    Ok(application.map(|application| Entry::new(&application, Kind::Operation, &title, verb)))
+    let mut applications = BTreeSet::from_iter(application_of_operation(read, &new)?);
+    if applications.is_empty() {
+        applications = recovered_applications(read, &new.request.command)?;
+    }
+
+    Ok(applications.iter().map(|name| Entry::new(name, Kind::Operation, &title, verb)).collect())
+}
+
+/// Returns the applications whose volumes a recovery of a node, or of the whole cluster, looks at.
+fn recovered_applications(
+    read: ReadRange<'_>,
+    command: &Command,
+) -> Result<BTreeSet<String>, JobError> {
+    let mut applications = BTreeSet::new();
+    if !recovers_many(command) {
+        return Ok(applications);
+    }
+
+    for (key, stored) in scan(read, keys::VOLUMES, 0)? {
+        let Some(Key::Volume(name, number)) = keys::parse(&key) else { continue };
+        let Some(volume) = decode::<VolumeRecord>(&stored.value) else { continue };
+
+        if let Command::VolumeRecover(recovery) = command {
+            let label = keys::label(&(name, number));
+            let is_selected = recovery.only.is_empty() || recovery.only.contains(&label);
+            if volume.node != recovery.node || !is_selected {
+                continue;
+            }
+        }
+        applications.insert(volume.application_name().to_owned());
+    }
+    Ok(applications)
+}
+
+/// Returns whether a command recovers volumes without naming their applications.
+pub(super) fn recovers_many(command: &Command) -> bool {
+    match command {
+        Command::VolumeRecover(recovery) => !recovery.dry_run,
+        Command::BackupRecover(recovery) => recovery.volumes && !recovery.dry_run,
+        _ => false,
+    }
 }

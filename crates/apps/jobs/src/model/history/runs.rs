@@ -3,7 +3,7 @@
 //! The author of a step comes from its request's entry, because an administrator can write any name
 //! into a target.
 
-use super::derive::{Sides, application_of_operation, readable};
+use super::derive::{Sides, application_of_operation, readable, recovers_many};
 use super::entry::RunOrigin;
 use super::settings::shorten;
 use super::store::{get, scan};
@@ -181,7 +181,11 @@ impl Commit<'_> {
             let mut own = Vec::new();
             for (key, stored) in scan(self.read, ACTIVE, 0)? {
                 let active = Operation::decode(ACTIVE, &key, &stored.value);
-                if application_of_operation(self.read, &active)?.as_deref() == Some(application) {
+                let is_own = match application_of_operation(self.read, &active)? {
+                    Some(named) => named == application,
+                    None => recovers_many(&active.request.command),
+                };
+                if is_own {
                     own.push(active);
                 }
             }

@@ -281,6 +281,55 @@ fn damaged_records_can_be_repaired_or_discarded_and_the_history_stays() {
     }
 }
 
+/// Stores a volume of the shop, and returns its key.
+fn place_volume(world: &mut World, node: &str) -> String {
+    let key = format!("{}shop_data/0", keys::VOLUMES);
+    let record =
+        VolumeRecord { application: SHOP.into(), node: node.into(), ..VolumeRecord::default() };
+    put(world, &key, json!(record).to_string());
+    key
+}
+
+#[test]
+fn recovery_of_a_node_names_its_requester_where_it_has_volumes() {
+    let recover = |world: &mut World, node: &str| {
+        let kind = operations::Kind::VolumeRecover;
+        let request = json!({ "id": "1", "kind": kind, "options": { "node": node } });
+        let request = serde_json::from_value(request).unwrap();
+        let operation = Operation::new(request, Some("bob".into()), false, 1);
+
+        place_volume(world, "lost");
+        as_user(world, "bob", |world| {
+            put(world, &operation.active_key(), json!(operation).to_string())
+        });
+        history(world).0.remove(0).author.to_string()
+    };
+    assert_ne!(recover(&mut deployed(), "other"), "bob");
+
+    let mut world = deployed();
+    assert_eq!(recover(&mut world, "lost"), "bob");
+
+    place_volume(&mut world, "heir");
+    let moved = history(&world).0.remove(0);
+    assert_eq!(moved.reason.as_deref(), Some("during volume recover lost, for bob"));
+}
+
+#[test]
+fn volume_that_makes_way_for_a_load_is_not_listed_as_removed() {
+    for (begins_load, expected) in [(true, Verb::Changed), (false, Verb::Removed)] {
+        let mut world = deployed();
+        let mut changes = vec![Change::Delete(place_volume(&mut world, "a"))];
+        if begins_load {
+            let mark = json!({ "backup": "1", "application": SHOP }).to_string();
+            changes.push(Change::Put(keys::pending_load("shop_data", 0), mark.into(), 0));
+        }
+        assert!(world.write(&[], changes));
+
+        let entries = history(&world).0.into_iter().filter(|entry| entry.kind == Kind::Volume);
+        assert_eq!(Vec::from_iter(entries.map(|entry| entry.verb)), [expected]);
+    }
+}
+
 const READING_METHODS: &str = "ping read get list output plan image applications releases operations \
     history balancer-ports lagging-balancers routes";
 /// An unreadable record names no application.
