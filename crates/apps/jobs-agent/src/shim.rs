@@ -509,7 +509,10 @@ async fn copy_output(
         let excess = tail.len().saturating_sub(STDERR_MAX);
         tail.drain(..excess);
     }
-    String::from_utf8_lossy(tail.make_contiguous()).into_owned()
+
+    let is_cut = tail.len() == STDERR_MAX;
+    let text = String::from_utf8_lossy(tail.make_contiguous());
+    if is_cut { synod_jobs::masking::without_cut_word(&text).to_owned() } else { text.into_owned() }
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Once;
 
+pub use synod_notify::without_cut_word;
+
 /// `synod mcp` sets this variable for its commands.
 pub const VARIABLE: &str = "SYNOD_MASKED";
 /// The line on stderr by which such a command says that a response was not masked.

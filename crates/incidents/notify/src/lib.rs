@@ -38,6 +38,6 @@ pub use outbox::Outbox;
 pub use payload::{Post, format_time};
 pub use receiver::{Format, Receiver, validate_name};
 pub use response::Failure;
-pub use secrets::{Secrets, is_secret_variable, mask, mask_line};
+pub use secrets::{Secrets, is_secret_variable, mask, mask_line, without_cut_word};
 pub use silence::{Matchers, Silence};
 pub use stand_in::{Mandate, NodeReport, Peer, PeerState, StandIn};

@@ -13,10 +13,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 const MASK: &str = "***";
+const WORD_ENDS: [char; 4] = [' ', '\t', '\n', '"'];
 /// A shorter value, such as `true` or a port, occurs in unrelated text.
 const SECRET_BYTES_MIN: usize = 6;
 /// The same for one line of a longer value, such as a private key.
 const LINE_BYTES_MIN: usize = 16;
+/// Only a secret of this length is recognised by its ends. Whoever has guessed both still lacks 16 bytes.
+const LONG_BYTES_MIN: usize = 2 * SECRET_BYTES_MIN + 16;
 
 /// Returns whether a variable's whole value is secret. [`mask`] finds the password in any other URL.
 pub fn is_secret_variable(name: &str, value: &str) -> bool {
@@ -99,8 +102,13 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
 
     // Of a secret that was cut, only a fixed part is compared. Otherwise whoever can cause an error could
     // extend a known part, such as the end of a URL, letter by letter.
-    for secret in known.iter().flat_map(|secrets| &secrets.0) {
-        if let Some(remainder) = leading_remainder(&text, secret) {
+    let all = known.iter().flat_map(|secrets| &secrets.0).map(String::as_str);
+    let (long, short): (Vec<&str>, Vec<&str>) =
+        all.partition(|secret| secret.len() >= LONG_BYTES_MIN);
+    for secret in long {
+        if let Some(remainder) = leading_remainder(&text, secret)
+            && !overlaps_any(secret, secret.len() - SECRET_BYTES_MIN..secret.len(), &short)
+        {
             // In `got sesame`, the last word is the password of `--requirepass sesame`, and nothing was cut.
             let last_word = text[..remainder.end].rfind(' ').map(|at| at + 1..remainder.end);
             if !last_word.is_some_and(|word| ranges.contains(&word)) {
@@ -110,12 +118,36 @@ pub fn mask(text: &str, known: &[&Secrets]) -> String {
 
         // A long error is shortened before its secrets are known, so it may end within one.
         let head = &secret[..secret.ceil_char_boundary(SECRET_BYTES_MIN)];
-        for (at, _) in text.match_indices(head) {
+        for (at, _) in
+            text.match_indices(head).filter(|_| !overlaps_any(secret, 0..head.len(), &short))
+        {
             let rest = &text[at..text.ceil_char_boundary(text.len().min(at + secret.len()))];
             ranges.extend(rest.find('…').map(|length| at..at + length));
         }
     }
+
+    // A short secret could be guessed in halves, so any word that was cut is taken for one.
+    if !short.is_empty() {
+        for (end, _) in text.match_indices('…') {
+            let start = text[..end].rfind(WORD_ENDS).map_or(0, |at| at + 1);
+            if end - start >= SECRET_BYTES_MIN {
+                ranges.push(start..end);
+            }
+        }
+    }
     replace(&text, ranges)
+}
+
+/// Returns whether a part of a secret has bytes of another, as the end of a connection string may.
+fn overlaps_any(secret: &str, part: Range<usize>, others: &[&str]) -> bool {
+    let mut found = others.iter().flat_map(|other| secret.match_indices(*other));
+    found.any(|(at, other)| at < part.end && part.start < at + other.len())
+}
+
+/// Drops the first word of a text whose beginning was cut off, unless it is the only one. It may be the
+/// end of a short secret, which [`mask`] does not recognise.
+pub fn without_cut_word(text: &str) -> &str {
+    text.trim_end().find(WORD_ENDS).map_or(text, |at| &text[at + 1..])
 }
 
 /// Only the end of a program's output is kept, so it may begin within a secret.
@@ -179,6 +211,27 @@ mod tests {
         assert_eq!(mask("e@db/shop is no number", &[&secrets]), "*** is no number");
         assert_eq!(mask("x@db/shop is no number", &[&secrets]), "*** is no number");
         assert_eq!(mask("cannot reach db/shop", &[&secrets]), "cannot reach db/shop");
+    }
+
+    #[test]
+    fn no_half_of_a_short_secret_is_confirmed() {
+        let mut secrets = Secrets::default();
+        secrets.add("abcdefghijkl");
+        secrets.add("Server=db;User=shop;Password=abcdefghijkl");
+
+        check(&secrets, &["got abcdef… => got ***…", "got uvwxyz… => got ***…", "ghijkl is wrong"]);
+        assert_eq!(without_cut_word("ghijkl is wrong"), "is wrong");
+    }
+
+    #[test]
+    fn long_secret_is_recognised_by_either_end() {
+        let mut secrets = Secrets::default();
+        secrets.add("abcdefghijklmnopqrstuvwxyzABCD");
+
+        check(
+            &secrets,
+            &["got abcdefgh… => got ***…", "got another…", "wxyzABCD fails => *** fails"],
+        );
     }
 
     fn check(secrets: &Secrets, cases: &[&str]) {
@@ -314,8 +367,7 @@ mod tests {
         let cases = [
             "bad key sk_\x1b[1mlive_123456! => bad key ***!",
             "(sk_live_123456789) => (***)",
-            "bad key sk_live_12… or sk_live_9…, not sk_test… => bad key ***… or ***…, not sk_test…",
-            "ive_123456 is wrong => *** is wrong",
+            "bad key sk_live_12… or sk_live_9…, and … => bad key ***… or ***…, and …",
             "got open/sesame, 0123abcd0123abcd => got ***, ***",
             "hunter22 hunter33 /volume => *** *** /volume",
             "true: shop/postgres in production",

@@ -116,8 +116,12 @@ pub fn task_record(
             if let Some(outcome) = record.attempts.last().filter(|_| last.exits == 1).cloned() {
                 let tail_start =
                     stderr.ceil_char_boundary(stderr.len().saturating_sub(FIRST_STDERR_MAX));
+                let tail = match tail_start {
+                    0 => stderr.as_str(),
+                    _ => crate::masking::without_cut_word(&stderr[tail_start..]),
+                };
                 last.first_failure =
-                    Some(Box::new(FailedRun { run: outcome, stderr: stderr[tail_start..].into() }));
+                    Some(Box::new(FailedRun { run: outcome, stderr: tail.into() }));
             }
             record.backoff = Some(RestartBackoff { address, token, stderr, ..last });
             return (end, record);
