@@ -60,7 +60,7 @@ pub(crate) struct Archive {
 }
 
 /// Returns the job whose output or access log has this name.
-fn job_of(log: &str) -> &str {
+pub(crate) fn job_of(log: &str) -> &str {
     log.strip_suffix(ACCESS_SUFFIX).unwrap_or(log)
 }
 
@@ -132,6 +132,10 @@ impl Archive {
         let Ok(bucket) = self.bucket() else { return Ok(true) };
         let _permit = self.searches.acquire().await.map_err(io::Error::other)?;
         search(&bucket, job, &LogFilter { placed_after, ..matches.filter().clone() }, matches).await
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.bucket().is_ok()
     }
 
     fn bucket(&self) -> Result<SystemBucket, Refusal> {

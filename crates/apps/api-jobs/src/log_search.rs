@@ -17,7 +17,7 @@ use std::time::Duration;
 use synod_client::Access;
 use synod_http::Caller;
 use synod_jobs::api::OUTPUT_PATH;
-use synod_jobs::logs::{LogFilter, LogPage, Matches, OutputStream};
+use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogPage, Matches, OutputStream};
 use synod_jobs::{JobError, JobRecord, JobSnapshot, TaskState, Visibility, now_ms};
 use synod_kv_services::Keyspace;
 use tokio::sync::Semaphore;
@@ -42,6 +42,8 @@ pub(crate) struct Target {
     pub application: Option<String>,
     /// A job, with its runs if it is a schedule.
     pub job: Option<String>,
+    /// Whether to search their access logs instead of their output.
+    pub is_access: bool,
 }
 
 #[derive(Default)]
@@ -119,7 +121,8 @@ fn plan(
         let (own, filter) =
             (sources(view, &it.record), LogFilter { placed_after, ..filter.clone() });
         let last_ms = own.iter().map(|source| source.ended_ms).max();
-        let last_ms = last_ms.filter(|_| view.has_ended(&it.record)).unwrap_or(u64::MAX);
+        let last_ms =
+            last_ms.filter(|_| view.has_ended(&it.record) && !target.is_access).unwrap_or(u64::MAX);
         jobs.extend(
             is_recent(last_ms).then(|| (last_ms, it.record.job.name.clone(), placed_after)),
         );
@@ -158,6 +161,11 @@ impl Searcher {
         filter: &LogFilter,
     ) -> Result<Found, JobError> {
         let unavailable = |reason: &str| crate::replica::unavailable(reason.into());
+        let is_access = target.is_access;
+        if is_access && !self.archive.exists() {
+            return Err(unavailable("this node has no log archive"));
+        }
+
         let deadline = Instant::now() + TIMEOUT;
         let permit = timeout_at(deadline - TIMEOUT / 2, self.searches.acquire()).await;
         let _permit =
@@ -173,8 +181,14 @@ impl Searcher {
             Some(plan.map(|plan| (view, plan)))
         });
         let planned = planned.await.ok().flatten();
-        let (view, plan) = planned
+        let (view, mut plan) = planned
             .ok_or_else(|| unavailable("this node cannot read its copy of the keyspace"))??;
+        if is_access {
+            // Only the archive has them.
+            plan.runs.clear();
+            plan.jobs.iter_mut().for_each(|(name, _)| name.push_str(ACCESS_SUFFIX));
+        }
+
         let (on_nodes, mut matches) = (Mutex::new(Matches::new(filter)), Matches::new(filter));
         let machines = plan.runs.iter().map(|((node, address), runs)| {
             let work = self.search_machine(address, runs, &signer, filter, &on_nodes);

@@ -38,7 +38,11 @@ async fn handle(
     caller: Caller,
 ) -> Response<Body> {
     let refuse = |status, reason: String| respond(status, "text/plain", reason + "\n");
-    let [application, job] = ["application", "job"].map(|name| query_param(&request, name));
+    let [application, job, access] =
+        ["application", "job", "access"].map(|name| query_param(&request, name));
+    let is_access = access.is_some();
+    let job = access.or(job);
+
     let mut filter = match LogFilter::from_query(request.uri().query().unwrap_or_default()) {
         Ok(filter) => filter,
         Err(reason) => return refuse(StatusCode::BAD_REQUEST, reason),
@@ -59,7 +63,8 @@ async fn handle(
     }
 
     let search = if is_masked { masking::without_pattern(&filter) } else { filter.clone() };
-    let found = match searcher.search(caller, Target { application, job }, &search).await {
+    let found = match searcher.search(caller, Target { application, job, is_access }, &search).await
+    {
         Ok(found) => found,
         Err(e @ JobError::NotFound(_)) => return refuse(StatusCode::NOT_FOUND, e.to_string()),
         Err(e @ JobError::Denied(_)) => return refuse(StatusCode::FORBIDDEN, e.to_string()),

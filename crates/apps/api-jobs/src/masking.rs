@@ -96,7 +96,7 @@ pub(crate) fn without_pattern(filter: &LogFilter) -> LogFilter {
 }
 
 fn job_of(run: &str) -> &str {
-    parse_run(run).map_or(run, |(job, _)| job)
+    parse_run(run).map_or(run, |(log, _)| crate::log_archive::job_of(log))
 }
 
 pub(crate) fn mask_logs(

@@ -85,8 +85,8 @@ impl OutputClient {
         Err(format!("cannot search the node at {}: {reason}", address_of(address)))
     }
 
-    /// Has a node search and mask the logs of a `job` or an `application`, because workers do not know
-    /// all secrets. Prints the warnings, and returns `None` if no node can do so.
+    /// Has a node search and mask the logs of a `job` or an `application`, or a job's `access` log,
+    /// because workers do not know all secrets. Prints the warnings. Returns `None` if no node can.
     pub(crate) async fn search_masked(
         &self,
         kind: &str,

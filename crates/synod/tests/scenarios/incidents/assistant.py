@@ -160,9 +160,6 @@ def unreadable_secrets() -> None:
     assert SECRET in strict.attempt("errors", service=SECRET)[1]
     assert SECRET in strict.call("query", promql=f'label_replace(vector(1), "word", "{SECRET}", "", "")')
 
-    # The cluster does not mask the access log, so it counts as an older node's answer does.
-    assert "cannot be read for masking" in strict.attempt("logs", access=True)[1]
-
 
 def thirty_variables() -> None:
     run("ip", "address", "add", f"{GATEWAY}/32", "dev", "lo")

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use synod_cli_base::note;
-use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogLine};
+use synod_jobs::logs::{ACCESS_SUFFIX, LogFilter, LogLine, LogPage};
+use synod_jobs::masking;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How far a search goes back before the newest line, because each balancer sends at its own time.
@@ -34,7 +35,7 @@ impl AccessSearch {
         filter: &LogFilter,
     ) -> CliResult<Vec<LogLine>> {
         let filter = LogFilter { since_ms: self.since_ms.max(filter.since_ms), ..filter.clone() };
-        let page = match outputs.search_archive(&format!("{job}{ACCESS_SUFFIX}"), &filter).await {
+        let page = match search(outputs, job, &filter).await {
             Ok(page) => page.ok_or("this cluster has no log archive, so it keeps no access log")?,
             Err(error) if self.since_ms.is_none() => return Err(error),
             Err(error) => {
@@ -68,6 +69,21 @@ impl AccessSearch {
         self.since_ms = Some(since_ms);
         lines
     }
+}
+
+/// Returns `None` if the cluster has no archive.
+async fn search(
+    outputs: &OutputClient,
+    job: &str,
+    filter: &LogFilter,
+) -> CliResult<Option<LogPage>> {
+    if masking::is_requested()
+        && let Some(logs) = outputs.search_masked("access", job, filter).await
+    {
+        return Ok(Some(logs.page));
+    }
+
+    outputs.search_archive(&format!("{job}{ACCESS_SUFFIX}"), filter).await
 }
 
 /// Returns a line with its fields.
