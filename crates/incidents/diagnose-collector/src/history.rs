@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use synod_diagnose::{ChangeEvent, ChangeKind};
-use synod_jobs::model::history::{History, Kind, removed_ms};
+use synod_jobs::model::history::{Entry, History, Kind, Verb, removed_ms};
 use synod_jobs::{Entries, JobError, ReadRange};
 use synod_kv_coordination::txn::between;
 use synod_kv_runtime::MemberHandle;
 
 /// The timeline notices a change within this time. An older entry belongs to another change.
 const DETECTION_MS: u64 = 15_000;
+/// The same for the registered versions of a service, which change throughout a rollout.
+const ROLLOUT_MS: u64 = 600_000;
 
 /// Lets `work` read the latest state. Blocks.
 pub fn with_reader<T>(handle: &MemberHandle, work: impl FnOnce(ReadRange<'_>) -> T) -> T {
@@ -42,11 +44,22 @@ pub fn owned_since_ms(handle: &MemberHandle, application: &str) -> u64 {
     }
 }
 
-/// Returns who has made a change that the timeline has just noticed, if the history says so.
-pub(crate) fn author_of(handle: &MemberHandle, change: &ChangeEvent) -> Option<String> {
+/// Adds what the history knows to a change that the timeline has just noticed.
+pub(crate) fn sign(handle: &MemberHandle, change: &mut ChangeEvent) {
+    let Some(entry) = entry_of(handle, change) else { return };
+
+    if entry.author.has_name() {
+        change.summary += &format!(", by {}", entry.author);
+    }
+    if entry.kind == Kind::Service && entry.verb != Verb::Added {
+        change.settings = entry.settings.into_iter().map(|setting| setting.name).collect();
+    }
+}
+
+fn entry_of(handle: &MemberHandle, change: &ChangeEvent) -> Option<Entry> {
     let name = change.object.as_str();
     let kind = match change.kind {
-        ChangeKind::Deployment => Kind::Service,
+        ChangeKind::Deployment | ChangeKind::Service => Kind::Service,
         ChangeKind::Job => Kind::Job,
         ChangeKind::Route => Kind::Route,
         _ => return None,
@@ -57,8 +70,9 @@ pub(crate) fn author_of(handle: &MemberHandle, change: &ChangeEvent) -> Option<S
         _ => History::of_job(read, name),
     });
     let history = history.ok()?;
-    let last = history.last(kind, name, |_| true)?;
 
-    let is_recent = last.at_ms.abs_diff(change.at_ms) <= DETECTION_MS;
-    (is_recent && last.author.has_name()).then(|| last.author.to_string())
+    let is_rollout = change.kind == ChangeKind::Service;
+    let last = history.last(kind, name, |entry| !is_rollout || entry.verb != Verb::Scaled)?;
+    let lag_ms = if is_rollout { ROLLOUT_MS } else { DETECTION_MS };
+    (last.at_ms.abs_diff(change.at_ms) <= lag_ms).then(|| last.clone())
 }

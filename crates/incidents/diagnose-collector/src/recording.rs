@@ -263,7 +263,7 @@ impl Recording {
         objects
             .into_iter()
             .for_each(|(kind, of_kind)| timeline.observe_objects(at_ms, kind, of_kind));
-        timeline.sign(at_ms, |change| crate::history::author_of(&self.0.members.handle, change));
+        timeline.sign(at_ms, |change| crate::history::sign(&self.0.members.handle, change));
         timeline.observe_verdicts(at_ms, &findings.verdicts);
         if timeline.take_unsaved() {
             self.enqueue(|| WriterMessage::Timeline(timeline.clone()));

@@ -443,6 +443,7 @@ mod tests {
         let owner = Audience { own_since_ms: [("web".to_owned(), 10)].into(), ..team("web") };
         for (at_ms, is_visible) in [(9, false), (10, true)] {
             let change = ChangeEvent {
+                settings: Vec::new(),
                 at_ms,
                 kind: ChangeKind::Deployment,
                 object: "web".into(),
@@ -589,6 +590,7 @@ mod tests {
     #[test]
     fn rollback_shows_its_reason_only_to_readers_of_the_job() {
         let change = ChangeEvent {
+            settings: Vec::new(),
             at_ms: 1,
             kind: ChangeKind::Rollback,
             object: "shop-web".into(),

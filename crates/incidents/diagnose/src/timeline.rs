@@ -114,6 +114,10 @@ pub struct ChangeEvent {
     /// For a rollback, the ranked verdict about the service at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verdict: Option<String>,
+    /// The names of a service's changed settings. Only its incidents have them, because the timeline's
+    /// readers need no right to see jobs.
+    #[serde(skip)]
+    pub settings: Vec<String>,
 }
 
 impl ChangeEvent {
@@ -192,6 +196,7 @@ impl Timeline {
             object: object.into(),
             summary,
             verdict: None,
+            settings: Vec::new(),
         });
         self.unsaved = true;
     }
@@ -249,14 +254,10 @@ impl Timeline {
         }
     }
 
-    /// Adds their authors to the changes that were just observed, at `at_ms`.
-    pub fn sign(&mut self, at_ms: u64, author_of: impl Fn(&ChangeEvent) -> Option<String>) {
+    /// Lets `sign` add authors and settings to the changes that were just observed, at `at_ms`.
+    pub fn sign(&mut self, at_ms: u64, sign: impl Fn(&mut ChangeEvent)) {
         let new = self.changes.iter_mut().rev().take_while(|change| change.at_ms == at_ms);
-        for change in new.take(SIGNED_MAX) {
-            if let Some(author) = author_of(change) {
-                change.summary += &format!(", by {author}");
-            }
-        }
+        new.take(SIGNED_MAX).for_each(sign);
     }
 
     /// Records a write to a key, file or object, unless it is already recorded. `author` may be

@@ -93,7 +93,7 @@ impl WaitingVolume {
         self.copied_at.as_ref().filter(|_| self.has_data && !self.is_replica)
     }
 
-    fn describe_loss(&self) -> String {
+    fn describe_loss(&self, damaged: &[DamagedStandby]) -> String {
         let volume = &self.volume;
         match self.restored_from() {
             Some(_) => format!(
@@ -103,6 +103,10 @@ impl WaitingVolume {
             None if !self.has_data => format!("{volume} was never used"),
             None if self.is_replica => format!(
                 "{volume} starts empty on a machine without another instance, and must get its data from the healthy ones"
+            ),
+            None if damaged.iter().any(|standby| standby.volume == *volume) => format!(
+                "{volume} is in no backup that the cluster knows of, and starts empty. If the index of its damaged \
+                 standby is readable, that copy becomes an orphan, which you can adopt to salvage its data"
             ),
             None => {
                 format!("{volume} is in no backup that the cluster knows of, and loses everything")
@@ -182,7 +186,8 @@ fn recovery(jobs: &JobSignals, node: &str, job: Option<&str>) -> String {
         .option("--only", part.is_some().then(|| labels.join(",")))
         .option("--accept-loss-since", oldest)
         .option("--start-empty", (!empty.is_empty()).then(|| empty.join(",")));
-    let losses: Vec<String> = volumes().map(WaitingVolume::describe_loss).collect();
+    let losses: Vec<String> =
+        volumes().map(|volume| volume.describe_loss(&jobs.damaged_standbys)).collect();
     let services = if part.is_some() { "the services of these volumes" } else { "its services" };
     format!("{command} moves {services} to other nodes: {}", losses.join("; "))
 }
@@ -323,6 +328,11 @@ mod tests {
         assert!(remedy.contains("--accept-loss-since T2 --start-empty pg/0,cache/0`"), "{remedy}");
         assert!(remedy.contains("db/0 loses what was written since its last copy, 2 h ago"));
         assert!(remedy.contains("cache/0 is in no backup"), "{remedy}");
+
+        jobs.damaged_standbys
+            .push(DamagedStandby { volume: "cache/0".into(), ..Default::default() });
+        let damaged = remedy_for(&jobs, "cache").unwrap();
+        assert!(damaged.contains("salvage") && !damaged.contains("everything"), "{damaged}");
 
         let own = remedy_for(&jobs, "files").unwrap();
         assert!(own.contains("recover n2 --only files/0 --accept-loss-since T3`"), "{own}");

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::logs::ErrorExample;
+use synod_jobs::model::history::changed_settings;
 use synod_jobs::model::releases::{Action, RunState};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
@@ -152,6 +153,25 @@ fn symptom(finding: Finding, delay_ms: u64) -> Symptom {
     Symptom { finding, team_view, delay_ms, ..Symptom::default() }
 }
 
+/// Describes the change that has made a service's version.
+fn describe_version(JobRecord { job, rollout, .. }: &JobRecord, minutes: u64) -> String {
+    let earlier = rollout.past.iter().find(|past| past.number < rollout.version);
+    let earlier = rollout.previous.as_deref().or(earlier);
+    let settings = earlier.into_iter().flat_map(|old| changed_settings(&old.job, job));
+    let names = Vec::from_iter(settings.map(|setting| setting.name));
+
+    // A restart keeps the origin of the version before it.
+    let origin = rollout
+        .origin
+        .as_ref()
+        .filter(|own| earlier.is_some_and(|old| old.origin.as_ref() != Some(*own)));
+    let mut summary = format!("a change {minutes} min ago (version {})", rollout.version);
+    if let Some(user) = origin.and_then(|origin| origin.user.as_ref()) {
+        summary += &format!(", by {user}");
+    }
+    crate::harms::change_line(&summary, if origin.is_some() { &names[..] } else { &[] })
+}
+
 impl Observation {
     /// Returns all symptoms. Those that quote a program come first, so that they speak for the other
     /// symptoms of their incident.
@@ -263,7 +283,7 @@ impl Observation {
             record.rollout.failed.as_ref().is_some_and(|one| one.version >= version);
         if version > 1 && age_ms < DEPLOYMENT_WINDOW_MS && !is_rolled_back {
             let minutes = age_ms.div_ceil(60_000);
-            finding.details.push(format!("after: a change {minutes} min ago (version {version})"));
+            finding.details.push(describe_version(record, minutes));
             finding.remedy += &format!("; {} undoes the change", self.rollback_command(record));
             if record.rollout.is_kept() {
                 finding.remedy += ", but the previous version may be unable to read data that this one has migrated";

@@ -15,12 +15,25 @@ const CHANGES_MAX: usize = 2;
 /// checks itself, so their absence is an observation.
 pub(crate) const MEASURED: [Cause; 2] = [Cause::ClientsSuffer, Cause::InstanceFailsRequests];
 
+/// Describes a change before an incident, with the names of the settings that it has changed.
+pub(crate) fn change_line(summary: &str, settings: &[String]) -> String {
+    const NAMED_MAX: usize = 4;
+
+    let names = settings[..settings.len().min(NAMED_MAX)].join(", ");
+    match settings.len() {
+        0 => format!("after: {summary}"),
+        1..=NAMED_MAX => format!("after: {summary}; it changed {names}"),
+        count => format!("after: {summary}; it changed {names} and {} more", count - NAMED_MAX),
+    }
+}
+
 /// Returns a finding with an incident's texts.
 fn describe(incident: &Incident) -> Finding {
     let Incident { cause, summary, impact, evidence, remedy, context, since_ms, .. } = incident;
     let mut named = BTreeSet::new();
     let changes = context.all_changes().filter(move |change| named.insert(change.object.clone()));
-    let changes = changes.take(CHANGES_MAX).map(|change| format!("after: {}", change.summary));
+    let changes =
+        changes.take(CHANGES_MAX).map(|change| change_line(&change.summary, &change.settings));
     // A chat cuts a long message, which must keep the first error and the changes.
     let mut errors = context.errors.iter().map(ToString::to_string);
     let first = errors.next().into_iter().chain(Some(impact.clone()).filter(|one| !one.is_empty()));
