@@ -209,6 +209,7 @@ fn record_copies(runtime: &Runtime, context: &Context, manifest: &Manifest) -> O
         let stored = cluster::call(runtime, context, client.get(VOLUME_COPIES_KEY))?;
         let mut copies = match Record::<VolumeCopies>::read(VOLUME_COPIES_KEY, stored.as_deref()) {
             Record::Present(copies) => copies,
+            Record::Unreadable(record) if record.is_newer => return Err(String::from(record)),
             // The other applications' volumes would seem to have no backup.
             Record::Unreadable(_) if manifest.application().is_some() => return Ok(()),
             Record::Unreadable(_) | Record::Absent => VolumeCopies::new(),

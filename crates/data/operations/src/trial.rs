@@ -105,9 +105,18 @@ impl Request<'_> {
             }
             None => read(LAST_BACKUP_KEY)?.is_some(),
         };
-        // New results replace a damaged record.
-        let stored = read(TRIALS_KEY)?.and_then(|json| synod_facts::if_readable(&json));
-        let mut trials: Trials = stored.unwrap_or_default();
+
+        let stored = read(TRIALS_KEY)?;
+        let mut trials =
+            match synod_facts::Record::<Trials>::read(TRIALS_KEY, stored.as_deref()).known() {
+                Ok(trials) => trials.unwrap_or_default(),
+                Err(record) if record.is_newer => return Err(record.into()),
+                Err(record) => {
+                    loader.context.warn(&format!("{record}; the results of new trials replace it"));
+                    Trials::default()
+                }
+            };
+
         let is_stale = trials.volumes.iter().any(|one| one.last.backup > self.backup.id);
         if !is_own || !self.is_latest || is_stale || read(REHEARSAL_KEY)?.is_some() {
             loader

@@ -3,7 +3,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, GRACEFUL_STOP, Incident, reporting};
-use crate::exhaustion::{self, NO_INODES};
+use crate::exhaustion;
 use crate::signals::{Node, NodeExit, PeerView, Signals};
 use crate::{addresses, machine, restarts};
 
@@ -53,7 +53,7 @@ pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
 /// Builds the incident for a member that reported its exit reason.
 fn exit_incident(node: &Node, exit: &NodeExit, leadership_evidence: Option<String>) -> Incident {
     let (name, ago) = (&node.name, exit.ago_ms / 1_000);
-    if exit.reason.ends_with(NO_INODES) {
+    if synod_facts::legacy::lacked_inodes(&exit.reason) {
         let summary = format!("{name} exited: its disk has no inodes left");
         return exhaustion::inode_incident(
             name,

@@ -13,6 +13,12 @@ pub const SUPERSEDED: &str =
     "this member was removed from the cluster, which has continued from its last survivor";
 /// Marks a kill in a task's record. Older nodes could not read a record with another kind of end.
 pub const KILLED: &str = "killed: ";
+/// The exit reason of a node that was stopped gracefully. Members of all versions exchange it as text.
+pub const GRACEFUL_STOP: &str = "it was told to stop";
+/// Ends the exit reason of a node that has run out of inodes.
+pub const NO_INODES: &str = "its disk has no inodes left";
+/// Marks a check that timed out in an instance's record, which agents and balancers of all versions share.
+pub const CHECK_TIMED_OUT: &str = "no result within";
 
 const DEADLINE_EXCEEDED: i32 = 4;
 const NOT_FOUND: i32 = 5;
@@ -66,6 +72,16 @@ pub fn is_data_missing(error: &str, volume: &str, number: u32) -> bool {
 /// Returns whether the stored error of an unhealthy run says that its node has killed it.
 pub fn is_kill(error: &str) -> bool {
     error.starts_with(KILLED)
+}
+
+/// Returns whether a node has exited for lack of inodes.
+pub fn lacked_inodes(exit_reason: &str) -> bool {
+    exit_reason.ends_with(NO_INODES)
+}
+
+/// Returns whether an instance's health message is that of a check that timed out.
+pub fn is_check_timeout(message: &str) -> bool {
+    message.contains(CHECK_TIMED_OUT)
 }
 
 /// Returns whether the first line of a balancer's status page says that it serves.
