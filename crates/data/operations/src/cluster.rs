@@ -101,12 +101,17 @@ impl<'a> Jobs<'a> {
 /// runs on the user's computer reports the failure at once.
 fn retry_read<T>(context: &Context, read: impl Fn() -> OpResult<T>) -> OpResult<T> {
     const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+    retry_within(if context.journal.is_durable() { OUTAGE_MAX } else { Duration::ZERO }, read)
+}
+
+fn retry_within<T>(patience: Duration, read: impl Fn() -> OpResult<T>) -> OpResult<T> {
     const RETRY_DELAY: Duration = Duration::from_millis(500);
 
     let started = Instant::now();
     loop {
         match read() {
-            Err(_) if context.journal.is_durable() && started.elapsed() < OUTAGE_MAX => {
+            Err(_) if started.elapsed() < patience => {
                 std::thread::sleep(RETRY_DELAY);
             }
             result => return result,
@@ -328,6 +333,22 @@ impl ObjectSource for ClusterObjects<'_> {
                 "cannot pause garbage collection, so objects deleted during the backup are \
                  readable for only an hour: {reason}"
             ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn failed_read_is_repeated_only_while_there_is_time() {
+        for (patience_s, expected) in [(0, None), (30, Some(7))] {
+            let is_down = Cell::new(true);
+            let read = || if is_down.replace(false) { Err("down".to_owned()) } else { Ok(7) };
+
+            assert_eq!(retry_within(Duration::from_secs(patience_s), read).ok(), expected);
         }
     }
 }

@@ -8,7 +8,7 @@ use synod_base::format_timestamp;
 use synod_cli_base::connect::ConnectArgs;
 use synod_cli_base::{line, note, printable, table};
 use synod_jobs::model::volumes::operations::{
-    Command, Line, Operation, OperationQuery, OperationRequest, State,
+    Command, Line, Operation, OperationQuery, OperationRequest, State, Wait,
 };
 use synod_jobs::{JobClient, JobError};
 
@@ -90,8 +90,14 @@ fn print(line: &Line) {
     }
 }
 
-fn reason_to_wait(operation: &Operation) -> Option<String> {
+/// Returns whether the operation's process explains a wait in its output, with more detail.
+fn is_in_output(wait: &Wait) -> bool {
+    matches!(wait, Wait::Node { .. } | Wait::Stop { .. } | Wait::Health { .. } | Wait::Trials)
+}
+
+fn reason_to_wait(operation: &Operation, prints_output: bool) -> Option<String> {
     match &operation.status.waiting {
+        Some(waiting) if prints_output && is_in_output(&waiting.wait) => None,
         Some(waiting) => Some(printable(&waiting.to_string())),
         // An older node gives no reason.
         None if operation.status.state == State::Queued => {
@@ -135,7 +141,7 @@ async fn watch(jobs: &JobClient, id: &str, prints: bool) -> CliResult<Operation>
                 }
                 answered = Instant::now();
 
-                let reason = reason_to_wait(&one);
+                let reason = reason_to_wait(&one, prints);
                 if reason != last_reason {
                     last_reason = reason;
                     notice_at = Some(answered + NOTICE_DELAY);
