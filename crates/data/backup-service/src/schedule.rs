@@ -45,6 +45,9 @@ const ERROR_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MS: u64 = 15 * 60_000;
 /// The extra delay in ms on the node where a step last failed, so that other nodes try first.
 const HEAD_START_MS: u64 = 5_000;
+/// For this long after a good backup, a new schedule repeats a failed one after a pause, without an alert.
+const SETUP_MS: u64 = 120_000;
+const SETUP_PAUSE: Duration = Duration::from_secs(20);
 /// How much of a step's output is logged.
 const OUTPUT_BYTES_MAX: usize = 2 << 10;
 
@@ -327,7 +330,7 @@ impl Scheduler {
         Ok(operation)
     }
 
-    /// Runs a step's operation. Returns nothing if the claim was lost, so that the step stays due.
+    /// Runs a step's operation. Returns nothing if the step stays due, as when the claim was lost.
     async fn run(
         &self,
         step: Step,
@@ -353,6 +356,15 @@ impl Scheduler {
         let ended_ms = now_ms();
         let took_ms = ended_ms.saturating_sub(began_ms);
         let output = last_output(&operation);
+        if step == Step::Create
+            && operation.status.state == State::Failed
+            && self.is_being_set_up(began_ms)
+        {
+            tracing::warn!(error = output, "the first scheduled backup failed, and is repeated");
+            tokio::time::sleep(SETUP_PAUSE).await;
+            return None;
+        }
+
         let has_succeeded = operation.status.state == State::Succeeded;
         if has_succeeded {
             tracing::info!(step = name, took_ms, output, "a scheduled backup step succeeded");
@@ -372,6 +384,17 @@ impl Scheduler {
             is_repeat: operation.request.command
                 == Command::BackupTrial(BackupTrial { problems: true }),
         })
+    }
+
+    /// `synod init` makes a backup, and then restarts one member after the other with the schedule. Those
+    /// restarts can break the first scheduled backup, which begins at once.
+    fn is_being_set_up(&self, at_ms: u64) -> bool {
+        let handle = self.keyspace.handle();
+        let last = read_record::<synod_backup::status::LastBackup>(handle, LAST_BACKUP_KEY);
+        let ended_ms = last.map(|last| last.began_ms.saturating_add(last.took_ms));
+
+        ended_ms.is_some_and(|ended_ms| at_ms.abs_diff(ended_ms) < SETUP_MS)
+            && matches!(read_key(handle, RUNS_KEY), Ok(None))
     }
 
     async fn remove_verify_dir(&self) {

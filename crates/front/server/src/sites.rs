@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use synod_diagnose::{
     BALANCER_REPORTS, Balancers, PROBE_REPORTS, PROBES_MAX, ProbeReport, PublicRoute, SiteSignals,
 };
-use synod_jobs::JobRecord;
+use synod_jobs::model::services::rollout::HEALTHY_DEADLINE_MS;
+use synod_jobs::model::state::keys;
+use synod_jobs::{JobRecord, TaskRecord, now_ms};
+use synod_kv_coordination::prefix_range;
 use synod_kv_coordination::txn::single_key;
-use synod_kv_coordination::{JOB_RECORDS, prefix_range};
 use synod_kv_runtime::MemberHandle;
 use synod_kv_state::KeyValue;
 use synod_proxy::{ROUTES, RouteTarget};
@@ -17,6 +19,8 @@ use synod_proxy::{ROUTES, RouteTarget};
 const REUSE_FOR: Duration = Duration::from_secs(2);
 /// Maximum keys, and maximum bytes, that are read of each kind.
 const READ_MAX: (usize, usize) = (5_000, 8 << 20);
+/// The time in which a balancer learns of a healthy instance, probes it and reports, in ms.
+const PROBE_LAG_MS: u64 = 10_000;
 /// The users of the balancers of joined machines have this prefix before the machine's name.
 const BALANCER_USER: &str = "balancer:";
 
@@ -31,13 +35,28 @@ fn list(handle: &MemberHandle, prefix: &str) -> Option<Vec<KeyValue>> {
     handle.published().page(&prefix_range(prefix.as_bytes()), READ_MAX.0, READ_MAX.1).ok()
 }
 
+fn get(handle: &MemberHandle, key: String) -> Option<KeyValue> {
+    handle.published().page(&single_key(key), 1, usize::MAX).ok()?.pop()
+}
+
+fn job(handle: &MemberHandle, service: &str) -> Option<JobRecord> {
+    synod_facts::if_readable(&get(handle, keys::job(service))?.value)
+}
+
 /// Returns whether a user has stopped a service, so that its routes are meant to fail.
 fn is_stopped(handle: &MemberHandle, service: &str) -> bool {
-    let found =
-        handle.published().page(&single_key(format!("{JOB_RECORDS}{service}")), 1, usize::MAX);
-    let record =
-        found.ok().and_then(|kvs| synod_facts::if_readable::<JobRecord>(&kvs.first()?.value));
-    record.is_some_and(|record| record.stopped || record.job.count == 0)
+    job(handle, service).is_some_and(|record| record.stopped || record.job.count == 0)
+}
+
+/// Returns whether a new service became healthy so recently that a failed probe may be from before that.
+fn has_just_come_up(handle: &MemberHandle, service: &str) -> bool {
+    let is_new = job(handle, service).is_some_and(|record| {
+        record.rollout.version == 1 && now_ms().abs_diff(record.submitted_ms) < HEALTHY_DEADLINE_MS
+    });
+    let healthy_ms = get(handle, keys::task(service, 0))
+        .and_then(|stored| synod_facts::if_readable::<TaskRecord>(&stored.value)?.healthy_ms);
+
+    is_new && healthy_ms.is_some_and(|since_ms| now_ms().abs_diff(since_ms) < PROBE_LAG_MS)
 }
 
 fn routes(handle: &MemberHandle) -> Option<Vec<PublicRoute>> {
@@ -66,7 +85,7 @@ impl Reader {
     fn read(&mut self, handle: &MemberHandle) -> Option<Option<SiteSignals>> {
         let parse =
             |kv: &KeyValue| Some((kv.lease, synod_facts::if_readable::<ProbeReport>(&kv.value)?));
-        let (sessions, reports): (BTreeSet<i64>, Vec<ProbeReport>) =
+        let (sessions, mut reports): (BTreeSet<i64>, Vec<ProbeReport>) =
             list(handle, PROBE_REPORTS)?.iter().filter_map(parse).unzip();
         // A follower keeps watch too, because it may lead when the balancers are gone.
         self.had_public |= reports.iter().any(|one| one.is_public);
@@ -74,6 +93,17 @@ impl Reader {
         if routes.is_empty() {
             return Some(None);
         }
+
+        for PublicRoute { route, service, .. } in &routes {
+            for report in &mut reports {
+                if report.failures.contains_key(route) && has_just_come_up(handle, service) {
+                    // The route is neither failing nor healthy until this balancer's next result.
+                    report.failures.remove(route);
+                    report.is_ready = false;
+                }
+            }
+        }
+
         let all: BTreeSet<i64> =
             list(handle, BALANCER_REPORTS)?.iter().map(|kv| kv.lease).collect();
         let published = handle.published();
