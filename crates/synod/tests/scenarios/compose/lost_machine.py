@@ -1,4 +1,4 @@
-"""lost_machine.py SYNOD PEERS: a release succeeds while a machine is down with a replica of an unchanged database."""
+"""lost_machine.py SYNOD PEERS: deployments and a rollback succeed while a machine is down with a replica of an unchanged database."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from scenarios.harness.boxes import IDLE, box, push_box
 from scenarios.harness.cases import attempt
 
 
-def deploy(version: int) -> str:
+def deploy(version: int, *options: str) -> str:
     common = {"image": "box:1", "pull_policy": "never", "stop_grace_period": "1s"}
     services = {
         "db": common | box(IDLE, "data:/data", scale=3) | {"x-synod": {"volume_per_replica": True}},
@@ -17,9 +17,13 @@ def deploy(version: int) -> str:
     }
     Path("compose.yaml").write_text(json.dumps({"name": "shop", "services": services, "volumes": {"data": None}}))
 
-    is_done, said = attempt("deploy", "--min-healthy-time=1s")
+    is_done, said = attempt("deploy", "--min-healthy-time=1s", *options)
     assert is_done, said
     return said
+
+
+def running_version() -> int:
+    return int(synod("exec", "-T", "web", "cat", "/version", input=""))
 
 
 def test() -> None:
@@ -35,7 +39,13 @@ def test() -> None:
     wait_for("the loss", lambda: "pending" in synod("ps", "db"), 60)
 
     assert "only 2 of 3" in deploy(2)
-    assert synod("exec", "-T", "web", "cat", "/version", input="") == "2\n"
+    assert running_version() == 2
+
+    deploy(3, "--service=web", "--no-deps")
+    assert running_version() == 3
+
+    is_done, said = attempt("rollback")
+    assert is_done and running_version() == 2, said
 
 
 main(test)

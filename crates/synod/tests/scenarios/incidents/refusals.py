@@ -6,12 +6,13 @@ import json
 import signal
 import socket
 import subprocess
+import time
 from contextlib import closing
 from pathlib import Path
 
 from scenarios.harness.base import SYNOD, main, packaged, start, start_cluster, synod, wait_for
-from scenarios.harness.cases import run_cases
-from scenarios.harness.users import enable_passwords
+from scenarios.harness.cases import attempt, run_cases
+from scenarios.harness.users import add_team, enable_passwords
 from scenarios.incidents.site import deploy_site
 
 BALANCERS: list[subprocess.Popen[bytes]] = []
@@ -77,13 +78,75 @@ def maintenance() -> None:
     assert status("shop.example") == status("any", port=8091) == 200
 
 
+def explain_until(words: str, host: str, path: str = "/page") -> str:
+    """Visits a page until the diagnosis has these words, and returns the diagnosis."""
+
+    def explained() -> str:
+        for _ in range(10):
+            status(host, path)
+        text = synod("explain", "--output=json", check=False)
+        assert words in text, text
+        return text
+
+    return wait_for(words, explained, 120)
+
+
+def open_site(name: str, *options: str) -> None:
+    deploy_site(name, *options)
+    assert f"of {name}-web fails" not in synod("explain", "--output=json", check=False)
+    wait_for("the site", lambda: status(f"{name}.example") == 200)
+
+
+def maintenance_is_no_error() -> None:
+    open_site("wiki")
+    synod("route", "maintenance", "on", "wiki-web")
+
+    text = explain_until("the maintenance of the route wiki.example has refused", "wiki.example")
+    assert "root set it" in text and "wiki-web" not in str(json.loads(text)["incidents"]), text
+    assert "status 503" not in text and "with 503" not in text, text
+    synod("route", "maintenance", "off", "wiki-web")
+
+
+def backup_before_exception() -> None:
+    open_site("till", "--volume=till_data", "--env=SYNOD_BACKUP_DUMP=echo rows")
+    Path("backups").mkdir()
+    synod("backup", "key", "backup.key")
+    synod("backup", "create", "--to=backups", "--key-file=backup.key")
+
+    # The start of an incident is known only roughly, and a later command is not listed.
+    for _ in range(150):
+        assert status("till.example", "/order") == 200
+        time.sleep(0.2)
+
+    Path("till.broken").touch()
+    text = explain_until("was started by Synod, for a backup", "till.example", "/order")
+    assert "was started by root" not in text, text
+    Path("till.broken").unlink()
+
+
+def masked_access_log() -> None:
+    open_site("mail", "--env=API_TOKEN=opensesame")
+    viewer = add_team("viewer")
+    synod("role", "grant-application", "viewer", "mail", "--read-only")
+    status("mail.example", "/hook/opensesame")
+
+    def logged() -> str:
+        # `synod mcp` runs its commands with this variable.
+        _, said = attempt("logs", "--access", "mail/web", viewer, SYNOD_MASKED="1")
+        assert "/hook/" in said, said
+        return said
+
+    said = wait_for("the request", logged, 90)
+    assert "/hook/***" in said and "is_masked" not in said, said
+
+
 def test() -> None:
     start_cluster(1, "--jobs")
     enable_passwords()
     BALANCERS.append(start("balancer", SYNOD, "proxy", "--public-listen=127.0.0.1:80"))
     deploy_site("shop")
     wait_for("the site", lambda: status("shop.example") == 200)
-    run_cases(maintenance, verdicts, spellings)
+    run_cases(maintenance, verdicts, spellings, maintenance_is_no_error, masked_access_log, backup_before_exception)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""spreading.py SYNOD PEERS: after `synod machine reboot`, each machine has one instance again, and no request has failed."""
+"""spreading.py SYNOD PEERS: after `synod machine reboot`, each machine has one instance again, and no request has failed.
+
+A volume with a standby has moved only once.
+"""
 
 import threading
 import time
@@ -22,6 +25,16 @@ services:
     stop_signal: SIGINT
     deploy: { replicas: 3, update_config: { monitor: 1s, order: start-first } }
     x-synod: { hosts: [site.example], port: 8000 }
+  store:
+    image: reference/app-s3:1
+    pull_policy: never
+    entrypoint: [python3, -m, http.server]
+    command: ["8000"]
+    stop_signal: SIGINT
+    volumes: ["data:/data"]
+volumes:
+  data:
+    x-synod: { standby: { interval: 5s } }
 """
 
 
@@ -38,6 +51,7 @@ def test() -> None:
         push_images(cluster[0], ARCHIVES)
         laptop.write("/root/compose.yaml", COMPOSE)
         laptop.run("synod deploy")
+        wait_for("the standby", lambda: any((volume.get("standby") or {}).get("copied_ms") for volume in query(laptop, "volume list")), 90)
         laptop.refuses("synod machine replace nobody root@c --yes", "has no machine")
         reboot, stop, visits = pool.submit(laptop.run, "synod machine reboot --yes 2>&1"), threading.Event(), None
         try:
@@ -54,7 +68,8 @@ def test() -> None:
         print(reboot.result())
         assert visits and "to an emptier machine" in reboot.result()
         visits.result()
-        assert sorted(one["node"] for one in query(laptop, "ps")) == list("abc")
+        assert sorted(one["node"] for one in query(laptop, "ps web")) == list("abc")
+        assert reboot.result().count("s of downtime") == 1
 
 
 ARCHIVES = build_images("app-s3")
