@@ -63,12 +63,6 @@ def disk() -> None:
     wait_for("the recovery", healthy_since)
 
 
-def advice() -> None:
-    deploy({"db": box(IDLE, "data:/data")})
-    with full(DISK):
-        wait_for("the advice", lambda: "synod volume move" in synod("explain", "--output=json", check=False), 90)
-
-
 def nowhere_to_write() -> None:
     since_ms = healthy_since()
     with full(DISK), full(MEMORY):
@@ -101,8 +95,7 @@ def test() -> None:
     health = check("sleep 0.2; echo ran >>/scratch/checks; test ! -e /scratch/sick", retries=1, start_period="30s")
     deploy({"web": box(IDLE, tmpfs=["/scratch"], healthcheck=health)})
 
-    # The last case deploys another file.
-    run_cases(disk, nowhere_to_write, restart, advice)
+    run_cases(disk, nowhere_to_write, restart)
 
 
 main(test)

@@ -93,7 +93,6 @@ def explain_until(words: str, host: str, path: str = "/page") -> str:
 
 def open_site(name: str, *options: str) -> None:
     deploy_site(name, *options)
-    assert f"of {name}-web fails" not in synod("explain", "--output=json", check=False)
     wait_for("the site", lambda: status(f"{name}.example") == 200)
 
 

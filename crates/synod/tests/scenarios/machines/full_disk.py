@@ -61,6 +61,11 @@ def exhaust_journal() -> None:
     raise AssertionError("every write was acknowledged")
 
 
+def advice() -> None:
+    with full():
+        wait_for("the advice", lambda: "synod volume move" in synod("explain", "--output=json", check=False))
+
+
 def flush() -> None:
     """Under a light load, the node serves on."""
     restarts = logged("restarting the node")
@@ -107,7 +112,7 @@ def test() -> None:
     MACHINES.extend(start_cluster(1, f"--data-dir={DISK}/data", "--segment-bytes=8388608"))
 
     # The last case leaves a node without a log.
-    run_cases(flush, journal, stop)
+    run_cases(advice, flush, journal, stop)
 
 
 main(test)
