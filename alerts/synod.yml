@@ -600,6 +600,14 @@ groups:
           description: >-
             It is unknown whether anything can be restored. synod doctor names the node whose log has
             the reason.
+      - alert: SynodBackupSuperseded
+        expr: max by (cluster) (synod_backup_superseded) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'This cluster still runs, although another was rebuilt in its place'
+          description: >-
+            Both take writes and run schedules. Save what you need from these machines, and turn them
+            off. If the rebuilt cluster is gone, run synod backup dismiss-successor here.
       - alert: SynodBackupFails
         expr: max by (cluster, step) (synod_backup_step_failed) > 0
         for: 20m

@@ -583,6 +583,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="SynodBackupTargetUnreadable"}', value: 1}
 
+  - name: a cluster is superseded, until its successor is dismissed
+    interval: 1m
+    input_series:
+      - series: 'synod_backup_superseded{job="synod-etcd",cluster="c",node="a"}'
+        values: '1x5 0x15'
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertname=~"SynodBackup.*",alertstate="firing"})'
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="SynodBackupSuperseded"}', value: 1}
+      - {expr: 'ALERTS{alertname="SynodBackupSuperseded"}', eval_time: 15m}
+
   - name: one trial fails and one is blocked, and the next ones pass
     interval: 1m
     input_series:

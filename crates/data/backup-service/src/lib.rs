@@ -9,12 +9,15 @@ mod child;
 pub mod endpoint;
 mod identity;
 pub mod operations;
+mod releases;
 pub mod schedule;
 pub mod status;
+mod succession;
 mod trials;
 pub mod wal_archive;
 
 pub use identity::keep_identity;
+pub use succession::superseded_name;
 
 use std::path::PathBuf;
 use synod_jobs::Schedule;
@@ -32,6 +35,7 @@ pub struct Config {
     pub keep: Option<String>,
     pub verify_schedule: Option<Schedule>,
     pub trial_schedule: Option<Schedule>,
+    pub after_release_s: u64,
     pub max_age_s: u64,
     pub archive_bytes: u64,
 }

@@ -220,6 +220,8 @@ pub fn start(
         synod_task::spawn(trials.run_forever("the schedule of trials"));
     }
     synod_task::spawn(super::audit::run_forever(config.clone(), keyspace.clone()));
+    synod_task::spawn(super::succession::run_forever(config.clone(), keyspace.clone()));
+    super::releases::start(config, keyspace, scheduler.runner.clone());
     synod_task::spawn(scheduler.run_forever("the backup schedule"));
     Ok(())
 }
@@ -263,6 +265,8 @@ impl Scheduler {
         }
         let is_due = |step: &Step| {
             step.lane() == self.lane
+                // The backups of a superseded cluster are its successor's past too.
+                && (*step != Step::Prune || super::succession::successor(handle).is_none())
                 && (due_ms(*step, &runs, &self.config).is_some_and(|due| due <= now_ms())
                     || *step == Step::Create && self.must_replace_backup(&runs))
         };

@@ -47,6 +47,10 @@ pub const METRICS: &[Family] = &[
         "Whether the last audit could not read the backup target.",
     ),
     gauge(
+        "synod_backup_superseded",
+        "Whether another cluster was rebuilt from the backups, in this cluster's place.",
+    ),
+    gauge(
         "synod_backup_step_failed",
         "Whether the last scheduled run of each backup step (create, prune, verify or trial) failed.",
     ),
@@ -166,6 +170,8 @@ impl BackupStatus {
         warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
         warnings.extend(try_read_record::<Audit>(&self.handle, AUDIT_KEY).err());
         warnings.extend(self.audit().iter().flat_map(Audit::warnings));
+        warnings.extend(super::succession::warning(&self.handle));
+        warnings.extend(super::releases::warning(&self.handle));
         warnings.extend(self.trials().problems().map(
             |VolumeTrials { volume, kind, last, .. }| {
                 let end = if last.outcome == Outcome::Failed { "failed" } else { "was blocked" };
@@ -219,7 +225,10 @@ impl BackupStatus {
             page.scalar("synod_backup_duration_seconds", last.took_ms as f64 / 1e3);
             page.scalar("synod_backup_added_bytes", last.added_bytes);
             page.scalar("synod_backup_volumes_left_out", last.volumes_left_out.len());
-            page.scalar("synod_backup_warnings", last.warnings.len());
+            let lacks_release = super::releases::warning(&self.handle).is_some();
+            page.scalar("synod_backup_warnings", last.warnings.len() + usize::from(lacks_release));
+            let is_superseded = super::succession::successor(&self.handle).is_some();
+            page.scalar("synod_backup_superseded", u8::from(is_superseded));
         }
         self.write_audit_metrics(page);
         self.write_trial_metrics(page);

@@ -13,7 +13,7 @@ use synod_kv_state::KeyValue;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>, String> {
+pub(super) fn list(handle: &MemberHandle, prefix: &str) -> Result<Vec<KeyValue>, String> {
     let page = handle.published().page(&prefix_range(prefix.as_bytes()), usize::MAX, usize::MAX);
     page.map_err(|e| format!("cannot read {prefix}: {e}"))
 }

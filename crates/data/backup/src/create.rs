@@ -5,6 +5,7 @@ use crate::lock::{Contention, LockKind};
 use crate::manifest::{CatalogEntry, CellManifest, InstanceVolumes, Manifest, hex};
 use crate::objects::{ObjectSource, copy_blobs};
 use crate::records::RecordWriter;
+use crate::release_notes::EXTRA_SUFFIX;
 use crate::sorter::Sorter;
 use crate::stream::{CellHeader, StateHeader, read_frame};
 use crate::{BackupError, History, ProgressFn, Repository, Result};
@@ -39,6 +40,11 @@ pub trait ClusterSource: ObjectSource {
     /// Returns the application, if only its volumes are backed up.
     fn application(&self) -> Option<&str> {
         None
+    }
+
+    /// Returns whether the backup is made only because of a release.
+    fn is_extra(&self) -> bool {
+        false
     }
 }
 
@@ -189,8 +195,9 @@ pub fn create(
     let (catalog, blob_bytes, unreadable) =
         copy_blobs(repository, blobs, &previous, source, &report)?;
     let created = humantime::format_rfc3339_millis(started_at).to_string();
+    let suffix = if source.is_extra() { EXTRA_SUFFIX } else { "" };
     let manifest = Manifest {
-        id: format!("{}-{}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
+        id: format!("{}-{}{suffix}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
         created,
         release: env!("CARGO_PKG_VERSION").into(),
         cluster,

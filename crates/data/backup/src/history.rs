@@ -128,6 +128,11 @@ impl History {
         &self.backups
     }
 
+    pub(crate) fn preceded_by(mut self, mut earlier: Vec<Manifest>) -> History {
+        earlier.append(&mut self.backups);
+        History { backups: earlier, ..self }
+    }
+
     pub(crate) fn lacking(self, unreadable: Unreadable) -> History {
         History { unreadable, ..self }
     }

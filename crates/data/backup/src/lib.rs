@@ -31,6 +31,7 @@ mod error;
 mod extract;
 mod history;
 mod key;
+pub mod lineage;
 mod location;
 mod lock;
 mod manifest;
@@ -39,6 +40,7 @@ mod packed;
 mod prune;
 mod reading;
 mod records;
+pub mod release_notes;
 mod repository;
 #[cfg(feature = "server")]
 mod restore;

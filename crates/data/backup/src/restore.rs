@@ -3,6 +3,7 @@
 mod moment_copies;
 
 use crate::check::verify;
+use crate::lineage::{ORIGIN_KEY, Origin};
 use crate::manifest::{CellManifest, Manifest};
 use crate::reading::{ExtentReader, read_cell, split_cells};
 use crate::records::read_catalog;
@@ -34,6 +35,8 @@ pub struct NewMember {
     pub is_temporary: bool,
     /// Whether the cluster must not act on anything outside itself.
     pub is_rehearsal: bool,
+    /// Whether the cluster replaces its original. This stores the time, so it needs a single member.
+    pub takes_over: bool,
 }
 
 /// Writes this member's blob files, and replaces the old cluster's placement records.
@@ -196,6 +199,16 @@ fn mark_rehearsal(editor: &mut StateEditor<'_>, backup: &str) -> Result<(), Star
     editor.put_all(cleared.chain(marks).collect())
 }
 
+/// Lets the cluster's backups announce whose place it has taken.
+fn record_origin(editor: &mut StateEditor<'_>, backup: &Manifest) -> Result<(), StartError> {
+    let origin = Origin {
+        cluster: backup.cluster.clone(),
+        revision: backup.revision(),
+        rebuilt_ms: synod_s3_client::time::now(),
+    };
+    editor.put_all(vec![(ORIGIN_KEY.into(), serde_json::json!(origin).to_string().into_bytes())])
+}
+
 /// Restores one member of a new cluster, and returns the revision at which `main` starts.
 /// `create_data_dir` is called only if the whole backup is intact.
 pub fn restore(
@@ -233,6 +246,8 @@ pub fn restore(
             }
             if member.is_rehearsal {
                 mark_rehearsal(editor, &manifest.id)?;
+            } else if member.takes_over {
+                record_origin(editor, manifest)?;
             }
             restore_objects(repository, manifest, member, editor, progress).map_err(to_start_error)
         },

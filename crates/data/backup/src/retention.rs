@@ -107,14 +107,16 @@ impl Retention {
         Some(())
     }
 
-    /// Applies the rules to backups that are sorted oldest first.
+    /// Applies the rules to backups that are sorted oldest first. Extra backups fill no period, and only
+    /// the last backup may be one.
     fn select<'a>(&self, backups: &[&'a Manifest]) -> Vec<&'a Manifest> {
         let select_by = |(period, count): &(Period, usize)| {
             let mut seen = BTreeSet::new();
-            let newest = backups.iter().rev().filter(|b| seen.insert(period.label(b)));
+            let regular = backups.iter().rev().filter(|backup| !backup.is_extra());
+            let newest = regular.filter(|b| seen.insert(period.label(b)));
             newest.take(*count).copied().collect::<Vec<_>>()
         };
-        self.periods.iter().flat_map(select_by).collect()
+        self.periods.iter().flat_map(select_by).chain(backups.last().copied()).collect()
     }
 
     /// Returns the IDs of the backups to keep, each with the first reason that applies.
@@ -250,6 +252,16 @@ mod tests {
         assert_eq!(kept("weekly=3"), "01-31T03 03-01T03 03-02T15");
         assert_eq!(kept("monthly=2, last=2"), "02-28T03 03-02T03 03-02T15");
         assert_eq!(kept("yearly=9"), "03-02T15");
+    }
+
+    #[test]
+    fn backups_after_releases_displace_no_other() {
+        let extra = |time: &str| Manifest { id: format!("{time}-e"), ..backup(time) };
+        let backups =
+            [backup("03-01T03"), extra("03-01T15"), backup("03-02T03"), extra("03-02T15")];
+
+        assert_eq!(kept_at("03-09T00", "daily=2", &backups), "03-01T03 03-02T03 03-02T15-e");
+        assert_eq!(kept_at("03-09T00", "last=1", &backups), "03-02T03 03-02T15-e");
     }
 
     #[test]

@@ -5,6 +5,7 @@ mod audits;
 mod protected;
 mod pruning;
 mod reading;
+mod rebuilds;
 mod store;
 
 use crate::check::verify;
@@ -180,6 +181,7 @@ fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
         members: vec!["a".into()],
         revision_bump: synod_kv_state::REVISION_BUMP,
         is_rehearsal: false,
+        takes_over: false,
         is_temporary: false,
     };
     let members = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];

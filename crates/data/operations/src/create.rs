@@ -2,6 +2,7 @@
 
 use crate::cluster::{self, ClusterObjects, StateStream};
 use crate::location::Location;
+use crate::rebuild::{ReleaseWatch, announce_succession};
 use crate::summary::{has_saved_namesake, report_left_out, to_json};
 use crate::{Backups, Context, OpResult, new_runtime, volumes};
 use std::collections::BTreeSet;
@@ -29,6 +30,7 @@ struct RunningCluster<'a> {
     context: &'a Context,
     objects: ClusterObjects<'a>,
     application: Option<&'a str>,
+    releases: &'a ReleaseWatch,
 }
 
 impl ObjectSource for RunningCluster<'_> {
@@ -47,7 +49,10 @@ impl ClusterSource for RunningCluster<'_> {
         repository: &Repository,
         progress: ProgressFn<'_>,
     ) -> Result<Vec<InstanceVolumes>, BackupError> {
-        volumes::dump_all(self.runtime, self.context, repository, self.application, progress)
+        let mut saved =
+            volumes::dump_all(self.runtime, self.context, repository, self.application, progress)?;
+        self.releases.check(self.context, &mut saved).map_err(BackupError::Cluster)?;
+        Ok(saved)
     }
 
     fn open_cells(&mut self) -> OpResult<Box<dyn Read + '_>> {
@@ -57,10 +62,28 @@ impl ClusterSource for RunningCluster<'_> {
     fn application(&self) -> Option<&str> {
         self.application
     }
+
+    fn is_extra(&self) -> bool {
+        self.releases.is_extra
+    }
 }
 
 /// Backs up the cluster, or only the volumes of `application`.
 pub fn run(context: &Context, location: Location, application: Option<&str>) -> OpResult {
+    back_up(context, location, application, false)
+}
+
+/// Makes the extra backup that follows a release.
+pub fn run_extra(context: &Context, location: Location) -> OpResult {
+    back_up(context, location, None, true)
+}
+
+fn back_up(
+    context: &Context,
+    location: Location,
+    application: Option<&str>,
+    is_extra: bool,
+) -> OpResult {
     let fingerprint = location.target.fingerprint();
     let mut warnings = Vec::from_iter(location.target.check_location()?);
     let repository = location.open()?;
@@ -85,7 +108,7 @@ pub fn run(context: &Context, location: Location, application: Option<&str>) -> 
     context.host.release_on_interrupt(&repository)?;
     let started_at = SystemTime::now();
     let objects = ClusterObjects::new(&runtime, context);
-    let mut source = RunningCluster { runtime: &runtime, context, objects, application };
+    let mut source = RunningCluster { runtime: &runtime, context, objects, application, releases };
     let result = synod_backup::create(&repository, &mut source, started_at, &context.progress());
     source.objects.release();
     let replaced = repository.replaced_chunks();
@@ -96,6 +119,9 @@ pub fn run(context: &Context, location: Location, application: Option<&str>) -> 
     }
     let Created { manifest, warnings: found } = result.map_err(|e| e.to_string())?;
     warnings.extend(found);
+    if let Err(reason) = announce_succession(context, &repository, manifest.cluster_id()) {
+        warnings.push(format!("cannot record whether this cluster has replaced another: {reason}"));
+    }
     report_created(context, &manifest, &warnings);
     report_left_out(context, &manifest);
     if let Err(reason) = record_copies(&runtime, context, &manifest) {
@@ -115,6 +141,9 @@ pub fn run(context: &Context, location: Location, application: Option<&str>) -> 
     // The alerts are about the backups of the whole cluster.
     if application.is_some() {
         return manifest.dumps().next().map(drop).ok_or_else(|| "all volumes were left out".into());
+    }
+    if let Err(reason) = releases.record(context, fingerprint) {
+        context.note(&format!("cannot record which releases the backup has: {reason}"));
     }
     let last = LastBackup {
         id: manifest.id.clone(),

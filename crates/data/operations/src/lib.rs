@@ -23,6 +23,7 @@ mod location;
 pub mod objects;
 pub mod ownership;
 mod postgres_wal;
+pub mod rebuild;
 pub mod recover;
 mod replicas;
 pub mod saved;

@@ -41,6 +41,7 @@ pub fn read_history(
     selection: Selection<'_>,
 ) -> OpResult<History> {
     let history = repository.history(selection).map_err(|e| e.to_string())?;
+    let history = repository.with_inherited(history).map_err(|e| e.to_string())?;
     warn_of_unreadable(context, history.unreadable());
     Ok(history)
 }

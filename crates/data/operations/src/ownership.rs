@@ -1,7 +1,7 @@
 //! Confines a team's operation to the volumes and the backups of its application.
 
 use crate::OpResult;
-use synod_backup::{History, Repository};
+use synod_backup::{History, Manifest, Repository};
 use synod_jobs::JobSnapshot;
 
 /// Returns the applications that own or mount a volume, which is `NAME` or `NAME/NUMBER`.
@@ -37,10 +37,17 @@ pub(super) fn first_revision(view: &JobSnapshot, team: Option<&str>) -> i64 {
     own.map(|stored| stored.created).min().unwrap_or(i64::MAX)
 }
 
-/// Fails if a history is that of another cluster in the target, whose applications a team's is not.
+/// Fails if a history is that of another cluster in the target, whose applications a team's is not. The
+/// past that a rebuilt cluster shares with its original is its own.
 pub(super) fn check_own_history(repository: &Repository, history: &History) -> OpResult {
     let own = repository.own_cluster.as_deref();
-    match history.backups().iter().all(|backup| Some(backup.cluster_id()) == own) {
+    let lineage = repository.lineage().map_err(|e| e.to_string())?;
+    let origins = lineage.origins(own.unwrap_or_default());
+    let is_own = |backup: &Manifest| {
+        Some(backup.cluster_id()) == own || origins.iter().any(|origin| origin.includes(backup))
+    };
+
+    match history.backups().iter().all(is_own) {
         true => Ok(()),
         false => Err("only an administrator may read the backups of another cluster".into()),
     }

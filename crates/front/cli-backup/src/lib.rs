@@ -10,6 +10,7 @@ mod dump;
 mod location;
 mod operation;
 mod recover;
+mod recovery_file;
 #[cfg(feature = "server")]
 mod restore;
 mod submit;
@@ -63,9 +64,17 @@ enum BackupCommand {
     RecoveryFile {
         /// Path of the file; an existing one is never replaced
         file: PathBuf,
+        /// Check an existing file instead, and read the newest backup with it; needs no cluster
+        #[arg(long)]
+        check: bool,
         /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
         output: OutputFormat,
+    },
+    /// Keep using this cluster, after you have deleted the one that was rebuilt in its place
+    DismissSuccessor {
+        #[command(flatten)]
+        connect: Box<ConnectArgs>,
     },
     /// Back up a running cluster, sending only data that the target does not have yet
     Create(Box<create::CreateArgs>),
@@ -183,7 +192,13 @@ impl SelectionArgs {
 pub fn run(args: BackupArgs) -> CliResult {
     match args.command {
         BackupCommand::Key { file, output } => generate_key(&file, output),
-        BackupCommand::RecoveryFile { file, output } => {
+        BackupCommand::DismissSuccessor { connect } => {
+            synod_operations::rebuild::dismiss_successors(&host::context(&connect))
+        }
+        BackupCommand::RecoveryFile { file, check: true, output } => {
+            recovery_file::check(&file, output)
+        }
+        BackupCommand::RecoveryFile { file, check: false, output } => {
             synod_setup::write_recovery_file(&file).map_err(|e| e.to_string())?;
             print_created(&file, output);
             note(

@@ -64,6 +64,9 @@ impl RunArgs {
 
         let backups = &self.location;
         match operation.request.command.clone() {
+            Command::BackupCreate if operation.follows_release => {
+                create::run_extra(context, backups.locate()?)
+            }
             Command::BackupCreate => {
                 team.map_or(Ok(()), |team| create::check_rate(backups, &self.cluster, team))?;
                 let location = backups.locate()?;

@@ -27,6 +27,9 @@ pub(super) struct RestoreArgs {
     /// Mark the cluster as a rehearsal, for `synod init`
     #[arg(long, hide = true)]
     rehearse: bool,
+    /// Let the cluster supersede its original, for `synod init`
+    #[arg(long, hide = true, conflicts_with = "rehearse")]
+    take_over: bool,
 }
 
 /// Warns if a cluster has reached the revision at which this one would start, as one that was
@@ -58,7 +61,7 @@ fn warn_of_lower_revision(
 }
 
 pub(super) fn run(
-    RestoreArgs { source, selection, node, bump_revision, no_advice, rehearse }: &RestoreArgs,
+    RestoreArgs { source, selection, node, bump_revision, no_advice, rehearse, take_over }: &RestoreArgs,
 ) -> CliResult {
     let (selection, revision_bump) = (selection.get(), *bump_revision);
     let settings = node.settings();
@@ -70,6 +73,7 @@ pub(super) fn run(
         revision_bump,
         is_temporary: false,
         is_rehearsal: *rehearse,
+        takes_over: *take_over,
     };
     // Checking the backup may take hours, so the usual mistakes are caught first.
     if !member.members.contains(&member.name) {

@@ -6,8 +6,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use synod_backup::{History, Manifest, Repository, VolumeData, read_keys};
 use synod_cli::client::OutputFormat;
+use synod_jobs::model::releases::ReleaseStandings;
 use synod_jobs::{JobSnapshot, volume_label};
 use synod_kv_coordination::KEYRING;
+use synod_operations::rebuild::missing_releases;
 use synod_operations::saved::Saved;
 use synod_operations::summary::UNREADABLE_SHOWN;
 use synod_operations::{Backups, read_history};
@@ -71,7 +73,39 @@ fn gaps(history: &History, backup: &Manifest, saved: &JobSnapshot) -> BTreeSet<S
     gaps
 }
 
-fn unseals(repository: &Repository, backup: &Manifest, cluster_file: PathBuf) -> CliResult<bool> {
+/// Describes the releases that do not return whole.
+fn release_gaps(
+    repository: &Repository,
+    backup: &Manifest,
+    saved: &JobSnapshot,
+) -> CliResult<Vec<String>> {
+    let mut gaps = Vec::new();
+    for (application, lack) in missing_releases(repository, backup)? {
+        let risk = match saved.jobs_of(&application).any(|record| record.job.archives_wal()) {
+            true => {
+                ". If its database rolls forward past that time, the old code runs on the new schema"
+            }
+            false => "",
+        };
+        gaps.push(format!("{lack}{risk}: deploy it again"));
+    }
+
+    for (application, standing) in ReleaseStandings::of(saved).0 {
+        if standing.is_active {
+            let number = standing.number;
+            gaps.push(format!(
+                "the backup has only a part of release {number} of {application}: deploy it again"
+            ));
+        }
+    }
+    Ok(gaps)
+}
+
+pub(super) fn unseals(
+    repository: &Repository,
+    backup: &Manifest,
+    cluster_file: PathBuf,
+) -> CliResult<bool> {
     let (main, mut keyring) = (backup.cells.first().ok_or("the backup has no cells")?, Vec::new());
     let read = read_keys(repository, main, KEYRING.as_bytes(), |pairs| {
         keyring.extend(pairs.into_iter().filter(|pair| pair.key == KEYRING));
@@ -93,8 +127,10 @@ pub(super) fn run(SurveyArgs { file, location, selection }: SurveyArgs) -> CliRe
     let saved = Saved::read(context, repository, backup)?.jobs;
     let workers =
         saved.offers.values().map(|offer| synod_client::address_of(&offer.record.address));
+    let mut gaps = gaps(&history, backup, &saved);
+    gaps.extend(release_gaps(repository, backup, &saved)?);
     let survey = serde_json::json!({
-        "gaps": gaps(&history, backup, &saved),
+        "gaps": gaps,
         "unseals": unseals(repository, backup, file)?,
         "workers": Vec::from_iter(workers),
     });

@@ -186,6 +186,7 @@ fn restore_and_compare(
         name,
         revision_bump: REVISION_BUMP,
         is_rehearsal: false,
+        takes_over: false,
         is_temporary: true,
     };
     let create_target = || {

@@ -36,6 +36,7 @@ pub(crate) fn config(settings: &Settings) -> Config {
             Some(TrialSchedule(chosen)) => chosen.clone(),
             None => Schedule::new(WEEKLY).with_zone_rules().ok(),
         },
+        after_release_s: settings.backup_after_release_s,
         max_age_s: settings.backup_max_age_s,
         archive_bytes: settings.backup_archive_bytes,
     }

@@ -36,6 +36,7 @@ pub(crate) fn start(
         console_url: Arc::new(move || public_url(&shared).or_else(|| own_console.clone())),
         jobs: synod_api_jobs::status::read_production,
         is_rehearsal: synod_backup_service::status::is_rehearsal,
+        superseded_name: synod_backup_service::superseded_name,
         diagnose: Box::new(move |audience| recording.diagnose_latest(audience)),
         alerts_url: monitor.is_some().then(|| format!("{own_url}{ALERTS_PATH}")),
         rules_url: monitor.is_some().then(|| format!("{own_url}{ALERT_RULES_PATH}")),

@@ -280,6 +280,8 @@ settings! {
     backup_verify_schedule: Parsed<Option<Schedule>> = Parsed::default(), "SYNOD_BACKUP_VERIFY_SCHEDULE", "CRON";
     /// When to start the volumes' copies in the latest backup and check them, as a cron expression in UTC, or off [default: Sundays at 05:00, with backup-to]
     backup_trial_schedule: Parsed<Option<crate::backup::TrialSchedule>> = Parsed::default(), "SYNOD_BACKUP_TRIAL_SCHEDULE", "CRON";
+    /// Time without a release after which a new release is backed up, in seconds, if backup-to is a bucket. 0 disables these backups [default: 60]
+    backup_after_release_s: u64 = 60, "SYNOD_BACKUP_AFTER_RELEASE_S", "SECONDS";
     /// Age of the last good backup at which an alert fires and `synod doctor` warns, in seconds. 0 disables both [default: 129600]
     backup_max_age_s: u64 = 129_600, "SYNOD_BACKUP_MAX_AGE_S", "SECONDS";
     /// Maximum size of each application's WAL archives in the backup target, in bytes. At this size, they stall. 0 disables the limit [default: 274877906944]

@@ -149,7 +149,7 @@ impl InitArgs {
     /// Founds a cluster.
     pub fn run(self) -> std::result::Result<(), Error> {
         if self.schedule_backups {
-            return protection::schedule_backups();
+            return protection::schedule_backups(self.protection.new_backup_key);
         }
         if self.probe {
             return preflight::probe(self.options.goal(Intent::Rejoin { free_vote: false }, None)?);

@@ -170,6 +170,13 @@ impl RemoteInit<'_> {
         let healthy = restore(Part::Check);
         let members = machines().filter(|(_, outcome)| outcome.members.is_some());
         let members: Vec<&Host> = members.map(|(host, _)| host).collect();
+        let mut known_members = outcomes.iter().filter_map(|outcome| outcome.members.as_ref());
+        if self.protection.replaces_key
+            && known_members.any(|all| all.voters.len() + all.learners.len() > members.len())
+        {
+            let reason = "a voter would keep the old key: --new-backup-key needs all of them";
+            return Err(Error::BadArgument(reason.into()));
+        }
         let had_backups = outcomes.iter().all(|one| one.has_backups || one.members.is_none());
         let has_backups = self.protection.set_up(&members, !had_backups, mode)? || had_backups;
         healthy?;

@@ -1,5 +1,7 @@
 //! The scheduled backups and the receiver of alerts that `synod init` sets up at its end.
 
+mod new_key;
+
 use crate::command::{Mode, read_line};
 use crate::error::{Error, Result};
 use crate::layout::{BACKUP_KEY_FILE, BACKUP_SETTINGS_FILE, BINARY, Service};
@@ -33,6 +35,9 @@ pub struct ProtectionArgs {
     /// AWS_ENDPOINT_URL and AWS_REGION [default: ask at a terminal]
     #[arg(long, value_name = "s3://BUCKET/PREFIX")]
     backup_to: Option<String>,
+    /// Encrypt later backups with a new key. Name all voters, and give --backup-to a new prefix
+    #[arg(long)]
+    pub new_backup_key: bool,
     /// Send alerts to this chat, pager or webhook, as `synod notify add` does [default: ask at a terminal]
     #[arg(long, env = "SYNOD_NOTIFY", hide_env_values = true, value_name = "URL")]
     notify: Option<String>,
@@ -50,6 +55,7 @@ struct Backups {
 /// What the user has asked for.
 pub struct Protection {
     backups: Option<Backups>,
+    pub replaces_key: bool,
     notify: Option<String>,
 }
 
@@ -107,10 +113,16 @@ impl Backups {
     }
 
     /// Stores the settings on each member. A member that fails prints the reason.
-    fn schedule(mut self, members: &[&Host]) -> Result {
+    fn schedule(mut self, members: &[&Host], replaces_key: bool) -> Result {
+        let mut command = "init --schedule-backups".to_owned();
+        if replaces_key {
+            new_key::check_target(members, &self.target)?;
+            command += " --new-backup-key";
+        }
+
         for member in members {
             let input = format!("{}\n", serde_json::json!(self));
-            let key = member.synod("init --schedule-backups", &input);
+            let key = member.synod(&command, &input);
             self.key = Some(key.map_err(|e| e.during("schedule backups"))?);
         }
         Ok(())
@@ -161,8 +173,13 @@ impl ProtectionArgs {
                 "--notify needs an http://, https://, smtp:// or smtps:// URL".into(),
             ));
         }
+        if self.new_backup_key && self.backup_to.is_none() {
+            return Err(Error::BadArgument(
+                "--new-backup-key needs --backup-to, with a new prefix".into(),
+            ));
+        }
         let backups = self.backup_to.map(Backups::from_environment).transpose()?;
-        Ok(Protection { backups, notify: self.notify })
+        Ok(Protection { backups, replaces_key: self.new_backup_key, notify: self.notify })
     }
 }
 
@@ -184,6 +201,9 @@ impl Protection {
                 "the voters will store your {KEY_ID} and {SECRET_KEY}, and back up to {target}"
             ));
         }
+        if self.replaces_key {
+            note("later backups get a new key, and need a new recovery file");
+        }
         if self.notify.is_some() {
             note(&format!("the receiver {RECEIVER} will get a test message, and all alerts"));
         }
@@ -194,10 +214,10 @@ impl Protection {
     pub fn set_up(self, members: &[&Host], offers_backups: bool, mode: Mode) -> Result<bool> {
         let Some(first) = members.first() else { return Ok(false) };
         let is_scheduled = match self.backups {
-            Some(backups) => backups.schedule(members).map(|()| true)?,
+            Some(backups) => backups.schedule(members, self.replaces_key).map(|()| true)?,
             None if mode.may_ask() && offers_backups => loop {
                 let Some(backups) = Backups::ask()? else { break false };
-                match backups.schedule(members) {
+                match backups.schedule(members, false) {
                     Ok(()) => break true,
                     Err(_) => note("the backups are not set up: check the answers, and try again"),
                 }
@@ -227,7 +247,7 @@ fn generate_key() -> Result<String> {
 
 /// Schedules the backups from standard input on this member, and prints their key as JSON. The first
 /// member makes a backup, and the others read it, before either relies on the settings.
-pub fn schedule_backups() -> Result {
+pub fn schedule_backups(replaces_key: bool) -> Result {
     let _lock = system::take_machine()?;
     let backups = serde_json::from_str::<Backups>(&read_line()?);
     let backups = backups.map_err(|_| Error::BadArgument("invalid settings of backups".into()))?;
@@ -236,6 +256,7 @@ pub fn schedule_backups() -> Result {
         return Err(Error::AlreadySetUp(format!("has its own settings for backups in {file}")));
     }
     let key = match (system::read(BACKUP_KEY_FILE)?, backups.key.clone()) {
+        (_, of_first) if replaces_key => new_key::choose(&backups.target, of_first)?,
         (Some(own), Some(other)) if own.trim() != other.trim() => {
             return Err(Error::AlreadySetUp(format!(
                 "has another key than the first in {BACKUP_KEY_FILE}"
@@ -243,19 +264,23 @@ pub fn schedule_backups() -> Result {
         }
         (own, other) => own.or(other).map_or_else(generate_key, Ok)?,
     };
-    apply::write_secret(BACKUP_KEY_FILE, &key)?;
+    let key_file = if replaces_key { new_key::STAGED_FILE } else { BACKUP_KEY_FILE };
+    apply::write_secret(key_file, &key)?;
     let name = crate::inspect::claim()?.map(|machine| machine.name).unwrap_or_default();
     let (action, trial) = match backups.key {
         None => ("make a first backup", ["create", "--to"]),
         Some(_) => ("read the first backup", ["list", "--from"]),
     };
     note(&format!("{name}: {action}"));
-    let args =
-        [&["backup"], &trial[..], &[&backups.target, "--key-file", BACKUP_KEY_FILE]].concat();
+    let args = [&["backup"], &trial[..], &[&backups.target, "--key-file", key_file]].concat();
     let variables = backups.variables.iter().map(|(name, value)| (&**name, &**value));
     system::run_with(BINARY, &args, variables.chain([("SYNOD_CONTEXT", "local")]))?;
     note(&format!("{name}: write {BACKUP_SETTINGS_FILE}, and restart the node"));
-    apply::write_secret(BACKUP_SETTINGS_FILE, &backups.settings())?;
+    if replaces_key {
+        new_key::adopt(&key, &backups.settings())?;
+    } else {
+        apply::write_secret(BACKUP_SETTINGS_FILE, &backups.settings())?;
+    }
     if system::read(&Service::Node.unit_file())?
         .is_none_or(|unit| !unit.contains(BACKUP_SETTINGS_FILE))
     {

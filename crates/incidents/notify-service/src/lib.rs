@@ -70,6 +70,8 @@ pub struct Config {
     pub jobs: fn(&MemberHandle) -> Option<JobSnapshot>,
     /// Reads whether the cluster rehearses a restore, and so must send nothing.
     pub is_rehearsal: fn(&MemberHandle) -> Result<bool, String>,
+    /// Reads the cluster's name, if a rebuilt one sends to the same receivers.
+    pub superseded_name: fn(&MemberHandle) -> Option<String>,
     pub diagnose: DiagnoseFn,
     /// Returns the recent errors of services, each with whether it is an exception.
     pub errors: Box<dyn Fn() -> Vec<(ErrorExample, bool)> + Send + Sync>,
@@ -97,7 +99,17 @@ impl Service {
     /// Lists the receivers that are to get messages.
     fn active_receivers(&self) -> Result<Vec<store::StoredReceiver>, String> {
         // In this order, a new member that has got the receivers also has the mark.
-        let receivers = self.store.receivers().map_err(|e| e.to_string())?;
+        let mut receivers = self.store.receivers().map_err(|e| e.to_string())?;
+
+        // Its heartbeats would hide the death of its successor.
+        if (self.config.superseded_name)(self.store.0.handle()).is_some() {
+            receivers.retain(|stored| {
+                !stored
+                    .receiver
+                    .as_ref()
+                    .is_ok_and(|it| it.format == synod_notify::Format::Heartbeat)
+            });
+        }
         Ok(if self.is_rehearsal()? { Vec::new() } else { receivers })
     }
 
@@ -108,7 +120,10 @@ impl Service {
 
 /// Registers the API, and sends notifications when it is the turn of this node. Call it within a runtime.
 pub fn start(router: &mut Router, keyspace: &Keyspace, config: Config) {
-    let transport = transport::Transport::new(config.console_url.clone());
+    let handle = keyspace.handle().clone();
+    let superseded_name = config.superseded_name;
+    let sender_name = Box::new(move || superseded_name(&handle));
+    let transport = transport::Transport::new(config.console_url.clone(), sender_name);
     let notes = stand_in::load_notes(keyspace.handle().data_dir());
     let report = NodeReport { started_ms: now_ms(), notes: notes.clone(), ..NodeReport::default() };
     let service = Arc::new(Service {

@@ -38,7 +38,11 @@ pub const METRICS: &[Family] = &[
 /// The values of `METRICS`, in its order.
 type Counts = [u64; 4];
 
+/// Returns the name that begins each title, if the cluster needs one.
+type SenderNameFn = Box<dyn Fn() -> Option<String> + Send + Sync>;
+
 pub(crate) struct Transport {
+    sender_name: SenderNameFn,
     console_url: ConsoleUrlFn,
     /// Created on first use, because it loads the system's certificates.
     client: OnceLock<Result<Client, String>>,
@@ -58,12 +62,18 @@ fn http_client() -> Result<Client, String> {
 }
 
 impl Transport {
-    pub fn new(console_url: ConsoleUrlFn) -> Transport {
-        Transport { console_url, client: OnceLock::new(), counts: Mutex::default() }
+    pub fn new(console_url: ConsoleUrlFn, sender_name: SenderNameFn) -> Transport {
+        Transport { sender_name, console_url, client: OnceLock::new(), counts: Mutex::default() }
     }
 
     /// Makes one attempt to deliver a message. A heartbeat gets its usual request instead.
     pub async fn send(&self, receiver: &Receiver, message: &Message) -> Result<(), Failure> {
+        let mut signed = message.clone();
+        if let Some(name) = (self.sender_name)() {
+            signed.finding.title = format!("From the {name}: {}", message.finding.title);
+        }
+        let message = &signed;
+
         let console = (self.console_url)();
         let console = console.as_deref();
         let attempt = async {

@@ -4,6 +4,7 @@ use super::dumps::Plan;
 use super::files::restored_record;
 use super::replay::{self, Replay};
 use crate::load::Loader;
+use crate::rebuild::missing_releases;
 use crate::saved::{application_keys, archived_until_ms};
 use crate::summary::describe_copy;
 use crate::volume_transfer::Reseeder;
@@ -201,6 +202,12 @@ pub(super) fn plan(plan: &mut Plan<'_>, loader: &Loader<'_>, job: &Job) -> OpRes
             None => format!("{source}, from replica {seed}, {why}"),
         };
         plan.lines.push(format!("database {name}: restore {source}{effect}"));
+        if replay.is_some() {
+            let missing = missing_releases(recovery.repository, recovery.manifest)?;
+            plan.lines.extend(missing.get(job.application_name()).map(|lack| {
+                format!("  warning: {lack}. A replay past that time has its migrations, but not its code")
+            }));
+        }
         plan.warn_of_shrinkage(&copy);
         plan.lines.extend(copy.volumes.remark.iter().map(|remark| format!("  warning: {remark}")));
         Work::Switch(switch, replay.map(Box::new))

@@ -18,6 +18,31 @@ use synod_s3_client::time::iso;
 const ARCHIVE_DELAY_MS: u64 = 90_000;
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Returns the windows of the cluster, after those of the originals that it had not replaced by that time.
+fn windows_for(
+    recovery: &Recovery<'_>,
+    job: &Job,
+    time_ms: u64,
+    is_confined: bool,
+) -> OpResult<Vec<Window>> {
+    let repository = recovery.repository;
+    // A team may name a backup of the original, which must not open that cluster's whole archive.
+    let own = repository.own_cluster.as_deref().filter(|_| is_confined);
+    let cluster = own.unwrap_or(recovery.manifest.cluster_id());
+    let lineage = repository.lineage().map_err(|e| e.to_string())?;
+
+    let mut windows = Vec::new();
+    for origin in lineage.origins(cluster).iter().rev().filter(|it| time_ms <= it.rebuilt_ms) {
+        let mut inherited = replay::windows(repository, &origin.cluster, job)?;
+        // After the restored backup, the original may have given the name to another team.
+        inherited.retain(|it| !is_confined || it.series.revision <= origin.revision.unsigned_abs());
+        windows.extend(inherited);
+    }
+
+    windows.extend(replay::windows(repository, cluster, job)?);
+    Ok(windows)
+}
+
 /// Returns the window with the latest base backup that leads to a time.
 fn find_window(
     recovery: &Recovery<'_>,
@@ -27,8 +52,7 @@ fn find_window(
 ) -> OpResult<Window> {
     let mut has_waited = false;
     loop {
-        let mut windows =
-            replay::windows(recovery.repository, recovery.manifest.cluster_id(), job)?;
+        let mut windows = windows_for(recovery, job, time_ms, first_revision > 0)?;
         windows.retain(|window| window.series.revision >= first_revision.unsigned_abs());
         if let Some(index) = windows.iter().rposition(|window| window.covers(time_ms)) {
             return Ok(windows.swap_remove(index));

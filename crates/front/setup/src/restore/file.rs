@@ -1,5 +1,8 @@
 //! The recovery file, which holds all that a restore needs besides the bucket.
 
+mod authority;
+mod checked_copy;
+
 use crate::error::{Error, Result};
 use crate::layout::{CLUSTER_FILE, EARLIER_S3_PORT, Service, s3_port_in};
 use crate::ssh::Host;
@@ -32,7 +35,7 @@ impl RecoveryFile {
     }
 
     /// Returns `None` if the machine has no settings of backups.
-    pub fn fetch(host: &Host) -> Result<Option<RecoveryFile>> {
+    pub(crate) fn fetch(host: &Host) -> Result<Option<RecoveryFile>> {
         let backups: Option<BackupSettings> = host.synod("init --print-backups", "")?;
         let Some(mut backups) = backups else { return Ok(None) };
         // The file also restores the clusters that are restored with it.
@@ -51,25 +54,68 @@ impl RecoveryFile {
         }))
     }
 
-    fn parse(bytes: &[u8]) -> std::result::Result<RecoveryFile, String> {
-        if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-            return Err("it is in UTF-16: save it as UTF-8".into());
-        }
-        let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
+    fn from_json(json: &[u8]) -> std::result::Result<RecoveryFile, String> {
         // The parser's message could quote a secret.
-        let file: RecoveryFile = serde_json::from_slice(bytes).map_err(|e| match e.is_eof() {
+        let file: RecoveryFile = serde_json::from_slice(json).map_err(|e| match e.is_eof() {
             true => "it is cut off, or too long for a recovery file".to_owned(),
             false => format!("it is no recovery file, or is damaged at line {}", e.line()),
         })?;
         (file.synod_recovery == FORMAT).then_some(file).ok_or("it needs a newer release".into())
     }
 
-    pub fn read(path: &Path) -> Result<RecoveryFile> {
+    /// Returns the fields, which people and older versions read, and their checked copy.
+    fn to_text(&self) -> String {
+        let mut json = serde_json::json!(self);
+        let copy = checked_copy::encode(json.to_string().as_bytes());
+        json["checked_copy"] = copy.into();
+        format!("{json:#}\n")
+    }
+
+    /// Returns the file, and whether it has a checksum.
+    fn parse(bytes: &[u8]) -> std::result::Result<(RecoveryFile, bool), String> {
+        let text = synod_base::decode_text(bytes)
+            .unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
+        let straightened = text.replace(['\u{201c}', '\u{201d}'], "\"").replace('\u{a0}', " ");
+        let fields = RecoveryFile::from_json(straightened.as_bytes());
+
+        let Some(copy) = checked_copy::decode(&text)? else {
+            let file = fields?;
+            if !authority::is_intact(&file.cluster_file) {
+                return Err("its `cluster_file` is damaged".into());
+            }
+            return Ok((file, false));
+        };
+
+        // Somebody may have entered new credentials, which must not be ignored.
+        let file = RecoveryFile::from_json(&copy)?;
+        if fields.is_ok_and(|fields| fields.letters() != file.letters()) {
+            return Err(
+                "its fields do not match its checksum. If you have edited them, delete the \
+                        field `checked_copy`. Otherwise keep only that field, which is intact"
+                    .into(),
+            );
+        }
+        Ok((file, true))
+    }
+
+    /// Returns the part of the fields that pasting leaves alone.
+    fn letters(&self) -> String {
+        let mut text = serde_json::json!(self).to_string();
+        text.retain(|c| c.is_ascii_alphanumeric());
+        text
+    }
+
+    /// Reads a file, and returns whether it has a checksum too.
+    pub fn inspect(path: &Path) -> Result<(RecoveryFile, bool)> {
         let mut bytes = Vec::new();
         let read = File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
         read.map_err(io_error("read", path))?;
         RecoveryFile::parse(&bytes)
             .map_err(|e| Error::BadArgument(format!("{}: {e}", path.display())))
+    }
+
+    pub(crate) fn read(path: &Path) -> Result<RecoveryFile> {
+        RecoveryFile::inspect(path).map(|(file, _)| file)
     }
 
     /// Never replaces a file, which may be the only key to other backups.
@@ -82,7 +128,7 @@ impl RecoveryFile {
             let dir = path.parent().unwrap_or(&path);
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
-            writeln!(file, "{:#}", serde_json::json!(self))?;
+            file.write_all(self.to_text().as_bytes())?;
             file.as_file().sync_all()?;
             file.persist_noclobber(&path)?;
             File::open(dir)?.sync_all()
@@ -128,21 +174,82 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    const TEXT: &str = "{\"synod_recovery\": 1,\r\n\"cluster_file\": \"pem\",\r\n\"backups\": {\"target\": \"s3://b\", \"key\": \"hush\", \"variables\": {}}}\r\n";
+    fn example() -> RecoveryFile {
+        let backups = serde_json::json!({ "target": "s3://b", "key": "hush", "variables": {} });
+        RecoveryFile {
+            synod_recovery: FORMAT,
+            cluster_file: synod_tls::ClusterCa::generate().unwrap(),
+            backups: serde_json::from_value(backups).unwrap(),
+            s3_port: None,
+        }
+    }
+
+    fn error(text: &str) -> String {
+        RecoveryFile::parse(text.as_bytes()).err().unwrap_or_default()
+    }
+
+    fn with_typo(text: &str, position: usize) -> String {
+        let typo = if text.as_bytes()[position] == b'0' { '1' } else { '0' };
+        format!("{}{typo}{}", &text[..position], &text[position + 1..])
+    }
 
     #[test]
-    fn file_survives_an_editor_and_its_errors_quote_nothing() {
-        let error = |text: &str| RecoveryFile::parse(text.as_bytes()).err();
-        assert_eq!(error(&format!("\u{feff}{TEXT}")), None);
-        assert!(error(&TEXT[..60]).unwrap().contains("cut off"));
-        assert!(error(&TEXT.replace('1', "2")).unwrap().contains("newer"));
-        assert!(!error(&TEXT.replace("{}", "\"hush\"")).unwrap().contains("hush"));
+    fn file_survives_pasting() {
+        let file = example();
+        let text = file.to_text();
+        let wrapped = Vec::from_iter(text.as_bytes().chunks(60).map(String::from_utf8_lossy));
+        let forms = [
+            format!("\u{feff}{text}"),
+            format!("My notes\n```\n{text}```"),
+            text.replace('"', "\u{201d}"),
+            text.replace(' ', "\u{a0}"),
+            text.replace("--", "\u{2014}"),
+            text.replace("\\n", "\n"),
+            text.replace('\\', ""),
+            text.replace([' ', '\n'], ""),
+            text.replace('"', "\"\""),
+            wrapped.join("\r\n> "),
+            serde_json::json!(wrapped.join("\n")).to_string(),
+            text.lines().find(|line| line.contains("checked_copy")).unwrap().to_owned(),
+        ];
+
+        for (number, form) in forms.iter().enumerate() {
+            assert!(RecoveryFile::parse(form.as_bytes()) == Ok((file.clone(), true)), "{number}");
+        }
+    }
+
+    #[test]
+    fn damage_and_edits_are_refused() {
+        let text = example().to_text();
+        let in_copy = text.find("BEGINSYNOD").unwrap() + 200;
+        let in_certificate = text.find("BEGIN CERTIFICATE").unwrap() + 50;
+
+        assert!(error(&with_typo(&text, in_copy)).contains("checksum is wrong"));
+        assert!(error(&with_typo(&text, in_certificate)).contains("do not match"));
+        assert!(error(&text.replace("s3://b", "s3://c")).contains("do not match"));
+        assert!(error(&text[..in_copy]).contains("cut off"));
+        assert!(error(&text.repeat(2)).contains("several"));
+    }
+
+    #[test]
+    fn file_without_a_checksum_is_read_unless_it_is_damaged() {
+        let file = example();
+        let text = serde_json::json!(file).to_string();
+        assert!(RecoveryFile::parse(text.as_bytes()) == Ok((file.clone(), false)));
+        assert!(error(&text.replace(":1", ":2")).contains("newer"));
+        assert!(!error(&text.replace("{}", "\"hush\"")).contains("hush"));
+
+        let pem = &file.cluster_file;
+        assert!(authority::is_intact(&format!("{pem}{}", example().cluster_file)));
+        for position in [40, 200, 300, pem.len() - 130] {
+            assert!(!authority::is_intact(&with_typo(pem, position)), "{position}");
+        }
     }
 
     #[test]
     fn file_is_private_and_replaces_no_other() {
-        let (dir, file) =
-            (tempfile::tempdir().unwrap(), RecoveryFile::parse(TEXT.as_bytes()).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let file = example();
         let path = dir.path().join("new/recovery.json");
         assert_eq!([file.write(&path), file.write(&path)], [Ok(()), Ok(())]);
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);

@@ -173,7 +173,7 @@ impl Record {
             "--initial-cluster",
             &members,
         ];
-        args.extend(self.progress.is_rehearsal.then_some("--rehearse"));
+        args.push(if self.progress.is_rehearsal { "--rehearse" } else { "--take-over" });
         self.read_backup(NODE_USER, &args)
     }
 

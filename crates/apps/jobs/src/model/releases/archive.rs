@@ -27,7 +27,7 @@ pub(super) fn prefix(application: &str) -> String {
     format!("{RELEASES}{application}/")
 }
 
-pub(crate) fn release_key(application: &str, number: u64) -> String {
+pub fn release_key(application: &str, number: u64) -> String {
     format!("{}release/{number}", prefix(application))
 }
 

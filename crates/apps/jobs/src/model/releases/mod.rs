@@ -33,12 +33,13 @@ mod rollback;
 mod route_plan;
 mod routes;
 mod secrets;
+mod standing;
 mod status;
 mod submit;
 
 pub use access::{RouteNote, compare_options};
 pub use advance::{Advance, abandon, advance};
-pub(crate) use archive::release_key;
+pub use archive::release_key;
 pub use archive::{Archive, source_key};
 pub use closed_ports::{keep_ports_closed, opened_ports, withheld_ports};
 pub use finish::Chores;
@@ -54,6 +55,7 @@ pub use request::{
     Unrestricted,
 };
 pub use secrets::{ReadFile, StoredFile, secret_file, version_directory, version_file};
+pub use standing::{ReleaseStanding, ReleaseStandings};
 pub use status::UnfinishedRelease;
 pub use submit::submit;
 

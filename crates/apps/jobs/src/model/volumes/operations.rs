@@ -182,6 +182,9 @@ pub struct Operation {
     pub identity: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_scheduled: bool,
+    /// Whether it is the extra backup after a release.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_release: bool,
     /// Whether the user may touch only the request's application. The process runs as root, and enforces it.
     pub is_confined: bool,
     pub submitted_ms: u64,
@@ -202,6 +205,7 @@ impl Operation {
             user,
             identity: None,
             is_scheduled: false,
+            follows_release: false,
             is_confined,
             submitted_ms: now_ms,
             status,

@@ -1,0 +1,49 @@
+//! Notes in the target that a release has begun. A WAL archive gets a migration sooner than a backup gets
+//! its code, and these notes let a restore say so.
+
+use crate::{BackupError, Manifest, Repository, Result};
+use serde::{Deserialize, Serialize};
+
+/// Ends the ID of an extra backup. Older versions would refuse to prune a manifest with a new field.
+pub(crate) const EXTRA_SUFFIX: &str = "-e";
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReleaseNote {
+    pub application: String,
+    pub number: u64,
+    /// The revision that has created the release.
+    pub revision: i64,
+    /// When it was submitted, in Unix ms.
+    pub began_ms: u64,
+}
+
+/// Returns the key that says which releases the last good backup in a target has.
+pub fn saved_releases_key(target: u64) -> String {
+    format!("synod/backup/releases/{target:016x}")
+}
+
+impl Manifest {
+    /// Returns whether the cluster has made this backup because of a release.
+    pub fn is_extra(&self) -> bool {
+        self.id.ends_with(EXTRA_SUFFIX)
+    }
+}
+
+impl Repository {
+    /// Stores a note, unless the target has it.
+    pub fn note_release(&self, cluster: &str, note: &ReleaseNote) -> Result<()> {
+        let name = format!("releases/{cluster}/{:020}", note.revision);
+        if self.authenticate(&name)?.is_some() {
+            return Ok(());
+        }
+
+        let json = serde_json::to_vec(note).map_err(BackupError::local)?;
+        self.write_once(&name, &json).map(drop)
+    }
+
+    /// Returns the releases that a backup's cluster has begun after it, oldest first.
+    pub fn releases_after(&self, backup: &Manifest) -> Result<Vec<ReleaseNote>> {
+        let is_later = |name: &str| name.parse::<i64>().is_ok_and(|at| at > backup.revision());
+        self.read_authentic(&format!("releases/{}", backup.cluster_id()), &is_later)
+    }
+}

@@ -1,0 +1,116 @@
+//! Keeps backups in step with releases, and a rebuilt cluster in step with its original.
+
+use crate::cluster::{Jobs, with_retries};
+use crate::{Context, OpResult};
+use std::collections::BTreeMap;
+use synod_backup::lineage::{DISMISSED_KEY, ORIGIN_KEY, Origin, SUCCESSORS_KEY, Successors};
+use synod_backup::release_notes::saved_releases_key;
+use synod_backup::{InstanceVolumes, Manifest, Repository, VolumeData};
+use synod_facts::Record;
+use synod_jobs::model::releases::ReleaseStandings;
+use synod_s3_client::time::iso;
+
+/// Notices the releases that run during a backup. It saves the volumes before the keys, so it could have
+/// a release's code without its migration.
+pub(crate) struct ReleaseWatch {
+    at_start: ReleaseStandings,
+    /// Whether the backup is made only because of a release.
+    pub is_extra: bool,
+}
+
+impl ReleaseWatch {
+    pub fn begin(context: &Context, is_extra: bool) -> OpResult<ReleaseWatch> {
+        let view = with_retries(|| Jobs::connect(context)?.view())?;
+        Ok(ReleaseWatch { at_start: ReleaseStandings::of(&view), is_extra })
+    }
+
+    /// Marks the copies that may not fit their code. An extra backup fails instead, because it would
+    /// hide an earlier one that is consistent.
+    pub fn check(&self, context: &Context, volumes: &mut [InstanceVolumes]) -> OpResult {
+        let view = with_retries(|| Jobs::connect(context)?.view())?;
+        let overlapping = ReleaseStandings::of(&view).run_since(&self.at_start);
+        if self.is_extra
+            && let Some((application, number)) = overlapping.first_key_value()
+        {
+            return Err(format!("release {number} of {application} has begun meanwhile"));
+        }
+
+        for copy in volumes {
+            if self.is_extra
+                && let VolumeData::Failed(reason) = &copy.data
+            {
+                return Err(format!("cannot save volume {}: {reason}", copy.labels().join(", ")));
+            }
+
+            let Some(stored) = view.jobs.get(&copy.service) else { continue };
+            let Some(number) = overlapping.get(stored.record.job.application_name()) else {
+                continue;
+            };
+            let earlier = copy.remark.take().map(|text| text + "; ").unwrap_or_default();
+            copy.remark = Some(format!(
+                "{earlier}release {number} ran during the backup, so this copy may lack its migrations"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Tells the cluster which releases the target with this fingerprint has now.
+    pub fn record(&self, context: &Context, target: u64) -> OpResult {
+        let json = serde_json::to_vec(&self.at_start).map_err(|e| e.to_string())?;
+        with_retries(|| {
+            let jobs = Jobs::connect(context)?;
+            let key = saved_releases_key(target);
+            jobs.call(jobs.client.client().put(&key, json.clone(), 0))
+        })
+    }
+}
+
+/// Describes the first release of each application that has begun after a backup.
+pub fn missing_releases(
+    repository: &Repository,
+    backup: &Manifest,
+) -> OpResult<BTreeMap<String, String>> {
+    let mut missing = BTreeMap::new();
+    for note in repository.releases_after(backup).map_err(|e| e.to_string())? {
+        let text = format!(
+            "the backup lacks release {} of {}, which began at {}",
+            note.number,
+            note.application,
+            iso(note.began_ms)
+        );
+        missing.entry(note.application).or_insert(text);
+    }
+    Ok(missing)
+}
+
+/// Tells the target whose place the cluster has taken, if it was rebuilt.
+pub(crate) fn announce_succession(
+    context: &Context,
+    repository: &Repository,
+    cluster: &str,
+) -> OpResult {
+    let stored = with_retries(|| {
+        let jobs = Jobs::connect(context)?;
+        jobs.call(jobs.client.client().get(ORIGIN_KEY))
+    })?;
+
+    match Record::<Origin>::read(ORIGIN_KEY, stored.as_deref()).known()? {
+        Some(origin) => repository.record_succession(cluster, origin).map_err(|e| e.to_string()),
+        None => Ok(()),
+    }
+}
+
+/// Lets a superseded cluster ignore the successors that it has found so far.
+pub fn dismiss_successors(context: &Context) -> OpResult {
+    let jobs = Jobs::connect(context)?;
+    let client = jobs.client.client();
+
+    let stored = jobs.call(client.get(SUCCESSORS_KEY))?;
+    let found = Record::<Successors>::read(SUCCESSORS_KEY, stored.as_deref()).known()?;
+    let found = found.ok_or("nothing was changed: this cluster is not superseded")?;
+    jobs.call(client.put(DISMISSED_KEY, serde_json::json!(found).to_string(), 0))?;
+
+    let lines = found.iter().map(|id| format!("cluster {id} no longer supersedes this one"));
+    context.report(serde_json::json!({ "dismissed": found }), lines.collect());
+    Ok(())
+}
