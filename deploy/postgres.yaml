@@ -465,6 +465,7 @@ configs:
               self.snapshot: str | None = None
               self.position = ("", 0, 0)
               self.anchor: dict[str, int] | None = None
+              self.is_answered = False
               self.marks: collections.deque[tuple[Path, dict[str, int]]] = collections.deque(maxlen=10_000)
 
           def configure(self) -> None:
@@ -549,11 +550,14 @@ configs:
               # A new series takes no WAL until its first base backup has begun.
               is_first = self.reported != self.path
               mark = None if is_first else self.mark()
+              # A report that has timed out may yet replace the next one's mark.
+              is_settled, self.is_answered = self.is_answered, False
               progress = post(f"/synod-archive/{self.path}/?report", mark)
+              self.is_answered = True
               self.reported = self.path
 
               due = progress["due"]
-              if mark and not self.marks and progress["until_ms"] == mark["time_ms"] and (self.backup or not due):
+              if is_settled and mark and not self.marks and progress["until_ms"] == mark["time_ms"] and (self.backup or not due):
                   self.anchor = mark
               if due and not self.backup and time.monotonic() > self.retry_at:
                   log(f"starting a base backup of type {due}")

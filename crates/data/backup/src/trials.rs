@@ -1,5 +1,6 @@
 //! The results of trials, which start the copies of volumes to see whether they work.
 
+use crate::manifest::{ChunkId, Dump};
 use crate::{BackupError, Repository, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,6 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const TRIALS_KEY: &str = "synod/backup/trials";
 /// Bound to the session of the command that runs trials. Without it, the leader removes them.
 pub const TRIAL_LOCK_KEY: &str = "synod/backup/trial-lock";
+/// The kind of the trials that replay a database's WAL archive.
+pub const WAL_KIND: &str = "wal";
+/// The size from which a copy may [rest](VolumeTrials::may_rest), and for how long: every fourth weekly
+/// trial takes it.
+const RESTING_BYTES_MIN: u64 = 4 << 30;
+const REST_MS: u64 = 27 * synod_s3_client::time::DAY_MS;
+const SAMPLED_CHUNKS: usize = 16;
 
 /// The result of a trial. The worse ones sort last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -66,7 +74,7 @@ pub struct Trial {
 pub struct VolumeTrials {
     /// `NAME/NUMBER`, or only `NAME` for all replicas of a database.
     pub volume: String,
-    /// `files` or `dump`.
+    /// `files`, `dump` or [`WAL_KIND`].
     pub kind: String,
     pub application: String,
     /// Empty if no service uses the volume.
@@ -81,6 +89,42 @@ pub struct VolumeTrials {
     /// The paths at which each service has had SQLite databases.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sqlite_files: BTreeMap<String, Vec<String>>,
+    /// Describes the copy of the last trial, if that was large.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sample: Option<Sample>,
+}
+
+/// Enough of a copy to estimate how much of a later one is new.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Sample {
+    /// A hash of the services that try it.
+    specs: u32,
+    /// The beginnings of the lowest IDs, which are random.
+    chunks: BTreeSet<u32>,
+}
+
+impl Sample {
+    /// Returns `None` for a copy that is cheap to download.
+    pub fn of(copy: &Dump, specs: u32) -> Option<Sample> {
+        let prefix = |ChunkId([a, b, c, d, ..]): ChunkId| u32::from_be_bytes([a, b, c, d]);
+        let all = BTreeSet::from_iter(copy.chunks.iter().copied().map(prefix));
+        let chunks = all.into_iter().take(SAMPLED_CHUNKS).collect();
+
+        (copy.bytes >= RESTING_BYTES_MIN).then_some(Sample { specs, chunks })
+    }
+}
+
+impl VolumeTrials {
+    /// Returns whether the schedule may skip a copy, because most of it has recently worked.
+    pub fn may_rest(&self, copy: &Sample, now_ms: u64) -> bool {
+        let Some(tried) = &self.sample else { return false };
+        let is_recent = now_ms.checked_sub(self.last.began_ms).is_some_and(|age| age < REST_MS);
+
+        is_recent
+            && self.last.outcome.has_worked()
+            && tried.specs == copy.specs
+            && tried.chunks.intersection(&copy.chunks).count() > SAMPLED_CHUNKS / 2
+    }
 }
 
 /// The trials of a cluster's volumes.
@@ -157,6 +201,31 @@ impl Repository {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn large_copy_rests_until_it_has_changed_or_four_weeks_have_passed() {
+        let sample = |first: u8, bytes, specs| {
+            let chunks = (first..100).map(|byte| ChunkId([byte; 32])).collect();
+            Sample::of(&Dump { bytes, chunks, packed: None }, specs)
+        };
+        assert_eq!(sample(0, RESTING_BYTES_MIN - 1, 1), None);
+
+        for (case, outcome, first, specs, now_ms, rests) in [
+            ("little has changed", Outcome::Partial, 2, 1, 1, true),
+            ("much has changed", Outcome::Passed, 9, 1, 1, false),
+            ("another release", Outcome::Passed, 0, 2, 1, false),
+            ("the fourth week", Outcome::Passed, 0, 1, REST_MS, false),
+            ("it has not worked", Outcome::Blocked, 0, 1, 1, false),
+        ] {
+            let earlier = VolumeTrials {
+                last: Trial { outcome, ..Trial::default() },
+                sample: sample(0, RESTING_BYTES_MIN, 1),
+                ..VolumeTrials::default()
+            };
+            let copy = sample(first, RESTING_BYTES_MIN, specs).unwrap();
+            assert_eq!(earlier.may_rest(&copy, now_ms), rests, "{case}");
+        }
+    }
 
     #[test]
     fn failure_lasts_until_its_check_passes() {

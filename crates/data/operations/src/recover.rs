@@ -12,7 +12,7 @@ mod dumps;
 mod files;
 mod keys;
 mod moment;
-mod replay;
+pub(crate) mod replay;
 mod services;
 mod team;
 pub mod volume;

@@ -1,6 +1,7 @@
 //! `synod backup trial` and `synod backup verify --load`: start each copy of a volume in a temporary
 //! service, check it, and record the result.
 
+mod archive;
 mod census;
 mod checks;
 mod file_census;
@@ -15,7 +16,9 @@ use crate::{Context, OpResult};
 use plan::Plan;
 use std::time::{Duration, Instant};
 use synod_backup::status::{IDENTITY_KEY, Identity, LAST_BACKUP_KEY, REHEARSAL_KEY};
-use synod_backup::trials::{Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials};
+use synod_backup::trials::{
+    Outcome, TRIAL_LOCK_KEY, TRIALS_KEY, Trial, Trials, VolumeTrials, WAL_KIND,
+};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_base::printable;
 use synod_client::claim::{Claim, Terms};
@@ -40,6 +43,8 @@ pub struct Request<'a> {
     /// Empty for all.
     pub volumes: &'a [String],
     pub only_problems: bool,
+    /// The schedule skips the copies that [may rest](VolumeTrials::may_rest).
+    pub is_scheduled: bool,
 }
 
 fn take_claim(loader: &Loader<'_>) -> OpResult<Claim> {
@@ -125,6 +130,12 @@ impl Request<'_> {
             return Ok(None);
         }
         trials.volumes.retain(|one| {
+            if one.kind == WAL_KIND {
+                let database = jobs.jobs.get(&one.service);
+                return database.is_some_and(|stored| stored.record.job.archives_wal())
+                    && self.backup.volumes.iter().any(|saved| is_same_volume(one, saved));
+            }
+
             self.backup
                 .volumes
                 .iter()
@@ -147,7 +158,8 @@ impl Request<'_> {
 
     /// Tries one copy, and adds the result for each of its volumes.
     fn try_copy(&self, loader: &Loader<'_>, plan: &Plan<'_>, trials: &mut Trials) -> OpResult {
-        let (kind, began_ms) = (kind_of(plan.copy.volumes), now_ms());
+        let kind = plan.kind();
+        let began_ms = now_ms();
         loader
             .context
             .note(&printable(&format!("trying the {kind} of volume {}", plan.labels.join(", "))));
@@ -177,6 +189,7 @@ impl Request<'_> {
                 healthy_specs: found.healthy_specs.clone(),
                 failed_checks: found.failed.clone(),
                 sqlite_files: found.sqlite_files.clone(),
+                sample: plan.sample(),
             };
             trials.record(new, &found.passed);
         }
@@ -210,7 +223,7 @@ impl Request<'_> {
         if self.only_problems {
             let known = recorded.as_ref().ok_or("--problems needs recorded results")?;
             plans.retain(|plan| {
-                let kind = kind_of(plan.copy.volumes);
+                let kind = plan.kind();
                 known.problems().any(|one| one.kind == kind && plan.labels.contains(&one.volume))
             });
         }
@@ -220,7 +233,7 @@ impl Request<'_> {
         stage::clear(loader)?;
         // If trials keep breaking off, each copy still gets its turn.
         plans.sort_by_key(|plan| {
-            let earlier = trials.find(plan.labels.first()?, kind_of(plan.copy.volumes));
+            let earlier = trials.find(plan.labels.first()?, plan.kind());
             earlier.map(|one| one.last.began_ms)
         });
         for plan in &plans {
@@ -232,6 +245,15 @@ impl Request<'_> {
                 trials.volumes.retain(|one| !plan.labels.contains(&one.volume));
                 continue;
             }
+            if self.is_scheduled && plan.may_rest(&trials, now_ms()) {
+                context.note(&printable(&format!(
+                    "skipping the {} of volume {}, which is large, and has changed little since it last worked",
+                    plan.kind(),
+                    plan.labels.join(", ")
+                )));
+                continue;
+            }
+
             self.try_copy(loader, plan, &mut trials)?;
             if *claim.session().state().borrow() == synod_client::SessionState::Expired {
                 return Err(CLAIM_LOST.into());

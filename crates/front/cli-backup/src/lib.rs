@@ -214,7 +214,7 @@ pub fn run(args: BackupArgs) -> CliResult {
         #[cfg(feature = "server")]
         BackupCommand::Verify(args) => verify::run(&args),
         #[cfg(feature = "server")]
-        BackupCommand::Trial(args) => trial::run(&args, synod_jobs::Journal::default()),
+        BackupCommand::Trial(args) => trial::run(&args, synod_jobs::Journal::default(), false),
         #[cfg(feature = "server")]
         BackupCommand::Survey(args) => survey::run(args),
         BackupCommand::Dump(args) => dump::run(&args),

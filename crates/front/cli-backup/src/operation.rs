@@ -120,7 +120,7 @@ impl RunArgs {
                     selection: crate::SelectionArgs { backup: None, cluster: Some(self.cluster) },
                     connect: self.connect,
                 };
-                crate::trial::run(&args, context.journal.clone())
+                crate::trial::run(&args, context.journal.clone(), true)
             }
             #[cfg(not(feature = "server"))]
             Command::BackupVerify | Command::BackupTrial(_) => {

@@ -30,6 +30,7 @@ pub(super) struct TrialArgs {
 pub(super) fn run(
     TrialArgs { volumes, problems, location, selection, connect }: &TrialArgs,
     journal: Journal,
+    is_scheduled: bool,
 ) -> CliResult {
     let repository = &location.open()?;
     let backup = &repository.select(selection.get()).map_err(|e| e.to_string())?;
@@ -37,8 +38,9 @@ pub(super) fn run(
     let context = &Context { journal, ..host::context(&reachable_first(connect)?) };
     report_left_out(context, backup);
     let is_latest = selection.backup.is_none();
-    let trials = Request { repository, backup, is_latest, volumes, only_problems: *problems }
-        .run(context)?;
+    let trials =
+        Request { repository, backup, is_latest, volumes, only_problems: *problems, is_scheduled }
+            .run(context)?;
     if trials.volumes.is_empty() {
         note("the backup has no copy to try");
     } else if connect.is_json() {

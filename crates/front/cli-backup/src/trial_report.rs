@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_backup::trials::{Trials, VolumeTrials};
+use synod_backup::trials::{Trials, VolumeTrials, WAL_KIND};
 use synod_backup::{InstanceVolumes, Manifest, Repository};
 use synod_cli::client::table;
 use synod_cli_base::{line, note};
@@ -51,6 +51,12 @@ impl Listing {
         for (index, saved) in backup.volumes.iter().enumerate() {
             let found = trials.iter().flat_map(|all| &all.volumes).find(|one| concerns(one, saved));
             line["volumes"][index]["trial"] = found.map(to_json).into();
+
+            let mut all = trials.iter().flat_map(|all| &all.volumes);
+            if let Some(replay) = all.find(|it| it.kind == WAL_KIND && it.service == saved.service)
+            {
+                line["volumes"][index]["wal_trial"] = to_json(replay);
+            }
         }
         line
     }
@@ -59,7 +65,9 @@ impl Listing {
         for (cluster, (volumes, trials)) in self.0 {
             let Some(mut trials) = trials else { continue };
             trials.volumes.retain(|one| {
-                one.last.outcome.is_problem() || volumes.iter().any(|saved| concerns(one, saved))
+                one.last.outcome.is_problem()
+                    || one.kind == WAL_KIND
+                    || volumes.iter().any(|saved| concerns(one, saved))
             });
             for saved in volumes.iter().filter(|saved| saved.dump().is_some()) {
                 let kind = kind_of(saved);

@@ -68,8 +68,14 @@ pub(super) fn run(
     dir.close().map_err(failed)?;
     report_left_out(context, &manifest);
     let (repository, backup, is_latest) = (&repository, &manifest, selection.backup.is_none());
-    let request =
-        trial::Request { repository, backup, is_latest, volumes: &[], only_problems: false };
+    let request = trial::Request {
+        repository,
+        backup,
+        is_latest,
+        volumes: &[],
+        only_problems: false,
+        is_scheduled: false,
+    };
     let trials = if *load {
         request.run(&host::context(&reachable_first(connect)?))?
     } else {

@@ -157,8 +157,10 @@ impl Series {
             let meets_next = old.zip(next).is_some_and(|(old, next)| {
                 old.time_ms >= next.ended_ms && stored.contains_key(&next.label)
             });
-            let reached = old.map_or((base.timeline, base.stop_lsn), |old| (old.timeline, old.lsn));
-            if meets_next || (mark.timeline, mark.lsn) < reached {
+            let reached = old.map_or((base.timeline, base.stop_lsn, 0), |old| {
+                (old.timeline, old.lsn, old.time_ms)
+            });
+            if meets_next || (mark.timeline, mark.lsn, mark.time_ms) < reached {
                 continue;
             }
             let checked = old.filter(|old| old.timeline == mark.timeline);

@@ -25,7 +25,7 @@ pub(super) fn windows(repository: &Repository, cluster: &str, job: &Job) -> OpRe
         .map_err(|e| printable(&format!("cannot read the WAL archive: {e}")))
 }
 
-pub(super) struct Replay {
+pub(crate) struct Replay {
     pub window: Window,
     /// `None` stands for the end of the archive.
     time_ms: Option<u64>,
@@ -39,7 +39,12 @@ impl Replay {
         Ok(Replay { window, time_ms, files })
     }
 
-    fn write_tar(&self, out: impl Write) -> io::Result<()> {
+    pub fn until_end(window: Window) -> Result<Replay, synod_backup::BackupError> {
+        let files = window.files(true)?;
+        Ok(Replay { window, time_ms: None, files })
+    }
+
+    pub fn write_tar(&self, out: impl Write) -> io::Result<()> {
         let (window, mut tar) = (&self.window, tar::Builder::new(out));
         let header = |length| {
             let mut header = tar::Header::new_gnu();

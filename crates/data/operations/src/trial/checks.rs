@@ -2,15 +2,19 @@
 
 use super::census::{self, Effect};
 use super::file_census;
-use super::plan::{CHECK_VARIABLE, PATIENCE_MAX, Plan, SQLITE_VARIABLE, Subject, with_script};
+use super::plan::{
+    CHECK_VARIABLE, PATIENCE_MAX, Plan, REPLAY_PATIENCE, SQLITE_VARIABLE, Subject, with_script,
+};
 use super::stage::{Halt, OUTPUT_BYTES_MAX, Stage};
 use crate::load::{Load, Loader};
+use crate::recover::replay::Replay;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use synod_backup::trials::{Outcome, VolumeTrials};
 use synod_jobs::exec::{Builtin, SqliteReport};
 use synod_jobs::{Database, Job, Script};
 use synod_jobs_placement::format_bytes;
+use synod_s3_client::time::iso;
 
 /// The exit codes of a built-in check that cannot be made, or that finds no shell or program.
 const NOT_CHECKED: [u8; 3] = [77, 126, 127];
@@ -88,8 +92,8 @@ impl Examination<'_> {
     }
 
     fn is_own_dump(&self) -> bool {
-        let volumes = self.stage.plan.copy.volumes;
-        !volumes.is_files && volumes.database.is_none()
+        let plan = self.stage.plan;
+        !plan.has_files() && plan.copy.volumes.database.is_none()
     }
 
     /// Returns a script that gets the paths of the dump's volumes.
@@ -138,7 +142,11 @@ impl Examination<'_> {
     }
 
     fn await_health(&self) -> Result<bool, Halt> {
-        let patience = if self.must_run() { PATIENCE_MAX } else { self.subject.patience() };
+        let patience = match self.stage.plan.archive {
+            Some(_) => REPLAY_PATIENCE,
+            None if self.must_run() => PATIENCE_MAX,
+            None => self.subject.patience(),
+        };
         self.stage.await_health(&self.subject.job, patience)
     }
 
@@ -428,13 +436,37 @@ impl Findings {
     }
 }
 
+/// Returns the replay if the plan is for an archive, or the note that says why there is none.
+fn find_replay(
+    loader: &Loader<'_>,
+    plan: &Plan<'_>,
+    earlier: Option<&VolumeTrials>,
+    findings: &mut Findings,
+) -> Result<Option<Replay>, (Outcome, String)> {
+    let Some(archive) = plan.archive else { return Ok(None) };
+    if archive.database.volumes.len() > 1 {
+        let text = "the WAL archive was not tested, because its service has a second volume";
+        return Err((Outcome::Untested, text.into()));
+    }
+
+    let has_worked = earlier.is_some_and(|trials| trials.last_worked.is_some());
+    match archive.find(loader.repository, plan.copy.backup) {
+        Ok(None) => {
+            let outcome = if has_worked { Outcome::Blocked } else { Outcome::Untested };
+            Err((outcome, "the target has no WAL archive of this database".into()))
+        }
+        found => found.map_err(|halt| findings.judge(READ.into(), halt)),
+    }
+}
+
 /// Tries a copy, and leaves its volumes for the caller to remove. `earlier` has its last trial.
 pub(super) fn examine(
     loader: &Loader<'_>,
     plan: &Plan<'_>,
     earlier: Option<&VolumeTrials>,
 ) -> Findings {
-    let (mut findings, is_files) = (Findings::default(), plan.copy.volumes.is_files);
+    let mut findings = Findings::default();
+    let is_files = plan.has_files();
     let proven = earlier.map_or(&[][..], |one| &one.healthy_specs[..]);
     findings.sqlite_files.extend(earlier.into_iter().flat_map(|one| one.sqlite_files.clone()));
     let specs = plan.subjects.iter().filter_map(Subject::lone_spec);
@@ -443,10 +475,15 @@ pub(super) fn examine(
         findings.notes.push((Outcome::Untested, format!("{CHECK_VARIABLE} is off")));
         return findings;
     }
-    if plan.has_archive {
-        let text = "the WAL archive was not tested, nor a restore to a point in time";
-        findings.notes.push((Outcome::Partial, text.into()));
-    }
+
+    let replay = match find_replay(loader, plan, earlier, &mut findings) {
+        Ok(replay) => replay,
+        Err(note) => {
+            findings.notes.push(note);
+            return findings;
+        }
+    };
+
     if plan.subjects.is_empty() {
         let outcome = if is_files { Outcome::Partial } else { Outcome::Untested };
         let text =
@@ -456,7 +493,7 @@ pub(super) fn examine(
             return findings;
         }
     }
-    match Stage::set_up(loader, plan) {
+    match Stage::set_up(loader, plan, replay.as_ref()) {
         Err(halt) => {
             let note = findings.judge(READ.into(), halt);
             findings.notes.push(note);
@@ -483,6 +520,15 @@ pub(super) fn examine(
             }
         }
     }
+
+    if let Some(Replay { window, .. }) = &replay
+        && findings.notes.iter().all(|(outcome, _)| outcome.has_worked())
+    {
+        let reached = iso(window.mark.time_ms);
+        let text = format!("base backup {} was replayed to {reached}", window.label());
+        findings.notes.push((Outcome::Passed, text));
+    }
+
     findings.healthy_specs.dedup();
     findings
 }

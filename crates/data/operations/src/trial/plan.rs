@@ -1,8 +1,11 @@
 //! Decides which services try a copy, with which specs, and what may be expected of them. It is pure.
 
+use super::archive::Archive;
+use crate::summary::kind_of;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
+use synod_backup::trials::{Sample, Trials, WAL_KIND};
 use synod_backup::{Manifest, VolumeCopy};
 use synod_jobs::{
     CommandCheck, DEFAULT_APPLICATION, Database, ExtraResources, Isolation, Job, JobSnapshot,
@@ -19,6 +22,8 @@ const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The least and the most time that a service gets to become healthy.
 const PATIENCE_MIN: Duration = Duration::from_secs(10);
 pub(super) const PATIENCE_MAX: Duration = Duration::from_secs(600);
+/// The time that a database gets to unpack its base backup, and to replay a day of WAL.
+pub(super) const REPLAY_PATIENCE: Duration = Duration::from_secs(6 * 3_600);
 
 /// A service that tries a copy.
 pub(super) struct Subject<'a> {
@@ -44,8 +49,8 @@ pub(super) struct Plan<'a> {
     pub application: &'a str,
     pub subjects: Vec<Subject<'a>>,
     pub is_off: bool,
-    /// Whether the database also has a WAL archive, which no trial reads.
-    pub has_archive: bool,
+    /// If set, the data comes from this WAL archive, and the copy only names the volumes.
+    pub archive: Option<Archive<'a>>,
     /// The space that the volumes took when they were copied.
     pub original_bytes: u64,
     /// Makes the names of the temporary volumes unique.
@@ -199,11 +204,63 @@ impl<'a> Plan<'a> {
         let mut copies = Vec::from_iter(backup.dumps());
         copies.sort_by_key(|(volumes, _)| !volumes.is_primary);
         let mut plans = BTreeMap::new();
-        for ((volumes, dump), id) in copies.into_iter().zip(id..) {
-            let plan = Plan::new(VolumeCopy { backup, volumes, dump }, saved, id);
-            plans.entry((plan.labels.clone(), !volumes.is_files)).or_insert(plan);
+        for ((volumes, dump), id) in copies.into_iter().zip((id..).step_by(2)) {
+            let copy = VolumeCopy { backup, volumes, dump };
+            let replay = Plan::of_archive(copy, saved, id + 1);
+
+            for plan in [Plan::new(copy, saved, id)].into_iter().chain(replay) {
+                let order = (plan.labels.clone(), plan.archive.is_some(), !plan.has_files());
+                plans.entry(order).or_insert(plan);
+            }
         }
         plans.into_values().collect()
+    }
+
+    /// Plans the replay of the archive of a copy's database, by the script that a restore runs.
+    fn of_archive(copy: VolumeCopy<'a>, saved: &'a JobSnapshot, id: u64) -> Option<Plan<'a>> {
+        let mut plan = Plan::new(copy, saved, id);
+        plan.subjects.retain(|subject| subject.service.archives_wal());
+        let [subject] = &mut plan.subjects[..] else { return None };
+        let database = subject.service;
+
+        subject.job = with_script(&subject.job, "exec sh /etc/patroni/start.sh copy");
+        // The server that replays listens on no address.
+        subject.job.isolation.as_mut()?.health_check = CommandCheck {
+            test: ["CMD", "pg_isready", "--host=127.0.0.1"].map(String::from).into(),
+            start_period_ms: Some(REPLAY_PATIENCE.as_millis() as u64),
+            start_interval_ms: Some(2_000),
+            ..CommandCheck::default()
+        };
+        subject.database = Some(Database::Postgresql);
+        subject.is_complete = database.confined().is_some();
+        subject.gap = None;
+
+        plan.archive = Some(Archive { database, saved });
+        Some(plan)
+    }
+
+    pub fn kind(&self) -> &'static str {
+        if self.archive.is_some() { WAL_KIND } else { kind_of(self.copy.volumes) }
+    }
+
+    /// Returns whether the volumes get their data before the service starts.
+    pub fn has_files(&self) -> bool {
+        self.archive.is_some() || self.copy.volumes.is_files
+    }
+
+    /// An archive has no sample, because each week's full base backup is new.
+    pub fn sample(&self) -> Option<Sample> {
+        let specs = Vec::from_iter(self.subjects.iter().map(|subject| subject.service));
+        let specs = synod_base::crc32c(serde_json::json!(specs).to_string().as_bytes());
+        Sample::of(self.copy.dump, specs).filter(|_| self.archive.is_none())
+    }
+
+    pub fn may_rest(&self, trials: &Trials, now_ms: u64) -> bool {
+        let Some(sample) = self.sample() else { return false };
+
+        self.labels.iter().all(|label| {
+            trials.find(label, self.kind()).is_some_and(|earlier| earlier.may_rest(&sample, now_ms))
+        })
     }
 
     fn new(copy: VolumeCopy<'a>, saved: &'a JobSnapshot, id: u64) -> Plan<'a> {
@@ -228,7 +285,7 @@ impl<'a> Plan<'a> {
             application: application.unwrap_or(DEFAULT_APPLICATION),
             subjects,
             is_off: !users.is_empty() && wanted().next().is_none(),
-            has_archive: users.iter().any(|job| job.archives_wal()),
+            archive: None,
             original_bytes: keys.iter().filter_map(|key| saved.volume_bytes(key)).sum(),
             id,
         }
@@ -252,12 +309,12 @@ impl<'a> Plan<'a> {
     pub fn needs(&self) -> TrialNeeds<'_> {
         let jobs = Vec::from_iter(self.subjects.iter().map(|subject| &subject.job));
         let mounted = jobs.iter().flat_map(|job| job.mounted_keys(0)).map(|key| (key, false));
-        let is_files = self.copy.volumes.is_files;
+        let is_files = self.has_files();
         let mut volumes = BTreeMap::from_iter(mounted);
         volumes.extend(self.targets().map(|key| (key, is_files)));
-        // A database also logs all that it loads.
+        // A database also logs all that it loads, and unpacks an archive beside its files.
         let size = self.original_bytes.max(self.copy.dump.content_bytes());
-        let disk_bytes = size + if is_files { size / 4 } else { size };
+        let disk_bytes = size + if is_files && self.archive.is_none() { size / 4 } else { size };
         TrialNeeds { application: self.application, volumes, jobs, disk_bytes }
     }
 }

@@ -1,8 +1,10 @@
 //! The temporary volumes of one trial, and the containers that run on them.
 
+use super::archive;
 use super::plan::Plan;
 use crate::exec::CommandError;
 use crate::load::{Loader, POLL_INTERVAL};
+use crate::recover::replay::Replay;
 use crate::volumes::RemoteCommand;
 use crate::{OpResult, exec};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Write};
@@ -128,8 +130,12 @@ fn last_exit(view: &JobSnapshot, job: &Job) -> Halt {
 }
 
 impl<'a> Stage<'a> {
-    /// Creates the volumes, with the copy's files if it has any.
-    pub fn set_up(loader: &'a Loader<'a>, plan: &'a Plan<'a>) -> Result<Stage<'a>, Halt> {
+    /// Creates the volumes, with the files of the replay or the copy, if there are any.
+    pub fn set_up(
+        loader: &'a Loader<'a>,
+        plan: &'a Plan<'a>,
+        replay: Option<&Replay>,
+    ) -> Result<Stage<'a>, Halt> {
         let started = Instant::now();
         let site = loop {
             match loader.view()?.plan_trial(&plan.needs(), now_ms()) {
@@ -139,8 +145,8 @@ impl<'a> Stage<'a> {
         };
         let stage = Stage { loader, plan, site };
         stage.commit(|_| Ok(stage.site.mark()))?;
-        match plan.copy.volumes.is_files {
-            true => stage.send_files()?,
+        match plan.has_files() {
+            true => stage.send_files(replay)?,
             false => plan.copy.dump.verify(loader.repository)?,
         }
         stage.commit(|view| stage.site.record_volumes(view))?;
@@ -167,17 +173,22 @@ impl<'a> Stage<'a> {
         Err("the jobs kept changing".into())
     }
 
-    fn send_files(&self) -> Result<(), Halt> {
+    fn send_files(&self, replay: Option<&Replay>) -> Result<(), Halt> {
         let (Loader { repository, context, .. }, copy) = (self.loader, self.plan.copy);
         let request = (VolumeOperation::Receive, self.site.copies());
         let remote =
             RemoteCommand::start_transfer(context, &self.view()?, &self.site.node, request)?;
         let sender = Sender { stage: self, remote, checked: Instant::now() };
         let mut out = BufWriter::with_capacity(FRAME_BYTES_MAX, sender);
-        let targets = self.plan.targets().map(|key| volume_label(&key));
+        let targets = Vec::from_iter(self.plan.targets().map(|key| volume_label(&key)));
+        let first = targets.first().cloned().unwrap_or_default();
         let names = copy.volumes.labels().into_iter().zip(targets).collect();
         let (reader, mut writer) = io::pipe().map_err(|e| e.to_string())?;
-        let read = move || -> Result<(), BackupError> {
+        let read = move || -> Result<(), Halt> {
+            if let Some(replay) = replay {
+                return archive::write(replay, writer);
+            }
+
             let (progress, mut done) = (context.progress(), 0);
             for chunk in copy.dump.read(repository) {
                 let chunk = chunk?;
@@ -190,7 +201,10 @@ impl<'a> Stage<'a> {
         };
         let (sent, read) = std::thread::scope(|scope| {
             let reading = scope.spawn(read);
-            let sent = synod_volume_archive::rename(BufReader::new(reader), &names, &mut out);
+            let sent = match replay {
+                Some(_) => synod_volume_archive::from_tar(reader, &first, 0, &mut out),
+                None => synod_volume_archive::rename(BufReader::new(reader), &names, &mut out),
+            };
             (sent.and_then(|()| out.flush()), reading.join())
         });
         read.map_err(|_| "reading the copy has panicked".to_owned())??;

@@ -228,10 +228,10 @@ def replicated() -> None:
     primary = replicas.primary()
     back_up()
     attempt()
-    [one] = recorded()["volumes"]
-    [archive, note] = one["last"]["notes"]
+    [one, archive] = recorded()["volumes"]
+    [note] = one["last"]["notes"]
     assert (one["volume"], one["last"]["outcome"]) == (replicas.VOLUME, "partial") and "failover manager" in note
-    assert "WAL archive was not tested" in archive
+    assert (archive["kind"], archive["last"]["outcome"]) == ("wal", "untested"), "nothing is archived without a schedule"
     assert (replicas.primary(), replicas.insert(1)) == (primary, 2)
 
 
