@@ -38,13 +38,23 @@ pub fn check(
     Ok(damage)
 }
 
-/// Names the PostgreSQL servers in a backup that are no replicas, and so have no archive.
-pub fn note_unarchived(context: &Context, backup: &Manifest) {
+/// Names the PostgreSQL servers in a backup that have no archive.
+pub fn note_unarchived(context: &Context, repository: &Repository, backup: &Manifest) {
     let dumps = backup.volumes.iter();
     let dumps = dumps.filter(|one| one.database.as_deref() == Some(Database::Postgresql.name()));
     let mut services = BTreeSet::from_iter(dumps.map(|one| one.service.as_str()));
     services
         .retain(|name| !backup.volumes.iter().any(|one| one.is_primary && one.service == *name));
+
+    // A single replica gets a dump too.
+    if !services.is_empty() {
+        let Ok(archived) = wal_archive::WalArchive::services(repository, backup.cluster_id())
+        else {
+            return;
+        };
+        services.retain(|name| archived.iter().all(|service| service != name));
+    }
+
     if !services.is_empty() {
         let names = printable(&Vec::from_iter(services).join(", "));
         context.note(&format!(

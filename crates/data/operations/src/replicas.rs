@@ -45,7 +45,7 @@ fn newest<'a>(
 ) -> OpResult<Option<Choice<'a>>> {
     let saved = Saved::read(context, repository, backup)?.jobs;
     let copies = copies(backup, volume);
-    let primary = saved.database_with(volume).and_then(|job| saved.sole_primary(job));
+    let primary = saved.reseedable_with(volume).and_then(|job| saved.sole_primary(job));
     let of_primary = |(primary, _)| copies.iter().find(|copy| copy.volumes.instance == primary);
     let primary = primary.and_then(of_primary).copied();
     let has_failed = |v: &InstanceVolumes| v.has(volume) && matches!(v.data, VolumeData::Failed(_));

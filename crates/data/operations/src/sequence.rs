@@ -310,7 +310,7 @@ impl Runner {
 
     async fn plan_return(&self, Directory { node, id }: Directory) -> OpResult<Outcome> {
         let job =
-            self.view.database_with(&id.name).ok_or("it is no longer a replicated database")?;
+            self.view.reseedable_with(&id.name).ok_or("it is no longer a replicated database")?;
         self.context
             .note(&format!("the replay has failed, so {} returns to its earlier data", job.name));
 

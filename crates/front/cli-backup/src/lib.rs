@@ -317,7 +317,7 @@ fn list(source: &SourceArgs) -> CliResult {
         trials.print();
         let latest = ids.last().and_then(|id| repository.manifest(id).ok());
         if let Some(latest) = &latest {
-            archives::note_unarchived(&host::without_cluster(source.output), latest);
+            archives::note_unarchived(&host::without_cluster(source.output), &repository, latest);
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }

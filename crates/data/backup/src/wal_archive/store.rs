@@ -119,6 +119,16 @@ impl WalArchive {
         Ok(all)
     }
 
+    /// Lists a cluster's services that have an archive.
+    pub fn services(repository: &Repository, cluster: &str) -> Result<Vec<String>> {
+        let all = WalArchive::all(repository, "archives", cluster)?;
+        Ok(all
+            .iter()
+            .filter_map(|archive| archive.root.rsplit('/').next())
+            .map(String::from)
+            .collect())
+    }
+
     /// Returns the series with this name, which need not exist.
     pub fn series(&self, name: &str) -> Result<Series> {
         let numbers = name.split_once('-').and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));

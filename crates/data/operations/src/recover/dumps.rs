@@ -122,8 +122,16 @@ impl<'a> Plan<'a> {
             },
             settled: earlier.settled,
         };
+
+        // Only the restore of a whole database rolls forward, and that loads no dump.
+        let may_roll_forward = |job: &Job| {
+            let mut copies = recovery.manifest.dumps();
+            job.is_reseedable()
+                && recovery.only.is_none()
+                && copies.any(|(volumes, _)| volumes.is_files && volumes.service == job.name)
+        };
         let (databases, services): (Vec<&Job>, Vec<&Job>) =
-            services.iter().partition(|job| job.is_replicated_database());
+            services.iter().partition(|job| job.is_replicated_database() || may_roll_forward(job));
         for job in databases {
             if job.replica_keys().any(|key| recovery.includes(&key))
                 && !job.replica_keys().any(|key| plan.settled.contains(&key))

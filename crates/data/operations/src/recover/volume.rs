@@ -186,15 +186,18 @@ impl<'a> Restore<'a> {
     pub fn run(&self, context: &Context) -> OpResult {
         let view = Jobs::connect(context)?.view()?;
         let key = parse_key(&view, &self.request.volume)?;
-        if self.request.time.is_some() && !view.database_with(&key.0).is_some_and(Job::archives_wal)
-        {
+        let database = match self.request.time {
+            Some(_) => view.reseedable_with(&key.0),
+            None => view.database_with(&key.0),
+        };
+        if self.request.time.is_some() && !database.is_some_and(Job::archives_wal) {
             return Err(format!(
                 "--time: volume {} has no WAL archive, so it can return only to a backup, which --backup chooses. {}",
                 key.0,
                 crate::archives::HOW_TO_ARCHIVE
             ));
         }
-        if let Some(job) = view.database_with(&key.0) {
+        if let Some(job) = database {
             return self.restore_database(context, &view, job);
         }
         if self.request.replica.is_some() {

@@ -16,6 +16,21 @@ const SETTING_PREFIXES: [&str; 7] =
     ["PG", "POSTGRES_", "MYSQL_", "MARIADB_", "MONGO_", "REDIS_", "VALKEY_"];
 /// The variables from which images add options to a server's command.
 const OPTION_VARIABLES: [&str; 3] = ["REDIS_ARGS", "REDIS_EXTRA_FLAGS", "VALKEY_EXTRA_FLAGS"];
+/// The programs and the images of sidecars that dump a server in another container.
+const DUMP_PROGRAMS: [&str; 8] = [
+    "pg_dump",
+    "pg_dumpall",
+    "mysqldump",
+    "mariadb-dump",
+    "mongodump",
+    "backup.sh",
+    "dump.sh",
+    "pg_backup.sh",
+];
+const DUMP_IMAGES: [&str; 3] = ["postgres-backup-local", "postgres-backup-s3", "postgres-backup"];
+/// Programs that start a server, besides shell scripts.
+const LAUNCHERS: [&str; 6] =
+    ["entrypoint", "pg_ctl", "patroni", "mysqld_safe", "mariadbd-safe", "supervisord"];
 
 /// A database that Synod can dump without a command. MariaDB counts as MySQL, and Valkey and KeyDB as Redis.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,9 +90,33 @@ impl Database {
         }
     }
 
+    /// Returns whether a job only dumps another's server. Its image may still declare the data directory
+    /// as a volume. Any sign of a server counts against that, because a wrong guess would cost a dump.
+    fn is_dumped_by(self, job: &Job) -> bool {
+        let words = job.shell_words();
+        let names = Vec::from_iter(words.iter().map(|word| base_name(unquoted(word))));
+        let Some(dump_at) = names.iter().position(|name| DUMP_PROGRAMS.contains(name)) else {
+            return DUMP_IMAGES.contains(&job.image_base_name().as_str());
+        };
+
+        let starts_server = |(at, name): (usize, &&str)| {
+            // `postgres` is also the usual name of the user, the host and the database.
+            let is_argument = match names[..at].last().copied() {
+                Some("-U" | "-h" | "-d" | "--username" | "--host" | "--dbname") => true,
+                Some("exec" | "done") => false,
+                _ => at > dump_at,
+            };
+            self.programs().contains(name) && !is_argument
+                || LAUNCHERS.contains(name)
+                || name.ends_with(".sh") && !DUMP_PROGRAMS.contains(name)
+        };
+        !job.starts_database() && !names.iter().enumerate().any(starts_server)
+    }
+
     /// Returns whether a job runs this database, provided that it mounts the data directory.
     pub(super) fn runs_in(self, job: &Job) -> bool {
         let is_evident = match self {
+            _ if self.is_dumped_by(job) => return false,
             // No other program uses their directories.
             Database::Postgresql | Database::Mysql => true,
             Database::Mongodb => job.volumes.iter().any(|mount| mount.path == "/data/configdb"),
@@ -309,8 +348,10 @@ impl Job {
         variables.iter().flatten().any(|variable| self.command_in(variable).is_some())
     }
 
-    pub(crate) fn has_random_root_password(&self) -> bool {
+    pub(crate) fn lacks_root_password(&self) -> bool {
         self.has_mysql_setting("RANDOM_ROOT_PASSWORD")
+            || self.has_mysql_setting("ROOT_PASSWORD_HASH")
+                && !self.has_mysql_setting("ROOT_PASSWORD")
     }
 
     fn allows_automatic_dumps(&self) -> bool {
@@ -333,7 +374,7 @@ impl Job {
         let is_reachable = matches!(database, Database::Postgresql | Database::Mysql)
             || self.has_ports_to_itself();
         let lacks_login = database == Database::Mysql
-            && self.has_random_root_password()
+            && self.lacks_root_password()
             && !["USER", "PASSWORD", "DATABASE"].iter().all(|name| self.has_mysql_setting(name));
         let is_shared =
             |mount: &VolumeMount| mount.shared && database.keeps_data_in(self, &mount.path);
@@ -343,7 +384,7 @@ impl Job {
             (self.count != 1, "its service does not have exactly one instance"),
             (self.volumes.iter().any(is_shared), "several services write to it"),
             (!is_reachable, "its service has no network of its own"),
-            (lacks_login, "root's password is random, and no user has a database"),
+            (lacks_login, "root's password is random or hashed, and no user has a database"),
         ];
         obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
@@ -405,6 +446,36 @@ mod tests {
         ] {
             assert_eq!(job.automatic_dump(), None);
         }
+    }
+
+    #[test]
+    fn sidecar_that_only_dumps_is_no_database() {
+        const DATA: &str = "/var/lib/postgresql/data";
+
+        for (script, is_server) in [
+            ("while :; do pg_dump -h db -U postgres postgres >/b/x; sleep 9; done", false),
+            ("pg_isready -h postgres -U postgres && pg_dumpall | gzip >/b/x", false),
+            ("/scripts/backup.sh", false),
+            ("postgres & while sleep 9; do pg_dump; done", true),
+            ("while sleep 9; do pg_dump; done & postgres", true),
+            ("/backup.sh & docker-entrypoint.sh postgres", true),
+        ] {
+            let job = service("postgres:17", DATA, &["sh", "-c", script]);
+            assert_eq!(job.automatic_dump().is_some(), is_server, "{script}");
+        }
+        assert_eq!(service("someone/postgres-backup-local", DATA, &[]).automatic_dump(), None);
+    }
+
+    #[test]
+    fn hashed_root_password_needs_a_user_for_the_dump() {
+        let mut job = service("mariadb", "/var/lib/mysql", &[]);
+        job.env.insert("MARIADB_ROOT_PASSWORD_HASH".into(), "*00".into());
+        assert_eq!(job.automatic_dump(), None);
+
+        for name in ["MARIADB_USER", "MARIADB_PASSWORD", "MARIADB_DATABASE"] {
+            job.env.insert(name.into(), "shop".into());
+        }
+        assert_eq!(job.automatic_dump(), Some(Database::Mysql));
     }
 
     #[test]

@@ -54,8 +54,8 @@ impl Job {
             _ if self.is_replicated_database() => {
                 format!("{} replicas; backups copy their files, and a restore takes the primary's", self.count)
             }
-            Some((Database::Mysql, None)) if self.has_random_root_password() => {
-                "backups copy its files, and dump only its user's database, because root's password is random".into()
+            Some((Database::Mysql, None)) if self.lacks_root_password() => {
+                "backups copy its files, and dump only its user's database, because root's password is random or hashed".into()
             }
             Some((found, None)) => format!("backups copy its files, and take a {} dump", found.name()),
             Some((_, Some(obstacle))) => format!("backups copy its files, and take no dump, because {obstacle}"),

@@ -54,6 +54,12 @@ impl Job {
         self.primary_check().is_some() && self.count > 1 && self.owns_volumes()
     }
 
+    /// Returns whether a restore can give the whole database other data, and reset its failover manager.
+    pub fn is_reseedable(&self) -> bool {
+        self.is_replicated_database()
+            || self.archives_wal() && self.primary_check().is_some() && self.owns_volumes()
+    }
+
     /// Returns the volumes that the instances own.
     pub fn replica_keys(&self) -> impl Iterator<Item = VolumeKey> {
         (0..self.count).flat_map(|instance| self.volume_keys(instance))
@@ -68,9 +74,14 @@ impl Job {
 impl JobSnapshot {
     /// Returns the replicated database that owns the volumes with this name, even if it is stopped.
     pub fn database_with(&self, volume: &str) -> Option<&Job> {
+        self.reseedable_with(volume).filter(|job| job.is_replicated_database())
+    }
+
+    /// Like [`JobSnapshot::database_with`], but also finds a single replica that has a WAL archive.
+    pub fn reseedable_with(&self, volume: &str) -> Option<&Job> {
         let owners = self.jobs.values().filter(|stored| stored.record.job.owns(volume));
         let owner = owners.max_by_key(|stored| (!stored.record.stopped, stored.modified))?;
-        Some(&owner.record.job).filter(|job| job.is_replicated_database())
+        Some(&owner.record.job).filter(|job| job.is_reseedable())
     }
 
     /// Returns the only primary, and the token of its run, unless it has been asked to stop.
@@ -189,7 +200,7 @@ impl JobSnapshot {
             self.own_volumes_of(job, *number).any(|volume| self.offers.contains_key(&volume.node))
         };
         // Synchronous replication takes no writes without a standby.
-        match healthy.len() > 1 && !missing.iter().any(has_node) {
+        match (healthy.len() > 1 || missing.is_empty()) && !missing.iter().any(has_node) {
             true => ReseedProgress::Done(missing),
             false => ReseedProgress::Copying(missing),
         }

@@ -50,7 +50,7 @@ impl Restore<'_> {
         let (repository, history) = self.open(context)?;
         check_own_history(&repository, &history)?;
         let is_stopped = |job: &&Job| view.jobs.get(&job.name).is_none_or(|it| it.record.stopped);
-        if let Some(job) = view.database_with(&key.0).filter(is_stopped) {
+        if let Some(job) = view.reseedable_with(&key.0).filter(is_stopped) {
             return Err(start_first(job));
         }
         let orphans = view.orphaned_volumes().filter(|(_, id)| id.key() == *key);

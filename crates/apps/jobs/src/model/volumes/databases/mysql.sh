@@ -1,7 +1,9 @@
 unset MYSQL_HOST MARIADB_HOST
 either() { setting "MARIADB_$1" "$(setting "MYSQL_$1")"; }
 user=root MYSQL_PWD=$(either ROOT_PASSWORD)
-[ -z "$(either RANDOM_ROOT_PASSWORD)" ] || user=$(either USER) MYSQL_PWD=$(either PASSWORD)
+unknown=$(either RANDOM_ROOT_PASSWORD)
+[ -n "$MYSQL_PWD$unknown" ] || unknown=$(either ROOT_PASSWORD_HASH)
+[ -z "$unknown" ] || user=$(either USER) MYSQL_PWD=$(either PASSWORD)
 export MYSQL_PWD
 client=$(command -v mariadb || echo mysql)
 sql() { "$client" --protocol=socket -u"$user" --max-allowed-packet=1G -N "$@"; }

@@ -31,11 +31,34 @@ $disown \gexec
 SELECT format('DROP ROLE %I', rolname) $roles \gexec
 END
 }
+# Jobs must not run on half of the data. pg_cron has this setting from version 1.5 on.
+set_cron_jobs() {
+    sql template1 <<END
+SELECT 'ALTER SYSTEM SET cron.launch_active_jobs TO $1', 'SELECT pg_reload_conf()' FROM pg_settings WHERE name = 'cron.launch_active_jobs' \gexec
+END
+}
+allow_connections() { echo "UPDATE pg_database SET datallowconn = $1 WHERE datname = 'postgres'"; }
+# The dump drops the database `postgres`, to which the workers of these extensions keep reconnecting.
+load_beside_workers() {
+    # An earlier load may have been interrupted.
+    sql -c "$(allow_connections true)" template1 </dev/null
+    set_cron_jobs off
+    drop_all
+    evict="SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres' AND pid <> pg_backend_pid()"
+    sql -c "$(allow_connections false)" -c 'SELECT pg_sleep(1)' -c "$evict" -f - postgres
+    sql -c "$(allow_connections true)" template1 </dev/null
+    set_cron_jobs DEFAULT
+}
 load() {
     await is_ready
     connect
-    drop_all
-    sql postgres
+    case $(sql -At -c 'SHOW shared_preload_libraries' template1 </dev/null) in
+    *pg_cron* | *pg_net* | *_bgw*) load_beside_workers ;;
+    *)
+        drop_all
+        sql postgres
+        ;;
+    esac
 }
 # The copy has the PID file of the original server.
 answers() { is_ready && connect && pg_isready -q; }
