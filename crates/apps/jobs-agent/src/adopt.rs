@@ -87,6 +87,22 @@ pub(crate) fn shims_with(dir: &Path, volumes: &[VolumeId]) -> io::Result<Vec<Pid
     Ok(shims)
 }
 
+/// Returns whether a long pause of these volumes' tasks is better than a backup without their files. A
+/// primary would lose its role, and a database with a dump is saved anyway.
+pub(crate) fn may_pause_long(dir: &Path, volumes: &[VolumeId]) -> io::Result<bool> {
+    for (_, manifest) in manifests(dir)? {
+        let Ok(run) = manifest else { continue };
+        let mut keys = run.job.mounted_keys(run.task);
+
+        if keys.any(|key| volumes.iter().any(|id| id.key() == key))
+            && (run.job.primary_check().is_some() || run.job.automatic_dump().is_some())
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Counts the runs that may still write to a volume, with neither a grant nor a fence.
 pub(crate) fn count_unfenced_strays(
     dir: &Path,

@@ -3,14 +3,22 @@
 use crate::export::Effort;
 use std::time::Duration;
 
-/// The longest time for which a copy pauses a volume's writers.
+/// The longest time for which a copy pauses a volume's writers, unless they have large, busy files.
 pub const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Without clones, such files must be read in the pause. A slow disk's time for that is added, up to a limit.
+const SLOW_BYTES_PER_S: u64 = 100 << 20;
+const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A longer pause gets a warning, so a volume can still grow fivefold before its copy fails.
 const PAUSE_WARNING: Duration = Duration::from_secs(2);
 /// Visiting an entry takes about as long as reading this many bytes.
 const BYTES_PER_ENTRY: u64 = 16 << 10;
 /// Less work than reading this many bytes does not explain a long pause.
 const NOTABLE_BYTES: u64 = 64 << 20;
+
+/// Returns the limit of a pause in which files of this size may have to be read.
+pub(crate) fn limit_for(busy_bytes: u64) -> Duration {
+    (PAUSE_MAX + Duration::from_secs(busy_bytes / SLOW_BYTES_PER_S)).min(LONG_PAUSE_MAX)
+}
 
 impl Effort {
     /// Says why a last pass was slow, and what would shorten it.
@@ -39,12 +47,12 @@ impl Effort {
     }
 
     /// Returns a warning if the pause for this last pass was near the limit.
-    pub fn warning(&self, pause: Duration) -> Option<String> {
+    pub fn warning(&self, pause: Duration, limit: Duration) -> Option<String> {
         (pause > PAUSE_WARNING).then(|| {
             format!(
                 "its programs were paused for {:.1} s, and its backup will fail at {} s. {}",
                 pause.as_secs_f64(),
-                PAUSE_MAX.as_secs(),
+                limit.as_secs(),
                 self.advice()
             )
         })
@@ -56,6 +64,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn limit_grows_with_the_busy_files() {
+        assert_eq!(limit_for(1 << 20), PAUSE_MAX);
+        assert_eq!(limit_for(10 << 30).as_secs(), 112);
+        assert_eq!(limit_for(u64::MAX), LONG_PAUSE_MAX);
+    }
+
+    #[test]
     fn long_pause_gets_the_remedy_for_its_cause() {
         let warning = |entries, read_bytes, seconds| {
             let effort = Effort {
@@ -64,7 +79,7 @@ mod tests {
                 largest: (read_bytes, "db".into()),
                 ..Effort::default()
             };
-            effort.warning(Duration::from_secs(seconds)).unwrap_or_default()
+            effort.warning(Duration::from_secs(seconds), PAUSE_MAX).unwrap_or_default()
         };
         assert_eq!(warning(300_000, 1 << 30, 1), "");
         assert!(warning(9, 4 << 30, 3).contains("4096 MiB of busy files, such as \"db\""));

@@ -1,7 +1,7 @@
 //! Copies volumes as they were at one moment, for which their tasks are paused.
 
 use super::{CLAIM_STEP, SHORT_PASS, Transfer, WithinReserve, inspect};
-use crate::adopt::shims_with;
+use crate::adopt::{may_pause_long, shims_with};
 use crate::volumes::DATA_DIR;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -93,6 +93,9 @@ impl Transfer {
         exporter: &mut Exporter,
         spool: &mut dyn Write,
     ) -> io::Result<PauseReport> {
+        let is_patient = !self.is_for_standby && may_pause_long(&self.jobs_dir, &self.volumes)?;
+        let limit = if is_patient { exporter.pause_limit() } else { PAUSE_MAX };
+
         let (_turn, at_ms) = (self.lock_pauses()?, synod_jobs::now_ms());
         let (shims, started) = (shims_with(&self.jobs_dir, &self.volumes)?, Instant::now());
         let (deadline, mut effort) = (started + PAUSE_MAX, Effort::default());
@@ -101,7 +104,7 @@ impl Transfer {
             while has_ring && exporter.has_new_writes() && Instant::now() < deadline {
                 std::thread::sleep(RING_QUIET_TIME);
             }
-            let deadline = (!shims.is_empty()).then_some(deadline);
+            let deadline = (!shims.is_empty()).then_some(started + limit);
             let passed = exporter.pass(spool, &Pass { is_last: true, deadline, ..pass });
             effort = exporter.effort().clone();
             passed?;
@@ -123,11 +126,11 @@ impl Transfer {
         copied.map_err(|e| match e.kind() {
             ErrorKind::TimedOut => io::Error::other(format!(
                 "too much of it changes to be copied within a pause of {} s. {}",
-                PAUSE_MAX.as_secs(),
+                limit.min(took).as_secs(),
                 effort.advice()
             )),
             _ => e,
         })?;
-        spool.flush().map(|()| PauseReport { warning: effort.warning(took) })
+        spool.flush().map(|()| PauseReport { warning: effort.warning(took, limit) })
     }
 }
