@@ -106,6 +106,7 @@ fn back_up(
         ));
     }
     context.host.release_on_interrupt(&repository)?;
+    let releases = &ReleaseWatch::begin(context, is_extra)?;
     let started_at = SystemTime::now();
     let objects = ClusterObjects::new(&runtime, context);
     let mut source = RunningCluster { runtime: &runtime, context, objects, application, releases };

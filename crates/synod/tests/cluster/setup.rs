@@ -168,6 +168,12 @@ fn rehearsal_runs_beside_its_original_and_calls_nothing() {
 }
 
 #[test]
+fn rebuild_has_the_newest_release_and_supersedes_its_original() {
+    require_program("ssh", "apt-get install openssh-client");
+    run_on_machines("machines.rebuild", &["deb/openssh-server", "deb/libwrap0"]);
+}
+
+#[test]
 fn one_command_restores_a_lost_cluster_although_it_is_killed_five_times() {
     require_program("ssh", "apt-get install openssh-client");
     require_program("openssl", "apt-get install openssl");

@@ -70,7 +70,7 @@ def test() -> None:
         laptop.refuses("synod init --from-backup recovery.json root@d --yes", f"still runs at {a.address}")
         older = "gap: volume shop_rows/0 comes from the older backup"
         assert older in laptop.run("synod init --from-backup recovery.json root@d --dry-run --despite-original")
-        other = {"cluster_file": laptop.run("synod cluster-file other.pem >&2 && cat other.pem")}
+        other = {"cluster_file": laptop.run("synod cluster-file other.pem >&2 && cat other.pem"), "checked_copy": ""}
         laptop.write("/root/other.json", json.dumps(json.loads(laptop.run("cat recovery.json")) | other))
         laptop.refuses("synod init --from-backup other.json --rehearse root@d --yes", "cannot unseal")
         assert not d.has("/etc/synod")
@@ -87,6 +87,7 @@ def test() -> None:
         assert all("is a rehearsal" in laptop.run(f"{there} {command} 2>&1 || :") for command in ("status", "doctor", "notify test ops"))
         assert laptop.members() == (["a"], 0) and "rehearsal" not in laptop.run("synod status")
         laptop.run(f"{there} get synod/backup/rehearsal && {there} logs shop")
+        assert "synod/backup/origin\n" not in d.run("synod get --prefix synod/backup/ --keys-only")
         d.refuses(f"{keys} synod backup create --to {BUCKET} --key-file /etc/synod/backup.key", "is a rehearsal")
         laptop.refuses(f"{there} job run --cores 0.1 --command true", "only isolated containers")
         laptop.run(f"{there} deploy crash --application shop --image box:1 --no-port --detach --command /bin/busybox false")

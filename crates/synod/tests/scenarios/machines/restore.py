@@ -48,7 +48,9 @@ volumes: { cache: {}, kept: {} }
 """
 
 
-def lose_all(shop: Shop, backup_age: float = 0) -> None:
+def lose_all(shop: Shop, backup_age: float = 0) -> str:
+    """Returns the last moment in the archive, if the backup has an age."""
+    moment = ""
     began = time.time()
     shop.laptop.run("synod backup create")
     ended = time.time()
@@ -56,6 +58,7 @@ def lose_all(shop: Shop, backup_age: float = 0) -> None:
     if backup_age:
         until_ms = shop.laptop.run("synod get --print-value-only synod/backup/archives/shop-db").strip()
         assert int(until_ms or 0) / 1000 > ended, shop.laptop.run("synod logs shop/db -n 60 2>&1")
+        moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(int(until_ms) // 1000))
     lost = time.time()
     for machine in shop.cluster:
         machine.power_off()
@@ -63,6 +66,7 @@ def lose_all(shop: Shop, backup_age: float = 0) -> None:
     shop.rows.accept_loss(max(began, lost - DATABASE_LOSS_MAX))
     assert shop.files.acknowledged and shop.rows.acknowledged
     assert not backup_age or max(shop.rows.acknowledged.values()) > ended, "no row needs the WAL archive"
+    return moment
 
 
 def refuse_mistakes(laptop: Booted, empty: Booted) -> None:
@@ -94,7 +98,7 @@ def test() -> None:
         phase("all machines are lost")
         [holder] = (one["node"] for one in query(laptop, "ps files"))
         e.run(f"hostname {holder}")
-        lose_all(shop, backup_age=DATABASE_LOSS_MAX + 15)
+        moment = lose_all(shop, backup_age=DATABASE_LOSS_MAX + 15)
         for step in KILLED_AT:
             phase(f"  killed at: {step}")
             interrupt(laptop, f"{RESTORE} --yes", f if step.startswith("f:") else d, step)
@@ -112,6 +116,12 @@ def test() -> None:
         phase("the command is repeated, and loads nothing")
         laptop.run(f"{RESTORE} --yes")
         shop.audit()
+
+        phase("a moment before the loss")
+        volume = next(one["names"][0] for one in query(laptop, "backup list")[-1]["volumes"] if one["primary"])
+        [copy] = query(laptop, f"volume restore {volume} --time {moment}")[-1]["volumes"]
+        assert copy["reached"] == moment.replace("Z", ".000Z"), copy
+        laptop.run(f"synod job stop {copy['service']}")
 
         phase("the restored cluster is lost, and so is the laptop's login")
         wait_for("the new cluster's archive", lambda: "full backup" in laptop.run("synod exec -T shop/db pgbackrest info"), 120)

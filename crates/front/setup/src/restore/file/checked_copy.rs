@@ -25,7 +25,7 @@ pub fn decode(text: &str) -> Result<Option<Vec<u8>>, &'static str> {
         return Err("it holds several recovery files: keep only one");
     }
 
-    let bytes = parse_hex(&digits.to_ascii_lowercase()).unwrap_or_default();
+    let bytes = parse_hex(digits).unwrap_or_default();
     match bytes.split_at_checked(SHA256_OUTPUT_LEN) {
         Some((sum, content)) if digest(&SHA256, content).as_ref() == sum => {
             Ok(Some(content.to_vec()))
