@@ -56,6 +56,10 @@ impl ReleaseWatch {
 
     /// Tells the cluster which releases the target with this fingerprint has now.
     pub fn record(&self, context: &Context, target: u64) -> OpResult {
+        if self.at_start.0.is_empty() {
+            return Ok(());
+        }
+
         let json = serde_json::to_vec(&self.at_start).map_err(|e| e.to_string())?;
         with_retries(|| {
             let jobs = Jobs::connect(context)?;
