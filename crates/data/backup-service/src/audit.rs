@@ -5,7 +5,7 @@ use crate::status::{is_rehearsal, read_key, try_read_record};
 use crate::{Config, identity, wal_archive};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use synod_backup::audit::{AUDIT_KEY, Audit};
+use synod_backup::audit::{AUDIT_KEY, Audit, Inventory};
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup};
 use synod_backup::wal_archive::WalArchive;
 use synod_backup::{BackupError, BackupKey, Repository, Target};
@@ -23,9 +23,10 @@ const HEAD_START: Duration = Duration::from_secs(20);
 const ERROR_PAUSE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run_forever(config: Config, keyspace: Keyspace) {
+    let mut inventory = Inventory::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Err(error) = run_if_due(&config, &keyspace).await {
+        if let Err(error) = run_if_due(&config, &keyspace, &mut inventory).await {
             tracing::warn!(error, "cannot coordinate the audit of the backup target");
             tokio::time::sleep(ERROR_PAUSE).await;
         }
@@ -47,7 +48,11 @@ fn may_audit(config: &Config, handle: &MemberHandle) -> Result<bool, String> {
     Ok(backup.node == config.name && read_key(handle, BACKUPS.running_key)?.is_none())
 }
 
-async fn run_if_due(config: &Config, keyspace: &Keyspace) -> Result<(), String> {
+async fn run_if_due(
+    config: &Config,
+    keyspace: &Keyspace,
+    kept: &mut Inventory,
+) -> Result<(), String> {
     let handle = keyspace.handle();
     let stored = read_key(handle, AUDIT_KEY)?.unwrap_or_default();
     let last_revision = read_key(handle, LAST_BACKUP_KEY)?.unwrap_or_default().mod_revision;
@@ -70,22 +75,34 @@ async fn run_if_due(config: &Config, keyspace: &Keyspace) -> Result<(), String> 
     }
 
     let databases = wal_archive::databases(handle)?;
+    let runs: Runs = try_read_record(handle, RUNS_KEY)?.unwrap_or_default();
+    let is_recent =
+        |step: Step| runs.get(step.name()).is_some_and(|run| run.ended_ms >= audit.checked_ms);
+    let has_pruned = config.keep.is_some()
+        && (is_recent(Step::Create)
+            || is_recent(Step::Prune)
+            || read_key(handle, BACKUPS.running_key)?.is_some());
+
+    let mut inventory = std::mem::take(kept);
     let config = config.clone();
     let work = synod_task::spawn_blocking(move || {
-        let result = inspect(&mut audit, &config, &cluster, &last, &databases);
+        let result =
+            inspect(&mut audit, &mut inventory, &config, &cluster, &last, &databases, has_pruned);
         if let Err(error) = &result {
             tracing::warn!(%error, "cannot read the backup target");
         }
 
-        Audit {
+        let audit = Audit {
             node: config.name,
             checked_ms: now_ms(),
             last_backup: last.id,
             is_unreadable: result.is_err(),
             ..audit
-        }
+        };
+        (audit, inventory)
     });
-    let audit = work.await.map_err(|e| e.to_string())?;
+    let (audit, inventory) = work.await.map_err(|e| e.to_string())?;
+    *kept = inventory;
     for reason in audit.warnings() {
         tracing::warn!(reason, "the audit of the backup target has found a problem");
     }
@@ -104,10 +121,12 @@ async fn run_if_due(config: &Config, keyspace: &Keyspace) -> Result<(), String> 
 /// Updates all parts of the audit that can be read, and returns the first error. It blocks.
 fn inspect(
     audit: &mut Audit,
+    inventory: &mut Inventory,
     config: &Config,
     cluster: &str,
     last: &LastBackup,
     databases: &BTreeMap<String, String>,
+    has_pruned: bool,
 ) -> Result<(), BackupError> {
     let target = Target::parse(&config.target, |name| std::env::var(name).ok(), |_| {});
     let target = target.map_err(BackupError::Local)?;
@@ -123,11 +142,11 @@ fn inspect(
     audit.archives.retain(|service, _| databases.contains_key(service));
 
     let repository = Repository::open(target, BackupKey::read(&config.key_file)?)?;
-    let mut result = audit.backup.audit_backup(&repository, cluster, now_ms());
+    let mut result = audit.audit_backups(&repository, inventory, cluster, has_pruned, now_ms());
     for (service, application) in databases {
-        let holding = audit.archives.entry(service.clone()).or_default();
         let archive = WalArchive::new(&repository, cluster, application, service);
-        let audited = archive.and_then(|archive| holding.audit_archive(&archive, now_ms()));
+        let audited = archive
+            .and_then(|archive| audit.audit_archive(&repository, service, &archive, now_ms()));
         result = result.and(audited);
     }
     result

@@ -14,6 +14,7 @@ pub mod schedule;
 pub mod status;
 mod succession;
 mod trials;
+mod upkeep;
 pub mod wal_archive;
 
 pub use identity::keep_identity;
@@ -30,6 +31,8 @@ pub struct Config {
     pub cluster_file: PathBuf,
     /// Empty if this node makes no backups.
     pub target: String,
+    /// Empty if the backups are not copied.
+    pub second_target: String,
     pub key_file: PathBuf,
     pub schedule: Option<Schedule>,
     pub keep: Option<String>,

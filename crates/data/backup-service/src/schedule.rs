@@ -107,10 +107,10 @@ pub(super) struct Run {
     pub failed: bool,
     /// Whether trials have run to their end, and have found a problem, which has its own alert.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    has_findings: bool,
+    pub has_findings: bool,
     /// Whether only the trials with a problem have run.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_repeat: bool,
+    pub is_repeat: bool,
 }
 
 /// The last run of each step, by step name.
@@ -207,6 +207,11 @@ pub fn start(
         return Ok(());
     }
     let endpoint = endpoint.ok_or("backup-to needs a TCP address in listen-client-urls")?;
+    let launcher = crate::child::Launcher::new(config, endpoint.clone())?;
+    let caretaker =
+        crate::upkeep::Caretaker { config: config.clone(), keyspace: keyspace.clone(), launcher };
+    synod_task::spawn(caretaker.run_forever());
+
     let scheduler = Scheduler {
         lane: BACKUPS,
         started_ms: now_ms(),

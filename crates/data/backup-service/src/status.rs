@@ -1,14 +1,15 @@
 //! The state of the cluster's backups, from this node's replica: metrics, and signals for the
 //! diagnosis.
 
-use super::schedule::{RUNS_KEY, Runs, Step, TRIALS};
+use super::schedule::{RUNS_KEY, Run, Runs, Step, TRIALS};
 use crate::Config;
+use crate::upkeep::{Chore, UPKEEP_KEY, Upkeep};
 use serde::de::DeserializeOwned;
 use std::time::UNIX_EPOCH;
 use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::status::{LAST_BACKUP_KEY, LastBackup, REHEARSAL_KEY};
 use synod_backup::trials::{Outcome, TRIALS_KEY, Trials, VolumeTrials};
-use synod_diagnose::BackupProblem;
+use synod_diagnose::{BackupProblem, BackupTarget};
 use synod_jobs::now_ms;
 use synod_kv_coordination::txn::single_key;
 use synod_kv_runtime::MemberHandle;
@@ -52,7 +53,7 @@ pub const METRICS: &[Family] = &[
     ),
     gauge(
         "synod_backup_step_failed",
-        "Whether the last scheduled run of each backup step (create, prune, verify or trial) failed.",
+        "Whether the last scheduled run of each backup step (create, prune, verify, trial, copy or extend-locks) failed.",
     ),
     gauge(
         "synod_backup_step_timestamp_seconds",
@@ -108,6 +109,7 @@ pub struct BackupStatus {
     /// The steps that this node runs. Records of other steps may be left over from an earlier
     /// schedule.
     steps: Vec<Step>,
+    chores: Vec<Chore>,
     /// When this member was created, in Unix ms. A new cluster is not expected to have a backup.
     created_ms: u64,
 }
@@ -121,6 +123,7 @@ impl BackupStatus {
             handle: handle.clone(),
             max_age_s: config.max_age_s,
             steps: Step::configured_steps(config),
+            chores: Chore::configured(config),
             created_ms: created.map_or_else(now_ms, |since| since.as_millis() as u64),
         }
     }
@@ -130,7 +133,41 @@ impl BackupStatus {
         let mut runs: Runs = read_record(&self.handle, RUNS_KEY).unwrap_or_default();
         runs.extend(read_record::<Runs>(&self.handle, TRIALS.runs_key).unwrap_or_default());
         runs.retain(|name, _| self.steps.iter().any(|step| step.name() == name));
+        for (name, done) in self.upkeep() {
+            let run = Run {
+                node: done.node,
+                began_ms: done.began_ms,
+                failed: done.failed,
+                ..Run::default()
+            };
+            runs.insert(name, run);
+        }
         runs
+    }
+
+    /// Returns the last runs of this node's chores.
+    fn upkeep(&self) -> Upkeep {
+        let mut all: Upkeep = read_record(&self.handle, UPKEEP_KEY).unwrap_or_default();
+        all.retain(|name, _| self.chores.iter().any(|chore| chore.name() == name));
+        all
+    }
+
+    /// Returns what the last audit has found in the target.
+    pub fn target(&self) -> Option<BackupTarget> {
+        let audit = self.audit()?;
+        let copied = self.upkeep().remove(Chore::Copy.name()).filter(|done| !done.failed);
+        let copied = copied.map(|done| {
+            format!(
+                "The backups were copied to the second target at {:.16}Z.",
+                synod_s3_client::time::iso(done.began_ms)
+            )
+        });
+
+        Some(BackupTarget {
+            checked_ms: audit.checked_ms,
+            restorable: audit.restorable().into_iter().chain(copied).collect(),
+            problems: audit.warnings(),
+        })
     }
 
     /// Returns the results of trials, if this node repeats them. Otherwise a failure would stay for ever.
@@ -169,7 +206,6 @@ impl BackupStatus {
         warnings.extend(try_read_record::<Runs>(&self.handle, RUNS_KEY).err());
         warnings.extend(try_read_record::<Trials>(&self.handle, TRIALS_KEY).err());
         warnings.extend(try_read_record::<Audit>(&self.handle, AUDIT_KEY).err());
-        warnings.extend(self.audit().iter().flat_map(Audit::warnings));
         warnings.extend(super::succession::warning(&self.handle));
         warnings.extend(super::releases::warning(&self.handle));
         warnings.extend(self.trials().problems().map(

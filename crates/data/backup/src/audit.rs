@@ -6,8 +6,10 @@
 //! - A loss ends only after something that can be restored was seen in the target.
 
 mod inventory;
+mod restorable;
 
 pub use inventory::{Inventory, Stock};
+pub use restorable::Restorable;
 
 use crate::repository::MANIFESTS;
 use crate::wal_archive::{WalArchive, Window};
@@ -25,6 +27,8 @@ const REPORT_MS: u64 = 3_600_000;
 /// The pause after a new backup that has not ended the loss.
 const REPLACEMENT_PAUSE_MS: u64 = 3_600_000;
 const SAMPLED_CHUNKS_MAX: usize = 6;
+/// How often an archive is read although its sample is unchanged.
+const ARCHIVE_INTERVAL_MS: u64 = 3_600_000;
 
 /// The latest look at the target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -80,6 +84,27 @@ impl Audit {
             (began_ms < loss.found_ms && loss.found_ms <= now_ms)
                 || now_ms.saturating_sub(ended_ms) >= REPLACEMENT_PAUSE_MS
         })
+    }
+
+    /// Audits an archive hourly, and in between only at a sign of trouble.
+    pub fn audit_archive(
+        &mut self,
+        repository: &Repository,
+        service: &str,
+        archive: &WalArchive,
+        now_ms: u64,
+    ) -> Result<()> {
+        let holding = self.archives.entry(service.to_owned()).or_default();
+        let is_calm = self.checked_ms / ARCHIVE_INTERVAL_MS == now_ms / ARCHIVE_INTERVAL_MS
+            && !self.is_unreadable
+            && self.backup.loss.is_none()
+            && holding.loss.is_none()
+            && holding.span.is_some();
+        if is_calm && holding.is_sample_unchanged(repository)? {
+            return Ok(());
+        }
+
+        holding.audit_archive(archive, now_ms)
     }
 
     /// Says what can be restored, for `synod doctor`.
@@ -218,6 +243,7 @@ impl Holding {
         let Some(latest) = latest else { return Ok(()) };
         match latest.is_present() {
             Ok(true) => {
+                self.sample = latest.sample()?;
                 self.span = Window::spans(&windows).pop();
                 self.record_presence(now_ms);
             }

@@ -50,7 +50,7 @@ pub struct Bucket {
     /// A client of the whole bucket, for listings.
     root: AmazonS3,
     service: Service,
-    endpoint: String,
+    pub(crate) endpoint: String,
     region: String,
     /// Makes this a read-only view of an earlier time.
     pub(crate) past: Option<Past>,

@@ -61,6 +61,16 @@ impl Target {
         }
     }
 
+    /// Returns whether both name the same files. Two stores may each have a bucket of one name.
+    pub fn is_same_place(&self, other: &Target) -> bool {
+        match (self, other) {
+            (Target::S3(a), Target::S3(b)) => {
+                a.endpoint == b.endpoint && a.url().join("") == b.url().join("")
+            }
+            _ => self.fingerprint() == other.fingerprint(),
+        }
+    }
+
     /// Fails if the target's file system is not mounted. Returns a warning if the target would be
     /// lost together with a node.
     pub fn check_location(&self) -> Result<Option<String>, String> {

@@ -74,6 +74,11 @@ impl Remains {
         self.versions.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
+    fn was_written_since(&self, prefix: &str, time_ms: u64) -> bool {
+        let files = self.versions.iter().filter(|(name, _)| name.starts_with(prefix));
+        files.flat_map(|(_, all)| all).any(|one| one.length.is_some() && one.time_ms >= time_ms)
+    }
+
     fn find(&self, target: &Target, name: &str) -> Result<Found> {
         bucket_of(target)?
             .first_authentic(name, self.of(name), &self.key)
@@ -162,11 +167,13 @@ pub fn last_intact_time(target: Target, key: &BackupKey) -> Result<Option<u64>> 
         needed.extend(later_wal.map(|(name, _)| name.clone()));
         needed.push(MARKER.into());
 
-        // An archive's list of base backups is deleted only a week after its last change.
-        let lists = archived.filter(|(name, _)| name.ends_with("/backup.info"));
-        let is_recent =
-            |one: &Version| one.length.is_some() && one.time_ms + 2 * DAY_MS >= written_ms;
-        let lists = lists.filter(|(_, all)| all.iter().any(is_recent));
+        // A series expires with its list of base backups, but only a week after its last write.
+        let lists = archived.filter(|(name, _)| {
+            let series = name.strip_suffix("backup/db/backup.info");
+            series.is_some_and(|dir| {
+                remains.was_written_since(dir, written_ms.saturating_sub(DAY_MS))
+            })
+        });
         needed.extend(lists.clone().map(|(name, _)| name.clone()));
 
         let end_ms = if index > 0 {

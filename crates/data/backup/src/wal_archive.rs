@@ -8,6 +8,7 @@
 mod catalog;
 mod chain;
 mod check;
+mod expired;
 mod receipts;
 mod store;
 mod tail;
@@ -18,6 +19,7 @@ mod usage;
 pub use catalog::{BaseKind, Progress, Window};
 pub use chain::Mark;
 pub use check::check;
+pub use expired::prune;
 pub use receipts::find_deleted;
 pub use store::{PART_BYTES_MAX, Series, WalArchive};
 pub use tail::Tail;

@@ -9,8 +9,10 @@ mod create;
 mod dump;
 mod location;
 mod operation;
+mod protect;
 mod recover;
 mod recovery_file;
+mod restorable;
 #[cfg(feature = "server")]
 mod restore;
 mod submit;
@@ -28,6 +30,7 @@ use clap::{Args, Subcommand};
 use location::LocationArgs;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use synod_backup::audit::Restorable;
 use synod_backup::{
     BackupError, BackupKey, Damage, Manifest, PRUNE_DEFERRED_EXIT_CODE, PRUNE_REFUSED_EXIT_CODE,
     Retention, Selection,
@@ -120,6 +123,32 @@ enum BackupCommand {
         #[arg(long)]
         dry_run: bool,
     },
+    /// Copy the new backups to a second target
+    Copy {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Second target: a directory, or s3://BUCKET/PREFIX (uses the SECOND_AWS_* variables, if any is set)
+        #[arg(long, value_name = "TARGET")]
+        to: String,
+        /// Copy only backups of this cluster
+        #[arg(long, value_name = "ID")]
+        cluster: Option<String>,
+    },
+    /// Test what the bucket's access key may do, and say whether the backups would survive its theft
+    TestKey(SourceArgs),
+    /// Renew the Object Lock of all files in use, as a schedule does by itself
+    ExtendLocks(SourceArgs),
+    /// Put back the files that were deleted or overwritten in a bucket with versioning
+    Repair {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// Any time before the damage, such as 2026-03-01T00:00:00Z [default: a week ago]
+        #[arg(long, value_name = "TIME", value_parser = recover::parse_time, conflicts_with = "as_of")]
+        since: Option<u64>,
+    },
+    /// Print the time for --as-of as JSON, or null if the newest backup needs none
+    #[command(hide = true)]
+    IntactTime(LocationArgs),
     /// Write a prefix, cell, bucket, application or volume from a backup into a running cluster
     Recover {
         #[command(flatten)]
@@ -209,8 +238,11 @@ pub fn run(args: BackupArgs) -> CliResult {
         BackupCommand::Create(args) => args.run(),
         BackupCommand::Operations(args) => new_runtime()?.block_on(args.run()),
         BackupCommand::RunOperation(args) => args.run(),
-        BackupCommand::List(source) => list(&source),
-        BackupCommand::Check { source, selection } => check(&source, selection.get()),
+        BackupCommand::List(source) => {
+            list(&source).inspect_err(|_| protect::advise_earlier_time(&source.location))
+        }
+        BackupCommand::Check { source, selection } => check(&source, selection.get())
+            .inspect_err(|_| protect::advise_earlier_time(&source.location)),
         #[cfg(feature = "server")]
         BackupCommand::Verify(args) => verify::run(&args),
         #[cfg(feature = "server")]
@@ -223,6 +255,15 @@ pub fn run(args: BackupArgs) -> CliResult {
                 0 => Ok(()),
                 code => terminal::exit(code),
             }
+        }
+        BackupCommand::Copy { source, to, cluster } => {
+            protect::copy(&source, &to, cluster.as_deref())
+        }
+        BackupCommand::TestKey(source) => protect::test_key(&source),
+        BackupCommand::ExtendLocks(source) => protect::extend_locks(&source),
+        BackupCommand::Repair { source, since } => protect::repair(&source, since),
+        BackupCommand::IntactTime(location) => {
+            protect::intact_time(&location).map(|time| println!("{}", serde_json::json!(time)))
         }
         BackupCommand::Recover { args, connect } => {
             args.submit(&submit::reachable_first(&connect)?)
@@ -259,7 +300,14 @@ fn prune(
     let repository = source.location.open()?;
     host::without_cluster(source.output).host.release_on_interrupt(&repository)?;
     let report = synod_backup::prune(&repository, keep, cluster, dry_run);
-    let report = report.map_err(|e| e.to_string())?;
+    let mut report = report.map_err(|e| e.to_string())?;
+
+    // With the cluster's own key, the databases expire their archives themselves.
+    if source.location.is_named_by_user() && !dry_run && !report.deferred {
+        let pruned = synod_backup::wal_archive::prune(&repository, cluster, synod_jobs::now_ms());
+        report.refused |= !pruned.map_err(|e| format!("cannot prune the WAL archives: {e}"))?;
+    }
+
     if source.output == OutputFormat::Json {
         println!("{}", serde_json::json!(report));
     } else if !report.deferred {
@@ -294,12 +342,28 @@ fn list(source: &SourceArgs) -> CliResult {
     let ids = repository.list().map_err(|e| e.to_string())?;
     if ids.is_empty() {
         note(&format!("{name} holds no complete backup"));
+        protect::advise_earlier_time(&source.location);
     }
+
+    let mut readable = ids.iter().rev().filter_map(|id| repository.manifest(id).ok());
+    let newest = readable.find(|backup| backup.application().is_none()).and_then(|backup| {
+        let warn = |e: BackupError| {
+            note(&printable(&format!("warning: cannot tell what can be restored: {e}")))
+        };
+        let found = Restorable::read(&repository, &backup).map_err(warn).ok()?;
+        Some((backup.id, found))
+    });
+
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
     let mut trials = trial_report::Listing::default();
     for id in &ids {
         match repository.manifest(id).map(|one| (trials.add(&repository, &one), one)) {
-            Ok((json, _)) if source.output == OutputFormat::Json => println!("{json}"),
+            Ok((mut json, _)) if source.output == OutputFormat::Json => {
+                if let Some((_, found)) = newest.as_ref().filter(|(newest, _)| newest == id) {
+                    json["restorable"] = restorable::to_json(found);
+                }
+                println!("{json}");
+            }
             Ok((_, manifest)) => rows.push([
                 manifest.id.clone(),
                 manifest.cluster.clone(),
@@ -315,6 +379,9 @@ fn list(source: &SourceArgs) -> CliResult {
     if !rows.is_empty() {
         table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED", "DUMPS"], &rows);
         trials.print();
+        if let Some((id, found)) = &newest {
+            restorable::print(id, found);
+        }
         let latest = ids.last().and_then(|id| repository.manifest(id).ok());
         if let Some(latest) = &latest {
             archives::note_unarchived(&host::without_cluster(source.output), &repository, latest);

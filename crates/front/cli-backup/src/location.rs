@@ -24,6 +24,12 @@ pub(super) struct LocationArgs {
     pub from: Option<String>,
     #[command(flatten)]
     pub key: KeyFileArg,
+    /// Read a bucket with versioning as it was at this time, such as 2026-03-01T14:05:30Z
+    #[arg(long, value_name = "TIME", value_parser = crate::recover::parse_time)]
+    pub as_of: Option<u64>,
+    /// Reach --from with the SECOND_AWS_* variables, as a node reaches its second target
+    #[arg(long, hide = true)]
+    pub second_account: bool,
     /// The ID of the cluster's own backups, if a node has named its target.
     #[arg(skip)]
     pub own_cluster: Option<String>,
@@ -31,6 +37,16 @@ pub(super) struct LocationArgs {
 
 fn user_variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
+}
+
+/// Returns a variable for the second target. The settings of two accounts are never mixed.
+pub(super) fn second_variable(name: &str) -> Option<String> {
+    let has_own =
+        std::env::vars_os().any(|(name, _)| name.as_encoded_bytes().starts_with(b"SECOND_AWS_"));
+    if has_own && name.starts_with("AWS_") && !name.starts_with("AWS_EC2_METADATA_") {
+        return user_variable(&format!("SECOND_{name}"));
+    }
+    user_variable(name)
 }
 
 impl KeyFileArg {
@@ -91,13 +107,32 @@ impl KeyFileArg {
 impl LocationArgs {
     /// Returns whether the user means the cluster's own target, which the cluster can reach by itself.
     pub fn is_default(&self) -> bool {
-        self.from.is_none() && self.key.key_file.is_none()
+        self.from.is_none() && self.key.key_file.is_none() && self.as_of.is_none()
+    }
+
+    fn locate_second(&self) -> CliResult<Location> {
+        let (Some(name), Some(key_file)) = (&self.from, &self.key.key_file) else {
+            return Err("--second-account needs --from and --key-file".into());
+        };
+
+        let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
+        let target = Target::parse(name, second_variable, note)?;
+        Ok(Location { name: name.clone(), target, key, own_cluster: None })
     }
 }
 
 impl Backups for LocationArgs {
     fn locate(&self) -> CliResult<Location> {
-        let location = self.key.locate(self.from.as_deref(), "--from")?;
+        let mut location = if self.second_account {
+            self.locate_second()?
+        } else {
+            self.key.locate(self.from.as_deref(), "--from")?
+        };
+        if let Some(time_ms) = self.as_of {
+            location.target =
+                location.target.at_time(time_ms, &location.key).map_err(|e| e.to_string())?;
+        }
+
         Ok(Location { own_cluster: self.own_cluster.clone().or(location.own_cluster), ..location })
     }
 

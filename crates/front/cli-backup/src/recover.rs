@@ -112,7 +112,7 @@ pub(super) struct RecoverNodeArgs {
     dry_run: bool,
 }
 
-fn parse_time(text: &str) -> Result<u64, String> {
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
     let time = humantime::parse_rfc3339(text).ok().and_then(|t| t.duration_since(UNIX_EPOCH).ok());
     time.map(|time| time.as_millis() as u64)
         .ok_or("expected a time such as 2026-03-01T03:00:00Z".into())

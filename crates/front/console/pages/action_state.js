@@ -29,6 +29,8 @@ import { cached, fetch_json } from "./api.js";
  * `name`: `NAME/NUMBER`, as in the application's `volumes`. `method`: such as "backups copy its files", or empty if no service
  * mounts it. `backup_ms`, `trial` and `standby` are null if there is none, unless `unknown` names them: "backup" or "trial".
  * @typedef {{name: string, jobs?: string[], method: string, warnings: string[], unknown: string[], backup_ms: number | null,
+ *   target?: {checked_ms: number, is_unreadable: boolean, is_lost: boolean, is_archive_lost: boolean, backups: number | null,
+ *     oldest_ms: number | null, moments: [number, number] | null},
  *   trial: {outcome: "passed" | "partial" | "untested" | "blocked" | "failed", at_ms: number} | null,
  *   standby: {node: string | null, copied_ms: number | null, age_ms: number | null, is_current: boolean, problem: string | null} | null}} Protection
  */

@@ -3,7 +3,7 @@
 
 import { backup_button, restore_button } from "./action_backups.js";
 import { heading, missing, row, rows } from "./application_page.js";
-import { bad, duration, make, quiet, section, sentence, size, warn } from "./base.js";
+import { bad, duration, format_time, make, quiet, section, sentence, size, warn } from "./base.js";
 import { operations_section } from "./operations.js";
 import { short_name } from "./parts.js";
 import { label } from "./service_health.js";
@@ -38,10 +38,13 @@ const protection_of = ({ state }, name) => state?.volumes?.find((one) => one.nam
  */
 export function judge(protection, max_age_s = 0) {
   if (!protection || protection.unknown.includes("backup")) return { value: "Unknown", note: "backups cannot be read", state: "warn" };
-  const { backup_ms, trial, standby, unknown, warnings } = protection;
+  const { backup_ms, trial, standby, target, unknown, warnings } = protection;
   if (!backup_ms) return { value: "No backup", note: standby?.is_current ? "only a standby copy" : "nothing to restore from", state: "bad" };
+  if (target?.is_lost) return { value: "Backup lost", note: "files are gone from the target", state: "bad" };
+  if (target?.is_archive_lost) return { value: "Archive lost", note: "WAL is gone from the target", state: "bad" };
   if (trial?.outcome === "failed") return { value: "Test failed", note: `a restore failed ${ago(trial.at_ms)}`, state: "bad" };
   if (max_age_s && Date.now() - backup_ms > 1000 * max_age_s) return { value: "Old backup", note: ago(backup_ms), state: "warn" };
+  if (target?.is_unreadable) return { value: "Unknown", note: "the target cannot be read", state: "warn" };
   const untested = unknown.includes("trial") ? "restore test unknown" : trial?.outcome === "partial" ? "restore partly tested" : NOT_TESTED;
   const doubt = trial?.outcome !== "passed" ? untested : standby && !standby.is_current ? "standby is behind" : warnings.length ? "with a warning" : "";
   return { value: "Backed up", note: `${ago(backup_ms)}, ${doubt || "restore tested"}`, state: doubt ? "warn" : "good" };
@@ -54,6 +57,15 @@ export function data_summary(scope) {
   if (!protections.length && is_unsure(scope)) return { value: "Unknown", note: "" };
   const all = protections.sort((a, b) => (a?.backup_ms ?? 0) - (b?.backup_ms ?? 0)).map((one) => judge(one, scope.state?.backup_max_age_s));
   return all.find(({ state }) => state === "bad") ?? all.find(({ state }) => state === "warn") ?? all[0] ?? { value: "No volumes", note: "nothing to back up" };
+}
+
+/** Says what the last audit has found. @param {NonNullable<Protection["target"]>} target */
+function describe_target({ checked_ms, is_unreadable, is_lost, backups, oldest_ms, moments }) {
+  const parts = [
+    backups && oldest_ms && !is_lost ? `${backups === 1 ? "1 backup" : `${backups} backups`} of the cluster since ${format_time(oldest_ms)}` : "",
+    moments ? `any moment from ${format_time(moments[0])} to at least ${format_time(moments[1])}` : "",
+  ].filter(Boolean);
+  return parts.length && !is_unreadable ? `Can be restored: ${parts.join(", and ")} (read from the target ${ago(checked_ms)})` : "";
 }
 
 /** @param {NonNullable<Protection["standby"]>} standby */
@@ -77,6 +89,7 @@ function volume_row(scope, { name, node, is_node_up, jobs, bytes, limit }) {
     note.endsWith(NOT_TESTED) ? sentence("With scheduled backups, the cluster tests a restore weekly by default. An administrator can test it now with `synod backup trial`.") : "",
     make("span", bytes && limit && bytes >= VOLUME_HIGH * limit ? warn(used) : used, " on machine ", is_node_up ? node : bad(`${node}, which is down`), users),
     protection?.method ? sentence(protection.method) : "",
+    protection?.target && protection.backup_ms ? describe_target(protection.target) : "",
     protection?.standby ? describe_standby(protection.standby) : "",
     ...(protection?.warnings ?? []).map(warn),
   ];

@@ -28,6 +28,7 @@ pub(crate) fn config(settings: &Settings) -> Config {
         data_dir: settings.data_dir.clone(),
         cluster_file: settings.cluster_file.clone(),
         target: settings.backup_to.clone(),
+        second_target: settings.backup_second_to.clone(),
         key_file: settings.backup_key_file.clone(),
         schedule: settings.backup_schedule.value().clone(),
         keep: settings.backup_keep.value().as_ref().map(|_| settings.backup_keep.text().into()),
@@ -53,6 +54,9 @@ pub(crate) fn validate(settings: &Settings) -> CliResult {
             "backup-to must be set to use backup-schedule, backup-keep or backup-verify-schedule"
                 .into(),
         );
+    }
+    if settings.backup_to.is_empty() && !settings.backup_second_to.is_empty() {
+        return Err("backup-to must be set to use backup-second-to".into());
     }
     let has_trials = matches!(settings.backup_trial_schedule.value(), Some(TrialSchedule(Some(_))));
     if settings.backup_to.is_empty() && has_trials {

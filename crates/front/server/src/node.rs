@@ -512,6 +512,10 @@ fn collector_config(
             let status = BackupStatus::new(&crate::backup::config(settings), handle);
             Arc::new(move || status.problems())
         },
+        backup_target: {
+            let status = BackupStatus::new(&crate::backup::config(settings), handle);
+            Arc::new(move || status.target())
+        },
         backup_warnings: {
             let status = BackupStatus::new(&crate::backup::config(settings), handle);
             Arc::new(move || status.warnings())

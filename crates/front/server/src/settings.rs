@@ -270,6 +270,8 @@ settings! {
     job_session_ttl_s: u64 = synod_jobs_agent::DEFAULT_SESSION_TTL_S, "SYNOD_JOB_SESSION_TTL_S", "SECONDS";
     /// Target of scheduled backups: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables) [default: none]
     backup_to: String = String::new(), "SYNOD_BACKUP_TO", "TARGET";
+    /// Second target, which gets a copy of each backup: a directory, or s3://BUCKET/PREFIX (uses the SECOND_AWS_* variables, if any is set) [default: none]
+    backup_second_to: String = String::new(), "SYNOD_BACKUP_SECOND_TO", "TARGET";
     /// Key file that encrypts scheduled backups, from `synod backup key` [default: none]
     backup_key_file: PathBuf = PathBuf::new(), "SYNOD_BACKUP_KEY_FILE", "FILE";
     /// When to back up, as a cron expression in UTC, such as "0 3 * * *" [default: none]

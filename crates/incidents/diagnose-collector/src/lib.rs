@@ -75,6 +75,8 @@ pub struct CollectorConfig {
     pub stalled_archives: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// See [`synod_diagnose::Signals::backups`].
     pub backups: Arc<dyn Fn() -> Vec<synod_diagnose::BackupProblem> + Send + Sync>,
+    /// See [`synod_diagnose::Signals::backup_target`].
+    pub backup_target: Arc<dyn Fn() -> Option<synod_diagnose::BackupTarget> + Send + Sync>,
     /// Returns the warnings of the last good backup.
     pub backup_warnings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// See [`synod_diagnose::Signals::failing_receivers`].

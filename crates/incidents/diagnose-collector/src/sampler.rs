@@ -437,6 +437,7 @@ impl SignalSampler {
             sealing: (self.config.sealing)(),
             stalled_archives: (self.config.stalled_archives)(),
             backups: (self.config.backups)(),
+            backup_target: (self.config.backup_target)(),
             backup_warnings: (self.config.backup_warnings)(),
             failing_receivers: (self.config.failing_receivers)(),
             alerts: (self.config.findings)().alerts,

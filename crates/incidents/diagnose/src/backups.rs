@@ -27,6 +27,27 @@ pub enum BackupProblem {
     Rehearsal,
 }
 
+/// The result of an audit of the backups' target.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupTarget {
+    /// The audit's time, in Unix ms.
+    pub checked_ms: u64,
+    /// Sentences that say what can be restored.
+    pub restorable: Vec<String>,
+    /// The losses, or the failure to read the target.
+    pub problems: Vec<String>,
+}
+
+fn last_audit(nodes: &[Node]) -> Option<&BackupTarget> {
+    let audits = reporting(nodes).filter_map(|(_, signals)| signals.backup_target.as_ref());
+    audits.max_by_key(|audit| audit.checked_ms)
+}
+
+pub(crate) fn restorable(nodes: &[Node]) -> Vec<String> {
+    last_audit(nodes).map(|audit| audit.restorable.clone()).unwrap_or_default()
+}
+
 /// Returns one warning for each problem, however many nodes see it.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let problems: BTreeSet<&BackupProblem> =
@@ -62,5 +83,11 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         summary: format!("The last backup has a warning: {doubt}"),
         remedy: "check that this is intended; `synod backup list` shows the earlier backups and their trials".into(),
     });
-    problems.into_iter().map(describe).chain(doubts).collect()
+    let audited = last_audit(nodes).into_iter().flat_map(|audit| &audit.problems);
+    let audited = audited.map(|problem| Warning {
+        summary: format!("The backups are at risk: {problem}"),
+        remedy: "run `synod backup list`. If someone else has used the bucket's access key, replace it; \
+                 `synod backup repair` then puts back what a bucket with versioning has kept".into(),
+    });
+    problems.into_iter().map(describe).chain(audited).chain(doubts).collect()
 }

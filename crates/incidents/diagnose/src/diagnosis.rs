@@ -149,7 +149,7 @@ pub struct Diagnosis {
     pub alerts: Vec<String>,
     /// The ranked verdicts behind the incidents that affect clients.
     pub verdicts: Vec<ServiceVerdict>,
-    /// Sentences that say which public hosts were probed, and which were not.
+    /// Sentences that say which public hosts were probed, and what can be restored.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub coverage: Vec<String>,
     /// The member reports that were evaluated.
@@ -258,7 +258,7 @@ pub fn analyze_with(
         anomalies: unusual,
         alerts,
         verdicts,
-        coverage: sites::coverage(&nodes),
+        coverage: [sites::coverage(&nodes), crate::backups::restorable(&nodes)].concat(),
         nodes,
         own_services_only: false,
         blind_to,

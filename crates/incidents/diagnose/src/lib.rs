@@ -51,7 +51,7 @@ pub use audience::{
     HIDDEN_OUTPUT, LOG_SIGNAL, LOGGED_ERROR_SIGNAL, NEW_LINE_SIGNAL, PAGE_SIGNAL, PROCESS_SIGNAL,
     RELEASE_SIGNAL, STATEMENT_SIGNAL,
 };
-pub use backups::BackupProblem;
+pub use backups::{BackupProblem, BackupTarget};
 pub use cause::{Cause, ReportedCause};
 pub use certificates::{CERTIFICATES, CertificateRecord};
 pub use diagnosis::{

@@ -95,6 +95,9 @@ pub struct Signals {
     /// The reasons to doubt that the last good backup protects the cluster's data.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backup_warnings: Vec<String>,
+    /// The last audit of the backups' target.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_target: Option<crate::BackupTarget>,
     /// On a leader: the names of the receivers of notifications that keep failing.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing_receivers: Vec<String>,

@@ -3,6 +3,7 @@
 use crate::replica::Replica;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use synod_backup::audit::{AUDIT_KEY, Audit};
 use synod_backup::trials::{TRIALS_KEY, Trials};
 use synod_jobs::{
     JobError, JobSnapshot, VOLUME_COPIES_KEY, VolumeCopies, VolumeKey, VolumeProtection,
@@ -41,6 +42,20 @@ impl Backups {
     }
 }
 
+/// Says what the last audit has found in the target for a volume of these services.
+fn describe_target(audit: &Audit, services: &[String]) -> Value {
+    let archive = services.iter().find_map(|service| audit.archives.get(service));
+    json!({
+        "checked_ms": audit.checked_ms,
+        "is_unreadable": audit.is_unreadable,
+        "is_lost": audit.backup.open_loss().is_some(),
+        "is_archive_lost": archive.is_some_and(|archive| archive.open_loss().is_some()),
+        "backups": audit.stock.as_ref().map(|stock| stock.count),
+        "oldest_ms": audit.stock.as_ref().map(|stock| stock.oldest_ms),
+        "moments": archive.and_then(|archive| archive.span),
+    })
+}
+
 pub(super) fn report(
     replica: &Replica,
     view: &JobSnapshot,
@@ -51,6 +66,8 @@ pub(super) fn report(
     view.check_all_volumes_readable().map_err(unreadable)?;
     let backups =
         Backups { copies: read(replica, VOLUME_COPIES_KEY), trials: read(replica, TRIALS_KEY) };
+    let audit =
+        read(replica, AUDIT_KEY).unwrap_or(Audit { is_unreadable: true, ..Audit::default() });
     let jobs = Vec::from_iter(view.jobs_of(application).map(|record| &record.job));
     let (methods, standbys) = (VolumeProtection::list(&jobs), view.standby_statuses(now_ms()));
     let own = view.volumes.iter().filter(|(_, it)| it.record.application_name() == application);
@@ -61,7 +78,11 @@ pub(super) fn report(
         volume["method"] = method.into();
         volume["warnings"] = warnings.into();
         let users = jobs.iter().filter(|job| job.volumes.iter().any(|mount| mount.name == key.0));
-        volume["jobs"] = Value::from_iter(users.map(|job| job.name.clone()));
+        let users = Vec::from_iter(users.map(|job| job.name.clone()));
+        if audit != Audit::default() {
+            volume["target"] = describe_target(&audit, &users);
+        }
+        volume["jobs"] = users.into();
         volume["standby"] = json!(standbys.get(key));
         volume
     })))

@@ -110,6 +110,10 @@ impl Bucket {
 
     /// See [`crate::Target::page`].
     pub(crate) fn page(&self, dir: &str, after: &str) -> io::Result<Page> {
+        if let Some(past) = &self.past {
+            return Ok(past.page(dir, after));
+        }
+
         let prefix = self.url.join(dir).join("").key;
         let start = self.url.join(after).key;
         let mut query = vec![("list-type", "2"), ("prefix", prefix.as_str())];

@@ -8,7 +8,7 @@ use super::Bucket;
 use super::request::{Call, field, is_truncated, time_field};
 use crate::BackupKey;
 use crate::repository::{is_authentic, is_manifest};
-use crate::target::{FILE_BYTES_MAX, if_exists};
+use crate::target::{FILE_BYTES_MAX, Page, if_exists};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -64,6 +64,15 @@ impl Past {
 
         // The caller authenticates it, and reports any damage.
         bucket.get_version(name, &candidates.first().ok_or(ErrorKind::NotFound)?.id)
+    }
+
+    pub(super) fn page(&self, dir: &str, after: &str) -> Page {
+        let prefix = format!("{dir}/");
+        let names =
+            self.versions.keys().filter(|name| name.starts_with(&prefix) && name.as_str() > after);
+        let files =
+            names.filter_map(|name| Some((name.clone(), self.candidates(name).first()?.time_ms)));
+        Page { files: files.collect(), next: None }
     }
 
     pub(super) fn list(&self, dir: &str) -> Vec<(String, Option<u64>)> {

@@ -30,7 +30,7 @@ struct Parts {
 #[derive(Clone)]
 pub struct WalArchive {
     pub(super) repository: Repository,
-    pub(super) root: String,
+    pub(crate) root: String,
 }
 
 /// One repository of pgBackRest, named `REVISION-SYSTEM_ID` after Patroni's key `initialize`.
@@ -101,7 +101,7 @@ impl WalArchive {
     }
 
     /// Lists the archives of a cluster that have a directory below `top`.
-    pub(super) fn all(
+    pub(crate) fn all(
         repository: &Repository,
         top: &str,
         cluster: &str,

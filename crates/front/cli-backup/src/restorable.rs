@@ -1,0 +1,39 @@
+//! The end of `synod backup list`: what the target can restore now.
+
+use serde_json::{Value, json};
+use synod_backup::audit::Restorable;
+use synod_base::format_timestamp_ms;
+use synod_cli_base::printable;
+
+pub(super) fn to_json(found: &Restorable) -> Value {
+    let archives = found.archives.iter().map(|(service, spans)| {
+        let spans = spans.iter().map(|(first, last)| {
+            json!({ "from": format_timestamp_ms(*first), "to": format_timestamp_ms(*last) })
+        });
+        json!({ "service": service, "spans": Vec::from_iter(spans) })
+    });
+    json!({ "complete": found.is_complete, "archives": Vec::from_iter(archives) })
+}
+
+pub(super) fn print(id: &str, found: &Restorable) {
+    println!("\nCan be restored now:");
+    if found.is_complete {
+        println!("  backup {id}, whose files are all in the target");
+    } else {
+        println!("  NOT backup {id}, which has lost files: run `synod backup check`");
+    }
+
+    for (service, spans) in &found.archives {
+        let service = printable(service);
+        if spans.is_empty() {
+            println!("  no moment of {service}");
+        }
+        for (first, last) in spans {
+            println!(
+                "  any moment of {service} from {} to {}",
+                format_timestamp_ms(*first),
+                format_timestamp_ms(*last)
+            );
+        }
+    }
+}
