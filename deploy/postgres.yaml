@@ -6,10 +6,12 @@
 #
 # If the cluster has scheduled backups, pgBackRest archives the WAL there, and
 # `synod volume restore --time` returns to any moment.
+#
+# For another major version, set POSTGRES_MAJOR in `.env`, and run `synod deploy --upgrade-database`.
 
 services:
   db:
-    image: ${COMPOSE_PROJECT_NAME}/postgres-patroni:17
+    image: ${COMPOSE_PROJECT_NAME}/postgres-patroni:${POSTGRES_MAJOR:-17}
     # Anyone may own this name at Docker Hub.
     pull_policy: build
     build:
@@ -17,7 +19,7 @@ services:
       # Debian's release fixes the version of glibc, by whose sort order the indexes are built.
       # It also keeps this pgBackRest, whereas PostgreSQL's own repository drops old versions.
       dockerfile_inline: |
-        FROM docker.io/library/postgres:17-trixie
+        FROM docker.io/library/postgres:${POSTGRES_MAJOR:-17}-trixie
         RUN apt-get update \
          && apt-get install --yes --no-install-recommends curl openssl "pgbackrest=2.55.1-*" python3-venv \
          && rm -rf /var/lib/apt/lists/* \

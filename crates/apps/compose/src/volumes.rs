@@ -255,6 +255,20 @@ pub fn add_image_volumes(
         let mounts = job.isolation.iter().flat_map(|isolation| &isolation.container.mounts);
         paths
             .retain(|path| !mounts.clone().any(|volume| Path::new(path).starts_with(&volume.path)));
+
+        // PostgreSQL 18 declares the parent of the usual mount point. With PGDATA in a volume, that stays empty.
+        if let Some(data) = job.postgres_mount() {
+            let deployed = view.jobs.get(&job.name).map(|stored| &stored.record.job);
+            paths.retain(|path| {
+                !Path::new(&data.path).starts_with(path)
+                    || deployed.is_some_and(|live| {
+                        live.volumes
+                            .iter()
+                            .any(|mount| mount.path == *path && is_anonymous(live, mount))
+                    })
+            });
+        }
+
         for path in &paths {
             add_image_volume(service, path, &mut project.findings);
         }

@@ -22,6 +22,7 @@ mod load;
 mod location;
 pub mod objects;
 pub mod ownership;
+pub mod postgres_upgrade;
 mod postgres_wal;
 pub mod rebuild;
 pub mod recover;

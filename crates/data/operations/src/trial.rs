@@ -5,7 +5,7 @@ mod archive;
 mod census;
 mod checks;
 mod file_census;
-mod plan;
+pub(crate) mod plan;
 mod stage;
 
 use crate::cluster::call;
@@ -24,7 +24,8 @@ use synod_base::printable;
 use synod_client::claim::{Claim, Terms};
 use synod_client::{Change, SessionOptions};
 use synod_jobs::model::volumes::operations::Wait;
-use synod_jobs::{JobSnapshot, now_ms};
+use synod_jobs::{JobClient, JobSnapshot, now_ms};
+use tokio::runtime::Runtime;
 
 /// How long to wait for the trials of another command.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
@@ -47,8 +48,12 @@ pub struct Request<'a> {
     pub is_scheduled: bool,
 }
 
-fn take_claim(loader: &Loader<'_>) -> OpResult<Claim> {
-    let client = loader.jobs.client();
+pub(crate) fn take_claim(
+    context: &Context,
+    runtime: &Runtime,
+    jobs: &JobClient,
+) -> OpResult<Claim> {
+    let client = jobs.client();
     let started = Instant::now();
     let mut has_noted = false;
 
@@ -59,16 +64,16 @@ fn take_claim(loader: &Loader<'_>) -> OpResult<Claim> {
             ..Terms::default()
         };
         // Each attempt opens a session, which a read does not.
-        if loader.call(client.get(TRIAL_LOCK_KEY))?.is_none()
-            && let Some(claim) = loader.call(Claim::take(&client, terms))?
+        if call(runtime, context, client.get(TRIAL_LOCK_KEY))?.is_none()
+            && let Some(claim) = call(runtime, context, Claim::take(&client, terms))?
         {
-            loader.context.journal.wait(None);
+            context.journal.wait(None);
             return Ok(claim);
         }
 
-        loader.context.journal.wait(Some(Wait::Trials));
+        context.journal.wait(Some(Wait::Trials));
         if !std::mem::replace(&mut has_noted, true) {
-            loader.context.note("waiting for the trials of another command");
+            context.note("waiting for the trials of another command");
         }
         std::thread::sleep(LOCK_POLL_INTERVAL);
     }
@@ -217,7 +222,7 @@ impl Request<'_> {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|e| e.to_string())?;
         let loader = &Loader::connect(self.repository, &runtime, context)?;
-        let claim = take_claim(loader)?;
+        let claim = take_claim(context, &runtime, &loader.jobs)?;
         let began_ms = now_ms();
         let recorded = self.recorded(loader, &saved)?;
         if self.only_problems {

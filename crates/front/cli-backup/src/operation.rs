@@ -97,6 +97,9 @@ impl RunArgs {
                     drain::run_stored_move(context, &jobs.client, &operation.request, &request);
                 jobs.runtime.block_on(work)
             }
+            Command::DatabaseUpgrade(request) => {
+                synod_operations::postgres_upgrade::run(context, &request)
+            }
             Command::BackupPrune(request) => {
                 let keep: Retention = request.keep.parse()?;
                 let source = SourceArgs { location: self.location, output: self.connect.output };

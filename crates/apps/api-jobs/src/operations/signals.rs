@@ -20,6 +20,7 @@ fn volumes_of(operation: &Operation, view: &JobSnapshot) -> BTreeSet<VolumeKey> 
     let node_of = |key: &VolumeKey| view.volumes.get(key).map(|stored| &stored.record.node);
     let is_asked = |key: &&VolumeKey| match &operation.request.command {
         Command::VolumeMove(request) => is_named(key, &request.volume),
+        Command::DatabaseUpgrade(request) => is_named(key, &request.volume),
         // A moment that starts beside the original leaves that alone.
         Command::VolumeRestore(request) => {
             is_named(key, &request.volume) && (request.replace || request.time.is_none())

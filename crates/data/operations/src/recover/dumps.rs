@@ -218,6 +218,15 @@ impl<'a> Plan<'a> {
                 Saved::read(self.recovery.context, self.recovery.repository, copy.backup)?.jobs,
             ),
         };
+
+        let has_data = |name: &String| {
+            self.view.volume_condition(&job.name, &(name.clone(), copy.volumes.instance)).has_data()
+        };
+        let is_kept = !self.recovery.replace && copy.volumes.names.iter().all(has_data);
+        if copy.volumes.is_files && !is_kept {
+            self.view.check_postgres_copy(job, saved, &copy.volumes.names)?;
+        }
+
         if copy.volumes.service.is_empty() {
             let owner = |name: &String| saved.volumes.get(&(name.clone(), copy.volumes.instance));
             let mut owners =

@@ -203,6 +203,11 @@ pub(super) fn restore(
     let replay = find_window(recovery, job, time_ms, first_revision)
         .and_then(|w| Replay::new(w, Some(time_ms)));
     let replay = replay.map_err(|reason| format!("nothing was changed: {reason}"))?;
+    if let Some(major) = replay.major() {
+        let fits = loader.view()?.check_postgres_archive(job, major);
+        fits.map_err(|reason| format!("nothing was changed: {reason}"))?;
+    }
+
     let (time, base, name) = (iso(time_ms), iso(replay.window.start_ms()), &job.name);
     let owner = Some(job.application_name()).filter(|name| *name != DEFAULT_APPLICATION);
     let record = VolumeRecord {

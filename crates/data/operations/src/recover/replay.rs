@@ -71,6 +71,12 @@ impl Replay {
         tar.finish()
     }
 
+    /// Returns the major version of PostgreSQL, after which pgBackRest names the WAL's directory.
+    pub fn major(&self) -> Option<u32> {
+        let mut archived = self.files.iter().filter_map(|name| name.strip_prefix("archive/db/"));
+        archived.find_map(|name| name.split_once('-')?.0.parse().ok())
+    }
+
     /// Fills the directory of a switch, and authenticates each file on the way.
     pub fn send(&self, context: &Context, loader: &Loader<'_>, switch: &VolumeSwitch) -> OpResult {
         let label = switch.copies().first().map(|id| volume_label(&id.key())).unwrap_or_default();

@@ -64,7 +64,7 @@ fn temporary_name(volume: &str, id: u64) -> String {
 
 /// Returns a copy of a service that has its own volumes, has no clients, and can reach nothing. It gets
 /// only the settings that are named here, so that a new one cannot lead it to the real service's data.
-fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
+pub(crate) fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
     let (real, name) = (service.isolation.as_ref()?, format!("{:.90}-verify", service.name));
     let (mut env, mut volumes) = (service.env.clone(), Vec::<VolumeMount>::new());
     env.insert(TRIAL_VARIABLE.into(), "1".into());
@@ -114,7 +114,7 @@ fn temporary_service(service: &Job, instance: u32, id: u64) -> Option<Job> {
 }
 
 /// Returns a job that runs a script instead of its program, and has no health check.
-pub(super) fn with_script(job: &Job, script: &str) -> Job {
+pub(crate) fn with_script(job: &Job, script: &str) -> Job {
     let mut job = Job { command: vec![script.into()], extras: Default::default(), ..job.clone() };
     if let Some(isolation) = &mut job.isolation {
         isolation.container.entrypoint = Some(vec!["sh".into(), "-c".into()]);

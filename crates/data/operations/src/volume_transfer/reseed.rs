@@ -82,6 +82,10 @@ impl Reseeder<'_> {
 
     /// Returns the database to the data of the seed's orphans on a node.
     pub async fn adopt(&self, view: &JobSnapshot, node: &str, created_ms: u64) -> OpResult {
+        for (name, instance) in self.job.volume_keys(self.seed) {
+            view.check_postgres_orphan(&synod_jobs::VolumeId { name, instance, created_ms })?;
+        }
+
         let source = SeedSource::Orphans(node.into(), created_ms);
         let switch = self.plan(view, source, ApplicationKeys::new()).await?;
         let mut runner = self.runner(self.begin(view, &switch, Source::Files));

@@ -14,6 +14,7 @@ mod urls;
 pub(super) use images::{PullPolicy, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
+use super::database_upgrade::Upgrades;
 use super::follow::{Application, print_notices, print_widenings};
 use super::{DeployArgs, ready, with_timeout};
 use crate::CliResult;
@@ -91,12 +92,18 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
         take_over: deploy.take_over,
         ..project.deployment(&view)
     };
+    let upgrades = match args.upgrade_database || args.undo_database_upgrade {
+        true => Upgrades::find(&view, &deployment, args.undo_database_upgrade)?,
+        false => Upgrades::default(),
+    };
+    let checked = upgrades.leave_out(&deployment);
     let intent = Intent::Deploy(Box::new(deployment));
-    let plan = application.submit(intent.clone(), true).await.map_err(|reason| {
+    let plan = application.submit(checked, true).await.map_err(|reason| {
         project.findings.ignored.retain(|_| connect.is_json());
         project.findings.refuse(&name, reason);
         missing.advice.iter().fold(refusal(connect, &project), |text, more| text + "\n" + more)
     })?;
+    let plan = upgrades.add_to(plan);
     print_plan(deploy, &project, &plan, &view, &missing.names, &outside_files);
     if let Some(advice) = missing.advice {
         if !args.dry_run {
@@ -108,6 +115,7 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
         return Ok(());
     }
     uploads.store(&jobs.client(), &name).await?;
+    upgrades.run(application).await?;
     release(application, &project, intent, deploy.detach).await
 }
 

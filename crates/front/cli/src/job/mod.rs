@@ -2,6 +2,7 @@
 
 mod application_command;
 mod compose;
+mod database_upgrade;
 mod deploy;
 mod drain;
 mod everyday;

@@ -487,6 +487,7 @@ impl JobSnapshot {
     ) -> Result<JobWrite, JobError> {
         let stored = self.jobs.get(&spec.name);
         if let Some(stored) = stored.filter(|one| action == Action::Replace && one.record.stopped) {
+            self.check_postgres_major(&spec).map_err(JobError::Invalid)?;
             let record = JobRecord { job: spec.to_stored(), ..stored.record.clone() };
             return Ok(JobWrite::replacing(Some(stored), record));
         }

@@ -8,6 +8,7 @@ pub mod operations;
 pub(crate) mod orphans;
 pub(crate) mod patroni;
 pub mod placement;
+pub mod postgres_major;
 pub(crate) mod protection;
 pub(crate) mod replicas;
 pub mod sequence;

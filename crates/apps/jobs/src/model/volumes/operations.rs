@@ -75,7 +75,9 @@ pub struct Abilities {
 
 impl Abilities {
     pub fn include(self, kind: Kind) -> bool {
-        kind != Kind::Unknown && self.has_login && (self.has_backups || kind == Kind::VolumeMove)
+        kind != Kind::Unknown
+            && self.has_login
+            && (self.has_backups || matches!(kind, Kind::VolumeMove | Kind::DatabaseUpgrade))
     }
 }
 

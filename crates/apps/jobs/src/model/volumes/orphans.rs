@@ -132,6 +132,8 @@ impl JobSnapshot {
         replace: bool,
         now_ms: u64,
     ) -> Result<JobWrite, String> {
+        self.check_postgres_orphan(orphan)?;
+
         let (key, mut write) = (orphan.key(), JobWrite::fenced(self, now_ms));
         let (stored, user) = (self.volumes.get(&key), self.volume_user(&key));
         let current = stored.map(|stored| &stored.record);

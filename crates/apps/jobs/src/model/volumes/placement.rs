@@ -86,6 +86,9 @@ pub struct VolumeRecord {
     pub fallback: Option<(u32, u64)>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<Box<super::standby::failover::PastFailover>>,
+    /// The way back from PostgreSQL's last major upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_major: Option<Box<super::postgres_major::FormerMajor>>,
 }
 
 impl VolumeRecord {
@@ -371,6 +374,7 @@ impl JobSnapshot {
     pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
         self.admit_host_resources(job)?;
         self.admit_standbys(job)?;
+        self.check_postgres_major(job)?;
         if !job.needs_v2_record() {
             return Ok(());
         }

@@ -171,6 +171,7 @@ impl JobSnapshot {
                 ports: ports.unwrap_or_default(),
                 // A restore may have copied this from the record that it replaces.
                 moved_from_ms: record.moved_from_ms.filter(|ms| replaced[key] == Some(*ms)),
+                former_major: current(key).and_then(|current| current.former_major.clone()),
                 created_ms,
                 initialized: true,
                 ..record.clone()

@@ -19,6 +19,12 @@ pub(in crate::job) struct ComposeArgs {
     /// Stop services that are no longer in the file
     #[arg(long, help_heading = "Compose files")]
     pub remove_orphans: bool,
+    /// Convert a PostgreSQL's data to the major version in the file. The database is down meanwhile
+    #[arg(long, conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
+    pub upgrade_database: bool,
+    /// Return a PostgreSQL to its data from before its upgrade, without what was written since
+    #[arg(long, conflicts_with_all = ["down", "print_config", "upgrade_database"], help_heading = "Compose files")]
+    pub undo_database_upgrade: bool,
     /// Deploy only this service and those that it depends on; repeatable
     #[arg(long = "service", value_name = "NAME", conflicts_with_all = ["down", "print_config"], help_heading = "Compose files")]
     pub services: Vec<String>,

@@ -2,15 +2,18 @@
 
 use super::application::SHOP;
 use super::clients::HEALTH_TIMEOUT_S;
+use super::upgrade::Upgrading;
 use super::world::World;
 use super::{Checked, Rule, ensure};
 use crate::model::volumes::operations::{self, Command, Operation, Report};
+use crate::model::volumes::postgres_major::DatabaseUpgrade;
 use crate::model::volumes::sequence::{
     Aftermath, Directory, Effect, Failure, Health, Outcome, Phase, Sequence, SequenceState, Source,
     Step, Wait,
 };
 use crate::{
-    DumpAction, JobSnapshot, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch, volume_label,
+    DumpAction, JobSnapshot, JobWrite, VolumeId, VolumeKey, VolumeRecord, VolumeSwitch,
+    volume_label,
 };
 
 #[derive(Clone, Default)]
@@ -21,6 +24,9 @@ pub struct Attempt {
     /// The step that it takes in the next tick.
     step: Option<Step>,
     outcome: Option<Outcome>,
+    upgrading: Upgrading,
+    /// The write that an upgrade commits in the next tick.
+    write: Option<JobWrite>,
     /// The directories that a backup is about to copy, with their nodes.
     targets: Option<Vec<(String, Vec<VolumeId>)>>,
 }
@@ -35,6 +41,7 @@ impl Attempt {
     pub fn decide(&mut self, world: &mut World, operation: &mut Operation) -> Checked {
         let result = match operation.request.command {
             Command::BackupCreate => self.back_up(world),
+            Command::DatabaseUpgrade(ref request) => self.upgrade(world, request),
             _ => self.follow_sequences(world, operation)?,
         };
 
@@ -42,6 +49,26 @@ impl Attempt {
             operation.end(result, world.now_ms);
         }
         Ok(())
+    }
+
+    fn upgrade(
+        &mut self,
+        world: &mut World,
+        request: &DatabaseUpgrade,
+    ) -> Option<Result<(), String>> {
+        world.is_busy = true;
+        let session = *self.session.get_or_insert_with(|| world.store.new_id());
+
+        match self.upgrading.next(world, request, session) {
+            Ok(Some(write)) => {
+                self.write = Some(write).filter(|write| !write.changes.is_empty());
+                None
+            }
+            end => {
+                world.store.end_session(session);
+                Some(end.map(drop))
+            }
+        }
     }
 
     fn back_up(&mut self, world: &mut World) -> Option<Result<(), String>> {
@@ -112,6 +139,11 @@ impl Attempt {
 
     /// A write that is on its way arrives even if the process has died.
     pub fn take_step(&mut self, world: &mut World) -> Checked {
+        if let Some(write) = self.write.take() {
+            world.store.write(&write.conditions, write.changes);
+            return world.check_volumes();
+        }
+
         let Some((step, sequence)) = self.step.take().zip(self.sequence.as_ref()) else {
             return Ok(());
         };

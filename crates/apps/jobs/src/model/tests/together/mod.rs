@@ -19,6 +19,7 @@ mod queue;
 mod searches;
 mod store;
 mod story;
+mod upgrade;
 mod world;
 
 use operations::{Class, OPERATIONS};
@@ -81,6 +82,27 @@ fn rare_stories() {
         "move 5 standby-maintenance",
     ] {
         beginning.clone().play_to_end(story).expect(story);
+    }
+}
+
+#[test]
+fn database_upgrade_changes_image_and_directory_together() {
+    let pair = |world: &World| {
+        let view = &world.store.view;
+        let image = view.jobs[application::WEB].record.job.image.clone();
+        (image, view.volumes[&application::data()].record.created_ms)
+    };
+    let beginning = World::new();
+    let (old_image, old_directory) = pair(&beginning);
+
+    let interrupted = (1..8).map(|ticks| format!("upgrade-db {ticks} new-member"));
+    for story in interrupted.chain(["upgrade-db".to_owned()]) {
+        let mut world = beginning.clone();
+        world.play_to_end(&story).expect(&story);
+
+        let (image, directory) = pair(&world);
+        assert_eq!(image == old_image, directory == old_directory, "{story}");
+        assert!(image != old_image || story != "upgrade-db", "{:?}", world.errors);
     }
 }
 

@@ -48,6 +48,8 @@ pub const OPERATIONS: &[Operation] = &[
     row("drain", Command, |world| world.evacuate(world.home())),
     row("reboot", Command, |world| world.reboot(world.home())),
     row("new-leader", Command, new_leader),
+    // It fails a release that was planned with the old image.
+    row("upgrade-db", Fault, World::upgrade_database),
     row("new-member", Fault, new_member),
     row("death", Fault, |world| strike(world, &world.home(), Health::Dead)),
     row("cut", Fault, |world| strike(world, &world.home(), Health::Cut)),

@@ -45,7 +45,10 @@ impl World {
     /// Stores an operation, and returns its ID.
     pub fn submit(&mut self, command: Command) -> Result<String, String> {
         let id = format!("{:08x}", self.store.new_id());
-        let is_own = matches!(command, Command::VolumeMove(_) | Command::VolumeRestore(_));
+        let is_own = matches!(
+            command,
+            Command::VolumeMove(_) | Command::DatabaseUpgrade(_) | Command::VolumeRestore(_)
+        );
         let application = is_own.then(|| SHOP.into());
         let request = OperationRequest {
             id: id.clone(),

@@ -4,6 +4,7 @@
 //! options that they do not know, so a new field is left out while it has its default.
 
 use super::Evacuation;
+use crate::model::volumes::postgres_major::DatabaseUpgrade;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -21,6 +22,7 @@ pub enum Kind {
     VolumeMove,
     VolumeRestore,
     VolumeRecover,
+    DatabaseUpgrade,
     BackupPrune,
     BackupVerify,
     BackupTrial,
@@ -37,6 +39,7 @@ impl Kind {
             Kind::VolumeMove => "volume move",
             Kind::VolumeRestore => "volume restore",
             Kind::VolumeRecover => "volume recover",
+            Kind::DatabaseUpgrade => "database upgrade",
             Kind::BackupPrune => "backup prune",
             Kind::BackupVerify => "backup verify",
             Kind::BackupTrial => "backup trial",
@@ -188,6 +191,7 @@ pub enum Command {
     VolumeMove(VolumeMove),
     VolumeRestore(VolumeRestore),
     VolumeRecover(VolumeRecover),
+    DatabaseUpgrade(DatabaseUpgrade),
     BackupPrune(BackupPrune),
     BackupVerify,
     BackupTrial(BackupTrial),
@@ -215,6 +219,9 @@ impl Command {
             Kind::VolumeMove => VolumeMove::deserialize(options).map(Command::VolumeMove),
             Kind::VolumeRestore => VolumeRestore::deserialize(options).map(Command::VolumeRestore),
             Kind::VolumeRecover => VolumeRecover::deserialize(options).map(Command::VolumeRecover),
+            Kind::DatabaseUpgrade => {
+                DatabaseUpgrade::deserialize(options).map(Command::DatabaseUpgrade)
+            }
             Kind::BackupPrune => BackupPrune::deserialize(options).map(Command::BackupPrune),
             Kind::BackupTrial => BackupTrial::deserialize(options).map(Command::BackupTrial),
         };
@@ -232,6 +239,7 @@ impl Command {
             Command::VolumeMove(options) => json!(options),
             Command::VolumeRestore(options) => json!(options),
             Command::VolumeRecover(options) => json!(options),
+            Command::DatabaseUpgrade(options) => json!(options),
             Command::BackupPrune(options) => json!(options),
             Command::BackupTrial(options) => json!(options),
             Command::Unsupported(unsupported) => unsupported.options.clone(),
@@ -246,6 +254,7 @@ impl Command {
             Command::VolumeMove(_) => Kind::VolumeMove,
             Command::VolumeRestore(_) => Kind::VolumeRestore,
             Command::VolumeRecover(_) => Kind::VolumeRecover,
+            Command::DatabaseUpgrade(_) => Kind::DatabaseUpgrade,
             Command::BackupPrune(_) => Kind::BackupPrune,
             Command::BackupVerify => Kind::BackupVerify,
             Command::BackupTrial(_) => Kind::BackupTrial,
@@ -390,6 +399,10 @@ impl OperationRequest {
             }
             Command::VolumeMove(relocation) => vec![&relocation.volume, &relocation.node],
             Command::VolumeRestore(restore) => vec![&restore.volume],
+            Command::DatabaseUpgrade(upgrade) if upgrade.undo => {
+                return format!("undo of database upgrade {}", upgrade.service);
+            }
+            Command::DatabaseUpgrade(upgrade) => vec![&upgrade.service, &upgrade.image.name],
             Command::VolumeRecover(recover) => vec![&recover.node],
             _ => Vec::new(),
         };

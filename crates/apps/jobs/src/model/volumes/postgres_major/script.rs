@@ -1,0 +1,120 @@
+//! The commands that an upgrade runs in containers, and their answers.
+
+use crate::{Database, Job, Script};
+use std::collections::BTreeSet;
+
+/// The differences that an error lists.
+const DIFFERENCES_MAX: usize = 6;
+
+/// A function of `upgrade.sh`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Task {
+    Describe,
+    ExportSettings,
+    ImportSettings,
+    CheckArchiver,
+    DumpSchema,
+    Dump,
+    Load,
+    ExportGrants,
+    ImportGrants,
+    Inventory,
+    Analyze,
+    CheckShutdown,
+}
+
+impl Task {
+    pub fn script(self, job: &Job) -> Script {
+        let call = match self {
+            Task::Describe => "describe",
+            // Patroni writes the other files itself.
+            Task::ExportSettings if job.archives_wal() => {
+                "export_settings '^postgresql.auto.conf$'"
+            }
+            Task::ExportSettings => "export_settings",
+            Task::ImportSettings => "import_settings",
+            Task::CheckArchiver => "check_archiver",
+            Task::DumpSchema => "dump_schema",
+            Task::Dump => "dump",
+            Task::Load => "load",
+            Task::ExportGrants => "export_grants",
+            Task::ImportGrants => "import_grants",
+            Task::Inventory => "inventory",
+            Task::Analyze => "analyze",
+            Task::CheckShutdown => "check_shutdown",
+        };
+        Database::Postgresql.script(job, &[include_str!("upgrade.sh"), call].concat())
+    }
+}
+
+/// What a running server says about itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Server {
+    pub major: u32,
+    pub system_id: String,
+    pub bytes: u64,
+    pub data_dir: String,
+}
+
+impl Server {
+    /// Reads the answer to [`Task::Describe`]. Fails if it lists something that a dump would lose.
+    pub fn parse(answer: &str) -> Result<Server, String> {
+        let (facts, obstacles) = answer.split_once('\n').unwrap_or((answer, ""));
+        if !obstacles.trim().is_empty() {
+            return Err(Vec::from_iter(obstacles.lines()).join("; "));
+        }
+
+        let read = || {
+            let mut fields = facts.splitn(4, '|');
+            Some(Server {
+                major: fields.next()?.parse().ok()?,
+                system_id: fields.next()?.to_owned(),
+                bytes: fields.next()?.parse().ok()?,
+                data_dir: fields.next()?.to_owned(),
+            })
+        };
+        read().ok_or_else(|| format!("cannot read the server's answer {facts:?}"))
+    }
+
+    /// Fails unless the server is what its spec has led the plan to expect.
+    pub fn check(&self, job: &Job) -> Result<(), String> {
+        let Server { major, data_dir, .. } = self;
+        if job.postgres_major() != Some(*major) {
+            let image = job.image.as_ref().map_or("", |image| image.name.as_str());
+            return Err(format!("image {image} has PostgreSQL {major}: correct its tag"));
+        }
+
+        let used = job.mount_with(data_dir);
+        if used.is_none() || used != job.postgres_mount() {
+            return Err(format!(
+                "PostgreSQL {major} keeps its data in {data_dir}: set PGDATA to a directory in its volume"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Compares two answers to [`Task::Inventory`]. Returns the numbers of tables and of rows.
+pub fn compare_inventories(old: &str, new: &str) -> Result<(usize, u64), String> {
+    let old = BTreeSet::from_iter(old.lines());
+    let new = BTreeSet::from_iter(new.lines());
+    if old.is_empty() {
+        return Err("the old server has listed no database".into());
+    }
+
+    if old != new {
+        let describe = |line: &&str| {
+            let side = if old.contains(line) { "old" } else { "new" };
+            format!("\n  {side}: {line}")
+        };
+        let differences = old.symmetric_difference(&new).take(DIFFERENCES_MAX).map(describe);
+        return Err(format!(
+            "the new data differs from the old:{}",
+            String::from_iter(differences)
+        ));
+    }
+
+    let tables = old.iter().filter_map(|line| line.strip_prefix("table|")?.rsplit('|').next());
+    let counts = Vec::from_iter(tables.filter_map(|count| count.parse::<u64>().ok()));
+    Ok((counts.len(), counts.iter().sum()))
+}
