@@ -44,7 +44,12 @@ fn newest<'a>(
     volume: &str,
 ) -> OpResult<Option<Choice<'a>>> {
     let saved = Saved::read(context, repository, backup)?.jobs;
-    let copies = copies(backup, volume);
+    let mut copies = copies(backup, volume);
+    // A single replica has an automatic dump beside its files.
+    if copies.iter().any(|copy| copy.volumes.is_files) {
+        copies.retain(|copy| copy.volumes.is_files);
+    }
+
     let primary = saved.reseedable_with(volume).and_then(|job| saved.sole_primary(job));
     let of_primary = |(primary, _)| copies.iter().find(|copy| copy.volumes.instance == primary);
     let primary = primary.and_then(of_primary).copied();

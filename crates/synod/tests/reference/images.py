@@ -88,6 +88,7 @@ IMAGES = (
 # Images that only some tests need. `patroni` has what `deploy/postgres.yaml` adds to the official one.
 VARIANTS = (
     Image("mariadb", ("mariadb-server",), ("mariadbd",), 3306, volume="/var/lib/mysql"),
+    replace(IMAGES[2], name="postgres-cron", base="postgres", packages=("postgresql", "^postgresql-[0-9]+-cron$")),
     replace(
         IMAGES[3],
         name="app-s3",

@@ -426,6 +426,21 @@ fn backups_survive_a_protected_bucket_and_an_emptied_one() {
 }
 
 #[test]
+fn trials_and_restores_replay_the_open_segment() {
+    run("data.archive_trial", &["deb/runc"], &[]);
+}
+
+#[test]
+fn wal_archive_makes_few_requests() {
+    run("data.archive_cost", &["deb/runc"], &[]);
+}
+
+#[test]
+fn dumps_of_common_setups_load() {
+    run("data.setups", &["deb/busybox-static"], &[]);
+}
+
+#[test]
 fn wal_archive_survives_a_protected_bucket_and_an_emptied_one() {
     run("data.protected_archive", &["deb/runc"], &[]);
 }

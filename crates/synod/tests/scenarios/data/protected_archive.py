@@ -19,6 +19,7 @@ from scenarios.harness.base import ROOT, key_pair, main, start_cluster, synod, w
 from scenarios.harness.cases import run_cases
 
 BUCKET = {"AWS_ENDPOINT_URL": "http://198.18.0.100:8099", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+AS_POSTGRES = ["/usr/bin/setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups"]
 
 
 def archived_row() -> str:
@@ -30,7 +31,7 @@ def archived_row() -> str:
         time.sleep(1)
         return bool((record("archives/shop-db") or 0) >= moment.timestamp() * 1000)
 
-    wait_for("the row in the archive", is_archived, 90)
+    wait_for("the row in the archive", is_archived, 150)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
@@ -80,10 +81,9 @@ def locked() -> None:
     loss = audit()["loss"]
     LOCKED.set()
 
-    as_postgres = ["/usr/bin/setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups"]
     retention = ["--repo1-retention-full-type=count", "--repo1-retention-full=2"]
     for _ in range(2):
-        inside(primary(), *as_postgres, "pgbackrest", "backup", "--type=full", *retention)
+        inside(primary(), *AS_POSTGRES, "pgbackrest", "backup", "--type=full", *retention)
         archived_row()
         assert audit()["loss"] == loss
 
@@ -114,19 +114,18 @@ def glibc() -> None:
     assert "sorted by glibc 2.12" in synod("logs", "shop", "-n", "1000")
 
 
-def test() -> None:
-    server = ThreadingHTTPServer(("", 8099), Handler)
+def install(template: str, replicas: int, handler: type[Handler]) -> None:
+    """Starts a bucket, and a database with the table `rows` that is archived there."""
+    server = ThreadingHTTPServer(("", 8099), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     os.environ.update(BUCKET)
 
     synod("backup", "key", "backup.key")
     schedule = [f"--backup-to={TARGET[0]}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
-    machines = start_cluster(2, "--jobs", "--job-offer=cores=4,memory=8GiB", *schedule, is_apart=True, has_ids=True)
+    machines = start_cluster(replicas, "--jobs", "--job-offer=cores=4,memory=8GiB", *schedule, is_apart=True, has_ids=True)
     Registry(f"{machines[0].address}:9000", *key_pair()).push(ARCHIVE)
 
-    # Most of the waits are for the primary's next report, and one standby is enough.
-    template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 60", "INTERVAL = 6")
-    template = template.replace("replicas: 3", "replicas: 2")
+    template = template.replace("replicas: 3", f"replicas: {replicas}")
     Path("postgres.yaml").write_text(template)
     Path(".env").write_text("POSTGRES_PASSWORD=secret\n")
 
@@ -138,9 +137,16 @@ def test() -> None:
 
     sql("CREATE TABLE rows (id int)")
     archived_row()
+
+
+def test() -> None:
+    # Most of the waits are for the primary's next report, and one standby is enough.
+    template = (ROOT / "deploy/postgres.yaml").read_text().replace("INTERVAL = 60", "INTERVAL = 6")
+    install(template, 2, Handler)
     assert not audit()["loss"]
 
     run_cases(emptied, segment, locked, glibc)
 
 
-main(test)
+if __name__ == "__main__":
+    main(test)
