@@ -44,6 +44,7 @@ pub use command_history::recent_commands;
 pub use relay_secret::balancer_secret;
 pub use service::JobApi;
 pub use shells::Authority;
+pub use writes::transaction;
 
 use std::path::PathBuf;
 use std::sync::Arc;

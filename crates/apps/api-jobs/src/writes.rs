@@ -19,7 +19,8 @@ use synod_kv_state::{AuthStore, Command, CompareTarget, KeyPermission, Op, Outco
 /// Retries take turns, or the changes that compete for one quota would keep defeating each other.
 static RETRIES: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-pub(crate) fn transaction(conditions: &[Condition], changes: &[Change]) -> TxnRequest {
+/// Translates a write of the job model for the keyspace.
+pub fn transaction(conditions: &[Condition], changes: &[Change]) -> TxnRequest {
     let compare = |condition: &Condition| match condition.clone() {
         Condition::Created(key, revision) => txn::compare_eq(key, CompareTarget::Create(revision)),
         Condition::Modified(key, revision) => txn::mod_revision_eq(key, revision),

@@ -224,6 +224,9 @@ pub struct ReleasesRequest {
 pub struct ReleaseStatus {
     pub release: Release<Job>,
     pub outcome: Outcome,
+    /// Its verdict, if it has one that this node can read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assessment: Option<crate::model::releases::verdict::Assessment>,
     /// The name and text of each Compose file.
     #[serde(default)]
     pub source: Vec<(String, String)>,

@@ -11,8 +11,9 @@ import { cached, fetch_json } from "./api.js";
 /**
  * `kind`: such as "deployment", "rollback to 3" or "variables of shop-web".
  * @typedef {"running" | "finishing" | "succeeded" | "failed" | "cancelled" | "superseded"} RunState
+ * @typedef {{result: "worse" | "no_worse" | "too_little_traffic", label: string, compared_with: number, evidence: string[]}} Verdict
  * @typedef {{number: number, kind: string, state: RunState, error: string, user: string | null, at_ms: number,
- *   commit: string | null}} StoredRelease
+ *   commit: string | null, verdict?: Verdict | null}} StoredRelease
  */
 
 /**

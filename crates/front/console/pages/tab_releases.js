@@ -59,6 +59,7 @@ export function release_summary(scope) {
   if (newest && !scope.part) {
     const is_changed = current && (current.at_ms ?? 0) > newest.at_ms && differences(scope, newest)?.value && release_of(scope, current) !== newest;
     const note = `${newest.state === "succeeded" ? newest.kind : standing(scope, newest)}, ${when(newest)}${is_changed ? `; ${short_name(scope.application.name, current.job)} has changed since` : ""}`;
+    if (newest.verdict?.result === "worse" && !is_changed) return { value: `Release ${newest.number}`, note: `worse than release ${newest.verdict.compared_with}; ${note}`, state: "bad" };
     return { value: `Release ${newest.number}`, note, state: COLOURS[newest.state] };
   }
   if (!current) return { value: "None", note: "no service is deployed" };
@@ -80,6 +81,14 @@ function standing({ state }, release) {
   return !next ? "current" : next.state === "succeeded" && goal < release.number ? "rolled back" : "earlier";
 }
 
+/** @param {Release} release */
+function verdict_lines({ verdict }) {
+  if (!verdict) return [];
+
+  const line = `Compared with release ${verdict.compared_with}: ${verdict.label}`;
+  return [verdict.result === "worse" ? bad(line) : line, ...verdict.evidence];
+}
+
 /** @type {(scope: Scope, release: Release, shows_diff: boolean, button?: string | Node) => HTMLElement} */
 export function release_row(scope, release, shows_diff, button = "") {
   const [{ number, kind, commit, error }, state] = [release, standing(scope, release)];
@@ -87,7 +96,7 @@ export function release_row(scope, release, shows_diff, button = "") {
   const changes = diff?.value ? draw_diff(diff.value) : diff ? quiet(diff.why ?? "…") : shows_diff && number > 1 ? "No earlier release is kept." : "";
   const facts = [kind, made_by(release), commit && `commit ${commit.slice(0, 12)}`].filter(Boolean).join(" · ");
   const opener = shows_diff ? "" : make_with("button", { type: "button", "data-param": "diff", value: String(number) }, "Show changes");
-  return row(make("span", `Release ${number} `, pill(COLOURS[state], state)), [facts, error && bad(error), changes], opener, button);
+  return row(make("span", `Release ${number} `, pill(COLOURS[state], state)), [facts, error && bad(error), ...verdict_lines(release), changes], opener, button);
 }
 
 /** Returns whether the release that made a version was rolled back. @type {(scope: Scope, version: Version) => boolean} */

@@ -109,7 +109,8 @@ pub(crate) const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "releases",
-        description: "Lists an application's releases, with their authors, commits and results.",
+        description: "Lists an application's releases, with their authors, commits and results, \
+            and a verdict on whether each is worse than the one before.",
         command: "release list",
         parameters: &[APPLICATION],
         required: &["application"],

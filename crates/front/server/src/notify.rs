@@ -1,4 +1,5 @@
-//! Connects the incidents and their notifications to this node's jobs, diagnosis and alerts.
+//! Connects the incidents, the verdicts on releases and their notifications to this node's jobs,
+//! diagnosis and alerts.
 
 use crate::alerts::ALERTS_PATH;
 use crate::settings::{Settings, split_list};
@@ -6,6 +7,7 @@ use std::sync::Arc;
 use synod_console::host::public_url;
 use synod_diagnose_collector::{FetchFn, Recording};
 use synod_diagnose_services::ranking::recent_errors;
+use synod_diagnose_services::release_verdicts;
 use synod_http::Router;
 use synod_kv_services::Keyspace;
 use synod_monitor::Monitor;
@@ -30,6 +32,15 @@ pub(crate) fn start(
         .iter()
         .all(|f| f.as_os_str().is_empty());
     warn_about_chat_urls(settings.monitor_webhooks.value());
+
+    let judge = release_verdicts::Config {
+        keyspace: keyspace.clone(),
+        monitor: monitor.clone(),
+        jobs: synod_api_jobs::status::read_production,
+        translate: |txn| synod_api_jobs::transaction(&txn.conditions, &txn.changes),
+    };
+    release_verdicts::start(router, judge);
+
     let recording = recording.clone();
     let (own_console, shared) = (is_open.then(|| format!("{own_url}/console")), keyspace.clone());
     let config = Config {

@@ -24,6 +24,8 @@ mod program_signals;
 pub mod ranking;
 mod recovery;
 mod refusals;
+mod release_traffic;
+pub mod release_verdicts;
 mod resumption;
 mod service_signals;
 mod sparse;

@@ -43,11 +43,15 @@ const QUERY_SAMPLES_MAX: usize = 5_000_000;
 const NOTES_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) const INCIDENT_METRIC: &str = "synod_service_incident";
-/// The metric families of the ranking.
-pub const METRICS: &[Family] = &[gauge(
-    INCIDENT_METRIC,
-    "1 for each service that is the likely origin of an ongoing incident.",
-)];
+pub(crate) const WORSE_RELEASE_METRIC: &str = "synod_release_worse";
+/// The metric families of the ranking, and of the verdicts on releases.
+pub const METRICS: &[Family] = &[
+    gauge(INCIDENT_METRIC, "1 for each service that is the likely origin of an ongoing incident."),
+    gauge(
+        WORSE_RELEASE_METRIC,
+        "On a leader: 1 for each application whose running release was judged worse than the one before.",
+    ),
+];
 
 /// Returns the latest findings.
 type FindingsFn = Arc<dyn Fn() -> MonitorFindings + Send + Sync>;

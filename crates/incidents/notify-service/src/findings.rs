@@ -1,6 +1,7 @@
 //! Turns jobs, certificates and alerts into symptoms. It does no I/O.
 
 mod failovers;
+mod releases;
 mod standbys;
 
 use serde_json::Value;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use synod_diagnose::{Cause, CertificateRecord, Diagnosis, Incident};
 use synod_jobs::logs::ErrorExample;
 use synod_jobs::model::history::changed_settings;
+use synod_jobs::model::releases::verdict::WorseRelease;
 use synod_jobs::model::releases::{Action, RunState};
 use synod_jobs::{
     Attempt, DEFAULT_APPLICATION, Job, JobRecord, JobSnapshot, RestartBackoff, RunEnd, TaskRecord,
@@ -77,6 +79,7 @@ pub(crate) struct Observation {
     pub receivers: Vec<String>,
     pub failing_receivers: Vec<String>,
     pub silences: Vec<Silence>,
+    pub worse_releases: Vec<WorseRelease>,
     /// The errors to announce.
     pub new_errors: Vec<(ErrorExample, ErrorRecord)>,
     pub now_ms: u64,
@@ -193,6 +196,7 @@ impl Observation {
             }
         }
         symptoms.extend(self.full_volumes().into_iter().map(|one| symptom(one, JOB_DELAY_MS)));
+        symptoms.extend(self.release_verdicts());
         symptoms.extend(self.old_standbys());
         symptoms.extend(self.past_failovers());
         symptoms.extend(self.blocked_failovers());

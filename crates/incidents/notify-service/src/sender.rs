@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_diagnose::{Audience, CertificateRecord, Diagnosis, Incident};
+use synod_diagnose_collector::history::with_reader;
+use synod_jobs::model::releases::Cluster;
+use synod_jobs::model::releases::verdict::{WorseRelease, worse_releases};
 use synod_jobs::{JobSnapshot, now_ms};
 use synod_jobs_secrets::{KnownSecrets, list_files, read_file};
 use synod_kv_coordination::Principal;
@@ -56,6 +59,7 @@ pub(crate) struct Observer {
     /// The jobs, and the revision at which they were read.
     jobs: Option<(Arc<JobSnapshot>, i64)>,
     jobs_due: Instant,
+    worse_releases: Vec<WorseRelease>,
     secrets: Arc<KnownSecrets>,
     lacks_alerts: bool,
     alerts: Arc<Vec<serde_json::Value>>,
@@ -80,6 +84,7 @@ impl Observer {
         Observer {
             jobs: None,
             jobs_due: now,
+            worse_releases: Vec::new(),
             secrets: Arc::default(),
             lacks_alerts: false,
             alerts,
@@ -101,9 +106,14 @@ impl Observer {
             let read = move || {
                 let jobs = read_jobs(keyspace.handle())?;
                 let list = |application: &str| list_files(&keyspace, application);
-                Some((KnownSecrets::collect(&jobs, list, |path| read_file(&keyspace, path)), jobs))
+                let secrets = KnownSecrets::collect(&jobs, list, |path| read_file(&keyspace, path));
+                let worse = with_reader(keyspace.handle(), |read| {
+                    worse_releases(Cluster { jobs: &jobs, read, now_ms: now_ms() })
+                });
+                Some((secrets, worse, jobs))
             };
-            let (secrets, jobs) = synod_task::spawn_blocking(read).await.ok()??;
+            let (secrets, worse, jobs) = synod_task::spawn_blocking(read).await.ok()??;
+            self.worse_releases = worse;
             self.secrets = Arc::new(secrets);
             self.jobs = Some((Arc::new(jobs), revision));
             self.jobs_due = started + (started.elapsed() * READ_DELAY_FACTOR).min(READ_DELAY_MAX);
@@ -140,6 +150,7 @@ impl Observer {
             receivers: Vec::new(),
             failing_receivers: config.failing.names(),
             silences: store.silences().ok()?,
+            worse_releases: self.worse_releases.clone(),
             new_errors: Vec::new(),
             now_ms: now_ms(),
         })

@@ -90,11 +90,11 @@ impl Reader<'_> {
         let request =
             ReleasesRequest { application: self.name.into(), number: None, with_source: false };
         let statuses = releases::list(self.replica, &request, Visibility::All)?.into_iter();
-        Ok(Value::from_iter(statuses.map(|ReleaseStatus { release, outcome, .. }| {
+        Ok(Value::from_iter(statuses.map(|ReleaseStatus { release, outcome, assessment, .. }| {
             json!({
                 "number": release.number, "kind": release.kind.to_string(), "state": outcome.state,
                 "error": outcome.error, "user": release.user, "at_ms": release.at_ms,
-                "commit": release.commit,
+                "commit": release.commit, "verdict": assessment.map(|one| one.to_json()),
             })
         })))
     }

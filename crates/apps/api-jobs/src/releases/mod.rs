@@ -252,7 +252,11 @@ pub(crate) fn list(
                 Release { number, kind, user, at_ms, commit, source, content: Content::default() }
             }
         };
-        Ok(ReleaseStatus { release, outcome, source: Vec::new() })
+        // An unreadable verdict must not stand in the way of a rollback.
+        let stored = archive.assessment(outcome.number).ok().flatten();
+        let assessment = stored.map(|(assessment, _)| assessment);
+
+        Ok(ReleaseStatus { release, outcome, assessment, source: Vec::new() })
     });
     statuses.collect()
 }

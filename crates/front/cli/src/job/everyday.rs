@@ -19,6 +19,7 @@ mod run;
 mod secret;
 mod session;
 mod target;
+mod verdicts;
 
 pub(super) use changes::stop_at_once;
 

@@ -214,6 +214,12 @@ fn releases(cases: &str) {
 }
 
 #[test]
+fn three_bad_releases_are_called_worse_once_and_a_scanned_one_is_not() {
+    require_program("nft", "apt-get install nftables");
+    run("compose.verdicts", &["deb/runc", "deb/busybox-static"], &[]);
+}
+
+#[test]
 fn release_outlives_its_client_and_its_leader() {
     releases("killed interrupted_rollback hotfix undeclared_dependency");
 }

@@ -109,6 +109,7 @@ impl Archive<'_> {
         for outcome in target.outcomes() {
             let release = self.release(outcome.number)?;
             needed.insert(self.release_key(release.number));
+            needed.insert(super::verdict::key(self.application, release.number));
             needed.extend(release.source.map(|number| source_key(self.application, number)));
             needed.extend(release.content.services.iter().map(|one| self.spec_key(&one.spec)));
         }

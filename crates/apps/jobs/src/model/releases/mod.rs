@@ -36,6 +36,7 @@ mod secrets;
 mod standing;
 mod status;
 mod submit;
+pub mod verdict;
 
 pub use access::{RouteNote, compare_options};
 pub use advance::{Advance, abandon, advance};

@@ -61,11 +61,13 @@ async fn read(
     if statuses.is_empty() { Err(missing) } else { Ok(statuses) }
 }
 
-fn to_json(finder: &Finder, ReleaseStatus { release, outcome, .. }: &ReleaseStatus) -> Value {
+fn to_json(finder: &Finder, status: &ReleaseStatus) -> Value {
+    let ReleaseStatus { release, outcome, assessment, .. } = status;
     json!({
         "application": finder.application().ok(), "release": release.number, "state": outcome.state.name(),
         "kind": release.kind.to_string(), "user": release.user, "time": format_time(release.at_ms),
         "commit": release.commit, "error": Some(&outcome.error).filter(|error| !error.is_empty()),
+        "verdict": assessment.as_ref().map(|one| one.to_json()),
     })
 }
 
@@ -78,13 +80,23 @@ async fn list(finder: &Finder) -> CliResult {
         let time = time.split('.').next().unwrap_or(time);
         let dirty = if commit.contains('-') { "-dirty" } else { "" };
         let commit = commit.get(..8).map_or(commit.to_owned(), |short| format!("{short}{dirty}"));
-        [&row["release"].to_string(), state, kind, &format!("{time}Z"), user, &commit, error]
-            .map(printable)
+        let verdict = row["verdict"]["label"].as_str().unwrap_or("-");
+        [
+            &row["release"].to_string(),
+            state,
+            kind,
+            &format!("{time}Z"),
+            user,
+            &commit,
+            verdict,
+            error,
+        ]
+        .map(printable)
     };
-    let headings = ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "ERROR"];
+    let headings = ["RELEASE", "STATE", "KIND", "SUBMITTED", "BY", "COMMIT", "VERDICT", "ERROR"];
     let rows = statuses.iter().map(|one| to_json(finder, one));
     finder.connect.print_list(rows, |row| row, headings, cells);
-    Ok(())
+    super::verdicts::note_worse(finder, finder.application()?, &statuses).await
 }
 
 async fn show(finder: &Finder, number: Option<u64>) -> CliResult {

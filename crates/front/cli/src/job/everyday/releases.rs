@@ -2,6 +2,7 @@
 
 use super::changes::ServicesArgs;
 use super::target::{FoundJob, Intent, short_name};
+use super::verdicts::{Statuses, assessment_at, note_worse, read_statuses};
 use crate::CliResult;
 use crate::client::ConnectArgs;
 use crate::job::log_search::format_time;
@@ -64,7 +65,12 @@ impl ReleasesArgs {
                 Err("each service has its own versions: `synod releases SERVICE --diff`".into())
             }
             (_, None) => {
-                print_releases(&finder.connect, &services);
+                let statuses = read_statuses(&finder, &services).await;
+                print_releases(&finder.connect, &services, &statuses);
+
+                for (application, own) in &statuses {
+                    note_worse(&finder, application, own).await?;
+                }
                 super::history::note_stops(&finder, &services).await
             }
         }
@@ -93,22 +99,36 @@ impl ReleasesArgs {
 }
 
 /// Prints each service's versions, newest first.
-fn print_releases(connect: &ConnectArgs, services: &[&FoundJob]) {
+fn print_releases(connect: &ConnectArgs, services: &[&FoundJob], statuses: &Statuses) {
+    let assessment = |job: &FoundJob, at_ms: Option<u64>| {
+        assessment_at(statuses.get(job.application())?, at_ms?)
+    };
     let releases = services.iter().flat_map(|job| repeat(*job).zip(job.record().releases()));
     let json = |(job, one): (&FoundJob, Release)| {
         json!({
             "application": job.application(), "service": short_name(job.spec()),
             "version": one.version, "state": one.state, "image": one.image, "changes": one.changes,
             "error": one.error, "user": one.user, "time": one.at_ms.map(format_time),
+            "verdict": assessment(job, one.at_ms).map(|found| found.to_json()),
         })
     };
     let row = |(job, one): (&FoundJob, Release)| {
+        let verdict = assessment(job, one.at_ms).map_or("-", |found| found.label()).to_owned();
         let time = one.at_ms.map(synod_base::format_timestamp);
         let [image, time, user] =
             [one.image, time, one.user].map(|cell| cell.unwrap_or("-".into()));
         let changes = one.error.unwrap_or_else(|| one.changes.join(", "));
-        [job.label(), one.version.to_string(), one.state.into(), image, time, user, changes]
+        [
+            job.label(),
+            one.version.to_string(),
+            one.state.into(),
+            image,
+            time,
+            user,
+            verdict,
+            changes,
+        ]
     };
-    let headings = ["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "CHANGES"];
+    let headings = ["SERVICE", "VERSION", "STATE", "IMAGE", "DEPLOYED", "BY", "VERDICT", "CHANGES"];
     connect.print_list(releases, json, headings, row);
 }

@@ -7,6 +7,7 @@ mod probes;
 mod removal;
 mod simulation;
 mod upgrades;
+mod verdicts;
 mod world;
 
 use crate::model::releases::{Action, Dependency, Deployment, Intent, RunState, Service};

@@ -1,0 +1,140 @@
+//! The stored verdict, and its wording.
+
+use crate::JobError;
+use crate::model::releases::Archive;
+use crate::model::releases::archive::{prefix, read_key};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::fmt;
+use std::ops::Range;
+use synod_jobs_placement::format_bytes;
+
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub enum Verdict {
+    Worse,
+    NoWorse,
+    #[default]
+    TooLittleTraffic,
+}
+
+/// A quantity in which releases are compared, the gravest first.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Measure {
+    /// The share of requests with a 5xx status.
+    ServerErrors,
+    /// The share of requests with a 4xx status.
+    ClientErrors,
+    /// The share of statements that fail.
+    StatementErrors,
+    /// Unexpected exits in an hour.
+    Exits,
+    /// A page's median latency, s.
+    Latency,
+    /// A statement's median latency, s.
+    StatementLatency,
+    StatementsPerRequest,
+    /// The memory of the largest instance, bytes.
+    Memory,
+}
+
+/// One measure of a service.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Subject {
+    pub measure: Measure,
+    /// The page or the statement's shape; empty for the whole service.
+    pub part: String,
+    pub job: String,
+}
+
+/// A way in which a release is worse.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct Regression {
+    pub subject: Subject,
+    pub before: f64,
+    pub after: f64,
+}
+
+impl fmt::Display for Regression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Subject { measure, part, job } = &self.subject;
+        let [before, after] = [self.before, self.after].map(|number| match measure {
+            Measure::ServerErrors | Measure::ClientErrors | Measure::StatementErrors => {
+                format!("{:.0} %", number * 100.0)
+            }
+            Measure::Latency | Measure::StatementLatency => format!("{:.0} ms", number * 1e3),
+            Measure::Exits | Measure::StatementsPerRequest => format!("{number:.0}"),
+            Measure::Memory => format_bytes(number as u64),
+        });
+
+        let requests = if part.is_empty() { "requests" } else { part.as_str() };
+        let change = match measure {
+            Measure::ServerErrors => format!("{after} of {requests} get a 5xx status"),
+            Measure::ClientErrors => format!("{after} of {requests} get a 4xx status"),
+            Measure::StatementErrors => format!("{after} of its statements fail"),
+            Measure::Exits => format!("it exits {after} times an hour"),
+            Measure::Latency | Measure::StatementLatency => format!("{part} takes {after}"),
+            Measure::StatementsPerRequest => format!("it sends {after} statements per request"),
+            Measure::Memory => format!("an instance uses {after} of memory"),
+        };
+        write!(f, "{job}: {change} (before: {before})")
+    }
+}
+
+/// How a release compares with the one before it. Times are Unix time, ms.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
+pub struct Assessment {
+    pub release: u64,
+    pub compared_with: u64,
+    /// The time whose measurements stand for that release.
+    pub baseline_ms: Range<u64>,
+    /// When the leader saw that this release had succeeded.
+    pub since_ms: u64,
+    /// The later times that do not count, oldest first.
+    pub gaps_ms: Vec<Range<u64>>,
+    pub verdict: Verdict,
+    /// The reasons for [`Verdict::Worse`].
+    pub regressions: Vec<Regression>,
+    /// When the verdict became final.
+    pub ended_ms: Option<u64>,
+}
+
+impl Assessment {
+    pub fn label(&self) -> &'static str {
+        match (self.verdict, self.ended_ms) {
+            (Verdict::Worse, _) => "worse",
+            (Verdict::NoWorse, Some(_)) => "no worse",
+            (Verdict::NoWorse, None) => "no worse so far",
+            (Verdict::TooLittleTraffic, Some(_)) => "too little traffic",
+            (Verdict::TooLittleTraffic, None) => "watching",
+        }
+    }
+
+    pub fn evidence(&self) -> Vec<String> {
+        self.regressions.iter().map(Regression::to_string).collect()
+    }
+
+    /// Returns the form that commands and the console share.
+    pub fn to_json(&self) -> Value {
+        json!({
+            "release": self.release, "compared_with": self.compared_with,
+            "result": self.verdict, "is_final": self.ended_ms.is_some(), "label": self.label(),
+            "regressions": self.regressions, "evidence": self.evidence(),
+        })
+    }
+}
+
+pub fn key(application: &str, number: u64) -> String {
+    format!("{}verdict/{number}", prefix(application))
+}
+
+impl Archive<'_> {
+    /// Reads a release's assessment, with the revision of its last write.
+    pub fn assessment(&self, number: u64) -> Result<Option<(Assessment, i64)>, JobError> {
+        let key = key(self.application, number);
+        let Some(entry) = read_key(self.read, &key)? else { return Ok(None) };
+
+        Ok(Some((synod_facts::decode(key.as_bytes(), &entry.value)?, entry.modified)))
+    }
+}

@@ -1,0 +1,60 @@
+//! The verdicts in the lists of releases and versions.
+
+use super::target::{Finder, FoundJob};
+use crate::CliResult;
+use crate::job::with_timeout;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_cli_base::{note, printable};
+use synod_jobs::api::{ReleaseStatus, ReleasesRequest};
+use synod_jobs::model::releases::verdict::{Assessment, Verdict};
+use synod_jobs::{DEFAULT_APPLICATION, Scope};
+
+/// The releases of each application, newest first.
+pub(super) type Statuses = BTreeMap<String, Vec<ReleaseStatus>>;
+
+/// Reads the releases of some services' applications. Their versions are worth listing without them.
+pub(super) async fn read_statuses(finder: &Finder, services: &[&FoundJob]) -> Statuses {
+    let mut applications =
+        BTreeSet::from_iter(services.iter().map(|job| job.application().to_owned()));
+    applications.remove(DEFAULT_APPLICATION);
+
+    let mut all = Statuses::new();
+    for name in applications {
+        let request =
+            ReleasesRequest { application: name.clone(), number: None, with_source: false };
+        match with_timeout(&finder.connect, finder.jobs.releases(&request)).await {
+            Ok(statuses) => {
+                all.insert(name, statuses);
+            }
+            Err(error) => note(&printable(&format!("the verdicts of {name} are unknown: {error}"))),
+        }
+    }
+    all
+}
+
+/// Returns the assessment of the release that was being carried out at a time.
+pub(super) fn assessment_at(statuses: &[ReleaseStatus], at_ms: u64) -> Option<&Assessment> {
+    let status = statuses.iter().find(|status| status.release.at_ms <= at_ms)?;
+    status.assessment.as_ref().filter(|assessment| at_ms <= assessment.since_ms)
+}
+
+/// Says why the running release is worse, if it is, and how to undo it.
+pub(super) async fn note_worse(
+    finder: &Finder,
+    application: &str,
+    statuses: &[ReleaseStatus],
+) -> CliResult {
+    let newest = statuses.first().and_then(|status| status.assessment.as_ref());
+    let Some(assessment) = newest.filter(|one| one.verdict == Verdict::Worse) else {
+        return Ok(());
+    };
+
+    let jobs = finder.jobs.scoped(Scope::Application(application.to_owned()));
+    let view = with_timeout(&finder.connect, jobs.view()).await?;
+    if let Some(worse) = view.worse_release(application, assessment) {
+        for line in [vec![worse.summary()], assessment.evidence(), vec![worse.remedy]].concat() {
+            note(&printable(&line));
+        }
+    }
+    Ok(())
+}
