@@ -8,6 +8,7 @@ use crate::manifest::{ChunkId, Dump, Packed};
 use crate::upload::{Upload, Uploader};
 use crate::{BackupError, DumpWriter, Repository, Result};
 use bytes::Bytes;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io::{self, Read};
 use synod_volume_archive::{Catalog, Index, PackStore, Unpacker};
 
@@ -16,6 +17,8 @@ const CHECK_ROUNDS: usize = 30;
 /// The least number of packs that a backup authenticates. Of the others, it checks only the length.
 const CHECKED_PACKS_MIN: usize = 16;
 const CHECK_THREADS: usize = 8;
+/// From this number of packs on, listing all chunks takes far fewer requests than asking for each pack.
+const LISTED_PACKS_MIN: usize = if cfg!(test) { 1 } else { 1_024 };
 
 fn damaged(reason: impl std::fmt::Display) -> BackupError {
     BackupError::damaged("a volume's catalog", reason)
@@ -73,6 +76,21 @@ fn check_reach(start: u32, packs: &[ChunkId]) -> u32 {
     distances.get(count - 1).copied().unwrap_or(u32::MAX)
 }
 
+/// Returns the lengths of a large copy's packs, as far as the target lists them.
+fn list_lengths(repository: &Repository, packs: &[ChunkId]) -> Result<HashMap<ChunkId, u64>> {
+    let mut lengths = HashMap::new();
+    if packs.len() < LISTED_PACKS_MIN {
+        return Ok(lengths);
+    }
+
+    let wanted: HashSet<ChunkId> = packs.iter().copied().collect();
+    for first_byte in BTreeSet::from_iter(packs.iter().map(|id| id.0[0])) {
+        let listed = repository.list_chunks(first_byte)?;
+        lengths.extend(listed.into_iter().filter(|(id, _)| wanted.contains(id)));
+    }
+    Ok(lengths)
+}
+
 struct Packs {
     repository: Repository,
     uploader: Uploader,
@@ -115,8 +133,14 @@ impl PackedWriter {
         let Some(packed) = &earlier.packed else { return Ok(writer) };
         let (catalog, packs) = open(repository, earlier, packed)?;
         let reach = check_reach(packed.next_check, packs);
-        let check =
-            |id: &ChunkId| repository.chunk_length(*id, distance(packed.next_check, *id) <= reach);
+        let listed = list_lengths(repository, packs)?;
+        let check = |id: &ChunkId| {
+            let is_checked = distance(packed.next_check, *id) <= reach;
+            match listed.get(id) {
+                Some(length) if !is_checked => Ok(*length),
+                _ => repository.chunk_length(*id, is_checked),
+            }
+        };
         let lengths: Result<Vec<Vec<u64>>> = std::thread::scope(|scope| {
             let shares = packs.chunks(packs.len().div_ceil(CHECK_THREADS).max(1));
             let threads = shares.map(|ids| scope.spawn(move || ids.iter().map(check).collect()));

@@ -313,13 +313,13 @@ impl Window {
         Ok(series.wal(base, *mark, mark.segment_at(base.start_lsn))?.is_some())
     }
 
-    /// Returns the paths and lengths of two files that never change, and without which nothing of this
+    /// Returns the paths and lengths of files whose length rarely changes, and without which nothing of this
     /// window can be restored. A missing one has the length 0.
     pub fn sample(&self) -> Result<BTreeMap<String, u64>> {
         let manifest = format!("backup/db/{}/backup.manifest", self.label());
 
         let mut sample = BTreeMap::new();
-        for name in [manifest.as_str(), ARCHIVE_INFO] {
+        for name in [manifest.as_str(), BACKUP_INFO, MARKS] {
             let length = self.series.length(name)?.unwrap_or(0);
             sample.insert(format!("{}/{name}", self.series.root()), length);
         }

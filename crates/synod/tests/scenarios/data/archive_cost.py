@@ -3,13 +3,12 @@
 It runs in real time, for MINUTES (a multiple of 5). To measure another version, set TEMPLATE to its `postgres.yaml`.
 """
 
-import json
 import os
 import time
 from collections import Counter
 from pathlib import Path
 
-from scenarios.data.protected_archive import AS_POSTGRES, archived_row, install
+from scenarios.data.protected_archive import AS_POSTGRES, archived_row, audit, install
 from scenarios.data.protected_bucket import FILES, TARGET, Handler, record
 from scenarios.data.replicas import inside, primary, sql
 from scenarios.harness.base import ROOT, SYNOD, main, start, synod
@@ -70,7 +69,7 @@ def hourly_work() -> None:
     sql("SELECT pg_switch_wal()")
     COUNTS["bytes to each standby"] += wal_bytes() - first
 
-    synod("put", "synod/backup/audit", json.dumps(record("audit") | {"checked_ms": 0}))
+    audit()
     archived_row()
 
 
@@ -81,6 +80,13 @@ def test() -> None:
 
     # Standbys archive the first segments a little later than the primary.
     time.sleep(10)
+
+    # Each hour's first audit is a thorough one, which five minutes would count twelve times.
+    if record("audit"):
+        if time.gmtime().tm_min >= 54:
+            time.sleep(3601 - time.time() % 3600)
+        audit()
+
     loss = watch()
     month = in_a_month(f"{MINUTES} minutes", DAYS * 24 * 60 / MINUTES)
     assert int(sql("SELECT count(*) FROM rows")) >= MINUTES * 50

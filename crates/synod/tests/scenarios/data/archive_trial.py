@@ -59,12 +59,12 @@ def rows() -> None:
     sql("DELETE FROM orders WHERE id <= 137; INSERT INTO orders (n) VALUES (0)")
     synod(*RESTORE, "--time", moment)
 
-    copy = "shop-db-at-" + moment[11:19].replace(":", "")
+    copy = "db-at-" + moment[11:19].replace(":", "")
     manual = (ROOT / "docs/use/point-in-time.md").read_text()
     [command] = re.findall(r"`synod exec [^`]*pg_dump[^`]*`", manual)
-    assert paste(command.replace("db-at-140530", copy).replace(" db ", " shop-db ")) == 1
+    assert paste(command.replace("db-at-140530", copy).replace(" -T ", " -T -p shop ")) == 1
 
-    synod("job", "stop", copy)
+    synod("job", "stop", f"shop-{copy}")
     assert sql("INSERT INTO orders (n) VALUES (0); SELECT count(*), max(id) FROM orders") == "502|502"
 
 

@@ -118,7 +118,7 @@ def install(template: str, replicas: int, handler: type[Handler]) -> None:
     """Starts a bucket, and a database with the table `rows` that is archived there."""
     server = ThreadingHTTPServer(("", 8099), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
-    os.environ.update(BUCKET)
+    os.environ.update(BUCKET, SYNOD_BACKUP_AFTER_RELEASE_S="0")
 
     synod("backup", "key", "backup.key")
     schedule = [f"--backup-to={TARGET[0]}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
