@@ -1,0 +1,224 @@
+"""scenarios.data.majors SYNOD PEERS [CASE...]: PostgreSQL changes its major version under a writer, and goes back."""
+
+import json
+import os
+import threading
+import time
+from datetime import datetime, timezone
+from functools import cache
+from http.server import ThreadingHTTPServer
+from pathlib import Path
+
+from reference.push import Registry
+
+from scenarios.data.major_images import push_version
+from scenarios.data.protected_bucket import TARGET, Handler, record
+from scenarios.data.replicas import ARCHIVE, VOLUME, primary
+from scenarios.data.volumes import refused
+from scenarios.harness.base import ROOT, SYNOD, Machine, key_pair, main, start, start_cluster, synod, wait_for
+from scenarios.harness.cases import run_cases
+from scenarios.harness.judge import build_images
+
+[POSTGRES] = build_images("postgres")
+BUCKET = {"AWS_ENDPOINT_URL": "http://198.18.0.100:8099", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
+MACHINES: list[Machine] = []
+UPGRADE = "--upgrade-database"
+UNDO = "--undo-database-upgrade"
+HOME = "/var/lib/postgresql"
+SCHEMA = """
+CREATE ROLE writer LOGIN PASSWORD 'secret';
+CREATE TABLE rows (id serial PRIMARY KEY);
+ALTER TABLE rows OWNER TO writer;
+CREATE UNLOGGED TABLE unlogged AS SELECT generate_series(1, 1000) AS id;
+ALTER SYSTEM SET work_mem = '7MB';
+"""
+WRITE = "id=$$(psql -XAtq -c 'INSERT INTO rows DEFAULT VALUES RETURNING id') && echo $$id >>/tmp/acknowledged"
+WRITER = {
+    "image": "client:15",
+    "pull_policy": "never",
+    "entrypoint": ["sh", "-c", f"while :; do {WRITE}; sleep 0.2; done 2>/dev/null"],
+    "environment": {"PGHOST": "db", "PGUSER": "writer", "PGPASSWORD": "secret", "PGDATABASE": "postgres", "PGCONNECT_TIMEOUT": "3"},
+    "tmpfs": [f"{HOME}/data"],
+    "stop_signal": "SIGKILL",
+}
+
+
+@cache
+def push(archive: str, name: str, major: int) -> None:
+    push_version(Registry(f"{MACHINES[0].address}:9000", *key_pair()), archive, name, major)
+
+
+class Application:
+    """A database and its writer. The database of `shop` has replicas."""
+
+    def __init__(self, name: str, major: int) -> None:
+        self.name = name
+        self.is_replicated = name == "shop"
+        synod(*self.deployment(major))
+        self.sql(SCHEMA)
+        self.assert_serves(major)
+
+    def deployment(self, major: int, path: str = f"{HOME}/data") -> list[str]:
+        """Writes the files for a version, and returns the command that deploys them."""
+        project: dict[str, object]
+        if self.is_replicated:
+            push(ARCHIVE, "shop/postgres-patroni", major)
+            Path(".env").write_text(f"POSTGRES_PASSWORD=secret\nPOSTGRES_MAJOR={major}\n")
+            project = {"include": ["postgres.yaml"], "services": {"writer": WRITER}}
+        else:
+            push(POSTGRES, "reference/postgres", major)
+            database = {
+                "image": f"reference/postgres:{major}",
+                "pull_policy": "never",
+                "environment": {"POSTGRES_PASSWORD": "secret"},
+                "volumes": [f"rows:{path}"],
+                "healthcheck": {"test": "pg_isready -h 127.0.0.1", "interval": "1s", "retries": 60},
+            }
+            project = {"services": {"db": database, "writer": WRITER}, "volumes": {"rows": {}}}
+
+        Path("compose.yaml").write_text(json.dumps(project | {"name": self.name}))
+        return ["deploy", "compose.yaml", "--no-build", "--min-healthy-time=1s"]
+
+    def sql(self, text: str) -> str:
+        task = primary() if self.is_replicated else 0
+        psql = ["psql", "-XAtq", "-U", "postgres", "-v", "ON_ERROR_STOP=1"]
+        return synod("job", "exec", f"{self.name}-db", f"--task={task}", "--", *psql, input=text).strip()
+
+    def acknowledged(self) -> list[str]:
+        return synod("job", "exec", f"{self.name}-writer", "--", "cat", "/tmp/acknowledged", input="").split()
+
+    def started(self) -> str:
+        return self.sql("SELECT pg_postmaster_start_time()")
+
+    def assert_serves(self, major: int) -> None:
+        assert int(self.sql("SHOW server_version_num")) // 10000 == major
+        count = len(wait_for("a row", self.acknowledged, 60))
+        wait_for("further rows", lambda: len(self.acknowledged()) > count + 2, 60)
+
+    def assert_upgraded(self, major: int) -> None:
+        self.assert_serves(major)
+
+        # A lost row would be missing, or its number would be given out again.
+        acknowledged = self.acknowledged()
+        assert acknowledged[0] == "1" and len(set(acknowledged)) == len(acknowledged), acknowledged
+        assert set(acknowledged) <= set(self.sql("SELECT id FROM rows").split())
+        assert self.sql("SELECT count(*), current_setting('work_mem') FROM unlogged") == "1000|7MB"
+        print(f"{self.name} has all {len(acknowledged)} acknowledged rows in PostgreSQL {major}")
+
+        self.sql("CREATE TABLE later AS SELECT 1 AS id")
+        wait_for("the removal of the temporary volumes", lambda: "-verify-" not in synod("volume", "list"), 60)
+
+    def assert_restores(self, volume: str, *options: str) -> None:
+        self.sql("DELETE FROM later")
+        synod("volume", "restore", volume, "--replace", *options)
+        assert self.sql("SELECT id FROM later") == "1"
+
+    def undo(self, major: int) -> None:
+        refused(UNDO, *self.deployment(major))
+        synod(*self.deployment(major), UNDO)
+        self.assert_serves(major)
+        assert self.sql("SELECT to_regclass('later') IS NULL, min(id) FROM rows") == "t|1"
+
+
+def single() -> None:
+    solo = Application("solo", 15)
+    synod("backup", "create")
+
+    started = solo.started()
+    refused(UPGRADE, *solo.deployment(18, HOME))
+    refused(f"mount that at {HOME},", *solo.deployment(18), UPGRADE)
+
+    # Version 17 has removed this column.
+    solo.sql("CREATE VIEW outdated AS SELECT checkpoints_timed FROM pg_stat_bgwriter")
+    refused("checkpoints_timed", *solo.deployment(18, HOME), UPGRADE)
+    solo.sql("DROP VIEW outdated")
+    assert solo.started() == started
+
+    synod(*solo.deployment(18, HOME), UPGRADE)
+    solo.assert_upgraded(18)
+
+    started = solo.started()
+    synod(*solo.deployment(18, HOME), UPGRADE)
+    refused("15 cannot read", "rollback", "--to=1")
+    refused("of PostgreSQL 15", "volume", "restore", "solo_rows", "--replace")
+    assert solo.started() == started
+
+    synod("backup", "create")
+    solo.assert_restores("solo_rows")
+    solo.undo(15)
+    synod("deploy", "compose.yaml", "--down")
+
+
+def interrupted() -> None:
+    """The command and the member that does the work both die while the database is down."""
+    blog = Application("blog", 15)
+    command = start("upgrade", SYNOD, *blog.deployment(18, HOME), UPGRADE)
+    wait_for("the stop", lambda: "loading the data" in Path("upgrade.log").read_text(), 180)
+    command.kill()
+
+    operation = json.loads(synod("get", "--prefix", "--print-value-only", "synod/backup/operation/active/"))
+    next(one for one in MACHINES if one.name == operation["status"]["node"]).crash()
+    wait_for("the old version", lambda: blog.sql("SHOW server_version_num").startswith("15"), 90)
+    blog.assert_serves(15)
+
+    synod("backup", "operations", operation["request"]["id"])
+    blog.assert_upgraded(18)
+    synod("deploy", "compose.yaml", "--down")
+
+
+def archived_moment() -> str:
+    """Returns a moment that follows a base backup of the current data, whose end is rounded up."""
+    for _ in range(2):
+        time.sleep(1)
+        moment = time.time()
+        wait_for_archive(moment)
+    return datetime.fromtimestamp(moment, timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def wait_for_archive(moment: float) -> None:
+    wait_for("the archive", lambda: (record("archives/shop-db") or 0) >= moment * 1000, 120)
+
+
+def replicated() -> None:
+    """Debian 12's pgBackRest knows no version after 15."""
+    template = (ROOT / "deploy/postgres.yaml").read_text()
+    Path("postgres.yaml").write_text(template.replace("INTERVAL = 60", "INTERVAL = 6"))
+    shop = Application("shop", 14)
+    earlier = archived_moment()
+    synod("backup", "create")
+
+    refused(UPGRADE, *shop.deployment(15))
+    synod(*shop.deployment(15), UPGRADE)
+    shop.assert_upgraded(15)
+    assert shop.sql("SELECT has_schema_privilege('writer', 'public', 'CREATE')") == "t"
+    wait_for("both standbys", lambda: shop.sql("SELECT count(*) FROM pg_stat_replication") == "2")
+
+    started = shop.started()
+    refused("of PostgreSQL 14", "volume", "restore", VOLUME, "--replace")
+    refused("of PostgreSQL 14", "volume", "restore", VOLUME, "--replace", "--time", earlier)
+    assert shop.started() == started
+
+    synod("backup", "create")
+    synod("volume", "restore", VOLUME, "--replace", "--dry-run")
+    shop.assert_restores(VOLUME, "--time", archived_moment())
+    shop.undo(14)
+
+
+def test() -> None:
+    threading.Thread(target=ThreadingHTTPServer(("", 8099), Handler).serve_forever, daemon=True).start()
+    synod("backup", "key", "backup.key")
+    options = [f"--backup-to={TARGET[0]}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
+
+    os.environ.update(BUCKET)
+    MACHINES.extend(start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", *options, is_apart=True, has_ids=True))
+
+    # Only the nodes keep the bucket's variables, which would redirect the upload of mounted files.
+    variables = [f"{name}={os.environ.pop(name)}" for name in BUCKET]
+    for machine in MACHINES:
+        machine.server = ["env", *variables, *machine.server]
+
+    push(POSTGRES, "client", 15)
+    run_cases(single, interrupted, replicated)
+
+
+main(test)
