@@ -340,6 +340,8 @@ pub fn docker(root: &Path) -> Result<(), String> {
     let has = |program: &str| Command::new(program).arg("--help").output().is_ok();
     if has("micromamba") {
         conda(&dir, "compose-env", &[DOCKER_COMPOSE])?;
+        conda(&dir, "postgres14-env", &["postgresql=14"])?;
+        conda(&dir, "postgres18-env", &["postgresql=18"])?;
     }
     if has("npm") {
         npm(&dir, "axe", AXE)?;

@@ -456,6 +456,17 @@ fn database_refuses_data_that_another_glibc_has_sorted() {
     run("data.collation", &[], &[crate::common::postgres::programs().display().to_string()]);
 }
 
+#[test]
+fn postgres_changes_its_major_version_with_every_row() {
+    let cases = ["single", "interrupted"].map(String::from);
+    run("data.majors", &["deb/runc", "postgres18-env"], &cases);
+}
+
+#[test]
+fn replicated_postgres_archives_its_wal_after_a_major_upgrade() {
+    run("data.majors", &["deb/runc", "postgres14-env"], &["replicated".to_owned()]);
+}
+
 fn replicas(case: &str) {
     run("data.replicas", &["deb/runc", "deb/busybox-static"], &[case.to_owned()]);
 }

@@ -95,9 +95,13 @@ impl JobSnapshot {
     /// Returns the major version of a service's data, and its volume.
     fn postgres_data(&self, service: &str) -> Option<(u32, &VolumeMount)> {
         let record = self.record(service).filter(|live| live.job.postgres_major().is_some())?;
-        let proven = match record.rollout.in_progress && !record.rollout.is_rollback() {
-            true => &record.rollout.previous.as_ref()?.job,
-            false => &record.job,
+        let is_upgraded = |mount: &VolumeMount| self.former_major(&mount.name).is_some();
+        let proven = match &record.rollout.previous {
+            _ if !record.rollout.in_progress || record.rollout.is_rollback() => &record.job,
+            Some(previous) => &previous.job,
+            None if record.job.volumes.iter().any(is_upgraded) => &record.job,
+            // A first deployment that fails may try another version.
+            None => return None,
         };
 
         let mount = proven.postgres_mount()?;
