@@ -25,7 +25,7 @@ const MAJORS: RangeInclusive<u32> = 10..=30;
 /// From this version on, the official image keeps each version's data in a directory of its own.
 const FIRST_WITH_OWN_DIRECTORY: u32 = 18;
 const HOME: &str = "/var/lib/postgresql";
-const MANUAL: &str = "docs/use/postgres-upgrade.md";
+const MANUAL: &str = "docs/operate/postgres-upgrade.md";
 
 fn reference_of(job: &Job) -> Option<ImageReference> {
     job.image.as_ref()?.name.parse().ok()
