@@ -103,7 +103,10 @@ const TIPS: &[(&[&str], &str)] = &[
     ),
     (&["build", "push"], "`synod deploy` builds and uploads the images of the Compose file"),
     (&["pull"], "`synod deploy --pull always` pulls the images again, and updates the services"),
-    (&["images"], "`synod releases` lists the versions of services, with their images"),
+    (
+        &["images", "rmi"],
+        "`synod image list` lists the images, and `synod image remove` removes one",
+    ),
     (&["stats"], "`synod top SERVICE` shows the CPU and memory of a service's instances"),
     (
         &["inspect", "describe", "events"],
@@ -173,11 +176,7 @@ const NAMESAKES: [(&str, &str); 4] = [
 
 /// Tips for the words of other tools that only one command meets.
 const COMMAND_TIPS: [(&str, &[&str], &str); 6] = [
-    (
-        "deploy",
-        &["-d", "--wait", "--build"],
-        "`synod deploy` always builds, and returns once the services run",
-    ),
+    ("deploy", &["-d", "--wait"], "`synod deploy` returns once the services run"),
     (
         "deploy",
         &["--force-recreate"],
@@ -186,7 +185,7 @@ const COMMAND_TIPS: [(&str, &[&str], &str); 6] = [
     (
         "run",
         &["--image", "--command"],
-        "`synod run` takes a deployed service; `synod job run` takes any image or program",
+        "`synod run` takes a service; `synod job run` takes any image or program",
     ),
     (
         "run",

@@ -59,6 +59,8 @@ enum Command {
     Application(job::ApplicationArgs),
     /// Show the containers' network, and change its address range
     Network(job::network::NetworkArgs),
+    /// List and remove the images in the cluster's registry
+    Image(job::ImageArgs),
     /// List, move, copy and recover the volumes that store service data
     #[command(alias = "volumes")]
     Volume(Box<backup::VolumeArgs>),
@@ -186,6 +188,7 @@ fn run_command() -> ExitCode {
         },
         Command::Application(args) => job::run_application(args),
         Command::Network(args) => job::network::run(args),
+        Command::Image(args) => args.run(),
         Command::Volume(args) => args.run(),
         Command::Object(args) => object::run(args),
         Command::Backup(args) => backup::run(args),

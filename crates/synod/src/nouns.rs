@@ -10,8 +10,8 @@ use std::ffi::OsString;
 const NOUNS: [(&str, &str, &str); 4] = [
     (
         "admin",
-        "Manage members, join tokens, certificates, sealing and the network",
-        "member join-token network cluster-file certificate auth secrets",
+        "Manage members, join tokens, certificates, images and the network",
+        "member join-token network cluster-file certificate auth secrets image",
     ),
     (
         "keyspace",

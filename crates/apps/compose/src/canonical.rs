@@ -98,6 +98,13 @@ impl Origin<'_> {
                 if let Some(args) = value.get_mut("args") {
                     self.rewrite_variables(args);
                 }
+                for (key, value) in value.as_object_mut().into_iter().flatten() {
+                    match key.as_str() {
+                        "secrets" | "extra_hosts" => self.rewrite_setting(key, value),
+                        "additional_contexts" | "ssh" => self.rewrite_places(value),
+                        _ => {}
+                    }
+                }
             }
             "x-synod" => {
                 crate::route_files::PAGES.iter().for_each(|page| self.resolve_key(value, page));
@@ -111,6 +118,26 @@ impl Origin<'_> {
                 self.resolve_key(value, "file");
             }
             _ => {}
+        }
+    }
+
+    /// Rewrites the named contexts or SSH keys of a build as a mapping.
+    fn rewrite_places(&self, value: &mut Value) {
+        if value.is_string() {
+            as_list(value);
+        }
+        assignments_to_mapping(value);
+
+        for place in value.as_object_mut().into_iter().flat_map(Map::values_mut) {
+            match place.as_str() {
+                Some("") => *place = Value::Null,
+                Some(path)
+                    if !is_remote(path) && !path.starts_with(crate::build::SERVICE_CONTEXT) =>
+                {
+                    *place = self.resolve(path).into();
+                }
+                _ => {}
+            }
         }
     }
 

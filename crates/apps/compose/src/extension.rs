@@ -57,9 +57,25 @@ pub(crate) fn apply(
         || job.check_path.is_some()
         || job.scaling.is_some()
     {
+        let port = port.or_else(|| exposed_port(service, findings));
         put_served_port_first(service, port);
     }
     section.finish(&[], findings);
+}
+
+/// Returns the lowest port in the `expose` of a service that publishes no TCP port.
+fn exposed_port(service: &Service, findings: &mut Findings) -> Option<u16> {
+    if service.job.has_host_network() || !service.job.isolation.as_ref()?.published.is_empty() {
+        return None;
+    }
+
+    let lowest = *service.routing.exposed.first()?;
+    if service.routing.exposed.len() > 1 {
+        let message =
+            format!("the balancers send requests to port {lowest}; `x-synod.port` names another");
+        findings.ignore(&format!("{}.expose", service.path()), message);
+    }
+    Some(lowest)
 }
 
 /// Reads the options of a service's routes. The cluster checks their values.

@@ -66,6 +66,37 @@ fn origin(
     origin
 }
 
+/// Reads the `secrets` of a build, which never reach the cluster.
+pub(crate) fn build_secrets(
+    build: &mut Section,
+    context: &Context<'_>,
+    findings: &mut Findings,
+) -> BTreeMap<String, Result<Source, String>> {
+    let path = build.path_of("secrets");
+    let mut secrets = BTreeMap::new();
+    for entry in build.list("secrets") {
+        let mut entry = Section::new(path.clone(), entry, findings);
+        let key = entry.parse("source", findings, scalar).unwrap_or_default();
+        let id = entry.parse("target", findings, scalar).unwrap_or_else(|| key.clone());
+        entry.finish(&["uid", "gid", "mode"], findings);
+
+        let Some(declaration) = context.files.get(&("secrets", key.clone())).cloned() else {
+            findings.refuse(&path, format!("{key} is not declared under `secrets`"));
+            continue;
+        };
+
+        let mut deferred = Findings::default();
+        let found = origin(&key, declaration, context, &mut deferred);
+        let source = match (found, deferred.refused.first()) {
+            (_, Some(finding)) => Err(finding.to_string()),
+            (Some(Origin::Local(source)), None) => Ok(source),
+            _ => Err(format!("secrets.{key}: a build's secret needs `file` or `environment`")),
+        };
+        secrets.insert(id, source);
+    }
+    secrets
+}
+
 /// Reads a service's `secrets` and `configs`.
 pub(crate) fn mount(
     service: &mut Service,

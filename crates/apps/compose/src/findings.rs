@@ -53,6 +53,18 @@ fn push_once(list: &mut Vec<Finding>, path: &str, message: String) {
     }
 }
 
+/// Returns whether a key is `x-synod` in another case, or with one typing error.
+fn resembles_extension(key: &str) -> bool {
+    const NAME: &str = "synod";
+    let Some(name) = key.strip_prefix("x-").filter(|name| *name != NAME) else { return false };
+    let name = name.to_ascii_lowercase();
+
+    let start = name.bytes().zip(NAME.bytes()).take_while(|(a, b)| a == b).count();
+    let end = name.bytes().rev().zip(NAME.bytes().rev()).take_while(|(a, b)| a == b).count();
+    let is_shuffled = name.len() == NAME.len() && NAME.chars().all(|letter| name.contains(letter));
+    is_shuffled || start + end + 1 >= name.len().max(NAME.len())
+}
+
 /// A YAML mapping in the Compose file. Reading a key removes it.
 #[derive(Clone)]
 pub(crate) struct Section {
@@ -80,6 +92,12 @@ impl Section {
 
     pub fn take(&mut self, key: &str) -> Option<Value> {
         self.entries.remove(key).filter(|value| !value.is_null())
+    }
+
+    /// Unsets those of these keys that have an empty string, as `${NAME:-}` gives them.
+    pub fn drop_empty(&mut self, keys: &[&str]) {
+        self.entries
+            .retain(|key, value| value.as_str() != Some("") || !keys.contains(&key.as_str()));
     }
 
     /// Returns whether a key is there without a value.
@@ -152,6 +170,9 @@ impl Section {
                 _ => false,
             };
             let path = self.path_of(key);
+            if !is_empty && resembles_extension(key) {
+                findings.ignore(&path, "this key has no effect; did you mean `x-synod`?");
+            }
             if is_empty || (key.starts_with("x-") && key != "x-synod") {
                 continue;
             }

@@ -1,7 +1,6 @@
 //! The images that a deployment needs, and the order in which to build them.
 
-use crate::interpolate::Scope;
-use crate::{Build, ImageSource, Project, Service, Variables};
+use crate::{Build, Dockerfile, ImageSource, Project, Service};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::ImageReference;
 
@@ -13,43 +12,6 @@ fn image_of(service: &Service) -> Option<&str> {
 fn identity(name: &str) -> Option<String> {
     let reference: ImageReference = name.parse().ok()?;
     Some(reference.to_string().trim_start_matches("library/").to_owned())
-}
-
-/// Returns the identities of the images that a Dockerfile starts from, copies from or mounts.
-fn base_images(dockerfile: &str, args: &Variables) -> BTreeSet<String> {
-    let mut defaults = Variables::new();
-    let mut stages = BTreeSet::new();
-    let mut images = BTreeSet::new();
-
-    for line in crate::dotenv::normalize(dockerfile).replace("\\\n", "").lines() {
-        // The shell's syntax in a `RUN` need not be Compose's.
-        let mut scope = Scope { sets: &[args, &defaults], unset: &mut BTreeSet::new() };
-        let line = scope.interpolate(line).unwrap_or_else(|_| line.into()).replace(['"', '\''], "");
-
-        let mut words = line.split_whitespace();
-        let instruction = words.next().unwrap_or_default().to_ascii_uppercase();
-        let (flags, operands): (Vec<_>, Vec<_>) = words.partition(|word| word.starts_with("--"));
-
-        let mut used = Vec::new();
-        match instruction.as_str() {
-            "ARG" => {
-                let pairs = operands.iter().filter_map(|operand| operand.split_once('='));
-                defaults.extend(pairs.map(|(name, value)| (name.into(), value.into())));
-            }
-            "FROM" => used.extend(operands.first().copied()),
-            "COPY" | "RUN" => {
-                let options = flags.iter().flat_map(|flag| flag.split(','));
-                used.extend(options.filter_map(|option| Some(option.split_once("from=")?.1)));
-            }
-            _ => {}
-        }
-
-        images.extend(used.into_iter().filter(|name| !stages.contains(*name)).filter_map(identity));
-        if let ("FROM", [_, _, stage]) = (instruction.as_str(), &operands[..]) {
-            stages.insert(stage.to_ascii_lowercase());
-        }
-    }
-    images
 }
 
 /// Moves an image from `waiting` to `ordered`, after its bases. A cycle ends at its first image.
@@ -69,13 +31,20 @@ fn place<'a>(
 
 impl Project {
     fn users_of(&self, image: &str) -> impl Iterator<Item = &Service> {
-        self.services.iter().filter(move |service| image_of(service) == Some(image))
+        self.declared().filter(move |service| image_of(service) == Some(image))
+    }
+
+    /// Returns the file's spelling of an image that one of its services builds.
+    pub fn built_name(&self, image: &str) -> Option<&str> {
+        let wanted = identity(image)?;
+        let mut built =
+            self.declared().filter(|service| service.build.is_some()).filter_map(image_of);
+        built.find(|name| identity(name).as_ref() == Some(&wanted))
     }
 
     /// Returns how an image is built, if any service says so.
     pub fn build_of(&self, image: &str) -> Option<&Build> {
-        self.services
-            .iter()
+        self.declared()
             .find_map(|service| service.build.as_ref().filter(|_| image_of(service) == Some(image)))
     }
 
@@ -88,14 +57,15 @@ impl Project {
         let bases = |name: &str| {
             let build = self.build_of(name)?;
             let text = build.dockerfile_inline.clone().or_else(|| read_dockerfile(build))?;
-            Some(base_images(&text, &build.args))
+            let names = build.base_images(&Dockerfile::parse(&text, &build.args));
+            Some(BTreeSet::from_iter(names.iter().filter_map(|name| identity(name))))
         };
         let needed = self.selected().filter_map(image_of);
         let mut waiting = needed.map(|name| (name, bases(name).unwrap_or_default())).collect();
 
         // A service that only runs a built image may start before that image's dependencies.
         let mut ordered = Vec::new();
-        for service in &self.services {
+        for service in self.declared() {
             if let Some(name) = image_of(service)
                 && (service.build.is_some() || self.build_of(name).is_none())
             {

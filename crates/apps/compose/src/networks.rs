@@ -124,7 +124,11 @@ pub(crate) fn check_ports(services: &[Service], findings: &mut Findings) {
 pub(crate) fn publish(section: &mut Section, service: &mut Service, findings: &mut Findings) {
     // Every TCP port is reachable within the application, whether or not it is listed.
     for entry in section.list("expose").iter().flat_map(scalar) {
-        if !is_tcp(&PortEntry::from_short(&entry)) {
+        let port = PortEntry::from_short(&entry);
+        if is_tcp(&port) {
+            let first = port_range(&port.target).ok().map(|range| *range.start());
+            service.routing.exposed.extend(first.filter(|number| *number > 0));
+        } else {
             let message = format!("{entry}: services reach each other only by TCP");
             findings.ignore(&section.path_of("expose"), message);
         }

@@ -91,7 +91,19 @@ impl Project {
             deployment.services.push(Service { job, spec, depends_on, failure_action });
         }
         deployment.stop.extend(orphans(self, view).into_iter().filter(|_| self.stops_orphans));
+        deployment.stop.extend(self.scaled_to_zero(view));
         deployment
+    }
+
+    /// Returns the active jobs that the deployment stops, because their services have no replicas.
+    pub fn scaled_to_zero(&self, view: &JobSnapshot) -> Vec<String> {
+        let mut names = active_jobs(self, view);
+        names.retain(|name| self.stops_idle(name) && view.jobs[name].record.job.is_lasting());
+        names
+    }
+
+    fn stops_idle(&self, job: &str) -> bool {
+        self.idle.iter().any(|service| service.job.name == job && !service.is_skipped)
     }
 }
 
@@ -100,7 +112,9 @@ impl Project {
 fn contested_volume<'a>(project: &Project, job: &Job, other: &'a Job) -> Option<&'a str> {
     let is_own = belongs_to(other, &project.name);
     let is_orphan = is_own && is_orphan(project, other);
-    let mut mounts = other.volumes.iter().filter(|_| !(is_orphan && project.stops_orphans));
+    let is_leaving = is_orphan && project.stops_orphans
+        || is_own && other.is_lasting() && project.stops_idle(&other.name);
+    let mut mounts = other.volumes.iter().filter(|_| !is_leaving);
     let contested = mounts.find(|theirs| {
         let mut same = job.volumes.iter().filter(|mount| mount.name == theirs.name);
         same.any(|mount| !is_own || is_orphan || !mount.shared && !theirs.shared)
@@ -111,7 +125,7 @@ fn contested_volume<'a>(project: &Project, job: &Job, other: &'a Job) -> Option<
 fn is_orphan(project: &Project, job: &Job) -> bool {
     job.is_lasting()
         && !project.disabled_jobs.contains(&job.name)
-        && project.services.iter().all(|service| service.job.name != job.name)
+        && project.declared().all(|service| service.job.name != job.name)
 }
 
 /// Returns the application's jobs that have not ended, in the order in which to stop them.

@@ -52,8 +52,12 @@ pub struct Project {
     pub name: String,
     /// The enabled services, each after its dependencies.
     pub services: Vec<Service>,
+    /// The enabled services with `replicas: 0`, which a deployment stops.
+    pub idle: Vec<Service>,
     /// The jobs of services that no active profile enables.
     pub disabled_jobs: BTreeSet<String>,
+    /// For each of those services: its profiles, and the active ones.
+    pub profiles_for: BTreeMap<String, Vec<String>>,
     /// The cluster's files that the services mount, by name. One without a source is external.
     pub secrets: BTreeMap<String, Option<Source>>,
     /// Whether the deployment first stops the services that are no longer in the file.
@@ -113,6 +117,7 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
         sections.clear();
     }
     let (mut services, mut disabled_jobs) = (Vec::new(), BTreeSet::new());
+    let mut profiles_for = BTreeMap::<String, Vec<String>>::new();
     for (service, mut section) in sections {
         let service_profiles = section.list("profiles");
         let is_active =
@@ -121,6 +126,9 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
             services.push(service::translate(&service, section, &mut context, findings));
         } else {
             disabled_jobs.insert(service::job_name(&name, &service));
+            let active = profiles.iter().map(|profile| (*profile).to_owned());
+            profiles_for
+                .insert(service, service_profiles.iter().flat_map(scalar).chain(active).collect());
         }
     }
     if services.is_empty() && findings.refused.is_empty() {
@@ -136,6 +144,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     resolve_dependencies(&mut services, findings);
     networks::add_link_aliases(&mut services);
     bind_mounts::resolve_writable(&mut services, findings);
+    crate::build::resolve_contexts(&mut services, findings);
+    let idle = take_idle(&mut services);
     sharing::resolve(&mut services, findings);
     networks::check_ports(&services, findings);
     for service in &mut services {
@@ -146,7 +156,9 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
     Project {
         name,
         services,
+        idle,
         disabled_jobs,
+        profiles_for,
         secrets,
         node,
         undoes_failure,
@@ -158,7 +170,8 @@ fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> 
 impl Project {
     /// Limits the deployment to the named services, and optionally all that they depend on.
     pub fn select(&mut self, names: &[String], with_dependencies: bool) {
-        for name in names.iter().filter(|name| self.services.iter().all(|s| s.name != **name)) {
+        let known = BTreeSet::from_iter(self.declared().map(|service| service.name.clone()));
+        for name in names.iter().filter(|name| !known.contains(*name)) {
             let message = format!("{name} is not in the file, or needs its --profile");
             self.findings.refuse("--service", message);
         }
@@ -175,12 +188,39 @@ impl Project {
             wanted.extend(dependencies.map(|dependency| dependency.service.clone()));
         }
         self.secrets.retain(|name, _| files.contains(name));
+        for service in &mut self.idle {
+            service.is_skipped = !wanted.contains(&service.name);
+        }
+    }
+
+    /// Returns the enabled services, with or without replicas.
+    pub fn declared(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().chain(&self.idle)
+    }
+
+    /// Gives a service one replica if it has none.
+    pub fn wake(&mut self, name: &str) {
+        if let Some(index) = self.idle.iter().position(|service| service.name == name) {
+            let mut service = self.idle.remove(index);
+            service.job.count = 1;
+            self.services.push(service);
+        }
     }
 
     /// Returns the services that the deployment covers.
     pub fn selected(&self) -> impl Iterator<Item = &Service> {
         self.services.iter().filter(|service| !service.is_skipped)
     }
+}
+
+/// Takes out the services without replicas. As in Docker Compose, nothing waits for them.
+fn take_idle(services: &mut Vec<Service>) -> Vec<Service> {
+    let is_idle = |service: &mut Service| service.job.count == 0 && service.job.scaling.is_none();
+    let idle = Vec::from_iter(services.extract_if(.., is_idle));
+    for service in services {
+        service.dependencies.retain(|on| idle.iter().all(|other| other.name != on.service));
+    }
+    idle
 }
 
 /// Drops dependencies on absent services, and turns a service into a batch job if another service

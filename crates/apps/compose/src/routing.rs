@@ -17,6 +17,8 @@ const ANY_HOST: &str = "*";
 pub(crate) struct Routing {
     /// The container's port for HTTP requests, if the file names it.
     pub served_port: Option<u16>,
+    /// The TCP ports in `expose`. A range counts as its first port.
+    pub exposed: BTreeSet<u16>,
     pub every_machine: Vec<RangeInclusive<u16>>,
     pub options: RouteOptions,
     /// The user's own certificate, with its private key.

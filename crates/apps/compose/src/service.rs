@@ -37,6 +37,18 @@ const HARMLESS: [&str; 18] = [
     "oom_score_adj",
 ];
 
+/// Settings for which an empty string selects the default.
+const EMPTY_IS_UNSET: [&str; 8] = [
+    "container_name",
+    "hostname",
+    "image",
+    "network_mode",
+    "platform",
+    "pull_policy",
+    "restart",
+    "stop_signal",
+];
+
 /// Refused settings of a service, and what to do instead.
 const ALTERNATIVES: [(&str, &str); 3] = [
     ("ipc", "remove it, and set `shm_size` if the service needs more shared memory"),
@@ -168,6 +180,7 @@ pub(crate) fn translate(
     context: &mut Context<'_>,
     findings: &mut Findings,
 ) -> Service {
+    section.drop_empty(&EMPTY_IS_UNSET);
     let job = Job {
         command: words(&mut section, "command", findings).unwrap_or_default(),
         env: environment(&mut section, context, findings),
@@ -231,12 +244,12 @@ fn apply_image(
     findings: &mut Findings,
 ) {
     let image = section.parse("image", findings, scalar);
-    let platform = section.parse("platform", findings, scalar);
+    let platform = section.parse("platform", findings, scalar).filter(|name| name != "linux");
     if let Some(platform) = &platform {
         let architecture = platform.split('/').nth(1).unwrap_or(platform);
         service.job.constraints.push(constraint("arch", true, rust_architecture(architecture)));
     }
-    service.build = build::read(section, platform, context.input.directory, findings);
+    service.build = build::read(section, platform, context, findings);
     if image.is_none() && service.build.is_none() {
         findings.refuse(&section.path, "`image` or `build` is required");
     }

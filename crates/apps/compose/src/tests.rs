@@ -579,6 +579,8 @@ fn content_with_the_same_fingerprint_changes_nothing() {
 fn a_host_is_served_by_a_port_that_other_machines_reach() {
     for (settings, wanted) in [
         ("x-synod: { hosts: [a.example] }", "http=None"),
+        ("expose: [53/udp, 9000, 8000], x-synod: { hosts: [a.example] }", "http=Some(8000)"),
+        ("expose: [8000], x-synod: { hosts: [a.example], port: 82 }", "http=Some(82)"),
         ("ports: [81, 82], x-synod: { hosts: [a.example], port: 82 }", "p82=Some(82)"),
         ("ports: ['127.0.0.1:81:80'], x-synod: { hosts: [a.example] }", "http=Some(80)"),
     ] {
@@ -603,4 +605,40 @@ fn cpu_and_process_limits_are_obeyed() {
     assert_eq!(limits(nested), (Some(250), Some(7), 0));
     assert_eq!(limits("cpus: 0, pids_limit: -1"), (None, Some(16_384), 1));
     assert!(only_refusal(&read_service(&format!("cpus: 1, {nested}"))).contains("conflicts"));
+}
+
+#[test]
+fn empty_settings_select_the_defaults() {
+    let project = read_service("platform: '${X:-}', pull_policy: '', hostname: '', restart: ''");
+    assert_eq!(project.findings.refused, []);
+    assert_eq!(project.services, read_service("labels: {}").services);
+}
+
+#[test]
+fn misspelt_extension_is_reported() {
+    for (key, notices) in
+        [("x-Synod", 1), ("x-snyod", 1), ("x-synd", 1), ("x-synod-base", 0), ("x-sync", 0)]
+    {
+        let project = read_service(&format!("{key}: {{ hosts: [a.example] }}"));
+        assert_eq!(project.findings.ignored.len(), notices, "{key}");
+    }
+}
+
+#[test]
+fn service_without_replicas_is_stopped_and_not_awaited() {
+    let with_replicas = |count: u32| {
+        read(&format!(
+            "services: {{ a: {{ image: a, scale: {count} }}, b: {{ image: b, depends_on: [a] }} }}"
+        ))
+    };
+    let view = cluster([with_replicas(1).services[0].job.clone()]);
+
+    let mut project = with_replicas(0);
+    assert_eq!(project.findings.refused, []);
+    assert_eq!(job_names(&project), ["myshop-b"]);
+    assert_eq!(project.scaled_to_zero(&view), ["myshop-a"]);
+    assert!(orphans(&project, &view).is_empty());
+
+    project.select(&["b".into()], true);
+    assert!(project.scaled_to_zero(&view).is_empty());
 }

@@ -10,6 +10,7 @@ pub use settings::{DOCKER_HUB, DOCKER_HUB_NAMES, PullSettings};
 pub use synod_http_client::Login as RegistryLogin;
 
 use crate::S3Account;
+use crate::inventory::Provenance;
 use crate::outbound::{HttpClient, Trust};
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
@@ -95,7 +96,9 @@ impl ImageCopy<'_> {
                 let digest = entry.digest.as_str();
                 let image = fetch(&mut source, digest).await?;
                 copy_blobs(&mut source, destination, &image.manifest, report).await?;
-                destination.put_manifest(digest, &image.media_type, image.text).await?;
+                destination
+                    .put_manifest(digest, &image.media_type, image.text, &Provenance::Pulled)
+                    .await?;
             }
             // The cluster's registry accepts an index only if it has every manifest that the index
             // lists.
@@ -110,7 +113,9 @@ impl ImageCopy<'_> {
             copy_blobs(&mut source, destination, &top.manifest, report).await?;
         }
         let digest = digest_of(&top.text);
-        destination.put_manifest(self.copy_tag, &top.media_type, top.text).await?;
+        destination
+            .put_manifest(self.copy_tag, &top.media_type, top.text, &Provenance::Pulled)
+            .await?;
         Ok(digest)
     }
 }

@@ -15,6 +15,7 @@ pub mod blob_id;
 pub mod cluster;
 mod exposure;
 mod images;
+pub mod inventory;
 mod nodes;
 mod objects;
 pub mod outbound;

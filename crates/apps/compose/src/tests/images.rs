@@ -50,3 +50,20 @@ fn image_of_the_postgres_template_is_never_pulled() {
         );
     }
 }
+
+#[test]
+fn build_has_secrets_keys_and_additional_contexts() {
+    let project = read(
+        "services: { z: { build: . }, app: { build: { secrets: [token], ssh: [default, git=key], \
+         additional_contexts: [base=service:z, lib=../lib] } } }\n\
+         secrets: { token: { environment: FROM_SHELL } }",
+    );
+    assert_eq!(project.findings.refused, []);
+    assert!(project.secrets.is_empty());
+
+    let build = project.build_of("myshop-app").unwrap();
+    assert_eq!(Vec::from_iter(build.contexts.values()), ["docker-image://myshop-z", "/lib"]);
+    assert_eq!(build.ssh, [("default".into(), None), ("git".into(), Some("/My.Shop/key".into()))]);
+    assert_eq!(build.secrets["token"], Ok(crate::Source::Text("yes".into())));
+    assert_eq!(project.images(&|_| Some("FROM base".into()))[0].0, "myshop-z");
+}

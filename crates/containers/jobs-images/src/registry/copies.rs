@@ -3,8 +3,9 @@
 use super::Registry;
 use std::io::ErrorKind;
 use synod_oci::{Digest, ImageReference};
+use synod_s3_client::inventory::StoredImage;
 use synod_s3_client::{
-    DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin,
+    DOCKER_HUB, DOCKER_HUB_NAMES, ImageCopy, PullEvent, PullSettings, RegistryLogin, Repository,
 };
 
 /// Returns the host and repository that an image is pulled from, by Docker's rules.
@@ -78,6 +79,16 @@ impl Registry {
         }
         let Some(digest) = reference.digest else { return Ok(None) };
         Ok(self.s3.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
+    }
+
+    /// Returns the repository and tag under which the cluster stores an image.
+    pub fn stored_name(&self, text: &str) -> Result<(String, String), String> {
+        Ok(copy_name(&self.parse_reference(text)?))
+    }
+
+    /// Lists the images that the user may read.
+    pub async fn list(&self) -> Result<Vec<StoredImage>, String> {
+        Repository::list_all(self.s3.account()).await
     }
 
     /// Returns the host that an image would be pulled from, or `None` if it names this registry.

@@ -14,6 +14,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use synod_oci::{Digest, MEDIA_TYPES};
 use synod_s3_client::Repository;
+use synod_s3_client::inventory::Provenance;
 
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
@@ -87,6 +88,7 @@ impl Registry {
     pub async fn push_saved(
         &self,
         name: &str,
+        provenance: &Provenance,
         saved: impl Read,
         scratch: &Path,
         on_blob: &dyn Fn(u64),
@@ -109,7 +111,7 @@ impl Registry {
         let manifest = json!({ "schemaVersion": 2, "mediaType": media_type, "config": config, "layers": layers });
         let text = manifest.to_string();
         let pushed = Digest::from_sha256(digest(&SHA256, text.as_bytes()).as_ref());
-        repository.put_manifest(&tag, media_type, text.into()).await?;
+        repository.put_manifest(&tag, media_type, text.into(), provenance).await?;
         Ok(pushed)
     }
 }

@@ -2,16 +2,20 @@
 
 mod balancers;
 mod build;
+mod builder;
+mod context_digest;
 pub(super) mod discover;
 mod images;
+mod inputs;
 mod load;
 mod logins;
+pub(super) mod one_off;
 mod options;
 pub(super) mod scope;
 mod uploads;
 mod urls;
 
-pub(super) use images::{PullPolicy, find_or_pull};
+pub(super) use images::{PullPolicy, discover as find_registry, find_or_pull};
 pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
 use super::database_upgrade::Upgrades;
@@ -58,8 +62,7 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
         job.min_healthy_ms = job.min_healthy_ms.or(*min_healthy_time).filter(|_| job.is_service);
     }
     balancers::route(application, &mut project, &view, deploy.anyway).await?;
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    project.local_machine = host.split('.').next().unwrap_or_default().into();
+    project.local_machine = local_machine();
     let uploads = uploads::Uploads::read(&view, &mut project);
     project.findings.refused.extend(synod_compose::conflicts(&project, &view));
     if !deploy.take_over {
@@ -117,6 +120,11 @@ pub(super) async fn run(file: &Path, deploy: &DeployArgs) -> CliResult {
     uploads.store(&jobs.client(), &name).await?;
     upgrades.run(application).await?;
     release(application, &project, intent, deploy.detach).await
+}
+
+fn local_machine() -> String {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    host.split('.').next().unwrap_or_default().into()
 }
 
 async fn release(
@@ -271,6 +279,7 @@ fn print_plan(
     outside_files: &BTreeSet<String>,
 ) {
     let orphans = synod_compose::orphans(project, view);
+    let stopped = project.scaled_to_zero(view);
     let single_points = project.single_points(view);
     let service_of =
         |step: &PlannedStep| project.services.iter().find(|one| one.job.name == step.job);
@@ -302,6 +311,7 @@ fn print_plan(
         object["volumes"] = json!(volumes);
         object["single_points"] = json!(single_points);
         object["orphans"] = json!(orphans);
+        object["scaled_to_zero"] = json!(stopped);
         object["deletions"] = json!(plan.deletions);
         object["notices"] = json!(plan.notices);
         object["widenings"] = json!(plan.widenings);
@@ -335,6 +345,10 @@ fn print_plan(
         line!("one machine's loss stops {} until {until}; {fix}", services.join(", "));
     }
     steps.iter().for_each(|(step, _)| line!("{}", describe_step(step)));
+    for Service { job, .. } in project.idle.iter().filter(|service| !service.is_skipped) {
+        let action = if stopped.contains(&job.name) { "stop" } else { "not started" };
+        line!("{}: {action} (0 replicas)", job.name);
+    }
     for name in orphans {
         match args.remove_orphans {
             true => line!("{name}: stop"),

@@ -96,6 +96,9 @@ impl Application<'_> {
             };
             run.steps.iter().for_each(|step| reporter.report(&view, step));
             if run.state == RunState::Succeeded {
+                for (route, reason) in run.unanswered_routes() {
+                    note(&format!("warning: {route} does not work yet: {reason}"));
+                }
                 for route in run.unchecked_routes() {
                     note(&format!(
                         "warning: no balancer has probed {route} since {kind}, so it may not work: see `synod explain`"

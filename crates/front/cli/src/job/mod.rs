@@ -10,6 +10,7 @@ mod exec;
 mod exec_output;
 mod follow;
 mod hold;
+mod image_command;
 mod jobspec;
 mod jobspec_blocks;
 mod lifecycle_args;
@@ -42,6 +43,7 @@ pub(crate) use compose::discover::full_name;
 pub use compose::discover::has_compose_file;
 pub use deploy::{DeployArgs, run as run_deploy, service_help};
 pub use everyday::EverydayCommand;
+pub use image_command::ImageArgs;
 #[cfg(feature = "server")]
 pub(crate) use jobspec::read_job_file;
 pub use node_list::NodesArgs;

@@ -1,20 +1,21 @@
-//! The requests that write an image to the cluster's registry.
+//! The requests that write, list and remove images in the cluster's registry.
 
 use super::http::{header, read_small, send};
 use super::source::Download;
 use crate::S3Account;
 use crate::cluster::OWN_PARAM;
-use crate::outbound::{HttpClient, Network};
+use crate::inventory::{IMAGES_PATH, PROVENANCE_HEADER, Provenance, StoredImage, UNUSED_PARAM};
+use crate::outbound::{HttpClient, Network, read_body};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATION};
 use http::request::Builder;
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
 use std::io::Read;
 use std::time::Duration;
-use synod_oci::Digest;
+use synod_oci::{Digest, Manifest};
 
 /// The time limit for a response to any other request than a chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,6 +23,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The size of those chunks, in bytes.
 const CHUNK_BYTES: usize = 32 << 20;
+/// The limits for the list of all images.
+const LIST_TIMEOUT: Duration = Duration::from_secs(300);
+const LIST_BYTES_MAX: usize = 64 << 20;
 
 /// A repository of the cluster's registry, which verifies the digest of everything it is sent.
 pub struct Repository {
@@ -150,10 +154,75 @@ impl Repository {
         reference: &str,
         media_type: &str,
         text: Bytes,
+        provenance: &Provenance,
     ) -> Result<(), String> {
         let request = self.request(Method::PUT, &format!("manifests/{reference}"));
         let request = request.header(CONTENT_TYPE, media_type);
+        let request = request.header(PROVENANCE_HEADER, provenance.to_header());
         check_success(self.send(request, text, RESPONSE_TIMEOUT).await?).await
+    }
+
+    /// Returns a tag's image, unless the tag is missing or its data is lost.
+    pub async fn find_tag(&self, tag: &str) -> Result<Option<(Digest, Provenance)>, String> {
+        let request = self.request(Method::HEAD, &format!("manifests/{tag}"));
+        let response = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
+        if response.status().as_u16() == 404 {
+            return Ok(None);
+        }
+
+        let digest =
+            header(&response, HeaderName::from_static("docker-content-digest")).parse::<Digest>();
+        let provenance =
+            Provenance::from_header(header(&response, HeaderName::from_static(PROVENANCE_HEADER)));
+        check_success(response).await?;
+        Ok(Some((digest?, provenance)))
+    }
+
+    /// Returns whether the registry can serve everything that a manifest references.
+    pub async fn has_parts_of(&self, digest: &Digest) -> Result<bool, String> {
+        let request = self.request(Method::GET, &format!("manifests/{digest}"));
+        let response = self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?;
+        if !response.status().is_success() {
+            return check_success(response).await.map(|()| false);
+        }
+
+        let media_type = header(&response, CONTENT_TYPE).to_owned();
+        let text = tokio::time::timeout(RESPONSE_TIMEOUT, read_small(response)).await;
+        let text = text.map_err(|_| "a manifest did not arrive in time")??;
+        let manifest = Manifest::parse(&media_type, &text)?;
+        for part in manifest.required_blobs() {
+            if !self.has_blob(&part.digest).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Removes a tag that [`Repository::list_all`] has returned, if it is still unchanged and unused.
+    pub async fn remove_unused(&self, tag: &str, revision: i64) -> Result<(), String> {
+        let request =
+            self.request(Method::DELETE, &format!("manifests/{tag}?{UNUSED_PARAM}={revision}"));
+        check_success(self.send(request, Bytes::new(), RESPONSE_TIMEOUT).await?).await
+    }
+
+    /// Lists the images of all repositories that an account may read.
+    pub async fn list_all(account: &S3Account) -> Result<Vec<StoredImage>, String> {
+        let client = Repository::new(account, IMAGES_PATH)?;
+        let request = client.request(Method::GET, "list");
+        let response = client.send(request, Bytes::new(), LIST_TIMEOUT).await?;
+        if response.status().as_u16() == 404 {
+            return Err("the registry runs an older version: upgrade all nodes".into());
+        }
+        if !response.status().is_success() {
+            return check_success(response).await.map(|()| Vec::new());
+        }
+
+        let body =
+            tokio::time::timeout(LIST_TIMEOUT, read_body(response.into_body(), LIST_BYTES_MAX))
+                .await;
+        let body = body.map_err(|_| "the list of images did not arrive in time")??;
+        let body = body.ok_or("the list of images is too long")?;
+        serde_json::from_slice(&body).map_err(|e| format!("cannot read the list of images: {e}"))
     }
 }
 

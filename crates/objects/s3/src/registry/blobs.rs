@@ -17,6 +17,7 @@ use crate::{replicas::reader, time};
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::Digest;
@@ -130,6 +131,17 @@ pub async fn write_in(
     bytes: Bytes,
     content_type: &str,
 ) -> S3Result<()> {
+    let headers = [(CONTENT_TYPE.as_str().to_owned(), content_type.to_owned())].into();
+    write_with_headers(ctx, name, bytes, headers).await
+}
+
+/// Like [`write_in`], with any metadata.
+pub async fn write_with_headers(
+    ctx: &Arc<StoreContext>,
+    name: (&str, &str),
+    bytes: Bytes,
+    headers: BTreeMap<String, String>,
+) -> S3Result<()> {
     let size = bytes.len() as u64;
     let etag = hex(&synod_s3_md5::md5(&bytes));
     let mut writer = BlobWriter::begin(ctx, name, Some(size), None).await?;
@@ -139,7 +151,7 @@ pub async fn write_in(
         size,
         etag,
         modified: time::now(),
-        headers: [(CONTENT_TYPE.as_str().to_owned(), content_type.to_owned())].into(),
+        headers,
         pieces: vec![(written.blob, size)],
         ..ObjectMeta::default()
     };

@@ -9,7 +9,7 @@
 //! - Nothing is deleted while a restore has left registry files in quarantine, since they may be
 //!   tags.
 
-use super::{BUCKET, blobs, links};
+use super::{BUCKET, blobs, inventory, links};
 use crate::api::preconditions::Preconditions;
 use crate::context::StoreContext;
 use crate::error::{S3Error, S3Result};
@@ -27,7 +27,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(3_600);
 const PAGE_SIZE: usize = 1_000;
 /// The maximum number of deletions per round.
 const MAX_CANDIDATES: usize = 10_000;
-const TAGS: &str = "tags/";
+pub(super) const TAGS: &str = "tags/";
 const BLOBS: &str = "blobs/sha256/";
 
 /// A cache of each manifest's references. Manifests are immutable.
@@ -43,13 +43,17 @@ pub async fn run(ctx: Arc<StoreContext>, jobs_prefix: String) {
             Ok(count) => tracing::info!(count, "deleted unused layers and manifests"),
             Err(e) => tracing::debug!(error = %e, "cannot delete unused layers; will retry"),
         }
+        if let Err(e) = inventory::expire(&ctx, time::now()).await {
+            tracing::debug!(error = %e, "cannot remove unused images; will retry");
+        }
     }
 }
 
 /// The registry's state in one snapshot.
 #[derive(Default)]
 struct RegistryScan {
-    tags: Vec<String>,
+    /// The keys and revisions of the tags.
+    tags: Vec<(String, i64)>,
     /// The roots other than tags: recent manifests and digests in jobs.
     roots: Vec<Digest>,
     /// The deletion candidates, with their revisions.
@@ -78,7 +82,7 @@ pub(super) fn for_each_pair(
 }
 
 /// Finds all digests in arbitrary text.
-fn find_digests(text: &[u8]) -> impl Iterator<Item = Digest> {
+pub(super) fn find_digests(text: &[u8]) -> impl Iterator<Item = Digest> {
     let digest =
         |pos: usize| std::str::from_utf8(text.get(pos..pos + Digest::LENGTH)?).ok()?.parse().ok();
     memchr::memmem::find_iter(text, "sha256:").filter_map(digest)
@@ -108,8 +112,8 @@ fn scan_registry(
     if scan.candidates.is_empty() {
         return Ok(scan);
     }
-    for_each_pair(snapshot, &keys::object(BUCKET, TAGS), |name, _| {
-        scan.tags.push(format!("{TAGS}{name}"));
+    for_each_pair(snapshot, &keys::object(BUCKET, TAGS), |name, pair| {
+        scan.tags.push((format!("{TAGS}{name}"), pair.revision));
         Ok(())
     })?;
     for prefix in [links::MANIFESTS, links::REFERRERS, links::UPLOADED] {
@@ -122,7 +126,7 @@ fn scan_registry(
             Ok(())
         })?;
     }
-    for prefix in [jobs_prefix, synod_kv_coordination::RELEASES] {
+    for prefix in [jobs_prefix, synod_kv_coordination::RELEASES, inventory::OPERATIONS] {
         for_each_pair(snapshot, prefix.as_bytes(), |_, pair| {
             scan.roots.extend(find_digests(&pair.value));
             Ok(())
@@ -154,9 +158,13 @@ async fn collect_garbage(
         return Ok(0);
     }
     let mut pending = scan.roots;
-    for tag in &scan.tags {
+    for (tag, revision) in &scan.tags {
         let text =
             none_if_missing(blobs::read(ctx, tag, Digest::LENGTH).await)?.unwrap_or_default();
+        // The image that has just lost this tag keeps its layers for a day, but is not among the roots.
+        if find_object(ctx, BUCKET, tag).await?.is_none_or(|(_, current)| current != *revision) {
+            return Ok(0);
+        }
         pending.extend(find_digests(&text));
     }
     let mut needed = BTreeSet::new();
@@ -185,7 +193,11 @@ async fn collect_garbage(
 }
 
 /// Deletes an object unless it was written after `revision`, and returns whether it did.
-async fn delete_unchanged(ctx: &Arc<StoreContext>, key: &str, revision: i64) -> S3Result<bool> {
+pub(super) async fn delete_unchanged(
+    ctx: &Arc<StoreContext>,
+    key: &str,
+    revision: i64,
+) -> S3Result<bool> {
     let mut change = WriteBatch::default();
     change.conditions.push(mod_revision_eq(keys::object(BUCKET, key), revision));
     prepare(ctx, (BUCKET, key), ObjectWrite::Delete, &Preconditions::default(), &mut change)

@@ -5,6 +5,7 @@ use crate::disk::store::BlobStore;
 use crate::registry::tests::{Docker, manifest};
 use crate::replicas::connector::PeerConnector;
 use serde_json::json;
+use synod_s3_client::inventory::{PROVENANCE_HEADER, Provenance, StoredImage};
 
 /// Runs a collection `hours` in the future, and returns the number of blobs deleted.
 async fn after(docker: &Docker, hours: u64) -> u64 {
@@ -24,6 +25,7 @@ async fn after(docker: &Docker, hours: u64) -> u64 {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
     let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());
+    inventory::expire(&hub, now).await.unwrap();
     collect_garbage(&hub, "jobs/", &mut known, now).await.unwrap()
 }
 
@@ -101,4 +103,59 @@ fn referenced_blobs_do_not_count_against_the_limit_of_a_round() {
         old[..MAX_CANDIDATES].iter().map(|(digest, _)| digest.clone()).collect();
     assert_eq!(garbage(&old, &needed), [&old[MAX_CANDIDATES]]);
     assert_eq!(garbage(&old, &BTreeSet::new()).len(), MAX_CANDIDATES);
+}
+
+/// Stores an image of two blobs as `app:TAG`.
+async fn store(docker: &Docker, tag: &str, provenance: &Provenance) -> Digest {
+    let text = manifest(&docker.push("app", &format!("config of {tag}")).await, &[]);
+    let provenance = provenance.to_header();
+    let headers = [
+        ("authorization", docker.1.as_str()),
+        ("content-type", MEDIA_TYPES[0]),
+        (PROVENANCE_HEADER, provenance.as_str()),
+    ];
+    let path = format!("/v2/app/manifests/{tag}");
+    assert_eq!(docker.0.request_unsigned("PUT", &path, &headers, text.as_bytes()).await.0, 201);
+    super::super::tests::digest(&text)
+}
+
+async fn listed(docker: &Docker) -> Vec<StoredImage> {
+    serde_json::from_str(&docker.request("GET", "/v2/_images/list", "", "").await.2).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_unused_images_of_deployments_expire_and_their_data_stays_for_a_day() {
+    let mut docker = Docker::start().await;
+    let built = Provenance::Built { inputs: None, bases: BTreeMap::new() };
+    let released = store(&docker, "kept", &built).await;
+    store(&docker, "unused", &built).await;
+    store(&docker, "pull-1", &Provenance::Pulled).await;
+    store(&docker, "pull-2", &Provenance::Pulled).await;
+    store(&docker, "pushed", &Provenance::Pushed).await;
+
+    let mut release = WriteBatch::default();
+    release.put(b"synod/release/shop/spec/1".into(), &json!({ "digest": released }));
+    assert!(docker.0.keys.apply(release));
+
+    assert_eq!(after(&docker, 6 * 24).await, 0);
+    assert_eq!(listed(&docker).await.len(), 5);
+    assert_eq!(after(&docker, 8 * 24).await, 0);
+    assert_eq!(after(&docker, 10 * 24).await, 4);
+
+    let images = listed(&docker).await;
+    let names = Vec::from_iter(images.iter().map(StoredImage::name));
+    assert_eq!(names, ["app:kept", "app:pull-2", "app:pushed"]);
+
+    for (tag, revision, status) in [
+        ("kept", images[0].revision, 409),
+        ("pushed", images[2].revision - 1, 409),
+        ("pushed", images[2].revision, 204),
+    ] {
+        let path = format!("/v2/app/manifests/{tag}?synod-unused={revision}");
+        assert_eq!(docker.request("DELETE", &path, "", "").await.0, status, "{path}");
+    }
+
+    let rights = crate::test_nodes::Rights { number: 1, read: true, write: true };
+    docker.log_in("ann", &[("other", rights)]).await;
+    assert!(listed(&docker).await.is_empty());
 }

@@ -2,7 +2,9 @@
 
 use super::ownership::{self, Role};
 use super::path::Reference;
-use super::{blob_key, blobs, ensure_bucket, links, location_response, quota, resolve, tag_key};
+use super::{
+    blob_key, blobs, ensure_bucket, inventory, links, location_response, quota, resolve, tag_key,
+};
 use crate::api::checksum::ChecksumAlgorithm;
 use crate::api::objects::set;
 use crate::api::payload::Payload;
@@ -15,6 +17,7 @@ use hyper::body::Incoming;
 use std::sync::Arc;
 use synod_http::Body;
 use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest, Referrer};
+use synod_s3_client::inventory::PROVENANCE_HEADER;
 
 fn no_manifest(name: &str, digest: &Digest) -> S3Error {
     let message = format!("The manifest {name}@{digest} does not exist.");
@@ -41,12 +44,23 @@ pub async fn get(
     {
         return Err(no_manifest(name, &digest));
     }
+    let provenance = match reference {
+        Reference::Tag(tag) => {
+            inventory::provenance(&call.ctx, &tag_key(name, tag), &digest).await?
+        }
+        Reference::Digest(_) => None,
+    };
+
     let response = blobs::get(call, &digest, with_body).await;
     let to_manifest_unknown = |error: S3Error| match error.status {
         StatusCode::NOT_FOUND => no_manifest(name, &digest),
         _ => error,
     };
-    let response = response.map_err(to_manifest_unknown)?;
+    let mut response = response.map_err(to_manifest_unknown)?;
+    if let Some(provenance) = provenance {
+        set(response.headers_mut(), PROVENANCE_HEADER, &provenance.to_header());
+    }
+
     let media_type =
         response.headers().get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok());
     if media_type.is_some_and(|media_type| MEDIA_TYPES.contains(&media_type)) {
@@ -108,8 +122,7 @@ pub async fn put(
         if let Some(before) = tagged(&call.ctx, name, tag).await? {
             blobs::touch(&mut call, &before).await?;
         }
-        let text = digest.to_string().into();
-        blobs::write(&call.ctx, &tag_key(name, tag), text, "text/plain").await?;
+        inventory::write_tag(&call, &tag_key(name, tag), &digest).await?;
     }
     let location = format!("/v2/{name}/manifests/{digest}");
     let mut response = location_response(StatusCode::CREATED, &location, Some(&digest));

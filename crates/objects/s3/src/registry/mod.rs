@@ -4,7 +4,7 @@
 //! | object in the bucket [`BUCKET`] | content |
 //! |---|---|
 //! | `blobs/sha256/HEX` | a layer, a configuration or a manifest, as in an OCI image layout |
-//! | `tags/NAME/TAG` | the digest of a manifest |
+//! | `tags/NAME/TAG` | the digest of a manifest, and its provenance in the metadata |
 //! | `manifests/NAME/HEX` | nothing; the repository has this manifest |
 //! | `uploaded/NAME/HEX` | nothing; the repository has this blob |
 //! | `referrers/NAME/@SUBJECT/HEX` | nothing; this manifest has that subject |
@@ -17,6 +17,7 @@
 
 pub(crate) mod blobs;
 pub mod gc;
+mod inventory;
 mod links;
 mod lists;
 mod manifests;
@@ -47,6 +48,7 @@ use synod_http::{Body, Request};
 use synod_kv_coordination::txn::mod_revision_eq;
 use synod_oci::Digest;
 pub use synod_s3_client::cluster::{IMAGES as BUCKET, OWN_PARAM};
+use synod_s3_client::inventory::UNUSED_PARAM;
 
 /// Days after which an incomplete push is aborted.
 const UNFINISHED_DAYS: u32 = 1;
@@ -110,7 +112,8 @@ pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Respon
             _ => error,
         })?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
-        if path != Route::Base {
+        // The list of images checks each repository.
+        if !matches!(path, Route::Base | Route::Images) {
             requester.check_role(&ctx, &permission_scope(&path), !reads)?;
         }
         Ok((requester, path, query))
@@ -137,6 +140,10 @@ async fn dispatch(call: S3Request, route: Route, body: Incoming) -> S3Result<Res
     match (method.as_str(), route) {
         ("GET" | "HEAD", Route::Base) => Ok(json_response(&json!({}))),
         ("GET", Route::Catalog) => lists::catalog(&call).await,
+        ("GET", Route::Images) => inventory::list(&call).await,
+        ("DELETE", Route::Manifest(name, Reference::Tag(tag))) if call.query.has(UNUSED_PARAM) => {
+            inventory::remove_unused(&call, &name, &tag).await
+        }
         ("GET", Route::Tags(name)) => lists::tags(&call, &name).await,
         ("GET", Route::Referrers(name, subject)) => links::referrers(&call, &name, &subject).await,
         ("HEAD", Route::Blob(name, digest)) if asks_owner => {

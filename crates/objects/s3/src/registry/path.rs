@@ -4,6 +4,7 @@ use crate::api::query::decode;
 use crate::error::{S3Error, S3Result};
 use http::StatusCode;
 use synod_oci::{Digest, validate_name, validate_tag};
+use synod_s3_client::inventory::IMAGES_PATH;
 
 /// A registry endpoint. The first field is the repository name.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -12,6 +13,8 @@ pub enum Route {
     Base,
     /// The repository catalog.
     Catalog,
+    /// Synod's own list of images.
+    Images,
     Tags(String),
     Manifest(String, Reference),
     Blob(String, Digest),
@@ -44,6 +47,7 @@ pub fn parse(path: &str) -> S3Result<Route> {
     Ok(match &*segments {
         [] | [""] => Route::Base,
         ["_catalog"] => Route::Catalog,
+        [IMAGES_PATH, "list"] => Route::Images,
         [name_parts @ .., "tags", "list"] => Route::Tags(name(name_parts)?),
         [name_parts @ .., "blobs", "uploads"] | [name_parts @ .., "blobs", "uploads", ""] => {
             Route::Uploads(name(name_parts)?)

@@ -15,7 +15,7 @@ fn basic(user: &str, password: &str) -> String {
 }
 
 /// A registry client logged in with the cluster's key pair.
-pub struct Docker(pub TestCluster, String);
+pub struct Docker(pub TestCluster, pub String);
 
 impl Docker {
     pub async fn start() -> Docker {

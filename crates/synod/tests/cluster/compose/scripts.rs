@@ -571,9 +571,35 @@ fn statements_are_listed_and_quoted_without_their_values() {
 
 #[test]
 fn deployment_uses_the_intended_files_name_and_images_and_keeps_its_secrets() {
+    beside_docker("compose.selection", &[]);
+}
+
+/// Runs cases of a module that needs Docker and Docker Compose.
+fn beside_docker(script: &str, cases: &[&str]) {
     require_program("nft", "apt-get install nftables");
-    let needs = ["deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
-    run("compose.selection", &needs, &[]);
+    let needs = [COMPOSE, "deb/docker.io", "deb/containerd", "deb/runc", "deb/busybox-static"];
+    run(script, &needs, &Vec::from_iter(cases.iter().map(|case| (*case).to_owned())));
+}
+
+#[test]
+fn slow_upgrades_end_as_under_docker_compose() {
+    beside_docker("compose.slow_upgrades", &[]);
+}
+
+#[test]
+fn builds_follow_their_inputs_and_only_unused_images_are_removed() {
+    beside_docker("compose.builds", &["inputs", "bases", "template", "secrets", "images"]);
+}
+
+#[test]
+fn podman_builds_if_docker_has_no_daemon_and_keeps_the_health_check() {
+    require_program("podman", "apt-get install podman");
+    beside_docker("compose.builds", &["podman"]);
+}
+
+#[test]
+fn new_routes_are_probed_and_services_without_instances_can_run() {
+    beside_docker("compose.builds", &["routes", "settings", "one_off"]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 """selection.py SYNOD PEERS [CASE...]: a deployment uses the intended files, name and images, and keeps its secrets.
 
-If JUDGE is the path of Docker Compose 2 or later, its `config` must choose the same files and names.
+Docker Compose must choose the same files and names, and build in the same order. JUDGE names another copy of it.
 """
 
 import itertools
@@ -10,13 +10,13 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from scenarios.harness.base import ROOT, SYNOD, build_image, key_pair, main, run, start_cluster, start_docker, synod, wait_for
+from scenarios.harness.base import COMPOSE, ROOT, SYNOD, build_image, key_pair, main, run, start_cluster, start_docker, synod, wait_for
 from scenarios.harness.boxes import IDLE, Service, box, push_box
 from scenarios.harness.cases import attempt, run_cases
 
 MAIN_FILES = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"]
 OVERRIDES = ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"]
-JUDGE = os.environ.get("JUDGE")
+JUDGE = os.environ.get("JUDGE", str(COMPOSE))
 
 
 def write(**services: Service) -> None:
@@ -33,9 +33,8 @@ def reads(expected: list[str], others: list[str], dotenv: str = "", **variables:
 
     wanted = {variable_of(name): "set" for name in expected}
     env = os.environ | variables
-    if JUDGE:
-        judged = json.loads(run(JUDGE, "config", "--format=json", cwd=directory, env=env))
-        assert judged["services"]["web"]["environment"] == wanted, judged
+    judged = json.loads(run(JUDGE, "config", "--format=json", cwd=directory, env=env))
+    assert judged["services"]["web"]["environment"] == wanted, judged
 
     config = json.loads(synod("deploy", "--print-config", cwd=directory, env=env))
     return bool(config["services"]["web"]["job"]["env"] == wanted)
@@ -64,7 +63,7 @@ def files() -> None:
 def names() -> None:
     write(web=box(IDLE, image="box:1"))
     for name in ("v1.2", "Shop", "_shop", " "):
-        assert not JUDGE or "invalid project name" in run(JUDGE, "-p", name, "config", check=False)
+        assert "invalid project name" in run(JUDGE, "-p", name, "config", check=False)
         for has_succeeded, said in (attempt("deploy", "--print-config", "-p", name), attempt("deploy", "--down", COMPOSE_PROJECT_NAME=name)):
             assert not has_succeeded and "must have only" in said, said
 
@@ -76,15 +75,23 @@ def names() -> None:
 def builds() -> None:
     start_docker("--bridge=none", "--iptables=false")
     Path("app").mkdir()
+    Path("zbase").mkdir()
     Path("app/Dockerfile").write_text("FROM shop-zbase\n")
     build_image("base", {})
     run("docker", "tag", "base", "shop-zbase")
 
     for commit, dependencies in (("1", ["zbase"]), ("2", [])):
-        base = {"context": "app", "dockerfile_inline": f"FROM base\nENV COMMIT={commit}\n"}
-        write(app=box(IDLE, build="app", depends_on=dependencies), zbase=box(IDLE, build=base))
+        Path("zbase/Dockerfile").write_text(f"FROM base\nENV COMMIT={commit}\n")
+        write(app=box(IDLE, build="app", depends_on=dependencies), zbase=box(IDLE, build="zbase"))
         synod("deploy", "--min-healthy-time=0s")
         assert synod("exec", "-T", "app", "sh", "-c", "echo $COMMIT", input="").strip() == commit
+
+        # Compose orders builds only by declared dependencies. It starts from an outdated base too.
+        if dependencies:
+            run("docker", "tag", "base", "shop-zbase")
+            run("docker", "rmi", "shop-app")
+            run(JUDGE, "build")
+            assert f"COMMIT={commit}" in run("docker", "image", "inspect", "--format={{.Config.Env}}", "shop-app")
 
 
 def template() -> None:

@@ -197,7 +197,7 @@ def make_mistakes() -> None:
         ("config", "--print-config"),
         ("ssh console", "synod exec"),
         ("proxy 5432:5432", "port-forward"),
-        ("deploy --build", "always builds"),
+        ("deploy --wait", "returns once"),
         ("logs -a shop", "-p NAME"),
         ("drain n1", "`synod job drain`"),
         ("service restart web", "`synod restart`"),

@@ -65,9 +65,10 @@ def team_builds(team: Variables) -> None:
     [web] = json.loads(call(team, *deploy("shop", "--dry-run", "--output=json")))["services"]
     assert web["changes"] == ["files", "secrets"], web
 
-    write("2")
     no_engine = team | {"PATH": "/missing"}
     fails("--no-build", no_engine, *deploy("shop"))
+    write("2")
+    assert "unchanged" in call(no_engine, *deploy("shop"))
     assert "unchanged" in call(no_engine, *deploy("shop", "--no-build"))
     fails("grant-application", grant("viewer", "shop", "--read-only"), "deploy", "-p", "shop", *bare())
     write("2", cache=box(IDLE, image="redis:7"))

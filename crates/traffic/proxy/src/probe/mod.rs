@@ -354,7 +354,7 @@ impl Prober {
                 }
             };
             // A release that begins to refuse unknown hosts has lost no page.
-            let status = (host != UNROUTED_HOST).then_some(status.as_u16());
+            let status = (host != UNROUTED_HOST || failure.is_some()).then_some(status.as_u16());
             return Ok(Outcome { status, failure, answer });
         }
         let failure = Some(describe(&first, "is redirected in a loop"));

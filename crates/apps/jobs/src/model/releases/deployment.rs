@@ -140,6 +140,18 @@ impl Draft<'_> {
                 None => self.bind_external_secret((&mut content, &selected), file)?,
             }
         }
+
+        // The time for which a new version is watched means nothing to a service that gets none.
+        for Service { job, spec, .. } in &mut content.services {
+            if let Some(live) =
+                self.live(job).filter(|live| !live.stopped && !live.rollout.in_progress)
+                && selected.contains(job.as_str())
+                && spec.to_stored().has_instances_of(&live.job.to_stored())
+            {
+                spec.min_healthy_ms = live.job.min_healthy_ms;
+            }
+        }
+
         self.report_replaced(&content, &selected)?;
         let mut wanted = self.following(ReleaseKind::Deployment, content, selected);
         wanted.stop.extend(deployment.stop.iter().cloned());

@@ -1,4 +1,5 @@
-//! Fails a release that breaks a route whose probes have passed before it.
+//! Fails a release that breaks a route whose probes have passed before it, or whose new route answers
+//! with a server error.
 //!
 //! After the last step, the leader writes each such route again. The balancers then probe it, and report
 //! the revision that they have reached, so no result from before the release counts.
@@ -33,6 +34,11 @@ pub(super) struct Verification {
     pub pages: BTreeSet<String>,
     /// Those of them that no balancer has probed in time.
     pub unchecked: BTreeSet<String>,
+    /// The routes that did not work before. All others that are not in `routes` are new. With `None`,
+    /// new routes are not checked.
+    pub exempt: Option<BTreeSet<String>>,
+    /// The new routes whose probes get no status, with the reason. They may still lack a certificate.
+    pub unanswered: BTreeMap<String, String>,
     /// When the balancers were asked.
     pub asked_ms: Option<u64>,
     /// The service whose route has failed.
@@ -71,10 +77,22 @@ impl Report {
     }
 }
 
+impl Verification {
+    fn is_new(&self, route: &str) -> bool {
+        !self.routes.contains(route)
+            && self.exempt.as_ref().is_some_and(|exempt| !exempt.contains(route))
+    }
+}
+
 impl Run {
-    /// Returns the routes that worked before the release, and that no balancer has probed after it.
+    /// Returns the routes that had to pass, and that no balancer has probed after the release.
     pub fn unchecked_routes(&self) -> impl Iterator<Item = &String> {
         self.verification.unchecked.iter()
+    }
+
+    /// Returns the new routes that did not answer their probes, each with the reason.
+    pub fn unanswered_routes(&self) -> &BTreeMap<String, String> {
+        &self.verification.unanswered
     }
 }
 
@@ -117,6 +135,7 @@ impl Cluster<'_> {
         unfinished: Option<&Run>,
     ) -> Result<Verification, JobError> {
         let (reports, mut check) = (self.reports()?, Verification::default());
+        let mut exempt = BTreeSet::new();
         for route in self.serving_routes(application)?.into_keys() {
             let inherited =
                 unfinished.map(|run| &run.verification).filter(|one| one.routes.contains(&route));
@@ -124,13 +143,19 @@ impl Cluster<'_> {
                 (Some(Finding::Page), _) => true,
                 (_, Some(earlier)) => earlier.pages.contains(&route),
                 (Some(Finding::Refusal(_)), None) => false,
-                (Some(Finding::Fails { .. }) | None, None) => continue,
+                (Some(Finding::Fails { .. }) | None, None) => {
+                    if !unfinished.is_some_and(|run| run.verification.is_new(&route)) {
+                        exempt.insert(route);
+                    }
+                    continue;
+                }
             };
             if check.routes.len() < CHANGES_MAX {
                 check.pages.extend(has_page.then(|| route.clone()));
                 check.routes.insert(route);
             }
         }
+        check.exempt = Some(exempt);
         Ok(check)
     }
 }
@@ -139,7 +164,7 @@ impl Round<'_> {
     /// Advances the check of a run whose steps have all succeeded.
     pub(super) fn verify(&mut self, run: &mut Run, target: &Target) -> Result<Verdict, JobError> {
         let (cluster, application) = (self.cluster, self.archive.application);
-        if run.verification.routes.is_empty() {
+        if run.verification.routes.is_empty() && run.verification.exempt.is_none() {
             return Ok(Verdict::Pass);
         }
         let (mut routes, reports) = (cluster.serving_routes(application)?, cluster.reports()?);
@@ -149,7 +174,16 @@ impl Round<'_> {
         for change in changes.iter().filter(|change| !change.keeps_service) {
             routes.remove(&change.route);
         }
-        routes.retain(|route, _| run.verification.routes.contains(route));
+
+        // All routes are written in one transaction.
+        let room = if reports.is_empty() {
+            0
+        } else {
+            CHANGES_MAX.saturating_sub(run.verification.routes.len())
+        };
+        let added = content.routes.keys().filter(|route| run.verification.is_new(route));
+        let added = BTreeSet::from_iter(added.take(room));
+        routes.retain(|route, _| run.verification.routes.contains(route) || added.contains(route));
         if routes.is_empty() || reports.is_empty() {
             run.verification.unchecked = routes.into_keys().collect();
             return Ok(Verdict::Pass);
@@ -167,11 +201,17 @@ impl Round<'_> {
         };
         let waited_ms = cluster.now_ms.abs_diff(asked_ms);
         let mut unchecked = BTreeSet::new();
+        let mut unanswered = BTreeMap::new();
         for (route, service) in routes {
+            let is_new = added.contains(&route);
             let had_page = run.verification.pages.contains(&route);
             let reason = match cluster.finding(&route, &reports)? {
                 Some(Finding::Page) => continue,
                 Some(Finding::Refusal(status)) if !(had_page && NO_PAGE.contains(&status)) => {
+                    continue;
+                }
+                Some(Finding::Fails { reason, status: None }) if is_new => {
+                    unanswered.insert(route, reason);
                     continue;
                 }
                 _ if waited_ms < DEADLINE_MS => return Ok(Verdict::Wait),
@@ -191,9 +231,15 @@ impl Round<'_> {
                 Some(Finding::Fails { reason, .. }) => reason,
             };
             run.verification.failed = Some(service);
-            return Ok(Verdict::Fail(format!("{route} worked before it, but after it {reason}")));
+            return Ok(Verdict::Fail(match is_new {
+                true => format!(
+                    "the new route {route} does not work: {reason} (check `x-synod.port`, or probe another path: docs/use/balancing.md)"
+                ),
+                false => format!("{route} worked before it, but after it {reason}"),
+            }));
         }
         run.verification.unchecked = unchecked;
+        run.verification.unanswered = unanswered;
         Ok(Verdict::Pass)
     }
 }

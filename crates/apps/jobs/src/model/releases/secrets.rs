@@ -70,7 +70,7 @@ impl Job {
     }
 
     /// Makes the job use another file, or another generation, in the place of `file`.
-    pub(super) fn rebind_file(&mut self, file: &str, replacement: &str, new_generation: i64) {
+    pub fn rebind_file(&mut self, file: &str, replacement: &str, new_generation: i64) {
         for mount in self.isolation.iter_mut().flat_map(|own| &mut own.container.mounts) {
             if let MountSource::File { name, generation, .. } = &mut mount.source
                 && name == file

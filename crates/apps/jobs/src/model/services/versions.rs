@@ -190,7 +190,7 @@ impl JobRecord {
         if job.every_node {
             job.count = self.job.count;
         }
-        let is_unchanged = job.with_size_of(&self.job) == self.job;
+        let is_unchanged = job.has_instances_of(&self.job);
         if is_unchanged && !force_restart {
             return JobRecord { job, ..self.clone() };
         }

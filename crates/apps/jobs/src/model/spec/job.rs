@@ -436,6 +436,12 @@ impl Job {
         Job { count: other.count, scaling: other.scaling.clone(), ..self.clone() }
     }
 
+    /// Returns whether the jobs differ only in their size, or in how long a new version is watched.
+    pub(crate) fn has_instances_of(&self, other: &Job) -> bool {
+        let aligned = Job { min_healthy_ms: other.min_healthy_ms, ..self.with_size_of(other) };
+        aligned == *other
+    }
+
     /// Returns the resources each task needs.
     pub fn resources(&self) -> Requirements {
         let ExtraResources { disk, bandwidth, gpus, ports, licences } = &self.extras;

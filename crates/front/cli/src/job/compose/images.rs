@@ -2,6 +2,7 @@
 
 mod team;
 
+use super::builder::{Builder, Outcome};
 use super::{build, logins};
 use crate::CliResult;
 use crate::client::ConnectArgs;
@@ -9,7 +10,7 @@ use crate::job::{DeployArgs, with_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_cli_base::{note, printable};
-use synod_compose::{Build, ImageSource, Project, Service};
+use synod_compose::{ImageSource, Project, Service};
 use synod_jobs::{JobClient, JobSnapshot, Registry};
 use synod_jobs_placement::format_bytes;
 use synod_oci::Digest;
@@ -48,6 +49,7 @@ pub(super) async fn pin(
     let (args, policy, timeout) = (&deploy.compose, deploy.pull, deploy.connect.time_limit());
     let registry = discover(jobs, timeout).await?;
     let architectures = architectures(view);
+    let mut builder = Builder::new(deploy, &architectures);
     let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
     for (name, source) in project.images(&build::read_dockerfile) {
         let mut digest = find_copy(&registry, &name, timeout).await?;
@@ -60,19 +62,38 @@ pub(super) async fn pin(
         let origin = registry.origin_host(&name)?.filter(|_| may_pull);
         let refreshes = policy.map_or(always, |policy| policy == PullPolicy::Always);
         let mut failure = None;
-        if let Some(settings) = project.build_of(&name).filter(|_| !args.no_build)
-            && let Ok(engine) = engine_for(&name, settings, source).inspect_err(|why| note(why))
-        {
-            if args.dry_run {
-                note(&format!("{name} would be built with {engine}"));
-            } else {
-                let built =
-                    build::run(engine, &registry, (&name, &name), settings, &architectures).await;
-                digest = Some(
-                    built.map_err(|reason| format!("nothing was deployed: {name}: {reason}"))?,
-                );
+
+        let mut is_built = false;
+        if let Some(settings) = project.build_of(&name).filter(|_| !args.no_build) {
+            let outcome = builder.provide(&registry, project, (&name, &name), settings).await;
+            let is_pull_asked = policy == Some(PullPolicy::Always) && origin.is_some();
+            // With an engine at hand, only a mistake in the file can prevent the build.
+            let must_build = || {
+                args.forces_builds() || source == ImageSource::Build && builder.engine().is_some()
+            };
+
+            match outcome.map_err(|reason| format!("nothing was deployed: {name}: {reason}"))? {
+                Outcome::Stored(built) => {
+                    digest = Some(built);
+                    is_built = true;
+                }
+                Outcome::Planned => is_built = true,
+                Outcome::Impossible { reason, .. } if must_build() => {
+                    return Err(format!("nothing was deployed: {reason}"));
+                }
+                Outcome::Impossible { reason, is_outdated: true } if !is_pull_asked => {
+                    return Err(format!(
+                        "nothing was deployed: {reason}, and the cluster's image was not built from these inputs; to deploy that image anyway, pass --no-build"
+                    ));
+                }
+                Outcome::Impossible { reason, .. } if digest.is_some() => note(&format!(
+                    "warning: {reason}; using the image that was pushed or pulled, which may not match the source here"
+                )),
+                Outcome::Impossible { reason, .. } => note(&reason),
             }
-        } else if digest.is_none() || refreshes && origin.is_some() {
+        }
+
+        if !is_built && (digest.is_none() || refreshes && origin.is_some()) {
             match origin {
                 None => failure = Some("not in the cluster's registry".to_owned()),
                 Some(host) if args.dry_run => note(&format!("{name} would be pulled from {host}")),
@@ -152,7 +173,7 @@ fn timed_out(timeout: Duration) -> String {
     format!("the cluster's registry did not answer within {} s", timeout.as_secs())
 }
 
-async fn discover(jobs: &JobClient, timeout: Duration) -> CliResult<Registry> {
+pub(in crate::job) async fn discover(jobs: &JobClient, timeout: Duration) -> CliResult<Registry> {
     let registry = tokio::time::timeout(timeout, Registry::discover(&jobs.client(), "")).await;
     registry.map_err(|_| timed_out(timeout))?
 }
@@ -182,19 +203,6 @@ async fn pull(
     });
     let pulled = registry.pull(name, architectures, login, &progress).await;
     pulled.map_err(|error| format!("cannot pull the image: {error}"))
-}
-
-/// Returns the container engine that can build an image, or the reason why none can.
-fn engine_for(name: &str, settings: &Build, source: ImageSource) -> CliResult<&'static str> {
-    let cannot = |reason: &str| printable(&format!("cannot build image {name}, because {reason}"));
-    // If the image cannot be pulled instead, the engine's own error is the more precise.
-    if source == ImageSource::BuildOrRegistry && !build::has_source(settings) {
-        return Err(cannot(&format!(
-            "its Dockerfile or its directory {} is missing",
-            settings.context
-        )));
-    }
-    build::find_engine().ok_or_else(|| cannot("neither docker nor podman is installed"))
 }
 
 /// Spares a service an update only because its team has stored the same image under another name.

@@ -66,8 +66,8 @@ fn sources(project: &Project) -> impl Iterator<Item = &String> {
         Source::File(path) => Some(path),
         Source::Text(_) => None,
     });
-    let builds = project.services.iter().flat_map(|service| &service.build);
-    files.chain(builds.flat_map(|build| build.dockerfile.iter().chain([&build.context])))
+    let builds = project.declared().flat_map(|service| &service.build);
+    files.chain(builds.flat_map(synod_compose::Build::paths))
 }
 
 /// Returns the real paths of those of `paths` that exist outside the project's directory.

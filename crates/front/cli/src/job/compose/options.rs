@@ -46,6 +46,12 @@ pub(in crate::job) struct ComposeArgs {
     /// Do not build images; use those in the cluster's registry
     #[arg(long, help_heading = "Compose files")]
     pub no_build: bool,
+    /// Build images even if their inputs have not changed; with --pull always, on the newest bases
+    #[arg(long, conflicts_with = "no_build", help_heading = "Compose files")]
+    pub build: bool,
+    /// Like --build, without the engine's build cache
+    #[arg(long, conflicts_with = "no_build", help_heading = "Compose files")]
+    pub no_cache: bool,
     /// Print the services as they were read, as JSON, without contacting the cluster
     #[arg(long, conflicts_with_all = ["dry_run", "down"], help_heading = "Compose files")]
     pub print_config: bool,
@@ -58,6 +64,13 @@ pub(in crate::job) struct ComposeArgs {
     // The files that the project's `.env` has selected, and not the user.
     #[arg(skip)]
     pub implied_files: Vec<PathBuf>,
+}
+
+impl ComposeArgs {
+    /// Returns whether the user asks for fresh builds.
+    pub fn forces_builds(&self) -> bool {
+        self.build || self.no_cache
+    }
 }
 
 /// The single-service options that were given on the command line. This type declares no arguments

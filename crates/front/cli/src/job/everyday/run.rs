@@ -1,7 +1,7 @@
 //! `synod run`: a job that is like a service, and is attached to this process's streams.
 
 use super::ProgramArgs;
-use super::target::{Finder, FoundJob, Intent, ProjectArgs};
+use super::target::{Finder, FoundJob, Intent, ProjectArgs, label};
 use crate::CliResult;
 use crate::job::exec::{ExecArgs, terminal_kind, uses_terminal};
 use crate::job::exec_output::Printer;
@@ -49,9 +49,9 @@ pub struct RunArgs {
     /// Docker's flag. The container is always removed
     #[arg(long = "rm")]
     _rm: bool,
-    /// Docker Compose's flag. Other services are never started
-    #[arg(long = "no-deps", hide = true)]
-    _no_deps: bool,
+    /// Do not start the dependencies of a service that is not deployed
+    #[arg(long)]
+    no_deps: bool,
     #[command(flatten)]
     process: ProgramArgs,
     #[command(flatten)]
@@ -62,17 +62,16 @@ impl RunArgs {
     pub(super) async fn run(mut self) -> CliResult {
         let finder = self.project.open(Intent::Change).await?;
         self.process.no_tty |= finder.connect.is_json();
-        let selection = finder.find(&self.target).await.map_err(|error| {
-            format!("{error}\n`synod run` takes a deployed service; `synod job run` takes any image or program")
-        })?;
-        let selection = selection.without_instance("run")?;
-        let service = selection.only_job("run")?;
-        self.check_volumes(service)?;
-        let job = self.job(service.spec())?;
         let Finder { connect, jobs, .. } = &finder;
+        let service = match self.project.undeployed(&finder, &self.target).await? {
+            Some(undeployed) => Box::pin(undeployed.prepare(connect, !self.no_deps)).await?,
+            None => self.deployed_spec(&finder).await?,
+        };
+
+        let job = self.job(&service)?;
         let view = ready::view(connect, &jobs.for_job(&service.name)).await?;
         if let Some(reason) = view.describe_lost_volume(&service.name) {
-            return Err(format!("cannot run a command for {}: {reason}", service.label()));
+            return Err(format!("cannot run a command for {}: {reason}", label(&service)));
         }
         crate::job::check_placeable(&view, &job)?;
         let mut signals = Signals::listen()?;
@@ -104,6 +103,18 @@ impl RunArgs {
             note(&format!("{}: {end}", job.name));
         }
         terminal::exit(code?)
+    }
+
+    async fn deployed_spec(&self, finder: &Finder) -> CliResult<Job> {
+        let selection = finder.find(&self.target).await.map_err(|error| {
+            format!(
+                "{error}\n`synod run` takes a service; `synod job run` takes any image or program"
+            )
+        })?;
+        let selection = selection.without_instance("run")?;
+        let service = selection.only_job("run")?;
+        self.check_volumes(service)?;
+        Ok(service.spec().clone())
     }
 
     /// Checks the use of the volumes that the service shares with no other.

@@ -5,7 +5,9 @@
 
 use crate::CliResult;
 use crate::client::ConnectArgs;
+use crate::job::compose::ComposeArgs;
 use crate::job::compose::discover::read_project;
+use crate::job::compose::one_off::Undeployed;
 use crate::job::compose::scope::{enter_application, target_of};
 use crate::job::follow::Application;
 use crate::job::{TRIAL_VARIABLE, ready, with_timeout};
@@ -74,6 +76,41 @@ impl ProjectArgs {
         }
         let (connect, jobs) = (self.connect.clone(), ready::connect(&self.connect).await?);
         Ok(Finder { connect, jobs, intent, application, project })
+    }
+
+    /// Returns the service that a word names, if the Compose file has it and no deployment keeps it current.
+    pub(super) async fn undeployed(
+        &self,
+        finder: &Finder,
+        word: &str,
+    ) -> CliResult<Option<Undeployed>> {
+        let Target { application, name, instance: None } = Target::parse(word)? else {
+            return Ok(None);
+        };
+        let Some(application) = application.or(finder.application.as_deref()) else {
+            return Ok(None);
+        };
+        let Some(project) = finder.project_of(application) else { return Ok(None) };
+
+        let profiles = project.profiles_for.get(name);
+        if profiles.is_none() && project.declared().all(|service| service.name != name) {
+            return Ok(None);
+        }
+
+        // A service without replicas has the spec with which it was last stopped.
+        let is_idle = project.idle.iter().any(|service| service.name == name);
+        let deployed = find_service(&finder.read(Some(application)).await?, name);
+        if deployed.is_some_and(|found| !is_idle || !found.jobs[0].has_ended()) {
+            return Ok(None);
+        }
+
+        let args = ComposeArgs {
+            project_name: Some(application.to_owned()),
+            profiles: profiles.cloned().unwrap_or_default(),
+            env_files: self.env_files.clone(),
+            ..ComposeArgs::default()
+        };
+        Ok(Some(Undeployed { service: name.to_owned(), file: self.file.clone(), args }))
     }
 }
 

@@ -9,16 +9,17 @@ use synod_client::Change;
 use synod_kv_coordination::ROUTES;
 
 /// Reports a probe of the present state, in which the site fails if the `broken` command runs.
-/// `web 4` has no first page.
+/// `web 4` has no first page, and a broken `web 1` gets the status 502.
 fn probe(world: &mut World, broken: &str) {
     let routes = world.keys.entries.iter().filter(|(key, _)| key.starts_with(ROUTES.as_bytes()));
-    let revision = routes.map(|(_, entry)| entry.modified).max();
+    let revision = routes.map(|(_, entry)| entry.modified).max().unwrap_or(0);
     let failures = match world.running().contains(broken) {
         true => json!({ "shop.test": "GET / loops" }),
         false => json!({}),
     };
     let statuses = match world.running().contains("web 4") {
         true => json!({ "shop.test": 404 }),
+        false if broken == "web 1" => json!({ "shop.test": 502 }),
         false => json!({}),
     };
     let report = json!({ "is_public": true, "revision": revision, "failures": failures, "statuses": statuses });
@@ -80,7 +81,7 @@ fn release_succeeds_if_the_probe_passes_or_has_failed_before_or_never_answers() 
     world.settle();
     assert_eq!(states(&world), [Succeeded; 4]);
     let run = world.target().release.clone().unwrap();
-    assert_eq!(Vec::from_iter(run.unchecked_routes()), ["shop.test"]);
+    assert_eq!(Vec::from_iter(run.unchecked_routes()), ["shop.test", "v6.test"]);
 }
 
 #[test]
@@ -93,4 +94,27 @@ fn missing_page_fails_a_release_only_where_there_was_one() {
             assert_eq!(states(&world)[0], expected);
         }
     }
+}
+
+#[test]
+fn new_route_with_a_server_error_fails_until_it_works() {
+    let mut world = World::new();
+    probe(&mut world, "");
+    release(&mut world, &file(1), "web 1");
+    release(&mut world, &file(1), "web 1");
+    assert_eq!(states(&world), [Failed, Failed]);
+
+    release(&mut world, &file(3), "");
+    assert_eq!(states(&world)[0], Succeeded);
+}
+
+#[test]
+fn new_route_without_a_status_is_a_warning() {
+    let mut world = World::new();
+    probe(&mut world, "");
+    release(&mut world, &file(3), "web 3");
+
+    let run = world.target().release.clone().unwrap();
+    assert_eq!(run.state, Succeeded);
+    assert_eq!(Vec::from_iter(run.unanswered_routes().keys()), ["shop.test"]);
 }

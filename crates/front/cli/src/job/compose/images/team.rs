@@ -4,12 +4,13 @@
 //! would write to a repository that all applications share, so only an administrator pulls.
 
 use super::super::build;
+use super::super::builder::{Builder, Outcome};
 use super::{Missing, NEEDS_RIGHT_TO_PULL, PullPolicy};
 use crate::CliResult;
 use crate::job::{DeployArgs, with_timeout};
 use std::collections::BTreeMap;
-use synod_cli_base::{note, printable};
-use synod_compose::{Build, ImageSource, Project};
+use synod_cli_base::printable;
+use synod_compose::{Build, Project};
 use synod_jobs::api::ImageResponse;
 use synod_jobs::{ImageReference, JobClient, JobSnapshot, PinnedImage, Registry};
 
@@ -17,7 +18,7 @@ struct Team<'a> {
     deploy: &'a DeployArgs,
     jobs: &'a JobClient,
     application: String,
-    architectures: Vec<String>,
+    builder: Builder<'a>,
 }
 
 impl Team<'_> {
@@ -28,30 +29,31 @@ impl Team<'_> {
 
     /// Builds the image `name` and pushes it as `own`. A dry run returns the last push, if any.
     async fn build(
-        &self,
+        &mut self,
         registry: &Registry,
+        project: &Project,
         (name, own): (&str, &str),
         settings: &Build,
-        source: ImageSource,
     ) -> CliResult<Option<ImageResponse>> {
-        let engine = super::engine_for(name, settings, source).map_err(|reason| {
-            format!("{reason}; to deploy the image that was last pushed as {own}, pass --no-build")
-        })?;
-        if self.deploy.compose.dry_run {
-            note(&format!("{name} would be built with {engine}, and pushed as {own}"));
-            return Ok(self.find(own).await.ok());
+        if !self.deploy.compose.dry_run {
+            let repository = registry.repository(&own.parse::<ImageReference>()?.name)?;
+            repository.check_push().await.map_err(|reason| {
+                format!(
+                    "cannot push {own}: {reason}\nif your role may not change the application, ask an administrator to run {}",
+                    synod_advice::role_grant_application(&self.application)
+                )
+            })?;
         }
-        let repository = registry.repository(&own.parse::<ImageReference>()?.name)?;
-        repository.check_push().await.map_err(|reason| {
-            format!(
-                "cannot push {own}: {reason}\nif your role may not change the application, ask an administrator to run {}",
-                synod_advice::role_grant_application(&self.application)
-            )
-        })?;
-        let built = build::run(engine, registry, (name, own), settings, &self.architectures).await;
-        let digest = built.map_err(|reason| format!("{name}: {reason}"))?;
-        // Another deployment may have moved the tag already.
-        self.find(&format!("{own}@{digest}")).await.map(Some)
+
+        let outcome = self.builder.provide(registry, project, (name, own), settings).await;
+        match outcome.map_err(|reason| format!("{name}: {reason}"))? {
+            // Another deployment may have moved the tag already.
+            Outcome::Stored(digest) => self.find(&format!("{own}@{digest}")).await.map(Some),
+            Outcome::Planned => Ok(self.find(own).await.ok()),
+            Outcome::Impossible { reason, .. } => Err(format!(
+                "{reason}; to deploy the image that was last pushed as {own}, pass --no-build"
+            )),
+        }
     }
 
     /// Returns the remedies for an image that lies outside the application's repositories.
@@ -90,22 +92,23 @@ pub(super) async fn pin(
     view: &JobSnapshot,
     project: &mut Project,
 ) -> CliResult<Missing> {
-    let (application, architectures) = (project.name.clone(), super::architectures(view));
-    let (team, policy) = (Team { deploy, jobs, application, architectures }, deploy.pull);
+    let builder = Builder::new(deploy, &super::architectures(view));
+    let mut team = Team { deploy, jobs, application: project.name.clone(), builder };
+    let policy = deploy.pull;
     let refusal = |reason: String| format!("nothing was deployed: {reason}");
     let (mut registry, mut renames) = (None, BTreeMap::new());
-    if project.services.iter().any(|service| service.build.is_some()) {
+    if project.declared().any(|service| service.build.is_some()) {
         let found = super::discover(jobs, deploy.connect.time_limit()).await?;
         renames = own_names(&found, project).map_err(refusal)?;
         registry = Some(found);
     }
     let (mut pinned, mut declared) = (BTreeMap::new(), BTreeMap::new());
     let (mut names, mut reasons) = (Vec::new(), Vec::new());
-    for (name, source) in project.images(&build::read_dockerfile) {
+    for (name, _) in project.images(&build::read_dockerfile) {
         let mut own = renames.get(&name).unwrap_or(&name);
         let settings = project.build_of(&name).filter(|_| !deploy.compose.no_build);
         let found = if let Some((settings, registry)) = settings.zip(registry.as_ref()) {
-            team.build(registry, (&name, own), settings, source).await.map_err(refusal)?
+            team.build(registry, project, (&name, own), settings).await.map_err(refusal)?
         } else {
             let remedies = team.remedies(own)?;
             let mut users = project.selected().filter(|service| service.pulls_always);

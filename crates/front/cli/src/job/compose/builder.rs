@@ -1,0 +1,154 @@
+//! Decides which of a deployment's images have to be built, and builds them.
+//!
+//! **Invariant**: a stored build is reused only if its tag records the same inputs.
+
+use super::inputs::{InputReader, Inputs};
+use super::{PullPolicy, build};
+use crate::CliResult;
+use crate::job::DeployArgs;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_cli_base::note;
+use synod_compose::{Build, Project};
+use synod_jobs::Registry;
+use synod_oci::Digest;
+use synod_s3_client::inventory::Provenance;
+
+/// The result for one image.
+pub(super) enum Outcome {
+    /// The registry has the image of these inputs.
+    Stored(Digest),
+    /// A dry run would build it.
+    Planned,
+    /// This machine cannot build it.
+    Impossible {
+        reason: String,
+        /// Whether the registry's image is an earlier build, and so no substitute.
+        is_outdated: bool,
+    },
+}
+
+/// The builds of one deployment.
+pub(super) struct Builder<'a> {
+    deploy: &'a DeployArgs,
+    inputs: InputReader,
+    engine: OnceCell<Option<&'static str>>,
+    /// The images that the engine has built for this deployment.
+    built: BTreeSet<String>,
+}
+
+impl<'a> Builder<'a> {
+    pub fn new(deploy: &'a DeployArgs, architectures: &[String]) -> Builder<'a> {
+        Builder {
+            deploy,
+            inputs: InputReader::new(architectures),
+            engine: OnceCell::new(),
+            built: BTreeSet::new(),
+        }
+    }
+
+    pub fn engine(&self) -> Option<&'static str> {
+        *self.engine.get_or_init(build::find_engine)
+    }
+
+    /// Makes the registry's image `target` the project's image `name`.
+    pub async fn provide(
+        &mut self,
+        registry: &Registry,
+        project: &Project,
+        (name, target): (&str, &str),
+        settings: &Build,
+    ) -> CliResult<Outcome> {
+        let (repository, tag) = registry.stored_name(target)?;
+        let repository = registry.repository(&repository)?;
+        let stored = repository.find_tag(&tag).await?;
+
+        let is_outdated = matches!(stored, Some((_, Provenance::Built { .. })));
+        let impossible = |cause: &str| {
+            let reason = format!("cannot build image {name}, because {cause}");
+            Outcome::Impossible { reason, is_outdated }
+        };
+        let Some(inputs) = self.inputs.read(project, name) else {
+            return Ok(impossible(&format!(
+                "its Dockerfile or its directory {} is missing",
+                settings.context
+            )));
+        };
+        if let Err(reason) = &inputs.digest {
+            note(&format!("cannot tell whether the inputs of {name} have changed: {reason}"));
+        }
+
+        if let Some((digest, provenance)) = stored
+            && self.is_current(&provenance, &inputs, settings)
+            && repository.has_parts_of(&digest).await?
+        {
+            note(&format!("{name} was built from the same inputs; --build builds it again"));
+            return Ok(Outcome::Stored(digest));
+        }
+
+        let Some(engine) = self.engine() else {
+            return Ok(impossible("neither docker nor podman is installed"));
+        };
+        if self.deploy.compose.dry_run {
+            let place =
+                if name == target { String::new() } else { format!(", and pushed as {target}") };
+            note(&format!("{name} would be built with {engine}{place}"));
+            return Ok(Outcome::Planned);
+        }
+
+        self.build_with_bases(engine, project, name)?;
+
+        // If a file was edited meanwhile, the image may have either version of it.
+        let after = self.inputs.fresh().read(project, name);
+        let is_stable = after.is_some_and(|after| after.digest == inputs.digest);
+        let bases = self.local_bases(&inputs, settings);
+        let provenance =
+            Provenance::Built { inputs: inputs.digest.ok().filter(|_| is_stable), bases };
+        build::upload(engine, registry, (name, target), &provenance).await.map(Outcome::Stored)
+    }
+
+    fn is_current(&self, stored: &Provenance, inputs: &Inputs, settings: &Build) -> bool {
+        let Provenance::Built { inputs: Some(recorded), bases } = stored else { return false };
+        if self.deploy.compose.forces_builds() || inputs.digest.as_ref() != Ok(recorded) {
+            return false;
+        }
+        if inputs.is_always_built && self.engine().is_some() {
+            return false;
+        }
+
+        // The user may have rebuilt or pulled a base. One that this engine lacks is no change.
+        let local = self.local_bases(inputs, settings);
+        bases.iter().all(|(name, then)| local.get(name).is_none_or(|now| now == then))
+    }
+
+    fn local_bases(&self, inputs: &Inputs, settings: &Build) -> BTreeMap<String, Digest> {
+        let identify = |name: &String| {
+            Some((name.clone(), build::identify_base(self.engine()?, name, settings)?))
+        };
+        inputs.foreign_bases.iter().filter_map(identify).collect()
+    }
+
+    /// Builds the bases even if the cluster has them, because the engine may have other versions or none.
+    fn build_with_bases(&mut self, engine: &str, project: &Project, name: &str) -> CliResult {
+        if !self.built.insert(name.to_owned()) {
+            return Ok(());
+        }
+        let bases =
+            self.inputs.read(project, name).map(|inputs| inputs.own_bases).unwrap_or_default();
+        for base in &bases {
+            self.build_with_bases(engine, project, base)?;
+        }
+
+        let args = &self.deploy.compose;
+        let mut settings = project.build_of(name).ok_or("it has no `build` section")?.clone();
+        settings.options.extend(args.no_cache.then(|| "--no-cache".to_owned()));
+        // The engine would look for the project's own images in a public registry.
+        if args.forces_builds() && self.deploy.pull == Some(PullPolicy::Always) && bases.is_empty()
+        {
+            settings.options.push("--pull".to_owned());
+        }
+
+        note(&format!("building {name} with {engine}"));
+        build::run(engine, name, &settings, self.inputs.platform)
+    }
+}
