@@ -209,8 +209,8 @@ def test() -> None:
     synod("backup", "key", "backup.key")
     options = [f"--backup-to={TARGET[0]}", "--backup-key-file=backup.key", "--backup-schedule=@yearly"]
 
-    # The cases decide which backup is the latest.
-    os.environ.update(BUCKET, SYNOD_BACKUP_AFTER_RELEASE_S="0")
+    # The cases decide which backup is the latest, and an upgrade would wait for trials.
+    os.environ.update(BUCKET, SYNOD_BACKUP_AFTER_RELEASE_S="0", SYNOD_BACKUP_TRIAL_SCHEDULE="off")
     MACHINES.extend(start_cluster(3, "--jobs", "--job-offer=cores=4,memory=8GiB", *options, is_apart=True, has_ids=True))
 
     # Only the nodes keep the bucket's variables, which would redirect the upload of mounted files.
